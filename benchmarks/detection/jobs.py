@@ -40,10 +40,10 @@ def run_trial(folder: Path, trial: Trial) -> JobResult:
     script = Path(__file__).with_name(f"{trial.client}_script.py")
     is_task = trial.client == "task"
     spec = {"entrypoint": "benchmarks.detection.task:build"} if is_task else {"command": ["python", script]}
-    recovery = {"snapshotEverySteps": SNAPSHOT_STEPS, "spares": False, "budget": {"failures": trial.faults}}
+    recovery = {"spares": False, "budget": {"failures": trial.faults}}
     spec |= {"workers": 1, "processesPerWorker": trial.ranks, "checkpoint": None, "recovery": recovery}
     variables = {"BENCH_FOLDER": str(folder), "BENCH_TRIAL": json.dumps(asdict(trial)), "GLOO_SOCKET_IFNAME": "lo"}
-    with redirect_stdout(None), LocalRun(folder, env=variables, **spec) as run:
+    with redirect_stdout(None), LocalRun(folder, env=variables, snapshot_steps=SNAPSHOT_STEPS, **spec) as run:
         job = run.wait(600)
     if job["status"]["state"] != "Succeeded":
         raise RuntimeError(f"The job in {folder} has failed:\n{run.log[-6000:]}")

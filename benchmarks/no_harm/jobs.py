@@ -63,10 +63,13 @@ def _build_variables(folder: Path, shape: Shape) -> dict[str, str]:
 
 def _run_job(folder: Path, program: str, script: str, shape: Shape, spec: Mapping[str, Any]) -> list[str]:
     """Run the job, and return the signs that it was disturbed or not fully protected."""
-    recovery = {"resumeLoops": program == "loop", "snapshotEverySteps": None}
+    recovery = {"resumeLoops": program == "loop"}
     saved_steps = set()
     variables = _build_variables(folder, shape)
-    with redirect_stdout(None), LocalRun(folder, ["python", script], env=variables, recovery=recovery, **spec) as run:
+    with (
+        redirect_stdout(None),
+        LocalRun(folder, ["python", script], env=variables, recovery=recovery, snapshot_steps=None, **spec) as run,
+    ):
 
         def has_ended() -> bool:
             saved_steps.update(int(p.name[5:]) for p in run.job_dir.glob("checkpoints/call-0001/step-" + "[0-9]" * 8))

@@ -63,9 +63,16 @@ def start_job(name: str, folder: Path) -> AbstractContextManager[Any]:
     """Start the script on two ranks. disttrain has its default settings, except for a failure budget that lasts."""
     folder.mkdir()
     if name == OURS:
-        recovery = {"resumeLoops": True, "snapshotEverySteps": None, "budget": {"failures": 1000}}
+        recovery = {"resumeLoops": True, "budget": {"failures": 1000}}
         checkpoint = {"volume": {"size": "10Gi"}}
-        return LocalRun(folder, ["python", SCRIPT, str(folder)], workers=2, checkpoint=checkpoint, recovery=recovery)
+        return LocalRun(
+            folder,
+            ["python", SCRIPT, str(folder)],
+            workers=2,
+            checkpoint=checkpoint,
+            recovery=recovery,
+            snapshot_steps=None,
+        )
     options = ["--standalone", "--nproc-per-node=2", "--max-restarts=1000", "--monitor-interval=0.1"]
     argv = ["-m", "torch.distributed.run", *options, SCRIPT, str(folder)]
     return run_python(argv, build_environment(SEPARATE_STORES), folder / "torchrun.log")

@@ -75,7 +75,7 @@ def lose_pod(folder: Path, program: Sequence[str], digests: Mapping[int, str]) -
     (hold := folder / f"hold-{KILL_STEP + 1}").touch()
     with sample_memory() as memory, redirect_stdout(None), LocalRun(
         folder, ["python", *program], workers=RANKS, checkpoint={"volume": {"size": "50Gi"}, "everySteps": 1000},
-        recovery={"resumeLoops": True, "snapshotEverySteps": EVERY_STEPS},
+        recovery={"resumeLoops": True}, snapshot_steps=EVERY_STEPS,
     ) as run:  # fmt: skip
         run.wait_until(lambda: len(read_steps(run)) == KILL_STEP, TIMEOUT_SECONDS)
         time.sleep(5)  # The snapshot must have reached the buddy.

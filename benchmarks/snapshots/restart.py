@@ -42,7 +42,7 @@ def start_job(folder: Path, *arguments: str, **recovery: Any) -> Iterator[LocalR
     model = download_model()
     with redirect_stdout(None), LocalRun(
         folder, ["python", str(SCRIPT), model, *arguments], workers=RANKS, checkpoint={"volume": {"size": "10Gi"}},
-        recovery={"budget": {"failures": 1000}, "snapshotEverySteps": None, **recovery},
+        recovery={"budget": {"failures": 1000}, **recovery}, snapshot_steps=None,
     ) as run:  # fmt: skip
         yield run
 

@@ -38,7 +38,7 @@ def _run_job(folder: Path, program: Sequence[str]) -> Sample:
     snapshot = {}
     deadline = time.monotonic() + _TIMEOUT_SECONDS
     cli = ["--workers=2", "--resume-loops", "--", "python", *program]
-    with redirect_stdout(None), LocalRun(folder, env=_ENV, cli=cli) as run:
+    with redirect_stdout(None), LocalRun(folder, env=_ENV, cli=cli, snapshot_steps=None) as run:
         while run.exit_code is None and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
             snapshot = run.status.get("recovery", {}).get("snapshot") or snapshot

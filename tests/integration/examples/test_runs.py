@@ -109,13 +109,13 @@ def test_ddp_example_learns_under_torchrun() -> None:
 def test_pipeline_example_recovers_and_exports(tmp_path: Path) -> None:
     command = [str(ROOT / "examples/pipeline/train.py"), "--steps=600"]
     expected = re.findall(r"weights sha256:(\w+)", torchrun(*command))[0]
-    recovery = {"resumeLoops": True, "snapshotEverySteps": None}
-    with LocalRun(tmp_path, ["python", *command], workers=2, recovery=recovery) as run:
+    recovery = {"resumeLoops": True}
+    with LocalRun(tmp_path, ["python", *command], workers=2, recovery=recovery, snapshot_steps=None) as run:
         run.wait_for_log("step 100, loss")
         run.kill_worker(1)
         job = run.wait()
     assert job["status"]["recovery"]["last"]["method"] == "Memory"
-    assert_restored(job)
+    assert_restored(job, repeated_steps=0)  # Only the last stage has losses, and they were lost with its pod.
     assert expected in run.log
 
     subprocess.run([*CLI, "export", str(run.job_dir), str(tmp_path / "model")], env=build_environment(), check=True)

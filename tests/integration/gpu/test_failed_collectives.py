@@ -18,7 +18,7 @@ pytestmark = pytest.mark.torch
 def test_no_snapshot_follows_a_failed_collective(gpus, program):
     """The watchdog releases both ranks long before it ends them, so they reach a sync point with wrong weights."""
     env = {"SIMGPU_WATCHDOG_SECONDS": "3", "SIMGPU_TEARDOWN_SECONDS": "100"}
-    run = gpus.run(program, "failed-gradients:0:6 failed-gradients:1:6", env=env, **ONE_POD)
+    run = gpus.run(program, "failed-gradients:0:6 failed-gradients:1:6", env=env, snapshot_steps=1, **ONE_POD)
     assert list_restored_snapshots(run.log) == [6]
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))
     # A task starts another collective before its snapshot, which raises.
@@ -26,7 +26,7 @@ def test_no_snapshot_follows_a_failed_collective(gpus, program):
 
 
 def test_ranks_that_the_watchdog_ends_recover_from_memory(gpus):
-    run = gpus.run("own_loop", "deadlock:1:27 short-timeout", recovery={"snapshotEverySteps": 5}, **ONE_POD)
+    run = gpus.run("own_loop", "deadlock:1:27 short-timeout", snapshot_steps=5, **ONE_POD)
     assert "Watchdog caught collective operation timeout" in run.log
     assert list_restored_snapshots(run.log) == [25]
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed("own_loop"))
@@ -45,7 +45,7 @@ def test_ranks_that_the_watchdog_ends_recover_from_memory(gpus):
     ids=["own_loop", "hf_trainer", "lightning_fit", "task"],
 )
 def test_buffers_and_metrics_are_intact(gpus, program, faults, steps):
-    run = gpus.run(program, faults)
+    run = gpus.run(program, faults, snapshot_steps=1)
     expected = gpus.run_undisturbed(program)
     assert parse_results(run.log) == parse_results(expected)
     assert parse_evaluations(run.log) == parse_evaluations(expected)
@@ -55,12 +55,12 @@ def test_buffers_and_metrics_are_intact(gpus, program, faults, steps):
 @pytest.mark.more
 @pytest.mark.parametrize("program", ["own_loop", "hf_trainer", "lightning_fit", "task"])
 def test_snapshot_is_stored_if_peer_dies_during_stop(gpus, program):
-    with gpus.start(program, "die-on-sigterm:1:6") as run:
+    with gpus.start(program, "die-on-sigterm:1:6", snapshot_steps=1) as run:
         run.wait_for_log("waiting for SIGTERM")
         run.process.send_signal(signal.SIGINT)
         run.process.wait(120)
     assert "snapshot of step 6 are stored" in run.log
-    with gpus.start(program) as rerun:
+    with gpus.start(program, snapshot_steps=1) as rerun:
         rerun.wait()
     assert "restored from step 6," in rerun.log
     assert parse_results(rerun.log) == parse_results(gpus.run_undisturbed(program))

@@ -21,7 +21,7 @@ def assert_recovered_from_memory(gpus, program, run, failure_class, count=1):
 
 @pytest.mark.parametrize("program", ["own_loop", *more("task", "hf_trainer", "lightning_fit")])
 def test_deadlock_recovers_from_memory(gpus, program):
-    run = gpus.run(program, "deadlock:1:7", recovery={"hangTimeoutSeconds": 5, "snapshotEverySteps": 3}, **ONE_POD)
+    run = gpus.run(program, "deadlock:1:7", recovery={"hangTimeoutSeconds": 5}, snapshot_steps=3, **ONE_POD)
     assert run.status["recovery"]["last"]["class"] == "Hang"
     assert list_restored_snapshots(run.log) == [6]
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))
@@ -29,13 +29,19 @@ def test_deadlock_recovers_from_memory(gpus, program):
 
 @pytest.mark.more
 def test_frozen_rank_is_replaced(gpus):
-    assert_recovered_from_memory(gpus, "task", gpus.run("task", "freeze"), "Hang")
+    assert_recovered_from_memory(gpus, "task", gpus.run("task", "freeze", snapshot_steps=1), "Hang")
 
 
 @pytest.mark.more
 @pytest.mark.parametrize("program", ["own_loop", "hf_trainer"])
 def test_rank_with_stuck_device_is_replaced(gpus, program):
-    run = gpus.run(program, "stuck-device", env={"TORCH_FR_BUFFER_SIZE": "2000"}, recovery={"hangTimeoutSeconds": 5})
+    run = gpus.run(
+        program,
+        "stuck-device",
+        env={"TORCH_FR_BUFFER_SIZE": "2000"},
+        recovery={"hangTimeoutSeconds": 5},
+        snapshot_steps=1,
+    )
     assert_recovered_from_memory(gpus, program, run, "Hang")
     cause = "the other ranks wait for rank 1 in "
     assert cause in run.status["recovery"]["last"]["cause"]
@@ -45,7 +51,7 @@ def test_rank_with_stuck_device_is_replaced(gpus, program):
 @pytest.mark.more
 def test_timeout_of_script_ends_wait_for_stuck_device(gpus):
     """The job has not opted in to hang recovery."""
-    run = gpus.run("hf_trainer", "stuck-device short-timeout")
+    run = gpus.run("hf_trainer", "stuck-device short-timeout", snapshot_steps=1)
     assert run.status["recovery"]["count"] == 1
     assert list_restored_snapshots(run.log) == [8]
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed("hf_trainer"))
@@ -55,7 +61,7 @@ def test_timeout_of_script_ends_wait_for_stuck_device(gpus):
 @pytest.mark.more
 @pytest.mark.parametrize("program", ["own_loop", "task", "hf_trainer", "lightning_fit"])
 def test_slow_connect_is_no_hang(gpus, program):
-    run = gpus.run(program, "kill", env={"SIMGPU_CONNECT_SECONDS": "35"}, timeout=240)
+    run = gpus.run(program, "kill", env={"SIMGPU_CONNECT_SECONDS": "35"}, timeout=240, snapshot_steps=1)
     assert_recovered_from_memory(gpus, program, run, "Signal")
 
 
@@ -63,7 +69,7 @@ def test_slow_connect_is_no_hang(gpus, program):
 @pytest.mark.more
 @pytest.mark.parametrize("program", ["own_loop", "hf_trainer"])
 def test_peer_dies_while_connecting(gpus, program):
-    with gpus.start(program, "block-connect:0:2 kill") as run:
+    with gpus.start(program, "block-connect:0:2 kill", snapshot_steps=1) as run:
         run.wait_for_log("connecting forever")
         run.kill_rank(1)
         run.wait()

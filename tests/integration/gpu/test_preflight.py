@@ -57,14 +57,16 @@ def network():
 @pytest.mark.parametrize("devices", [1, pytest.param(2, marks=pytest.mark.more)])
 def test_wrong_device_is_replaced(tmp_path, devices):
     env = with_node_faults(build_gpu_environment(2 * devices), tmp_path, "wrong none")
-    with LocalRun(tmp_path, env=env, cli=["--preflight", "--name", "job", "--workers", "2", "--", "true"]) as run:
+    with LocalRun(
+        tmp_path, env=env, cli=["--preflight", "--name", "job", "--workers", "2", "--", "true"], snapshot_steps=None
+    ) as run:
         assert_replaced(run, f"GPU {devices - 1}: a matrix product had a wrong result")
 
 
 @pytest.mark.more
 def test_slow_link_is_replaced(tmp_path, network):
     env = with_node_faults(build_environment({"TEST_NETWORK": network}), tmp_path, "slow-link none")
-    with LocalRun(tmp_path, ["true"], env=env, workers=3, preflight={}) as run:
+    with LocalRun(tmp_path, ["true"], env=env, workers=3, preflight={}, snapshot_steps=1) as run:
         assert_replaced(run, "the all-reduce with healthy pods took")
 
 
@@ -80,7 +82,9 @@ def test_slow_link_is_replaced(tmp_path, network):
 def test_snapshot_is_kept_during_checks(gpus, tmp_path, program, fault, finding):
     env = with_node_faults(build_gpu_environment(), tmp_path, f"none {fault} none")
     recovery = {"timeoutSeconds": 45, "hangTimeoutSeconds": 45}  # Shorter than two rounds that hang.
-    with gpus.start(program, "ecc", env=env, preflight={"timeoutSeconds": 25}, recovery=recovery) as run:
+    with gpus.start(
+        program, "ecc", env=env, preflight={"timeoutSeconds": 25}, recovery=recovery, snapshot_steps=1
+    ) as run:
         assert_replaced(run, finding)
     assert run.status["recovery"]["last"]["source"] == "memory"
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))

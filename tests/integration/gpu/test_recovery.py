@@ -16,17 +16,17 @@ pytestmark = pytest.mark.torch
 PROGRAMS = ["own_loop", "task", "hf_trainer", "lightning_fit"]
 
 
-def assert_exact_recovery(run, undisturbed: str) -> None:
+def assert_exact_recovery(run, undisturbed: str, *, repeated_steps: int) -> None:
     assert parse_results(run.log) == parse_results(undisturbed)
     assert parse_evaluations(run.log) == parse_evaluations(undisturbed) != set()
     assert run.status["recovery"]["last"]["source"] == "memory"
-    assert_restored(run.job)
+    assert_restored(run.job, repeated_steps=repeated_steps)
 
 
 @pytest.mark.parametrize("program", chosen(PROGRAMS, "hf_trainer"))
 def test_killed_rank_recovers_exactly(gpus, program):
-    run = gpus.run(program, "kill:1:7", recovery={"snapshotEverySteps": 3}, **ONE_POD)
-    assert_exact_recovery(run, gpus.run_undisturbed(program))
+    run = gpus.run(program, "kill:1:7", snapshot_steps=3, **ONE_POD)
+    assert_exact_recovery(run, gpus.run_undisturbed(program), repeated_steps=0)
     assert (run.status["attempts"], run.status["recovery"]["last"]["restoredStep"]) == (1, 6)
 
 
@@ -34,29 +34,31 @@ def test_killed_rank_recovers_exactly(gpus, program):
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_three_ranks_recover_exactly(gpus, program):
     layout = {"workers": 1, "processesPerWorker": 3}
-    run = gpus.run(program, "kill:2:3 kill-rank-zero:0:6", **layout)
-    assert_exact_recovery(run, gpus.run_undisturbed(program, **layout))
+    run = gpus.run(program, "kill:2:3 kill-rank-zero:0:6", snapshot_steps=1, **layout)
+    assert_exact_recovery(run, gpus.run_undisturbed(program, **layout), repeated_steps=0)
 
 
 @pytest.mark.more
 @pytest.mark.parametrize("program", ["own_loop", "task"])
 def test_two_ranks_per_pod_recover_exactly(gpus, program):
-    run = gpus.run(program, "kill:3:3 kill-rank-zero:0:6", processesPerWorker=2)
-    assert_exact_recovery(run, gpus.run_undisturbed(program, processesPerWorker=2))
+    run = gpus.run(program, "kill:3:3 kill-rank-zero:0:6", processesPerWorker=2, snapshot_steps=1)
+    assert_exact_recovery(run, gpus.run_undisturbed(program, processesPerWorker=2), repeated_steps=0)
 
 
 @pytest.mark.more
 def test_sharded_loop_restarts_from_memory(gpus):
-    options = {"workers": 1, "processesPerWorker": 2, "recovery": {"snapshotEverySteps": 5}}
-    run = gpus.run("own_loop", "fsdp kill:1:27", **options)
-    assert_exact_recovery(run, gpus.run_undisturbed("own_loop", "fsdp", **options))
+    options = {"workers": 1, "processesPerWorker": 2}
+    run = gpus.run("own_loop", "fsdp kill:1:27", snapshot_steps=5, **options)
+    assert_exact_recovery(run, gpus.run_undisturbed("own_loop", "fsdp", **options), repeated_steps=2)
     assert run.status["recovery"]["last"]["lostSteps"] == 2
 
 
 @pytest.mark.more
 def test_shrinking_and_growing_keeps_result(gpus):
     options = {"args": ["--dropout=0"], "env": {"TEST_STEPS": "200"}}
-    with gpus.start("task", "paced", workers=3, elastic={"minWorkers": 2, "maxWorkers": 3}, **options) as run:
+    with gpus.start(
+        "task", "paced", workers=3, elastic={"minWorkers": 2, "maxWorkers": 3}, snapshot_steps=1, **options
+    ) as run:
         run.wait_for_step(2)
         run.wait_for_log("with 3 ranks")
         run.kill_worker(1)
@@ -98,16 +100,18 @@ def test_fifty_random_faults_keep_result(gpus, program, interval):
     # Ranks in one pod share their imports.
     options = {"workers": 1, "processesPerWorker": 2, "env": {"TEST_STEPS": str(51 * interval)}}
     recovery = {"budget": {"failures": len(faults)}}
-    run = gpus.run(program, " ".join(["keep-last", *faults]), timeout=1200, recovery=recovery, **options)
-    assert_exact_recovery(run, gpus.run_undisturbed(program, "keep-last", **options))
+    run = gpus.run(
+        program, " ".join(["keep-last", *faults]), timeout=1200, recovery=recovery, snapshot_steps=1, **options
+    )
+    assert_exact_recovery(run, gpus.run_undisturbed(program, "keep-last", **options), repeated_steps=0)
     assert run.status["attempts"] == len(faults)
 
 
 @pytest.mark.more
 def test_fsdp_trainer_restarts_from_memory(gpus):
     script = SCRIPTS / "fsdp_faults.py"
-    run = gpus.run(script, env={"FAULTS": "1:1:7:rank 2:0:14:pod"}, recovery={"snapshotEverySteps": 4})
+    run = gpus.run(script, env={"FAULTS": "1:1:7:rank 2:0:14:pod"}, snapshot_steps=4)
     assert run.digests == parse_digests(gpus.run_undisturbed(script)) != {}
     last = run.status["recovery"]["last"]
     assert (last["method"], last["restoredStep"]) == ("Memory", 12)
-    assert_restored(run.job)
+    assert_restored(run.job, repeated_steps=3 + 2)

@@ -111,13 +111,13 @@ def bucket(tmp_path: Path, server: S3Server, monkeypatch: pytest.MonkeyPatch) ->
 def test_framework_survives_the_loss_of_all_pods(bucket: Bucket, script: str) -> None:
     is_trainer = script == "hf_trainer.py"
     command = with_fault("hang", 1, 35, script, *([] if is_trainer else ["--num-nodes", "2"]))
-    with bucket.start(command, env={"STEP_SECONDS": "0.1"}, recovery=NO_BUDGET) as run:
+    with bucket.start(command, env={"STEP_SECONDS": "0.1"}, recovery=NO_BUDGET, snapshot_steps=1) as run:
         run.wait_until(lambda: bucket.find("checkpoints/.*/manifest.json"))
         run.kill_worker(0, 1)
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
     assert status["recovery"]["last"]["restoredStep"] > 0
-    assert_restored(run.job)
+    assert_restored(run.job, repeated_steps=0)
     assert "SharedFolder" not in str(status)
     assert run.digests == reference_digests(script, *([] if is_trainer else ["--devices", "2"]))
     assert bucket.find("out/checkpoint-40/rng_state_1.pth" if is_trainer else r"out/.*\.ckpt")
@@ -129,7 +129,7 @@ def test_all_pods_load_the_best_model(bucket: Bucket) -> None:
     text = (SCRIPTS / "hf_trainer.py").read_text().replace("use_cpu", options)
     script = bucket.folder / "best.py"
     script.write_text(text.replace("train_dataset=", "eval_dataset=rows(16), train_dataset="))
-    with bucket.start(with_fault("kill", 0, 25, script)) as run:
+    with bucket.start(with_fault("kill", 0, 25, script), snapshot_steps=1) as run:
         assert run.wait()["status"]["recovery"]["last"]["method"] == "Memory"
     assert run.digests == reference_digests(script)
 
@@ -138,13 +138,13 @@ def test_pods_upload_their_own_shards(bucket: Bucket) -> None:
     script = bucket.folder / "wide.py"
     script.write_text((SCRIPTS / "sharded_trainer.py").read_text().replace(*WIDE_LAYERS))
     command = with_fault("hang", 1, 18, script, "fsdp-sharded")
-    with bucket.start(command, env={"STEP_SECONDS": "0.1"}, recovery=NO_BUDGET) as run:
+    with bucket.start(command, env={"STEP_SECONDS": "0.1"}, recovery=NO_BUDGET, snapshot_steps=1) as run:
         run.wait_until(lambda: bucket.find("checkpoints/.*/manifest.json"))
         committed = {name for path, _, names in os.walk(run.job_dir) if "/step-" in path for name in names}
         assert committed & {"__0_0.distcp", "__1_0.distcp"} == {"__0_0.distcp"}
         run.kill_worker(0, 1)
         assert run.wait()["status"]["recovery"]["last"]["restoredStep"] > 0
-    assert_restored(run.job)
+    assert_restored(run.job, repeated_steps=0)
     assert run.digests == reference_digests(script, "fsdp-sharded")
     assert bucket.find("out/.*/optimizer_0/__1_0.distcp") == [
         f"out/checkpoint-{step}/optimizer_0/__1_0.distcp" for step in (15, 20)
@@ -154,12 +154,14 @@ def test_pods_upload_their_own_shards(bucket: Bucket) -> None:
 @pytest.mark.parametrize("kind", ["fsdp", "ddp"])
 def test_loop_survives_the_loss_of_all_pods(bucket: Bucket, kind: str) -> None:
     command = ["python", str(SCRIPTS / "with_fault.py"), "none", "0", "0", str(SCRIPTS / "large_loop.py"), kind]
-    recovery = {"resumeLoops": True, "snapshotEverySteps": None, "spares": False}
-    with bucket.start(command, {"everySteps": 8}, env={"STEP_SECONDS": "0.3"}, recovery=recovery) as run:
+    recovery = {"resumeLoops": True, "spares": False}
+    with bucket.start(
+        command, {"everySteps": 8}, env={"STEP_SECONDS": "0.3"}, recovery=recovery, snapshot_steps=None
+    ) as run:
         run.wait_until(lambda: bucket.find("checkpoints/.*/manifest.json"))
         run.kill_worker(0, 1)
         assert run.wait()["status"]["recovery"]["last"]["restoredStep"] in (8, 16, 24)
-    assert_restored(run.job)
+    assert_restored(run.job, repeated_steps=0)
     assert run.digests == reference_digests("large_loop.py", kind)
 
 
@@ -167,7 +169,7 @@ def test_evicted_pods_upload_their_shards(bucket: Bucket) -> None:
     script = bucket.folder / "wide.py"
     script.write_text((SCRIPTS / "sharded_trainer.py").read_text().replace(*WIDE_LAYERS))
     command = with_fault("none", 0, 0, script, "fsdp-sharded")
-    with bucket.start(command, env={"STEP_SECONDS": "0.5"}, recovery=NO_BUDGET) as run:
+    with bucket.start(command, env={"STEP_SECONDS": "0.5"}, recovery=NO_BUDGET, snapshot_steps=1) as run:
         run.wait_for_step(1)
         run.kill_worker(0, 1, number=signal.SIGTERM)
         last = run.wait()["status"]["recovery"]["last"]
@@ -179,7 +181,7 @@ def test_sharded_result_waits_for_the_bucket(bucket: Bucket, server: S3Server) -
     gate = StepGate(bucket.folder, 6)
     spec = {"entrypoint": "support.tasks.basic:build", "strategy": {"parallelism": {"shard": "full"}}}
     args = ["--width=60000", "--steps=8", f"--gate-dir={bucket.folder}", "--trigger-steps=[6]"]
-    with bucket.start(args=args, processesPerWorker=2, recovery=NO_BUDGET, **spec) as run:
+    with bucket.start(args=args, processesPerWorker=2, recovery=NO_BUDGET, snapshot_steps=1, **spec) as run:
         gate.wait_for_rank()
         server.stop()
         gate.open()
@@ -196,21 +198,21 @@ def test_all_pods_load_the_best_shards(bucket: Bucket) -> None:
     text = text.replace("save_total_limit=2", "save_total_limit=1")
     script = bucket.folder / "best.py"
     script.write_text(text.replace("train_dataset=", "eval_dataset=rows[:8], train_dataset="))
-    with bucket.start(with_fault("none", 0, 0, script, "fsdp-sharded"), recovery=NO_BUDGET) as run:
+    with bucket.start(with_fault("none", 0, 0, script, "fsdp-sharded"), recovery=NO_BUDGET, snapshot_steps=1) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert run.digests == reference_digests(script, "fsdp-sharded")
     assert len({name.split("/")[1] for name in bucket.find("out/checkpoint-.*")}) == 1
 
 
 def test_all_ranks_find_the_checkpoint_of_a_plain_script(bucket: Bucket) -> None:
-    with bucket.start(with_fault("kill", 1, 25, "ddp_loop.py", "--resume")) as run:
+    with bucket.start(with_fault("kill", 1, 25, "ddp_loop.py", "--resume"), snapshot_steps=1) as run:
         assert run.wait()["status"]["recovery"]["last"]["restoredStep"] == 20
     assert run.digests == reference_digests("ddp_loop.py")
 
 
 @pytest.mark.parametrize("options", ["", "--one-folder"])
 def test_kill_in_dcp_save_resumes_in_all_pods(bucket: Bucket, options: str) -> None:
-    with bucket.start(with_fault("kill-save", 1, 45, "fsdp_loop.py", *options.split())) as run:
+    with bucket.start(with_fault("kill-save", 1, 45, "fsdp_loop.py", *options.split()), snapshot_steps=1) as run:
         status = run.wait()["status"]
     assert (status["state"], status["recovery"]["last"]["restoredStep"]) == ("Succeeded", 5)
     assert "ConflictingFiles" not in str(status)
@@ -220,7 +222,7 @@ def test_kill_in_dcp_save_resumes_in_all_pods(bucket: Bucket, options: str) -> N
 
 def test_evicted_pod_loses_no_output(bucket: Bucket) -> None:
     (bucket.folder / "slow").touch()
-    with bucket.start_script(APPENDING_LOOP, recovery=NO_BUDGET) as run:
+    with bucket.start_script(APPENDING_LOOP, recovery=NO_BUDGET, snapshot_steps=1) as run:
         run.wait_for_step(5)
         run.kill_worker(0, number=signal.SIGTERM)
         run.wait_until(lambda: run.status["incarnation"] > 1)
@@ -232,7 +234,7 @@ def test_evicted_pod_loses_no_output(bucket: Bucket) -> None:
 
 def test_conflicting_files_are_reported(bucket: Bucket) -> None:
     script = APPENDING_LOOP.replace("steps-{rank}", "steps").replace("print(step,", "print(rank,")
-    with bucket.start_script(script) as run:
+    with bucket.start_script(script, snapshot_steps=1) as run:
         assert run.wait()["status"]["checkpoint"]["uploaded"]
     assert run.warning("Files")["reason"] == "ConflictingFiles"
 
@@ -243,7 +245,9 @@ def test_conflicting_files_are_reported(bucket: Bucket) -> None:
     ids=["name", "glob"],
 )
 def test_stale_read_fails_job(bucket: Bucket, save: str, load: str, name: str) -> None:
-    with bucket.start_script(SHARED_DIRECTORY_LOOP + LOAD_AFTER_BARRIER.format(save=save, load=load)) as run:
+    with bucket.start_script(
+        SHARED_DIRECTORY_LOOP + LOAD_AFTER_BARRIER.format(save=save, load=load), snapshot_steps=1
+    ) as run:
         assert run.wait()["status"]["incarnation"] == 2
     failed = run.condition("Failed")
     assert (failed["reason"], run.exit_code) == ("StaleFile", 1)
@@ -252,7 +256,7 @@ def test_stale_read_fails_job(bucket: Bucket, save: str, load: str, name: str) -
 
 def test_shared_folder_is_reported_while_job_runs(bucket: Bucket) -> None:
     go = bucket.folder / "go"
-    with bucket.start_script(SHARED_DIRECTORY_LOOP + MERGE_AFTER_BARRIER, env={"GO": str(go)}) as run:
+    with bucket.start_script(SHARED_DIRECTORY_LOOP + MERGE_AFTER_BARRIER, env={"GO": str(go)}, snapshot_steps=1) as run:
         assert "write into parts" in run.wait_until(lambda: run.warning("Files"))["message"]
         go.touch()
         run.wait()
@@ -266,7 +270,7 @@ def test_pod_losses_never_mix_steps(bucket: Bucket, form: str) -> None:
     arguments = ["--format", form, "--steps", "3000"]
     command = ["python", str(SCRIPTS / "sharded_saves.py"), "--output-dir", OUT, *arguments]
     (bucket.folder / "slow").touch()
-    with bucket.start(command, recovery=NO_BUDGET) as run:
+    with bucket.start(command, recovery=NO_BUDGET, snapshot_steps=1) as run:
         for _ in range(10):
             saves = run.log.count("saving rank=0") + generator.randint(1, 4)
             run.wait_until(lambda saves=saves: run.log.count("saving rank=0") >= saves)
@@ -293,7 +297,7 @@ def test_sharded_task_survives_the_loss_of_all_pods(bucket: Bucket) -> None:
     spec = {"entrypoint": "support.tasks.basic:build", "strategy": {"parallelism": {"shard": "full"}}}
     wide = ["--width=30000"]  # Each pod then uploads its own shard.
     args = [*wide, f"--gate-dir={bucket.folder}", "--trigger-steps=[6]"]
-    with bucket.start(checkpoint={"everySteps": 4, "async": False}, args=args, **spec) as run:
+    with bucket.start(checkpoint={"everySteps": 4, "async": False}, args=args, snapshot_steps=1, **spec) as run:
         gate.wait_for_rank()
         run.wait_until(lambda: bucket.find("checkpoints/.*/manifest.json"))
         run.kill_worker(0, 1)
@@ -302,7 +306,7 @@ def test_sharded_task_survives_the_loss_of_all_pods(bucket: Bucket) -> None:
         gate.open()
         assert run.wait()["status"]["recovery"]["last"]["restoredStep"] == 4
     recovered = read_result()
-    with bucket.start(checkpoint={"everySteps": 4, "resume": "Never"}, args=wide, **spec) as run:
+    with bucket.start(checkpoint={"everySteps": 4, "resume": "Never"}, args=wide, snapshot_steps=1, **spec) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert len(recovered) == 2
     assert read_result() == recovered
@@ -310,7 +314,7 @@ def test_sharded_task_survives_the_loss_of_all_pods(bucket: Bucket) -> None:
 
 def test_best_checkpoint_stays_in_the_bucket(bucket: Bucket) -> None:
     spec = {"entrypoint": "support.tasks.basic:build_worsening", "evaluation": {"everySteps": 4, "metric": "evalLoss"}}
-    with bucket.start(checkpoint={"everySteps": 2, "keep": 1}, workers=1, **spec) as run:
+    with bucket.start(checkpoint={"everySteps": 2, "keep": 1}, workers=1, snapshot_steps=1, **spec) as run:
         best = run.wait()["status"]["progress"]["best"]["step"]
     assert bucket.find(".*/manifest.json") == [f"checkpoints/step-{step:08d}/manifest.json" for step in (best, 24)]
 
@@ -318,7 +322,7 @@ def test_best_checkpoint_stays_in_the_bucket(bucket: Bucket) -> None:
 def test_job_waits_until_its_result_is_stored(bucket: Bucket, server: S3Server) -> None:
     line = 'echo started; until [ -e go ]; do sleep 0.1; done; echo model > "$DISTTRAIN_JOB_DIR/result"'
     server.stop()
-    with bucket.start(["sh", "-c", line], workers=1, recovery=NO_BUDGET) as run:
+    with bucket.start(["sh", "-c", line], workers=1, recovery=NO_BUDGET, snapshot_steps=1) as run:
         run.wait_until(lambda: run.warning("RemoteCopy").get("reason") == "RemoteUnreachable")
         server.start()
         run.wait_for_log(r"\] started")
@@ -333,7 +337,7 @@ def test_job_waits_until_its_result_is_stored(bucket: Bucket, server: S3Server) 
 
 
 def test_read_only_credentials_fail_once(bucket: Bucket) -> None:
-    with bucket.start(["echo", "started"], workers=1, env={"AWS_ACCESS_KEY_ID": "reader"}) as run:
+    with bucket.start(["echo", "started"], workers=1, env={"AWS_ACCESS_KEY_ID": "reader"}, snapshot_steps=1) as run:
         assert run.wait()["status"]["incarnation"] == 1
     assert "AccessDenied" in run.condition("Failed")["message"]
     assert "] started" not in run.log

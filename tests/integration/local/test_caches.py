@@ -87,7 +87,7 @@ def test_replacement_pod_gets_caches(tmp_path: Path, hub: tuple[str, list[str]],
     variables = {name: cache / path.relative_to(paths.CACHE_HOME) for name, path in paths.CACHE_DIRECTORIES.items()}
     variables |= {env.POD_CACHE: cache, "HF_HOME": cache / "huggingface", "CXX": tmp_path / "g++"}
     settings = {name: str(path) for name, path in variables.items()} | {"HF_ENDPOINT": address, "HF_HUB_OFFLINE": "0"}
-    with LocalRun(tmp_path, ["python", "train.py", *compiled], env=settings, workers=1) as run:
+    with LocalRun(tmp_path, ["python", "train.py", *compiled], env=settings, workers=1, snapshot_steps=1) as run:
         for name in (*compiled, "torch/hub", "huggingface/hub"):
             run.wait_for_log(f"copied .* of the {name} cache", timeout=280)
         assert not any(b"hf_private" in path.read_bytes() for path in (run.job_dir / paths.CACHES).iterdir())

@@ -37,7 +37,7 @@ def build_overlay_environment(arguments: str) -> dict[str, str]:
     return {"PYTHONPATH": f"{ensure_overlay('libraries')}{os.pathsep}{build_environment()['PYTHONPATH']}"}
 
 
-def run_with_faults(folder: Path, arguments: str, faults: str, interval: int = 1) -> LocalRun:
+def run_with_faults(folder: Path, arguments: str, faults: str, *, snapshot_steps: int) -> LocalRun:
     # For the script itself, the fork server would import the libraries of all cases.
     imports = [line for word, line in IMPORTS.items() if word in arguments.split()]
     start = f"runpy.run_path({str(SCRIPTS / SCRIPT)!r}, run_name='__main__')"
@@ -45,8 +45,15 @@ def run_with_faults(folder: Path, arguments: str, faults: str, interval: int = 1
     command = ["python", folder / "main.py", "--output-dir", OUT, *arguments.split()]
     env = {"FAULTS": faults, **build_overlay_environment(arguments)}
     recovery = {"budget": {"failures": 20}, "spares": False, "resumeLoops": arguments.startswith("loop")}
-    recovery["snapshotEverySteps"] = interval
-    with LocalRun(folder, command, env=env, checkpoint={"everySteps": 5}, recovery=recovery, **ONE_POD) as run:
+    with LocalRun(
+        folder,
+        command,
+        env=env,
+        checkpoint={"everySteps": 5},
+        recovery=recovery,
+        snapshot_steps=snapshot_steps,
+        **ONE_POD,
+    ) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert set(re.findall(r"fault: (\S+)", run.log)) == set(faults.split())
     return run
@@ -71,13 +78,13 @@ def run_with_faults(folder: Path, arguments: str, faults: str, interval: int = 1
     ],
 )
 def test_failures_do_not_change_the_batches(tmp_path, arguments):
-    run = run_with_faults(tmp_path, arguments, FAULTS)
+    run = run_with_faults(tmp_path, arguments, FAULTS, snapshot_steps=1)
     assert run.digests == reference_digests(SCRIPT, *arguments.split(), env=build_overlay_environment(arguments))
     assert run.status["progress"]["step"] == 48
     assert re.findall(r"resuming at step (\d+) from a snapshot", run.log) == ["6", "16", "22", "25"]
     assert re.findall(r"restored from step (\d+)", run.log) == ["35"]
     condition = run.condition("RecoveryExact")
-    assert_restored(run.job)
+    assert_restored(run.job, repeated_steps=3)
     assert "data position" in condition["message"]
     assert "number of steps" in condition["message"]
 
@@ -102,7 +109,7 @@ def test_failures_do_not_change_the_batches(tmp_path, arguments):
     ],
 )
 def test_workers_continue_without_reading_again(tmp_path, arguments):
-    run = run_with_faults(tmp_path, arguments, "1:28 0:34", interval=5)
+    run = run_with_faults(tmp_path, arguments, "1:28 0:34", snapshot_steps=5)
     assert run.digests == reference_digests(SCRIPT, *arguments.split())
     assert re.findall(r"resuming at step (\d+)", run.log) == ["25", "30"]
     assert "batches again" not in run.log
@@ -114,18 +121,18 @@ def test_workers_continue_without_reading_again(tmp_path, arguments):
 def test_recovery_in_an_epoch_without_validation(tmp_path, options):
     arguments = "lightning generators --loader-workers 1 --persistent --plain --evaluate"
     arguments += f" --epochs 4 --validation-epochs 2 {options}"
-    run = run_with_faults(tmp_path, arguments, "1:37 0:72 pod:83", interval=5)
+    run = run_with_faults(tmp_path, arguments, "1:37 0:72 pod:83", snapshot_steps=5)
     assert re.findall(r"resuming at step (\d+) from a snapshot", run.log) == ["35", "70"]
     assert re.findall(r"restored from step (\d+)", run.log) == ["80"]
     assert run.digests == reference_digests(SCRIPT, *arguments.split())
-    assert_restored(run.job)
+    assert_restored(run.job, repeated_steps=2 + 2 + 3)
 
 
 @pytest.mark.more
 @pytest.mark.parametrize("loop", ["trainer", "lightning"])
 def test_workers_of_an_unfinished_evaluation_are_reported(tmp_path, loop):
     arguments = f"{loop} generators --loader-workers 1 --persistent --plain --evaluate --evaluation-batches 1"
-    condition = run_with_faults(tmp_path, arguments, "1:23", interval=5).condition("RecoveryExact")
+    condition = run_with_faults(tmp_path, arguments, "1:23", snapshot_steps=5).condition("RecoveryExact")
     assert condition["status"] == "Unknown"
     assert re.search(r"the persistent workers of \S+validation", condition["message"])
     assert ("val_dataloaders[0]" in condition["message"]) == (loop == "lightning")
@@ -133,9 +140,9 @@ def test_workers_of_an_unfinished_evaluation_are_reported(tmp_path, loop):
 
 def test_stream_that_the_script_has_resumed_goes_to_the_snapshot(tmp_path):
     script = "resumed_stream.py"
-    recovery = {"resumeLoops": True, "snapshotEverySteps": 7}
+    recovery = {"resumeLoops": True}
     command = ["python", SCRIPTS / script, "--output-dir", OUT, "--fault", "18"]
-    with LocalRun(tmp_path, command, recovery=recovery, **ONE_POD) as run:
+    with LocalRun(tmp_path, command, recovery=recovery, snapshot_steps=7, **ONE_POD) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert run.digests == reference_digests(script)
     assert re.findall(r"resuming at step (\d+)", run.log) == ["14"]
@@ -148,7 +155,7 @@ def test_stream_that_the_script_has_resumed_goes_to_the_snapshot(tmp_path):
     ("source", "step", "message"), [("clock", 48, "the data position"), ("shrinking", 32, "epoch 2 had no batches")]
 )
 def test_difference_is_reported(tmp_path, loop, source, step, message):
-    run = run_with_faults(tmp_path, f"{loop} {source} --plain", "1:22")
+    run = run_with_faults(tmp_path, f"{loop} {source} --plain", "1:22", snapshot_steps=1)
     assert run.status["progress"]["step"] == step
     assert run.condition("RecoveryExact")["status"] == "False"
     assert message in run.condition("RecoveryExact")["message"]

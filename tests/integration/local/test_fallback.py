@@ -74,7 +74,7 @@ def start(folder: Path, faults: Faults, groups: str = "one-group", **spec: Any) 
     (folder / "train.py").write_text(SCRIPT)
     encoded = json.dumps({" ".join(map(str, key)): fault for key, fault in faults.items()})
     spec = {"workers": 2, "checkpoint": {"everySteps": 5, "keep": 1, "async": False}, **spec}
-    return LocalRun(folder, ["python", str(folder / "train.py"), encoded, groups], **spec)
+    return LocalRun(folder, ["python", str(folder / "train.py"), encoded, groups], snapshot_steps=1, **spec)
 
 
 def wait_for_result(run: LocalRun) -> dict[str, Any]:
@@ -140,7 +140,7 @@ def disturb_trainer_recovery(folder: Path, method: str, fault: str, **spec: Any)
     """Kill a rank, let rank 1 sleep or wait in a method of the Trainer in incarnation 2, and return the recovery."""
     (folder / "disturb.py").write_text(DISTURB_RECOVERY)
     command = ["python", str(folder / "disturb.py"), method, fault, *with_fault("kill", 1, 25, "hf_trainer.py")[1:]]
-    with LocalRun(folder, command, **spec) as run:
+    with LocalRun(folder, command, snapshot_steps=1, **spec) as run:
         last: dict[str, Any] = run.wait()["status"]["recovery"]["last"]
     assert run.digests == reference_digests("hf_trainer.py", ranks=2)
     return last
@@ -166,7 +166,7 @@ def test_task_restarts_after_failed_checks(tmp_path: Path) -> None:
     gate = StepGate(tmp_path, 6)
     args = ["--fault=weights", f"--gate-dir={tmp_path}", "--trigger-steps=[6]"]
     spec = {"workers": 1, "processesPerWorker": 2, "checkpoint": {"everySteps": 4, "async": False}}
-    with LocalRun(tmp_path, entrypoint="support.tasks.lossy:build", args=args, **spec) as run:
+    with LocalRun(tmp_path, entrypoint="support.tasks.lossy:build", args=args, snapshot_steps=1, **spec) as run:
         gate.wait_for_rank()
         run.kill_rank(1)
         gate.open()
@@ -191,7 +191,7 @@ def test_snapshot_is_stored_when_an_earlier_call_trains_again(tmp_path: Path) ->
     second = training.replace("    optimizer.zero_grad()", f"{LOSE_FIRST_RESULT}    optimizer.zero_grad()")
     (tmp_path / "train.py").write_text(f"{set_up}model = {training}model = {second}")
     with LocalRun(
-        tmp_path, ["python", "train.py", "{}", "one-group"], checkpoint={"everySteps": 100}, **ONE_POD
+        tmp_path, ["python", "train.py", "{}", "one-group"], checkpoint={"everySteps": 100}, snapshot_steps=1, **ONE_POD
     ) as run:
         wait_for_result(run)
     assert "snapshot of step 7 are stored" in run.log

@@ -20,7 +20,7 @@ def test_interrupted_save_is_undone_only_if_loaded_files_differ(tmp_path: Path, 
     kills = ("10:optimizer-0.pt", "15:optimizer-1.pt", "15:samples.pt")
     command = with_fault("none", 0, 0, "several_files.py", "--writer", writer, "--kill", *kills)
     with LocalRun(
-        tmp_path, command, workers=2, recovery={"rules": [{"onReason": "Signal", "action": "Ignore"}]}
+        tmp_path, command, workers=2, recovery={"rules": [{"onReason": "Signal", "action": "Ignore"}]}, snapshot_steps=1
     ) as run:
         job = run.wait()
     assert run.digests == reference_digests("several_files.py")
@@ -34,7 +34,7 @@ def test_interrupted_save_is_undone_only_if_loaded_files_differ(tmp_path: Path, 
 @pytest.mark.more
 def test_save_without_room_for_backups_fails_once(tmp_path: Path) -> None:
     command = with_fault("none", 0, 0, "several_files.py", "--no-room", "--kill", "15:optimizer-0.pt")
-    with LocalRun(tmp_path, command, workers=2) as run:
+    with LocalRun(tmp_path, command, workers=2, snapshot_steps=1) as run:
         failed = find_condition(run.wait(), "Failed")
     assert failed["reason"] == "InexactRecovery"
     assert "out/model.pt is from a later step than" in failed["message"]
@@ -49,7 +49,9 @@ def test_deepspeed_resumes(
     tmp_path: Path, fault: str, at: int, arguments: tuple[str, ...], lost: tuple[int, ...]
 ) -> None:
     env = {"PYTHONPATH": f"{ensure_overlay('deepspeed')}{os.pathsep}{build_environment()['PYTHONPATH']}"}
-    with LocalRun(tmp_path, with_fault(fault, 1, at, "zero_loop.py", *arguments), workers=2, env=env) as run:
+    with LocalRun(
+        tmp_path, with_fault(fault, 1, at, "zero_loop.py", *arguments), workers=2, env=env, snapshot_steps=1
+    ) as run:
         status = run.wait()["status"]
     assert run.digests == reference_digests("zero_loop.py", env=env)
     assert status["progress"]["step"] == 20

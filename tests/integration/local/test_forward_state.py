@@ -18,7 +18,9 @@ def run_job(folder, loop, env):
     if loop == "task":
         program = {"entrypoint": "support.scripts.forward_state:build"}
     checkpoint = {"everySteps": 3, "async": False}
-    with LocalRun(folder, env=env, workers=1, processesPerWorker=2, checkpoint=checkpoint, **program) as run:
+    with LocalRun(
+        folder, env=env, workers=1, processesPerWorker=2, checkpoint=checkpoint, snapshot_steps=1, **program
+    ) as run:
         return run.wait(), run.log
 
 
@@ -46,7 +48,7 @@ def test_every_kind_of_state_is_restored(tmp_path, loop, device):
     assert read_last_steps(log) == read_last_steps(reference)
     if is_unchanged_script:
         assert job["status"]["instrumentation"]["integration"] == loop.capitalize()
-    assert_restored(job)
+    assert_restored(job, repeated_steps=0)
 
 
 @pytest.mark.more
@@ -58,4 +60,4 @@ def test_state_of_an_fsdp_model_is_restored(tmp_path):
     # FSDP drops what a forward pass writes to a gathered parameter.
     assert [line.partition(" loss")[0] for line in read_last_steps(log).values()] == ["[12, 12, 1, 12]"] * 2
     assert read_last_steps(log) == read_last_steps(run_reference("forward_state.py", "fsdp"))
-    assert_restored(job)
+    assert_restored(job, repeated_steps=0)

@@ -12,7 +12,9 @@ pytestmark = pytest.mark.torch
 
 def test_loop_frees_model_data_and_workers(tmp_path: Path) -> None:
     command = ["python", SCRIPTS / "freed_objects.py"]
-    with LocalRun(tmp_path, command, recovery={"resumeLoops": True}, workers=1, processesPerWorker=3) as run:
+    with LocalRun(
+        tmp_path, command, recovery={"resumeLoops": True}, workers=1, processesPerWorker=3, snapshot_steps=1
+    ) as run:
         status = run.wait()["status"]
     assert (status["state"], status["instrumentation"]["integration"]) == ("Succeeded", "Loop")
     assert re.findall(r"has left (.*)", run.log) == ["[] and 0 workers"] * 9

@@ -16,8 +16,8 @@ BASE_BYTES = 48 * 2**20
 
 def run_job(folder: Path, faults: str, *arguments: str, ranks: int = 2, **spec) -> LocalRun:
     command = ["python", SCRIPTS / SCRIPT, "--output-dir", OUT, *arguments]
-    spec |= {"workers": 1, "processesPerWorker": ranks, "recovery": {"snapshotEverySteps": 2}}
-    with LocalRun(folder, command, env={"FAULTS": faults}, **spec) as run:
+    spec |= {"workers": 1, "processesPerWorker": ranks}
+    with LocalRun(folder, command, env={"FAULTS": faults}, snapshot_steps=2, **spec) as run:
         if "pod@" in faults:
             run.wait_for_log("waiting for the loss of the pod")
             run.kill_worker(0)
@@ -36,7 +36,7 @@ def test_snapshot_leaves_out_frozen_base(tmp_path: Path, arguments: list[str], s
     run = run_job(tmp_path, "1@3 pod@9 0@11", *arguments, checkpoint={"everySteps": 7, "async": False})
     assert list_restores(run) == [("memory", 2), ("volume", 7), ("memory", 10)]
     assert run.digests == reference_digests(SCRIPT, *arguments)
-    assert_restored(run.job)
+    assert_restored(run.job, repeated_steps=2)
     assert 0 < run.status["recovery"]["snapshot"]["bytes"] < 0.05 * BASE_BYTES / shards
 
 

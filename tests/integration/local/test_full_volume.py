@@ -31,6 +31,7 @@ def start(folder: Path, mebibytes: int, *arguments: str, wait: int = 120, keep: 
             folder,
             env={"_DISTTRAIN_VOLUME_WAIT_SECONDS": str(wait)},
             checkpoint={"everySteps": 10, "async": False, "keep": keep},
+            snapshot_steps=1,
             **TASKS.get(arguments[0], script),
         ) as run:
             yield run

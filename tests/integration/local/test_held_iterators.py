@@ -15,8 +15,8 @@ SCRIPT = SCRIPTS / "held_iterators.py"
 
 def recover(folder, kinds, faults, ranks):
     command = ["python", SCRIPT, "--output-dir", OUT, *kinds]
-    spec = {"workers": 1, "processesPerWorker": ranks, "recovery": {"resumeLoops": True, "snapshotEverySteps": 5}}
-    with LocalRun(folder, command, env={"FAULTS": " ".join(map(str, faults))}, **spec) as run:
+    spec = {"workers": 1, "processesPerWorker": ranks, "recovery": {"resumeLoops": True}}
+    with LocalRun(folder, command, env={"FAULTS": " ".join(map(str, faults))}, snapshot_steps=5, **spec) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert re.findall(r"resuming at step (\d+)", run.log) == [str(step - 4) for step in faults]
     for kind in ("Recoverable", "RecoveryExact"):
@@ -49,8 +49,10 @@ def test_thread_skips_batches_in_each_recovery(tmp_path):
 
 def test_step_and_generators_in_another_file(tmp_path):
     script = SCRIPTS / "split_loop/main.py"
-    recovery = {"resumeLoops": True, "snapshotEverySteps": 5}
-    with LocalRun(tmp_path, ["python", script], env={"KILL": "1"}, workers=1, recovery=recovery) as run:
+    recovery = {"resumeLoops": True}
+    with LocalRun(
+        tmp_path, ["python", script], env={"KILL": "1"}, workers=1, recovery=recovery, snapshot_steps=5
+    ) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert "resuming at step 15" in run.log
     assert [run.condition(kind)["status"] for kind in ("Recoverable", "RecoveryExact")] == ["True", "True"]

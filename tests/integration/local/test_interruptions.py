@@ -20,8 +20,10 @@ SCRIPT = SCRIPTS / "loop_reward_server.py"
 )
 def test_outage_recovers_from_memory(tmp_path: Path, arguments: list[str], interval: int, restored: int) -> None:
     """Three failures would give up a snapshot that had caused them, and would end a job with a bug."""
-    options = ["--workers=2", "--resume-loops", f"--snapshot-every-steps={interval}"]
-    with LocalRun(tmp_path, cli=[*options, "--", "python", str(SCRIPT), "--failures=3", *arguments]) as run:
+    options = ["--workers=2", "--resume-loops"]
+    with LocalRun(
+        tmp_path, cli=[*options, "--", "python", str(SCRIPT), "--failures=3", *arguments], snapshot_steps=interval
+    ) as run:
         recovery = run.wait()["status"]["recovery"]
     assert [
         (event["class"], event["source"], event["restoredStep"], event["lostSteps"], event.get("fallback"))
@@ -32,8 +34,8 @@ def test_outage_recovers_from_memory(tmp_path: Path, arguments: list[str], inter
 
 
 def test_eviction_without_volume_loses_no_step(tmp_path: Path) -> None:
-    spec = {"workers": 2, "checkpoint": None, "recovery": {"resumeLoops": True, "snapshotEverySteps": 1000}}
-    with LocalRun(tmp_path, ["python", str(SCRIPT)], env={"STEP_SECONDS": "0.2"}, **spec) as run:
+    spec = {"workers": 2, "checkpoint": None, "recovery": {"resumeLoops": True}}
+    with LocalRun(tmp_path, ["python", str(SCRIPT)], env={"STEP_SECONDS": "0.2"}, snapshot_steps=1000, **spec) as run:
         run.wait_for_step(1)
         run.kill_worker(0, number=signal.SIGTERM)
         status = run.wait()["status"]

@@ -46,7 +46,7 @@ def run_to_end(folder: Path, command: list[str], script: str = "", **spec: Any) 
     """Run a job of two workers in a folder with count.py and train.py, and return its status and its log."""
     (folder / "count.py").write_text(COUNT)
     (folder / "train.py").write_text(script)
-    with LocalRun(folder, command, **{"workers": 2, **spec}) as run:
+    with LocalRun(folder, command, snapshot_steps=1, **{"workers": 2, **spec}) as run:
         return run.wait()["status"], run.log
 
 
@@ -62,7 +62,7 @@ def assert_failed_once(status: dict[str, Any], message: str) -> None:
 
 @pytest.mark.torch
 def test_torchrun_in_a_shell(tmp_path: Path) -> None:
-    with LocalRun(tmp_path, cli=["-f", str(MANIFESTS / "torchrun-in-a-shell.yaml")]) as run:
+    with LocalRun(tmp_path, cli=["-f", str(MANIFESTS / "torchrun-in-a-shell.yaml")], snapshot_steps=None) as run:
         status = run.wait()["status"]
     assert (status["state"], status["incarnation"]) == ("Succeeded", 1)
     assert list_results(run.log) == [f"rank {rank} of 4" for rank in range(4)]
@@ -70,7 +70,7 @@ def test_torchrun_in_a_shell(tmp_path: Path) -> None:
 
 
 def test_each_pod_trains_alone(tmp_path: Path) -> None:
-    with LocalRun(tmp_path, cli=["-f", str(MANIFESTS / "each-pod-trains-alone.yaml")]) as run:
+    with LocalRun(tmp_path, cli=["-f", str(MANIFESTS / "each-pod-trains-alone.yaml")], snapshot_steps=None) as run:
         run.wait_until(lambda: run.exit_code is not None)
     assert run.exit_code == 2 and "Write `torchrun train.py`" in " ".join(run.log.split())
 
@@ -81,7 +81,7 @@ def test_each_pod_trains_alone(tmp_path: Path) -> None:
 def test_save_on_eviction(tmp_path: Path, command: str) -> None:
     text = (MANIFESTS / "save-on-eviction.yaml").read_text()
     (tmp_path / "job.yaml").write_text(text.replace('"20"', '"7"').replace("[python, /job/train.py]", command))
-    with LocalRun(tmp_path, cli=["-f", "job.yaml"]) as run:
+    with LocalRun(tmp_path, cli=["-f", "job.yaml"], snapshot_steps=None) as run:
         run.wait_until(lambda: run.log.count("starts at step 0") == 2)
         run.kill_worker(1, number=signal.SIGTERM)
         step = run.wait_for_log(r"saved step (\d+)")[1]
@@ -104,7 +104,7 @@ def test_rank_restarts_in_its_launcher_and_lost_pod_restarts_line(tmp_path: Path
     second = "echo RESULT second $DISTTRAIN_INCARNATION $RANK $$; until [ -e end ]; do sleep 0.05; done"
     (tmp_path / "second.sh").write_text(second)
     with LocalRun(
-        tmp_path, shell(f"{RANK} 'echo RESULT first' && torchrun --no-python sh second.sh"), workers=2
+        tmp_path, shell(f"{RANK} 'echo RESULT first' && torchrun --no-python sh second.sh"), workers=2, snapshot_steps=1
     ) as run:
         run.wait_for_log("second 1 0")
         (pid,) = run.wait_for_log(r"second 1 1 (\d+)").groups()
@@ -155,7 +155,7 @@ def test_default_trainer_averages_gradients_on_cpu(tmp_path: Path) -> None:
     assert "ddp_backend" in script
     command = ["accelerate", "launch", "--num_processes=2", "train.py"]
     (tmp_path / "train.py").write_text(script)
-    with LocalRun(tmp_path, command, workers=1) as run:
+    with LocalRun(tmp_path, command, workers=1, snapshot_steps=1) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert run.digests == reference_digests("hf_trainer.py", ranks=2)
 
@@ -165,7 +165,9 @@ def test_default_trainer_averages_gradients_on_cpu(tmp_path: Path) -> None:
 @pytest.mark.parametrize("launcher", ["torchrun", "python"])
 def test_trainer_in_shell_restarts_from_memory(tmp_path: Path, launcher: str) -> None:
     arguments = shlex.join(with_fault("kill", 1, 25, "hf_trainer.py")[1:])
-    with LocalRun(tmp_path, shell(f"echo setup && cd / && {launcher} {arguments} 2>&1 | tee"), workers=2) as run:
+    with LocalRun(
+        tmp_path, shell(f"echo setup && cd / && {launcher} {arguments} 2>&1 | tee"), workers=2, snapshot_steps=1
+    ) as run:
         status = run.wait()["status"]
     assert run.digests == reference_digests("hf_trainer.py", ranks=2)
     assert (status["state"], status["incarnation"], run.log.count("] setup\n")) == ("Succeeded", 2, 2)
@@ -177,7 +179,7 @@ def test_trainer_in_shell_restarts_from_memory(tmp_path: Path, launcher: str) ->
 def test_earlier_program_leaves_state_of_later_one_alone(tmp_path: Path) -> None:
     """Both programs have the same arguments, settings and data."""
     programs = [shlex.join(with_fault(fault, 1, 25, "hf_trainer.py")) for fault in ("none", "kill")]
-    with LocalRun(tmp_path, shell(" && ".join(programs)), workers=2) as run:
+    with LocalRun(tmp_path, shell(" && ".join(programs)), workers=2, snapshot_steps=1) as run:
         run.wait()
     assert re.findall(r"(restored from step|resuming at step) (\d+)", run.log) == [
         ("restored from step", "40"),
@@ -191,7 +193,7 @@ def test_earlier_program_leaves_state_of_later_one_alone(tmp_path: Path) -> None
 def test_replacement_pod_skips_finished_program(tmp_path: Path) -> None:
     arguments = shlex.join(with_fault("none", 0, 0, "hf_trainer.py")[1:])
     line = f"{RANK} 'echo RESULT first' && torchrun {arguments}"
-    with LocalRun(tmp_path, shell(line), workers=2, env={"STEP_SECONDS": "0.2"}) as run:
+    with LocalRun(tmp_path, shell(line), workers=2, env={"STEP_SECONDS": "0.2"}, snapshot_steps=1) as run:
         run.wait_for_log("'loss'")
         run.kill_worker(1)
         status = run.wait()["status"]
@@ -265,7 +267,7 @@ def test_lightning_workers_that_never_meet(tmp_path: Path) -> None:
 def test_lightning_without_size_gets_job_size(tmp_path: Path) -> None:
     script = re.sub(r" +(devices|num_nodes|strategy)=options.*\n", "", (SCRIPTS / "lightning_fit.py").read_text())
     (tmp_path / "train.py").write_text(script)
-    with LocalRun(tmp_path, ["python", "train.py"], workers=2) as run:
+    with LocalRun(tmp_path, ["python", "train.py"], workers=2, snapshot_steps=1) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert run.digests == reference_digests("lightning_fit.py", "--devices", "2", ranks=2)
 

@@ -15,18 +15,18 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(400)]
 SCRIPT = SCRIPTS / "sharded_lightning.py"
 
 
-def recover(folder: Path, faults: str, *arguments: str, **spec: Any) -> list[dict[str, Any]]:
+def recover(folder: Path, faults: str, *arguments: str, repeated_steps: int, **spec: Any) -> list[dict[str, Any]]:
     """Check that the job ends with the undisturbed weights, and return its recoveries."""
     command = ["python", SCRIPT, "--output-dir", OUT, *arguments]
-    spec |= {"checkpoint": {"everySteps": 10}, "recovery": {"snapshotEverySteps": 5, "spares": False}}
-    with LocalRun(folder, command, env={"FAULTS": faults}, workers=2, **spec) as run:
+    spec |= {"checkpoint": {"everySteps": 10}, "recovery": {"spares": False}}
+    with LocalRun(folder, command, env={"FAULTS": faults}, workers=2, snapshot_steps=5, **spec) as run:
         status = run.wait(300)["status"]
     assert status["state"] == "Succeeded"
     assert "not saved" not in run.log
     assert run.digests == reference_digests(SCRIPT, *arguments, ranks=2 * spec.get("processesPerWorker", 1))
     if not faults:
         return []
-    assert_restored(run.job)
+    assert_restored(run.job, repeated_steps=repeated_steps)
     assert run.condition("RecoveryExact")["status"] == run.condition("Recoverable")["status"] == "True"
     return [*status["recovery"].get("history", ()), status["recovery"]["last"]]
 
@@ -37,7 +37,7 @@ def list_restores(recoveries: list[dict[str, Any]]) -> list[tuple[str, int]]:
 
 def test_drain_and_killed_rank(tmp_path: Path) -> None:
     """The sanity check leaves FSDP2's root gathered before each restore."""
-    drain, kill = recover(tmp_path, "1:0:6:drain 2:1:18:rank")
+    drain, kill = recover(tmp_path, "1:0:6:drain 2:1:18:rank", repeated_steps=3)
     assert (drain["method"], drain["lostSteps"]) == ("Memory", 0)
     assert list_restores([kill]) == [("Memory", 15)]
     with pytest.raises(BadInput, match="format of Lightning"):
@@ -51,7 +51,9 @@ def test_drain_and_killed_rank(tmp_path: Path) -> None:
     ids=["gathered-root", "tensor", "mesh"],
 )
 def test_loss_of_all_pods_and_of_one(tmp_path: Path, arguments: str, processes: int) -> None:
-    recoveries = recover(tmp_path, "1:all:13:pod 2:0:18:pod", *arguments.split(), processesPerWorker=processes)
+    recoveries = recover(
+        tmp_path, "1:all:13:pod 2:0:18:pod", *arguments.split(), processesPerWorker=processes, repeated_steps=3 + 3
+    )
     assert list_restores(recoveries) == [("Checkpoint", 10), ("Memory", 15)]
     if arguments == "--manual":  # A second submission loads the result.
-        recover(tmp_path, "", arguments, processesPerWorker=processes)
+        recover(tmp_path, "", arguments, processesPerWorker=processes, repeated_steps=0)

@@ -20,7 +20,7 @@ BREAK = {"\nweights = ": "\n    if step == 20:\n        break\nweights = "}
 INNER_LOOP = {"(model(batch) - 1)": "for _ in range(1):\n            (model(batch) - 1)"}
 
 
-def start(folder, edits=None, *, kind="", ranks=2, recovery=None, **spec):
+def start(folder, edits=None, *, kind="", ranks=2, snapshot_steps=None, recovery=None, **spec):
     source = SCRIPT.read_text()
     for old, new in (edits or {}).items():
         assert old in source
@@ -28,9 +28,11 @@ def start(folder, edits=None, *, kind="", ranks=2, recovery=None, **spec):
     (folder / "train.py").write_text(source)
     shutil.copy(SCRIPTS / "planned_faults.py", folder)
     rules = [{"onReason": "CodeError", "action": "Fail"}]
-    recovery = {"resumeLoops": True, "snapshotEverySteps": None, "rules": rules, **(recovery or {})}
+    recovery = {"resumeLoops": True, "rules": rules, **(recovery or {})}
     spec = {"workers": 1, "processesPerWorker": ranks, "checkpoint": {"resume": "Always"}, **spec}
-    return LocalRun(folder, ["python", "train.py", f"--kind={kind}"], recovery=recovery, **spec)
+    return LocalRun(
+        folder, ["python", "train.py", f"--kind={kind}"], recovery=recovery, snapshot_steps=snapshot_steps, **spec
+    )
 
 
 def submit(*arguments, **options):
@@ -58,7 +60,7 @@ def assert_epoch_restarted(run, cause):
 
 def test_lost_position_keeps_the_snapshot(tmp_path):
     faults = {"FAULTS": "1@16 - - 1@29"}
-    run = submit(tmp_path, kind="fails-to-seek", checkpoint=None, env=faults, recovery={"snapshotEverySteps": 13})
+    run = submit(tmp_path, kind="fails-to-seek", checkpoint=None, env=faults, snapshot_steps=13)
     first, second = *run.status["recovery"]["history"], run.status["recovery"]["last"]
     assert (first["source"], first["restoredStep"], first["plainResume"]) == ("memory", 13, True)
     assert "ZeroDivisionError" in first["fallback"]
@@ -184,7 +186,7 @@ torch.distributed.destroy_process_group()
 def test_loop_without_epochs_keeps_its_step(tmp_path, header):
     edits = {SCRIPT.read_text(): WITHOUT_EPOCHS.format(header=header)}
     submit(tmp_path, edits, ranks=1, checkpoint={"everySteps": 6, "async": False})
-    run = submit(tmp_path, edits, checkpoint={}, env={"FAULTS": "1@14"}, recovery={"snapshotEverySteps": 5})
+    run = submit(tmp_path, edits, checkpoint={}, env={"FAULTS": "1@14"}, snapshot_steps=5)
     assert {*list_steps(run)} == {*range(7, 17)} and run.status["progress"]["step"] == 16
     assert len({*re.findall(r"computing \d+ with (\S+)", run.log)}) == 20, "each rank draws its own numbers"
     assert run.status["recovery"]["last"]["restoredStep"] == 10

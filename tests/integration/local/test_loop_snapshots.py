@@ -6,16 +6,31 @@ import re
 
 import pytest
 
-from tests.support.harness.local_run import ONE_POD, OUT, SCRIPTS, LocalRun, assert_restored, reference_digests
+from tests.support.harness.local_run import (
+    ONE_POD,
+    OUT,
+    SCRIPTS,
+    LocalRun,
+    assert_restored,
+    count_repeated_steps,
+    reference_digests,
+)
 
 pytestmark = pytest.mark.torch
 SCRIPT = SCRIPTS / "loop_snapshots.py"
 
 
-def run_loop(folder, kind, faults, every_steps, *, seconds=0.05, recovery=None, **spec):
-    recovery = {"resumeLoops": True, "snapshotEverySteps": every_steps, **(recovery or {})}
+def run_loop(folder, kind, faults, snapshot_steps, *, seconds=0.05, recovery=None, **spec):
+    recovery = {"resumeLoops": True, **(recovery or {})}
     env = {"FAULTS": faults, "STEP_SECONDS": str(seconds)}
-    with LocalRun(folder, ["python", SCRIPT, "--output-dir", OUT, kind], env=env, recovery=recovery, **spec) as run:
+    with LocalRun(
+        folder,
+        ["python", SCRIPT, "--output-dir", OUT, kind],
+        env=env,
+        recovery=recovery,
+        snapshot_steps=snapshot_steps,
+        **spec,
+    ) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     return run
 
@@ -25,29 +40,28 @@ def list_restores(run):
     return [("memory", int(memory)) if memory else ("volume", int(saved)) for memory, saved in found]
 
 
-def assert_exact(run, kind, ranks=2):
+def assert_exact(run, kind, *, repeated_steps, ranks=2):
     assert run.digests == reference_digests(SCRIPT, kind, ranks=ranks)
-    assert_restored(run.job)
+    assert_restored(run.job, repeated_steps=repeated_steps)
 
 
 def test_average_recovers_with_default_interval(tmp_path):
     run = run_loop(tmp_path, "average", "kill@250", None, seconds=0.02, workers=2)
     ((source, step),) = list_restores(run)
     assert source == "memory" and 0 < step < 250
-    assert_exact(run, "average")
+    assert_exact(run, "average", repeated_steps=count_repeated_steps(restored=step, completed=249))
 
 
 def test_late_local_steps_survive_a_lost_pod(tmp_path):
     run = run_loop(tmp_path, "local_steps", "pod@19", 5, workers=2)
     assert list_restores(run) == [("memory", 15)]
-    assert_exact(run, "local_steps")
-    assert run.status["recovery"]["checks"]["repeatedSteps"] == 3
+    assert_exact(run, "local_steps", repeated_steps=3)
 
 
 def test_single_rank_recovers_from_memory(tmp_path):
     run = run_loop(tmp_path, "local_steps", "kill@9", 5, workers=1, checkpoint=None)
     assert list_restores(run) == [("memory", 5)]
-    assert_exact(run, "local_steps", ranks=1)
+    assert_exact(run, "local_steps", ranks=1, repeated_steps=3)
 
 
 def test_error_on_all_ranks_and_deadlock_recover_from_memory(tmp_path):
@@ -59,7 +73,7 @@ def test_error_on_all_ranks_and_deadlock_recover_from_memory(tmp_path):
 def test_unseeded_frozen_layer_is_copied(tmp_path):
     run = run_loop(tmp_path, "frozen", "kill@9", 5, **ONE_POD)
     assert list_restores(run) == [("memory", 5)]
-    assert_exact(run, "frozen")
+    assert_exact(run, "frozen", repeated_steps=3)
 
 
 @pytest.mark.more
@@ -67,13 +81,13 @@ def test_unseeded_frozen_layer_of_one_rank_falls_back_once(tmp_path):
     run = run_loop(tmp_path, "frozen", "kill@9", 5, workers=1, checkpoint={"everySteps": 6, "async": False})
     assert list_restores(run)[-1] == ("volume", 6) and "frozen weights" in run.status["recovery"]["last"]["fallback"]
     assert run.status["recovery"]["snapshot"]["bytes"] > 4 * 2100 * 2100, "later snapshots copy the layer"
-    assert_exact(run, "frozen", ranks=1)
+    assert_exact(run, "frozen", ranks=1, repeated_steps=2)
 
 
 def test_short_epochs_recover_exactly(tmp_path):
     run = run_loop(tmp_path, "short_epochs", "kill@290", 91, seconds=0, **ONE_POD)
     assert list_restores(run) == [("memory", 273)]
-    assert_exact(run, "short_epochs")
+    assert_exact(run, "short_epochs", repeated_steps=16)
 
 
 def test_snapshot_wins_over_newer_save(tmp_path):
@@ -81,7 +95,7 @@ def test_snapshot_wins_over_newer_save(tmp_path):
     run = run_loop(tmp_path, "own_resume", "kill@saved6 kill@saved24", 5, **ONE_POD)
     first, second = list_restores(run)
     assert first == ("memory", 5) and second[0] == "memory" and second[1] >= 20
-    assert_exact(run, "own_resume")
+    assert_exact(run, "own_resume", repeated_steps=count_repeated_steps(restored=second[1], completed=24))
     assert not list(run.job_dir.rglob("kept-*/**/*.pt")) and "before its last save" not in run.log
 
 
@@ -90,7 +104,7 @@ def test_checkpoint_follows_save_and_wins_over_next_one(tmp_path):
     ((source, step),) = list_restores(run)
     assert source == "volume" and 6 < step < 12
     assert run.condition("RecoveryExact")["status"] == "True", "the volume has the steps after a checkpoint"
-    assert_exact(run, "own_resume")
+    assert_exact(run, "own_resume", repeated_steps=12 - step)
 
 
 @pytest.mark.more
@@ -119,8 +133,10 @@ TrainingSession.sync = fail_once
 @pytest.mark.more
 def test_caught_error_of_sync_point_ends_the_rank(tmp_path):
     (tmp_path / "train.py").write_text(FAILS_IN_SYNC + SCRIPT.read_text())
-    recovery = {"resumeLoops": True, "snapshotEverySteps": 5}
-    with LocalRun(tmp_path, ["python", "train.py", "short_epochs"], recovery=recovery, **ONE_POD) as run:
+    recovery = {"resumeLoops": True}
+    with LocalRun(
+        tmp_path, ["python", "train.py", "short_epochs"], recovery=recovery, snapshot_steps=5, **ONE_POD
+    ) as run:
         run.wait()
     assert "skipping an epoch after ArithmeticError" in run.log and list_restores(run) == [("memory", 5)]
-    assert_exact(run, "short_epochs")
+    assert_exact(run, "short_epochs", repeated_steps=5)

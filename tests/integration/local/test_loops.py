@@ -26,25 +26,28 @@ def list_restores(run):
 
 
 @pytest.mark.parametrize(
-    ("kind", "ranks", "faults", "restores"),
+    ("kind", "ranks", "faults", "restores", "repeated_steps"),
     [
         (
             "epochs",
             3,
             "1:forward:3 0:update:6 2:evaluation:8 1:forward:13 pod:forward:19",
             ["memory 2", "memory 5", "memory 8", "memory 12", "checkpoint 15"],
+            3,
         ),
         (
             "iterator",
             2,
             "1:forward:4 0:evaluation:8 1:update:11 pod:forward:18",
             ["memory 3", "memory 8", "memory 10", "checkpoint 15"],
+            2,
         ),
         pytest.param(
             "workers",
             2,
             "1:forward:7 0:update:11 pod:forward:18",
             ["memory 6", "memory 10", "checkpoint 15"],
+            2,
             marks=more,
         ),
         pytest.param(
@@ -52,6 +55,7 @@ def list_restores(run):
             2,
             "1:forward:3 0:update:6 1:forward:9 pod:forward:18",
             ["memory 2", "memory 5", "memory 8", "checkpoint 15"],
+            2,
             marks=more,
         ),
         pytest.param(
@@ -59,6 +63,7 @@ def list_restores(run):
             2,
             "1:forward:5 0:forward:9 1:update:12 0:update:16 pod:forward:23",
             ["memory 4", "memory 8", "memory 11", "memory 15", "checkpoint 20"],
+            2,
             marks=more,
         ),
         pytest.param(
@@ -66,14 +71,16 @@ def list_restores(run):
             2,
             "1:forward:6 0:forward:12 pod:forward:18",
             ["memory 5", "memory 11", "checkpoint 15"],
+            2,
             marks=more,
         ),
-        pytest.param("sharded", 2, "1:forward:9 0:update:16", ["memory 8", "memory 15"], marks=more),
+        pytest.param("sharded", 2, "1:forward:9 0:update:16", ["memory 8", "memory 15"], 0, marks=more),
         pytest.param(
             "accelerate",
             2,
             "1:forward:3 0:update:6 1:evaluation:8 pod:forward:18",
             ["memory 2", "memory 5", "memory 8", "checkpoint 15"],
+            2,
             marks=more,
         ),
         pytest.param(
@@ -81,16 +88,19 @@ def list_restores(run):
             2,
             "1:forward:3 0:update:6 1:evaluation:8 pod:forward:18",
             ["memory 2", "memory 5", "memory 8", "checkpoint 15"],
+            2,
             marks=more,
         ),
     ],
     ids=lambda value: value if isinstance(value, str) and ":" not in value else "",
 )
-def test_loop_continues_exactly(tmp_path, kind, ranks, faults, restores):
+def test_loop_continues_exactly(tmp_path, kind, ranks, faults, restores, repeated_steps):
     command = ["python", SCRIPTS / "own_loops.py", "--output-dir", OUT, kind]
     spec = {"workers": 1, "processesPerWorker": ranks, "checkpoint": {"everySteps": 5}}
     recovery = {"resumeLoops": True}
-    with LocalRun(tmp_path, command, env={"FAULTS": faults, "STEP_SECONDS": "0.1"}, recovery=recovery, **spec) as run:
+    with LocalRun(
+        tmp_path, command, env={"FAULTS": faults, "STEP_SECONDS": "0.1"}, recovery=recovery, snapshot_steps=1, **spec
+    ) as run:
         job = run.wait()
 
     assert job["status"]["state"] == "Succeeded"
@@ -98,7 +108,7 @@ def test_loop_continues_exactly(tmp_path, kind, ranks, faults, restores):
     assert run.digests == reference_digests("own_loops.py", kind, ranks=ranks)
     assert list_restores(run) == restores
     assert find_condition(job, "Recoverable")["status"] == "True"
-    assert_restored(job)
+    assert_restored(job, repeated_steps=repeated_steps)
 
 
 MARKED = """
@@ -139,23 +149,25 @@ def write_script(folder, text):
 def test_marked_loop_saves_on_sigterm_and_is_not_repeated(tmp_path):
     """`-B` rules out the fork server, so the interpreter itself would run the script."""
     script = write_script(tmp_path, MARKED)
-    with LocalRun(tmp_path, ["python", "-B", script], env={"STEP_SECONDS": "0.3"}, **ONE_POD) as run:
+    with LocalRun(tmp_path, ["python", "-B", script], env={"STEP_SECONDS": "0.3"}, snapshot_steps=1, **ONE_POD) as run:
         run.wait_for_step(2)
         run.terminate()
         stopped = run.wait()["status"]
     assert 2 <= (saved := stopped["checkpoint"]["lastCommitted"]["step"]) == stopped["progress"]["step"] < 24
-    with LocalRun(tmp_path, ["python", "-B", script], env={"DIES_AFTER_LOOP": "1"}, **ONE_POD) as run:
+    with LocalRun(tmp_path, ["python", "-B", script], env={"DIES_AFTER_LOOP": "1"}, snapshot_steps=1, **ONE_POD) as run:
         job = run.wait()
     assert list_restores(run) == [f"checkpoint {saved}", "checkpoint 24"]
     assert run.digests == reference_digests(script)
-    assert_restored(job)
+    assert_restored(job, repeated_steps=0)
     assert [step for step, _ in run.curves.logged["total"]][-1] == 24
 
 
 @more
 def test_loop_that_is_not_found_is_named_early(tmp_path):
     text = "import torch\np = torch.ones(1, requires_grad=True)\no = torch.optim.SGD([p])\n[o.step() for _ in range(9)]"
-    with LocalRun(tmp_path, ["python", write_script(tmp_path, text)], workers=1, recovery={"resumeLoops": True}) as run:
+    with LocalRun(
+        tmp_path, ["python", write_script(tmp_path, text)], workers=1, recovery={"resumeLoops": True}, snapshot_steps=1
+    ) as run:
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
     assert "an optimizer steps outside the loops that were found" in status["instrumentation"]["message"]
@@ -199,7 +211,9 @@ def test_state_in_other_modules_and_loop_of_one_rank(tmp_path):
     (tmp_path / "state.py").write_text("step = 0\n")
     (tmp_path / "engine.py").write_text(ENGINE)
     script = write_script(tmp_path, MAIN)
-    with LocalRun(tmp_path, ["python", script], env={"DIES": "1"}, recovery={"resumeLoops": True}, **ONE_POD) as run:
+    with LocalRun(
+        tmp_path, ["python", script], env={"DIES": "1"}, recovery={"resumeLoops": True}, snapshot_steps=1, **ONE_POD
+    ) as run:
         status = run.wait()["status"]
     assert list_restores(run) == ["memory 6"]
     assert run.digests == reference_digests(script)
@@ -234,7 +248,9 @@ print(f"updates={int(optimizer.state[model.bias]['step'])}")
 
 def run_unseeded(folder, **spec):
     command = ["python", write_script(folder, UNSEEDED)]
-    with LocalRun(folder, command, workers=1, checkpoint={"everySteps": 3, "async": False}, **spec) as run:
+    with LocalRun(
+        folder, command, workers=1, checkpoint={"everySteps": 3, "async": False}, snapshot_steps=1, **spec
+    ) as run:
         run.wait()
     return run
 

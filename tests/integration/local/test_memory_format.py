@@ -46,7 +46,7 @@ if __name__ == "__main__":
 @pytest.mark.parametrize("spec", [{"command": ["python", "train.py"]}, {"entrypoint": "train:build"}])
 @pytest.mark.parametrize(
     ("recovery", "restore"),
-    [({"snapshotEverySteps": 4}, "resuming at step 4"), ({"fromMemory": False}, "restored from step 4")],
+    [({}, "resuming at step 4"), ({"fromMemory": False}, "restored from step 4")],
 )
 def test_channels_last_resumes_exactly(tmp_path, spec, recovery, restore):
     results = []
@@ -56,7 +56,13 @@ def test_channels_last_resumes_exactly(tmp_path, spec, recovery, restore):
         (folder / "train.py").write_text(PROGRAM)
         checkpoint = {"everySteps": 4, "async": False}
         with LocalRun(
-            folder, env={"KILL_STEP": step}, workers=1, recovery=recovery, checkpoint=checkpoint, **spec
+            folder,
+            env={"KILL_STEP": step},
+            workers=1,
+            recovery=recovery,
+            checkpoint=checkpoint,
+            snapshot_steps=4,
+            **spec,
         ) as run:
             run.wait()
         results.append(re.findall(r"RESULT (.*)", run.log))

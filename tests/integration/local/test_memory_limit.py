@@ -72,7 +72,9 @@ def test_snapshots_stay_off_after_oom_kill(tmp_path: Path) -> None:
     spec = {"workers": 1, "processesPerWorker": 2, "checkpoint": {"everySteps": 4, "async": False}}
     with temporary_cgroup() as cgroup:
         cgroup.limit_memory(2 * 2**30)
-        with LocalRun(tmp_path, command, env={"FAULTS": "1:forward:7"}, recovery={"resumeLoops": True}, **spec) as run:
+        with LocalRun(
+            tmp_path, command, env={"FAULTS": "1:forward:7"}, recovery={"resumeLoops": True}, snapshot_steps=1, **spec
+        ) as run:
             cgroup.enter(run.process.pid)
             status = run.wait()["status"]
     assert_snapshots_are_off(status)
@@ -84,7 +86,7 @@ def test_snapshots_stay_off_after_oom_kill(tmp_path: Path) -> None:
 def test_status_reports_disabled_snapshots(tmp_path: Path, spec: dict[str, Any]) -> None:
     script = (SCRIPTS / "fsdp_faults.py").read_text()
     (tmp_path / "train.py").write_text(f"import os\nos.environ['{WAS_OOM_KILLED}'] = '1'\n{script}")
-    with LocalRun(tmp_path, workers=1, processesPerWorker=2, **spec) as run:
+    with LocalRun(tmp_path, workers=1, processesPerWorker=2, snapshot_steps=1, **spec) as run:
         assert_snapshots_are_off(run.wait()["status"])
 
 
@@ -93,10 +95,12 @@ def test_snapshot_is_stored_if_set_up_does_not_fit(tmp_path: Path, scenario: str
     """A child process of rank 0 needs almost all memory, in every start or only in a restart."""
     script = tmp_path / "train.py"
     script.write_text(SCRIPT)
-    spec = {"checkpoint": {"everySteps": 100}, "recovery": {"resumeLoops": True, "snapshotEverySteps": 5}}
+    spec = {"checkpoint": {"everySteps": 100}, "recovery": {"resumeLoops": True}}
     with temporary_cgroup() as cgroup:
         cgroup.limit_memory(2 * 2**30)
-        with LocalRun(tmp_path, ["python", "train.py"], env={"SCENARIO": scenario}, workers=2, **spec) as run:
+        with LocalRun(
+            tmp_path, ["python", "train.py"], env={"SCENARIO": scenario}, workers=2, snapshot_steps=5, **spec
+        ) as run:
             cgroup.enter(run.process.pid)
             status = run.wait()["status"]
         assert cgroup.count_oom_kills() == kills

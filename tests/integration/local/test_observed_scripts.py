@@ -75,7 +75,9 @@ def describe_recovery(job: Raw) -> tuple[object, ...]:
 
 
 def test_kill_during_save_resumes_from_previous_snapshot(tmp_path: Path) -> None:
-    with LocalRun(tmp_path, with_fault("kill-save", 0, 3, "ddp_loop.py", "--resume"), **ONE_POD) as run:
+    with LocalRun(
+        tmp_path, with_fault("kill-save", 0, 3, "ddp_loop.py", "--resume"), snapshot_steps=1, **ONE_POD
+    ) as run:
         job = run.wait()
     assert describe_recovery(job) == ("Succeeded", 30, 20, 10)
     assert job["status"]["progress"]["step"] == 40 and job["status"]["recovery"]["last"]["recoverSeconds"] > 0
@@ -88,7 +90,9 @@ def test_kill_during_save_resumes_from_previous_snapshot(tmp_path: Path) -> None
     ("fault", "rank", "at", "expected"), [("kill", 1, 25, (25, 20, 5)), ("kill-save", 0, 3, (20, 10, 10))]
 )
 def test_accelerate_resumes(tmp_path: Path, fault: str, rank: int, at: int, expected: tuple[int, ...]) -> None:
-    with LocalRun(tmp_path, with_fault(fault, rank, at, "accelerate_loop.py", "--resume"), workers=2) as run:
+    with LocalRun(
+        tmp_path, with_fault(fault, rank, at, "accelerate_loop.py", "--resume"), workers=2, snapshot_steps=1
+    ) as run:
         job = run.wait()
     assert describe_recovery(job) == ("Succeeded", *expected) and job["status"]["recovery"]["count"] == 1
     assert ("step_20; the earlier files are in place" in run.log) == (fault == "kill-save")
@@ -98,7 +102,7 @@ def test_accelerate_resumes(tmp_path: Path, fault: str, rank: int, at: int, expe
 @pytest.mark.more
 def test_hang_restarts_with_timeout(tmp_path: Path) -> None:
     command = with_fault("hang", 1, 25, "ddp_loop.py", "--resume")
-    with LocalRun(tmp_path, command, workers=2, recovery={"hangTimeoutSeconds": 4}) as run:
+    with LocalRun(tmp_path, command, workers=2, recovery={"hangTimeoutSeconds": 4}, snapshot_steps=1) as run:
         job = run.wait()
     last = job["status"]["recovery"]["last"]
     assert describe_recovery(job) == ("Succeeded", 25, 20, 5)
@@ -111,7 +115,7 @@ def test_hang_restarts_with_timeout(tmp_path: Path) -> None:
 def test_hang_behind_shell_is_reported_and_clears(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(PAUSES)
     command = ["bash", "-c", "python -c 'print(1)' && python train.py; true"]
-    with LocalRun(tmp_path, command, workers=2, launch="PerRank") as run:
+    with LocalRun(tmp_path, command, workers=2, launch="PerRank", snapshot_steps=1) as run:
         run.wait_until(lambda: run.warning("Stuck"))
         message = run.warning("Stuck")["message"]
         (tmp_path / "continue").touch()
@@ -127,14 +131,16 @@ def test_evaluation_longer_than_timeout_is_no_hang(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(PAUSES)
     (tmp_path / "continue").touch()
     (tmp_path / "finish").touch()
-    with LocalRun(tmp_path, ["python", "train.py"], workers=2, recovery={"hangTimeoutSeconds": 3}) as run:
+    with LocalRun(
+        tmp_path, ["python", "train.py"], workers=2, recovery={"hangTimeoutSeconds": 3}, snapshot_steps=1
+    ) as run:
         job = run.wait()
     assert job["status"]["state"] == "Succeeded" and not job["status"].get("recovery", {}).get("count")
 
 
 @pytest.mark.more
 def test_nan_is_reported(tmp_path: Path) -> None:
-    with LocalRun(tmp_path, with_fault("nan", 1, 40, "ddp_loop.py"), workers=2) as run:
+    with LocalRun(tmp_path, with_fault("nan", 1, 40, "ddp_loop.py"), workers=2, snapshot_steps=1) as run:
         job = run.wait()
     assert re.match(r"rank 1 .*the weights are NaN after step 40", find_warning(job, "Learning")["message"])
 
@@ -142,7 +148,9 @@ def test_nan_is_reported(tmp_path: Path) -> None:
 @pytest.mark.more
 def test_nan_restarts_from_good_snapshot_with_rule(tmp_path: Path) -> None:
     recovery = {"rules": [{"onReason": "NonFinite", "action": "RestartGroup"}]}
-    with LocalRun(tmp_path, with_fault("nan", 1, 25, "ddp_loop.py", "--resume"), workers=2, recovery=recovery) as run:
+    with LocalRun(
+        tmp_path, with_fault("nan", 1, 25, "ddp_loop.py", "--resume"), workers=2, recovery=recovery, snapshot_steps=1
+    ) as run:
         job = run.wait()
     last = job["status"]["recovery"]["last"]
     assert (job["status"]["state"], last["class"], last["restoredStep"]) == ("Succeeded", "NonFinite", 20)
@@ -151,7 +159,7 @@ def test_nan_restarts_from_good_snapshot_with_rule(tmp_path: Path) -> None:
 
 @pytest.mark.more
 def test_steps_of_many_optimizers(tmp_path: Path) -> None:
-    with LocalRun(tmp_path, ["python", SCRIPTS / "many_optimizers.py", tmp_path], workers=1) as run:
+    with LocalRun(tmp_path, ["python", SCRIPTS / "many_optimizers.py", tmp_path], workers=1, snapshot_steps=1) as run:
         job = run.wait()
     counts = dict(re.findall(r"case (\w+): (\d+) steps", run.log))
     assert counts == dict.fromkeys(counts, "5") and len(counts) == 10 and " is off" not in run.log
@@ -161,7 +169,7 @@ def test_steps_of_many_optimizers(tmp_path: Path) -> None:
 
 @pytest.mark.more
 def test_partly_overwritten_accelerate_folder_is_put_back(tmp_path: Path) -> None:
-    with LocalRun(tmp_path, ["python", "-c", OVERWRITES], workers=1) as run:
+    with LocalRun(tmp_path, ["python", "-c", OVERWRITES], workers=1, snapshot_steps=1) as run:
         job = run.wait()
     assert job["status"]["state"] == "Succeeded"
     assert re.findall(r"loaded (\d \d)", run.log) == ["1 1"]
@@ -171,7 +179,7 @@ def test_partly_overwritten_accelerate_folder_is_put_back(tmp_path: Path) -> Non
 def test_frameworks_are_preloaded_with_rank_and_variables(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(FRAMEWORKS)
     spec = {"workers": 1, "processesPerWorker": 2, "instrumentation": "Observe"}
-    with LocalRun(tmp_path, ["python3", "train.py"], **spec) as run:
+    with LocalRun(tmp_path, ["python3", "train.py"], snapshot_steps=1, **spec) as run:
         run.wait()
     assert sorted(re.findall(r"found (.*)", run.log)) == [f"True {rank} {rank} /tmp/cache-of-script" for rank in (0, 1)]
 
@@ -184,7 +192,7 @@ def test_frameworks_are_preloaded_with_rank_and_variables(tmp_path: Path) -> Non
 def test_shell_does_not_hide_crash(tmp_path: Path, ending: str, failure: str) -> None:
     (tmp_path / "train.py").write_text(f"import os, torch; torch.optim.SGD([torch.ones(1)]).step(); {ending}")
     command, recovery = ["bash", "-c", "python train.py | tee log; echo done"], {"budget": {"failures": 0}}
-    with LocalRun(tmp_path, command, workers=1, launch="PerRank", recovery=recovery) as run:
+    with LocalRun(tmp_path, command, workers=1, launch="PerRank", recovery=recovery, snapshot_steps=1) as run:
         job = run.wait()
     assert job["status"]["state"] == ("Failed" if failure else "Succeeded")
     assert failure in find_condition(job, "Failed").get("message", "")

@@ -21,6 +21,8 @@ pytestmark = pytest.mark.torch
 TRAINER, LIGHTNING, TOY = "hf_optimizers.py", "lightning_optimizers.py", "toy_states.py"
 FAULTS = "1@7 pod@18"
 SOURCES = ["memory", "volume"]
+SAVED_STEP = {TRAINER: 15, LIGHTNING: 16}
+"""The last checkpoint before the pod is lost. In Lightning, it follows the script's save by one step."""
 """The source of each recovery. Snapshots outlive all ranks, so only the pod's loss removes them."""
 
 
@@ -35,7 +37,7 @@ def run_job(folder, script, case, faults="", *, ranks=2, env=None, **spec):
         return run.wait(timeout=300), run.digests
 
 
-def run_exactly(folder, script, case, faults="", *, ranks=2, env=None, **spec):
+def run_exactly(folder, script, case, faults="", *, repeated_steps=0, ranks=2, env=None, **spec):
     """Return the final job, after checking that it has the result of torchrun and does not claim otherwise."""
     job, digests = run_job(folder, script, case, faults, ranks=ranks, env=env, **spec)
     assert job["status"]["state"] == "Succeeded"
@@ -44,7 +46,7 @@ def run_exactly(folder, script, case, faults="", *, ranks=2, env=None, **spec):
     if script == TOY:  # It does not check its data position.
         assert find_condition(job, "RecoveryExact")["status"] == "Unknown"
     else:
-        assert_restored(job)
+        assert_restored(job, repeated_steps=repeated_steps)
     return job
 
 
@@ -66,7 +68,21 @@ def list_recoveries(job, field="source"):
     ],
 )
 def test_optimizer_of_a_library_is_exact(tmp_path, overlay, script, case):
-    assert list_recoveries(run_exactly(tmp_path, script, case, FAULTS, env=overlay, checkpoint={})) == SOURCES
+    assert (
+        list_recoveries(
+            run_exactly(
+                tmp_path,
+                script,
+                case,
+                FAULTS,
+                env=overlay,
+                checkpoint={},
+                snapshot_steps=1,
+                repeated_steps=18 - SAVED_STEP[script],
+            )
+        )
+        == SOURCES
+    )
 
 
 @pytest.fixture
@@ -78,7 +94,16 @@ def overlay():
 @pytest.mark.more
 @pytest.mark.parametrize("script", [TRAINER, LIGHTNING], ids=["trainer", "lightning"])
 def test_schedule_free_is_exact_around_evaluations(tmp_path, overlay, script):
-    job = run_exactly(tmp_path, script, "schedule_free", "1@7 1@eval12 pod@19", env=overlay, checkpoint={})
+    job = run_exactly(
+        tmp_path,
+        script,
+        "schedule_free",
+        "1@7 1@eval12 pod@19",
+        env=overlay,
+        checkpoint={},
+        snapshot_steps=1,
+        repeated_steps=19 - SAVED_STEP[script],
+    )
     assert list_recoveries(job) == ["memory", "memory", "volume"]
 
 
@@ -86,11 +111,24 @@ def test_schedule_free_is_exact_around_evaluations(tmp_path, overlay, script):
 @pytest.mark.parametrize("script", [LIGHTNING, TRAINER], ids=["lightning", "trainer"])
 def test_zero_redundancy_is_exact(tmp_path, script):
     checkpoint = {"everySteps": 5} if script == TRAINER else {}
-    assert list_recoveries(run_exactly(tmp_path, script, "zero", FAULTS, checkpoint=checkpoint)) == SOURCES
+    assert (
+        list_recoveries(
+            run_exactly(
+                tmp_path,
+                script,
+                "zero",
+                FAULTS,
+                checkpoint=checkpoint,
+                snapshot_steps=1,
+                repeated_steps=18 - SAVED_STEP[script],
+            )
+        )
+        == SOURCES
+    )
 
 
 def test_lost_state_is_named_before_any_fault(tmp_path):
-    job, digests = run_job(tmp_path, TOY, "iterator")
+    job, digests = run_job(tmp_path, TOY, "iterator", snapshot_steps=1)
     assert (job["status"]["state"], job["status"]["incarnation"]) == ("Succeeded", 1)
     assert digests == reference_digests(TOY, "iterator")
     condition = find_condition(job, "Recoverable")
@@ -100,7 +138,7 @@ def test_lost_state_is_named_before_any_fault(tmp_path):
 
 
 def test_lost_state_fails_at_once_with_require_exact(tmp_path):
-    job, digests = run_job(tmp_path, TOY, "iterator", recovery={"requireExact": True})
+    job, digests = run_job(tmp_path, TOY, "iterator", recovery={"requireExact": True}, snapshot_steps=1)
     assert (job["status"]["state"], job["status"]["incarnation"]) == ("Failed", 1)
     assert find_condition(job, "Succeeded")["reason"] == "InexactRecovery"
     assert find_condition(job, "Recoverable")["status"] == "False"
@@ -110,12 +148,12 @@ def test_lost_state_fails_at_once_with_require_exact(tmp_path):
 @pytest.mark.more
 @pytest.mark.parametrize("case", ["random_update", "large_local", "own_weights"])
 def test_own_state_of_each_rank_is_exact(tmp_path, case):
-    assert list_recoveries(run_exactly(tmp_path, TOY, case, FAULTS)) == SOURCES
+    assert list_recoveries(run_exactly(tmp_path, TOY, case, FAULTS, snapshot_steps=1)) == SOURCES
 
 
 @pytest.mark.more
 def test_diverged_replicas_recover_as_shards(tmp_path):
-    job = run_exactly(tmp_path, TOY, "drift", "1@17 pod@19")
+    job = run_exactly(tmp_path, TOY, "drift", "1@17 pod@19", snapshot_steps=1)
     assert list_recoveries(job) == SOURCES
 
 
@@ -126,7 +164,7 @@ def test_diverged_replicas_recover_as_shards(tmp_path):
     ids=["batch", "learning-rate"],
 )
 def test_step_that_is_repeated_differently_is_named(tmp_path, case, ranks, faults, name):
-    job, digests = run_job(tmp_path, TOY, case, faults, ranks=ranks, recovery={"snapshotEverySteps": 5})
+    job, digests = run_job(tmp_path, TOY, case, faults, ranks=ranks, snapshot_steps=5)
     assert job["status"]["state"] == "Succeeded"
     assert digests != reference_digests(TOY, case, ranks=ranks)
     condition = find_condition(job, "RecoveryExact")
@@ -136,12 +174,12 @@ def test_step_that_is_repeated_differently_is_named(tmp_path, case, ranks, fault
 
 @pytest.mark.more
 def test_most_ranks_lost_recover_from_memory(tmp_path):
-    job = run_exactly(tmp_path, TOY, "plain", "1,2,3@13", ranks=4)
+    job = run_exactly(tmp_path, TOY, "plain", "1,2,3@13", ranks=4, snapshot_steps=1)
     assert (list_recoveries(job), list_recoveries(job, "restoredStep")) == (["memory"], [13])
 
 
 @pytest.mark.more
 def test_state_that_cannot_be_copied_returns_to_a_checkpoint(tmp_path):
-    job = run_exactly(tmp_path, TOY, "no_memory", "1@13")
+    job = run_exactly(tmp_path, TOY, "no_memory", "1@13", snapshot_steps=1)
     assert (list_recoveries(job), list_recoveries(job, "restoredStep")) == (["volume"], [10])
     assert "the state cannot be copied" in job["status"]["instrumentation"]["message"]

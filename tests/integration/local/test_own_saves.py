@@ -15,7 +15,7 @@ pytestmark = pytest.mark.torch
 
 
 def start(folder: Path, way: str, **spec: Any) -> LocalRun:
-    return LocalRun(folder, ["python", SCRIPTS / "own_saves.py", way], **ONE_POD, **spec)
+    return LocalRun(folder, ["python", SCRIPTS / "own_saves.py", way], snapshot_steps=1, **ONE_POD, **spec)
 
 
 def more(*ways: str) -> list[object]:
@@ -66,7 +66,7 @@ def test_snapshot_wins_over_older_save(tmp_path: Path) -> None:
     recovery = job["status"]["recovery"]["last"]
     assert re.findall(r"rank 1 begins at step (\d+)", run.log)[-1] == "30"
     assert (recovery["restoredStep"], recovery["lostSteps"], job["status"]["progress"]["step"]) == (38, 0, 40)
-    assert_restored(job)
+    assert_restored(job, repeated_steps=0)
 
 
 @pytest.mark.more

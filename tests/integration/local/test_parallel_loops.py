@@ -30,7 +30,7 @@ def start(folder: Path, case: str, pauses: str = "", **spec: Any) -> LocalRun:
     defaults = {
         "workers": 2,
         "processesPerWorker": 2 if "+" in case else 1,
-        "recovery": {"resumeLoops": True, "snapshotEverySteps": 5, "spares": False},
+        "recovery": {"resumeLoops": True, "spares": False},
         "checkpoint": {"everySteps": 20, "async": False, "resume": "Always"},
     }
     command = ["python", str(SCRIPT), *list_arguments(case)]
@@ -89,7 +89,7 @@ SLOW_CASES = (
 @pytest.mark.parametrize("case", ["stages", *more(*SLOW_CASES)])
 def test_recovers_from_each_source(tmp_path: Path, case: str) -> None:
     expected = reference_digests(SCRIPT, *list_arguments(case), ranks=4 if "+" in case else 2)
-    with start(tmp_path, case, "10 25 32") as run:
+    with start(tmp_path, case, "10 25 32", snapshot_steps=5) as run:
         run.wait_for_log("paused at 10")
         run.kill_rank(1)
         (tmp_path / "go-10").touch()
@@ -102,11 +102,11 @@ def test_recovers_from_each_source(tmp_path: Path, case: str) -> None:
         run.wait_for_log("paused at 32")
         assert_exact(run, "Checkpoint", 20)
         suspend_at(run, 32)
-    with start(tmp_path, case, "32") as run:
+    with start(tmp_path, case, "32", snapshot_steps=5) as run:
         job = run.wait()
     assert job["status"]["state"] == "Succeeded"
     assert "paused at 32" not in run.log
-    assert_restored(job)
+    assert_restored(job, repeated_steps=0)
     assert run.digests == expected
     assert_export(run, EXPORTED.get(case.partition("+")[0]))
 
@@ -122,13 +122,13 @@ def test_recovers_from_each_source(tmp_path: Path, case: str) -> None:
     ids=["other-shapes", "equal-shapes", "other-mesh"],
 )
 def test_refuses_another_partition(tmp_path: Path, case: str, other: str, workers: int, message: str) -> None:
-    recovery = {"resumeLoops": True, "snapshotEverySteps": None}
-    with start(tmp_path, case, "12", recovery=recovery) as run:
+    recovery = {"resumeLoops": True}
+    with start(tmp_path, case, "12", recovery=recovery, snapshot_steps=None) as run:
         suspend_at(run, 12)
-    with start(tmp_path, other, workers=workers, processesPerWorker=1) as run:
+    with start(tmp_path, other, workers=workers, processesPerWorker=1, snapshot_steps=5) as run:
         assert run.wait()["status"]["state"] == "Failed"
         assert message in run.condition("Failed")["message"]
-    with start(tmp_path, case, "12", recovery=recovery) as run:
-        assert_restored(run.wait())
+    with start(tmp_path, case, "12", recovery=recovery, snapshot_steps=None) as run:
+        assert_restored(run.wait(), repeated_steps=0)
     assert "paused at 12" not in run.log
     assert run.digests == reference_digests(SCRIPT, *list_arguments(case))

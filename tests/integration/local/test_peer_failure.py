@@ -43,7 +43,7 @@ def test_peer_prints_no_traceback(tmp_path, client, source):
     env = {"PYTHONPATH": f"{tmp_path}:{build_environment()['PYTHONPATH']}"}
     recovery = {"fromMemory": source == "memory", "rules": [{"onReason": "CodeError", "action": "Fail"}]}
     recovery |= {"resumeLoops": True} if client == "loop" else {}
-    with LocalRun(tmp_path, env=env, recovery=recovery, **PROGRAMS[client], **ONE_POD) as run:
+    with LocalRun(tmp_path, env=env, recovery=recovery, snapshot_steps=1, **PROGRAMS[client], **ONE_POD) as run:
         run.wait()
 
     assert re.search(r"rank 1.*ValueError: injected fault", run.condition("Failed")["message"])
@@ -69,7 +69,7 @@ def test_own_exit_is_no_network_failure(tmp_path, statement):
     script = tmp_path / "train.py"
     script.write_text(EARLY_EXIT.format(statement=statement))
     recovery = {"rules": [{"onReason": reason, "action": "Fail"} for reason in ("CodeError", "Network")]}
-    with LocalRun(tmp_path, ["python", str(script)], recovery=recovery, **ONE_POD) as run:
+    with LocalRun(tmp_path, ["python", str(script)], recovery=recovery, snapshot_steps=1, **ONE_POD) as run:
         last = run.wait()["status"]["recovery"]["last"]
     assert "the program of rank 1 ended by itself" in last["cause"] and last["class"] == "CodeError"
 
@@ -101,5 +101,5 @@ def test_caught_network_error_stays_network_failure(tmp_path):
     script = tmp_path / "train.py"
     script.write_text(CAUGHT_ERROR)
     recovery = {"rules": [{"onReason": reason, "action": "Fail"} for reason in ("CodeError", "Network")]}
-    with LocalRun(tmp_path, ["python", str(script)], recovery=recovery, **ONE_POD) as run:
+    with LocalRun(tmp_path, ["python", str(script)], recovery=recovery, snapshot_steps=1, **ONE_POD) as run:
         assert run.wait()["status"]["recovery"]["last"]["class"] == "Network"

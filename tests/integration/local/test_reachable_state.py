@@ -22,9 +22,11 @@ def add_libraries(case):
 
 
 def recover(folder, script, case, **spec):
-    recovery = {"resumeLoops": script == LOOP, "snapshotEverySteps": 5}
+    recovery = {"resumeLoops": script == LOOP}
     command = ["python", script, "--output-dir", OUT, case]
-    with LocalRun(folder, command, env={"FAULTS": "0@19", **add_libraries(case)}, recovery=recovery, **spec) as run:
+    with LocalRun(
+        folder, command, env={"FAULTS": "0@19", **add_libraries(case)}, recovery=recovery, snapshot_steps=5, **spec
+    ) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert re.findall(r"resuming at step (\d+)", run.log) == ["15"]
     return run

@@ -13,7 +13,9 @@ pytestmark = pytest.mark.torch
 def test_job_tries_each_checkpoint_and_then_fails(tmp_path):
     command = ["python", SCRIPTS / "hf_lossy_load.py"]
     recovery = {"budget": {"failures": 1}, "fromMemory": False}  # Only the kill may count.
-    with LocalRun(tmp_path, command, workers=1, checkpoint={"everySteps": 2}, recovery=recovery) as run:
+    with LocalRun(
+        tmp_path, command, workers=1, checkpoint={"everySteps": 2}, recovery=recovery, snapshot_steps=1
+    ) as run:
         status = run.wait()["status"]
 
     assert status["state"] == "Failed"

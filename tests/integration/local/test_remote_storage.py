@@ -60,7 +60,13 @@ def start(folder: Path, url: str | None, workers: int = 1, **env: str) -> LocalR
     (folder / "train.py").write_text(TASK)
     checkpoint = {"everySteps": 10} | ({"remote": url} if url else {})
     return LocalRun(
-        folder, entrypoint="train:build", env=env, workers=workers, checkpoint=checkpoint, recovery=NO_BUDGET
+        folder,
+        entrypoint="train:build",
+        env=env,
+        workers=workers,
+        checkpoint=checkpoint,
+        recovery=NO_BUDGET,
+        snapshot_steps=1,
     )
 
 
@@ -155,7 +161,14 @@ def test_expired_credentials_lose_nothing(tmp_path: Path, server: S3Server) -> N
 
     def renew_and_start() -> LocalRun:
         credentials.write_text(valid)
-        return LocalRun(tmp_path, ["python", "train.py"], env=env, workers=1, checkpoint={"remote": f"s3://{BUCKET}/e"})
+        return LocalRun(
+            tmp_path,
+            ["python", "train.py"],
+            env=env,
+            workers=1,
+            checkpoint={"remote": f"s3://{BUCKET}/e"},
+            snapshot_steps=1,
+        )
 
     (tmp_path / "slow").touch()
     with renew_and_start() as run:
@@ -181,7 +194,7 @@ def test_each_output_directory_has_its_own_copies(tmp_path: Path, url: str) -> N
     (tmp_path / "train.py").write_text(TASK)
     for directory, trains in (("runs/a", True), ("runs/b", True), ("elsewhere/a", False)):
         cli = ["--workers=1", f"--output-dir={directory}", f"--checkpoint-remote={url}", "--entrypoint=train:build"]
-        with LocalRun(tmp_path, cli=cli) as run:
+        with LocalRun(tmp_path, cli=cli, snapshot_steps=None) as run:
             assert run.wait()["status"]["state"] == "Succeeded"
         assert ("begins at step 0" in run.log) is trains
 
@@ -193,7 +206,9 @@ def test_trainer_waits_for_last_copy(tmp_path: Path, server: S3Server, url: str)
     shorten = "\nimport disttrain_runtime.checkpoint.store as s; s.OUTAGE_WAIT_SECONDS = 4\nimport "
     (tmp_path / "train.py").write_text(script.replace("\nimport ", shorten, 1))
     command = with_fault("none", 0, 0, tmp_path / "train.py")
-    with LocalRun(tmp_path, command, workers=2, checkpoint={"remote": url}, recovery=NO_BUDGET) as run:
+    with LocalRun(
+        tmp_path, command, workers=2, checkpoint={"remote": url}, recovery=NO_BUDGET, snapshot_steps=1
+    ) as run:
         run.wait_until(lambda: list(run.job_dir.glob(f"checkpoints/*/{CALL_RECORD}")))
         server.stop()
         run.wait_until(lambda: "only on the volume" in run.status.get("recovery", {}).get("last", {}).get("cause", ""))

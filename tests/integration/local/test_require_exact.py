@@ -31,7 +31,7 @@ for batch in resumable(torch.utils.data.DataLoader(torch.arange(1.0, 11.0))):
 def test_first_different_step_is_named(tmp_path: Path, options: list[str], reason: str) -> None:
     (tmp_path / "train.py").write_text(LOSES_STATE)
     line = [*options, "--processes-per-worker", "2", "--snapshot-every-steps", "5", "--", "python", "train.py"]
-    with LocalRun(tmp_path, cli=line) as run:
+    with LocalRun(tmp_path, cli=line, snapshot_steps=None) as run:
         job = run.wait()
     assert find_condition(job, "Succeeded")["reason"] == reason
     exact = find_condition(job, "RecoveryExact")

@@ -29,7 +29,9 @@ def submit(folder, arguments, faults="", **checkpoint):
     command = ["python", SCRIPT, "--output-dir", OUT, *arguments.split()]
     recovery = {"resumeLoops": True, "rules": [{"onReason": "CodeError", "action": "Fail"}]}
     env = {"FAULTS": faults} if faults else {}
-    with LocalRun(folder, command, env=env, recovery=recovery, checkpoint=checkpoint, **ONE_POD) as run:
+    with LocalRun(
+        folder, command, env=env, recovery=recovery, checkpoint=checkpoint, snapshot_steps=1, **ONE_POD
+    ) as run:
         run.wait()
     return run
 
@@ -49,7 +51,7 @@ def test_each_fold_gets_its_own_state(tmp_path, kind):
     run = submit(tmp_path, kind, "1@10 1@16")
     assert run.digests == reference_digests(SCRIPT, "folds-skipped")
     assert [step for step in list_steps(run.log) if step not in (10, 16)] == sorted({*range(1, 19)} - {10, 16})
-    assert_restored(run.job)
+    assert_restored(run.job, repeated_steps=0)
     assert "before its last save" not in run.log
 
 

@@ -44,7 +44,7 @@ def run_cli(*arguments: str, cwd: Path, **env: str) -> subprocess.CompletedProce
 
 
 def test_killed_agent_is_replaced(tmp_path: Path) -> None:
-    with LocalRun(tmp_path, cli=["--workers", "2", "--", "bash", "-c", DAEMON + WAIT]) as run:
+    with LocalRun(tmp_path, cli=["--workers", "2", "--", "bash", "-c", DAEMON + WAIT], snapshot_steps=None) as run:
         wait_for_ranks(run)
         staying, lost = run.find_agent(0), psutil.Process(run.find_agent(1)).children(recursive=True)
         run.kill_worker(1)
@@ -77,7 +77,7 @@ def test_defaults_and_user_environment(tmp_path: Path) -> None:
 @pytest.mark.more
 def test_failed_job_exits_with_1(tmp_path: Path) -> None:
     rules = [{"onExitCodes": [5], "action": "Fail"}]
-    with LocalRun(tmp_path, ["bash", "-c", "exit 5"], recovery={"rules": rules}) as run:
+    with LocalRun(tmp_path, ["bash", "-c", "exit 5"], recovery={"rules": rules}, snapshot_steps=1) as run:
         job = run.wait()
     assert (run.exit_code, job["status"]["recovery"]["last"]["exitCode"]) == (1, 5)
     assert "job Failed" in run.log
@@ -87,7 +87,7 @@ def test_failed_job_exits_with_1(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 def test_signal_lets_the_ranks_save(tmp_path: Path, number: int, code: int) -> None:
     script = f"trap 'sleep 0.5; touch saved-$RANK; exit' TERM; {WAIT}"
-    with LocalRun(tmp_path, ["bash", "-c", script], workers=2) as run:
+    with LocalRun(tmp_path, ["bash", "-c", script], workers=2, snapshot_steps=1) as run:
         wait_for_ranks(run)
         run.process.send_signal(number)
         job = run.wait()
@@ -100,7 +100,11 @@ def test_signal_lets_the_ranks_save(tmp_path: Path, number: int, code: int) -> N
 def test_second_interrupt_kills(tmp_path: Path) -> None:
     template = {"terminationGracePeriodSeconds": 3600}
     with LocalRun(
-        tmp_path, ["bash", "-c", f"trap '' TERM; {DAEMON}{WAIT}"], workers=2, template={"spec": template}
+        tmp_path,
+        ["bash", "-c", f"trap '' TERM; {DAEMON}{WAIT}"],
+        workers=2,
+        template={"spec": template},
+        snapshot_steps=1,
     ) as run:
         wait_for_ranks(run)
         processes = run.list_processes()
@@ -114,7 +118,7 @@ def test_second_interrupt_kills(tmp_path: Path) -> None:
 
 @pytest.mark.more
 def test_killed_shim_and_cli_leave_no_process(tmp_path: Path) -> None:
-    with LocalRun(tmp_path, ["bash", "-c", DAEMON + WAIT], workers=2) as run:
+    with LocalRun(tmp_path, ["bash", "-c", DAEMON + WAIT], workers=2, snapshot_steps=1) as run:
         wait_for_ranks(run)
         shim = psutil.Process(get_pod_pid(read_pods(run.job_dir)[0]))
         lost = shim.children(recursive=True)
@@ -137,7 +141,10 @@ def test_concurrent_runs_are_separate(tmp_path: Path) -> None:
         )
 
     command = ["bash", "-c", WAIT]
-    with LocalRun(tmp_path / "a", command) as first, LocalRun(tmp_path / "b", command) as second:
+    with (
+        LocalRun(tmp_path / "a", command, snapshot_steps=1) as first,
+        LocalRun(tmp_path / "b", command, snapshot_steps=1) as second,
+    ):
         ports = {run.wait_for_log(r"up 0 0 (\d+)")[1] for run in (first, second)}
         assert len(ports) == 2
         third = run_cli("--output-dir", str(first.job_dir), "true", cwd=tmp_path)
@@ -202,18 +209,18 @@ def build(steps: int = 3) -> Task:
 def test_rerun_resumes_only_the_same_task(tmp_path: Path) -> None:
     (tmp_path / "tiny.py").write_text(TASK)
     options = ["--entrypoint", "tiny:build", "--", "--steps", "100000000"]
-    with LocalRun(tmp_path, cli=["--workers", "2", *options]) as run:
+    with LocalRun(tmp_path, cli=["--workers", "2", *options], snapshot_steps=None) as run:
         run.wait_for_step(1)
         run.terminate()
         saved = run.wait()["status"]["checkpoint"]["lastCommitted"]["step"]
-    with LocalRun(tmp_path, cli=options) as run:
+    with LocalRun(tmp_path, cli=options, snapshot_steps=None) as run:
         run.wait_for_step(saved + 1)
         assert run.status["checkpoint"]["inheritedStep"] == saved
         steps = run.wait_until(lambda: [step for step, _ in run.curves.series["loss"] if step > saved])
         assert run.curves.series["loss"][0][0] <= saved < steps[0]
         assert saved in [record.step for record in run.curves.checkpoints]
     (tmp_path / "tiny.py").write_text(TASK.replace("0.01", "0.02"))
-    with LocalRun(tmp_path, cli=options) as run:
+    with LocalRun(tmp_path, cli=options, snapshot_steps=None) as run:
         failed = find_condition(run.wait(), "Failed")
     assert failed["reason"] == "RunChanged"
     assert "the script's digest" in failed["message"]

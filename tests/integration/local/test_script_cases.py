@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 def test_hang_is_noticed_and_names_the_rank(tmp_path: Path) -> None:
     """The row `hang 1 25 ddp_loop.py --resume`."""
-    with LocalRun(tmp_path, with_fault("hang", 1, 25, "ddp_loop.py", "--resume"), workers=2) as run:
+    with LocalRun(tmp_path, with_fault("hang", 1, 25, "ddp_loop.py", "--resume"), workers=2, snapshot_steps=1) as run:
         run.wait_until(lambda: run.warning("Stuck").get("reason") == "Hang")
         message = run.warning("Stuck")["message"]
         run.terminate()
@@ -28,7 +28,7 @@ def test_write_error_fails_at_once(tmp_path: Path) -> None:
     (read_only := tmp_path / "app").mkdir(mode=0o555)
     without_override = ["setpriv", "--bounding-set=-dac_override"] if os.geteuid() == 0 else []
     command = [*without_override, "python", str(SCRIPTS / "ddp_loop.py")]
-    with LocalRun(tmp_path, command, workers=2, workingDir=str(read_only)) as run:
+    with LocalRun(tmp_path, command, workers=2, workingDir=str(read_only), snapshot_steps=1) as run:
         job = run.wait()
     failed = find_condition(job, "Failed")
     assert (failed["reason"], job["status"]["incarnation"]) == ("PathNotWritable", 1)

@@ -42,7 +42,7 @@ dist.destroy_process_group()
 
 def start(folder: Path, setup: str = "", each_step: str = "time.sleep(0.25)", **spec: object) -> LocalRun:
     (folder / "train.py").write_text(SCRIPT.format(setup=setup, each_step=each_step))
-    return LocalRun(folder, ["python", "train.py"], recovery={"resumeLoops": True}, **spec)
+    return LocalRun(folder, ["python", "train.py"], recovery={"resumeLoops": True}, snapshot_steps=1, **spec)
 
 
 def compute_reference(folder: Path) -> dict[int, str]:

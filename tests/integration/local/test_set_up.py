@@ -13,8 +13,8 @@ pytestmark = pytest.mark.torch
 
 def start(folder, faults, *arguments, out="out", recovery=None, **spec):
     command = ["python", SCRIPTS / "loop_set_up.py", "--output-dir", folder / out, *arguments]
-    recovery = {"resumeLoops": True, "snapshotEverySteps": 5, **(recovery or {})}
-    return LocalRun(folder, command, env={"FAULTS": faults}, recovery=recovery, **spec)
+    recovery = {"resumeLoops": True, **(recovery or {})}
+    return LocalRun(folder, command, env={"FAULTS": faults}, recovery=recovery, snapshot_steps=5, **spec)
 
 
 def list_draws(run):

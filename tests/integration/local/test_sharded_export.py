@@ -58,7 +58,7 @@ def test_export_has_the_trained_weights(
     command = with_fault(
         "none", 0, 0, "sharded_trainer.py", sharding, f"--tokenizer={tmp_path / 'tokenizer'}", *options
     )
-    with LocalRun(tmp_path, command, workers=2, env={"PYTHONPATH": path}) as run:
+    with LocalRun(tmp_path, command, workers=2, env={"PYTHONPATH": path}, snapshot_steps=1) as run:
         run.wait()
     assert f"wrapper={'DeepSpeedEngine' if sharding.startswith('zero') else 'FSDP'}" in run.log, run.log
 

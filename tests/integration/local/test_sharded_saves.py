@@ -93,7 +93,7 @@ def describe_steps(status: Raw) -> tuple[int, ...]:
 def test_training_continues_after_write_error(tmp_path: Path, script: str, sharding: str, rank: int) -> None:
     env = build_env(sharding)
     command = with_write_error(rank, 1, script, *sharding.split())
-    with LocalRun(tmp_path, command, workers=2, env=env, checkpoint={"everySteps": 3}) as run:
+    with LocalRun(tmp_path, command, workers=2, env=env, checkpoint={"everySteps": 3}, snapshot_steps=1) as run:
         status = run.wait()["status"]
     assert (status["state"], status["incarnation"]) == ("Succeeded", 1)
     assert "checkpoint of step 3 was not saved" in run.log
@@ -106,7 +106,7 @@ def test_training_continues_after_write_error(tmp_path: Path, script: str, shard
 def test_error_between_collectives_restarts_all_ranks(tmp_path: Path) -> None:
     script = edit_script(tmp_path, "sharded_trainer.py", "\ntrainer.train(", FAILS_BETWEEN_COLLECTIVES)
     command = with_fault("none", 0, 0, script, "fsdp-sharded")
-    with LocalRun(tmp_path, command, workers=2, checkpoint={"everySteps": 3}) as run:
+    with LocalRun(tmp_path, command, workers=2, checkpoint={"everySteps": 3}, snapshot_steps=1) as run:
         last = run.wait()["status"]["recovery"]["last"]
     assert (last["class"], last["rank"]) == ("Storage", 1)
     assert "Input/output error" in last["cause"]
@@ -121,7 +121,9 @@ def test_error_between_collectives_restarts_all_ranks(tmp_path: Path) -> None:
 def test_write_error_of_script_is_storage_failure(tmp_path: Path, script: str, sharding: str, at: int) -> None:
     env = build_env(sharding)
     command = with_write_error(1, at, script, *sharding.split())
-    with LocalRun(tmp_path, command, workers=2, env=env, recovery={"fromMemory": sharding != "zero2"}) as run:
+    with LocalRun(
+        tmp_path, command, workers=2, env=env, recovery={"fromMemory": sharding != "zero2"}, snapshot_steps=1
+    ) as run:
         last = run.wait()["status"]["recovery"]["last"]
     assert last["class"] == "Storage"
     assert "No space left on device" in last["cause"]
@@ -134,7 +136,9 @@ def test_write_error_of_script_is_storage_failure(tmp_path: Path, script: str, s
 @pytest.mark.parametrize("options", ["", "--one-folder"])
 def test_kill_in_dcp_save_resumes_from_previous_checkpoint(tmp_path: Path, options: str) -> None:
     script = edit_script(tmp_path, "fsdp_loop.py", "64", "2048")  # Shards of this size are kept as hard links.
-    with LocalRun(tmp_path, with_fault("kill-save", 1, 45, script, *options.split()), workers=2) as run:
+    with LocalRun(
+        tmp_path, with_fault("kill-save", 1, 45, script, *options.split()), workers=2, snapshot_steps=1
+    ) as run:
         status = run.wait()["status"]
     assert describe_steps(status) == (10, 5, 5, 20)
     assert run.digests == reference_digests(script)
@@ -144,7 +148,7 @@ def test_kill_in_dcp_save_resumes_from_previous_checkpoint(tmp_path: Path, optio
 @pytest.mark.more
 def test_kill_in_async_save_moves_new_folder_and_restores_overwritten_one(tmp_path: Path) -> None:
     recovery = {"rules": [{"onReason": "Signal", "action": "Ignore"}]}
-    with LocalRun(tmp_path, ["python", "-c", BACKGROUND_SAVES], workers=1, recovery=recovery) as run:
+    with LocalRun(tmp_path, ["python", "-c", BACKGROUND_SAVES], workers=1, recovery=recovery, snapshot_steps=1) as run:
         job = run.wait()
     assert job["status"]["state"] == "Succeeded"
     assert "last; the earlier files are in place" in run.log
@@ -158,7 +162,7 @@ def test_kill_in_deepspeed_save_resumes_from_newest_complete_tag(tmp_path: Path,
     script = SCRIPTS / "zero_loop.py"
     if fault == "none":
         script = edit_script(tmp_path, script.name, "\nwhile engine", DIES_AFTER_LATEST)
-    with LocalRun(tmp_path, with_fault(fault, 1, 3, script), workers=2, env=env) as run:
+    with LocalRun(tmp_path, with_fault(fault, 1, 3, script), workers=2, env=env, snapshot_steps=1) as run:
         status = run.wait()["status"]
     assert describe_steps(status) == ((15, 10, 5, 20) if fault == "kill-save" else (15, 15, 0, 20))
     assert status["incarnation"] == 2
@@ -184,6 +188,6 @@ for step in (1, 2) if not out.exists() else ():
 
 @pytest.mark.more
 def test_whole_folder_of_the_step_is_skipped(tmp_path: Path) -> None:
-    with LocalRun(tmp_path, ["python", "-c", TWO_SAVES_PER_STEP], workers=1) as run:
+    with LocalRun(tmp_path, ["python", "-c", TWO_SAVES_PER_STEP], workers=1, snapshot_steps=1) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert "found ['step-1']" in run.log

@@ -44,7 +44,7 @@ def test_killed_rank(tmp_path: Path, line: str, call: int, wrapper: str) -> None
     """`call` counts the calls of the optimizer, of which ZeRO makes one for each parameter group."""
     env = build_deepspeed_environment() if wrapper == ENGINE else {}
     digests = reference_digests(*line.split(), env=env)
-    with LocalRun(tmp_path, with_fault("kill", 1, call, *line.split()), workers=2, env=env) as run:
+    with LocalRun(tmp_path, with_fault("kill", 1, call, *line.split()), workers=2, env=env, snapshot_steps=1) as run:
         assert_recovered(run, wrapper, digests)
 
 
@@ -59,8 +59,10 @@ def test_killed_rank(tmp_path: Path, line: str, call: int, wrapper: str) -> None
 )
 def test_zero_recovers_from_memory(tmp_path: Path, line: str, call: int) -> None:
     env = build_deepspeed_environment()
-    recovery = {"snapshotEverySteps": 5, "resumeLoops": "trainer" not in line}
-    with LocalRun(tmp_path, with_fault("kill", 1, call, *line.split()), workers=2, env=env, recovery=recovery) as run:
+    recovery = {"resumeLoops": "trainer" not in line}
+    with LocalRun(
+        tmp_path, with_fault("kill", 1, call, *line.split()), workers=2, env=env, recovery=recovery, snapshot_steps=5
+    ) as run:
         job = run.wait()
     last = job["status"]["recovery"]["last"]
     assert last["method"] == "Memory"
@@ -78,7 +80,9 @@ def test_accelerate_launch_keeps_deepspeed(tmp_path: Path) -> None:
         "deepspeed_config: {zero_stage: 2, gradient_accumulation_steps: 1}\n"
     )
     script = with_fault("kill", 1, 13, "sharded_accelerate.py", "configured")[1:]
-    with LocalRun(tmp_path, ["accelerate", "launch", "--config_file=config.yaml", *script], workers=1, env=env) as run:
+    with LocalRun(
+        tmp_path, ["accelerate", "launch", "--config_file=config.yaml", *script], workers=1, env=env, snapshot_steps=1
+    ) as run:
         assert_recovered(run, ENGINE, digests)
 
 
@@ -92,7 +96,7 @@ def test_deepspeed_line_on_two_workers(tmp_path: Path) -> None:
     )
     script = with_fault("kill", 1, 25, "zero_loop.py")[1:]
     command = ["deepspeed", "--hostfile=hosts", "--num_nodes=2", "--num_gpus", "1", "train.py", *script]
-    with LocalRun(tmp_path, command, workers=2, env=env) as run:
+    with LocalRun(tmp_path, command, workers=2, env=env, snapshot_steps=1) as run:
         assert_recovered(run, ENGINE, digests)
     assert run.log.count(f"{ENGINE} local_rank=0") == 2
 
@@ -106,9 +110,9 @@ def test_rerun_with_other_size_fails_once(tmp_path: Path, line: str, before: int
     env = build_deepspeed_environment()
     command = with_fault("kill", 0, 25, *line.split())
     recovery = {"rules": [{"onReason": "Signal", "action": "Fail"}]}
-    with LocalRun(tmp_path, command, workers=before, env=env, recovery=recovery) as run:
+    with LocalRun(tmp_path, command, workers=before, env=env, recovery=recovery, snapshot_steps=1) as run:
         run.wait()
-    with LocalRun(tmp_path, command, workers=after, env=env) as run:
+    with LocalRun(tmp_path, command, workers=after, env=env, snapshot_steps=1) as run:
         job = run.wait()
     failed = find_condition(job, "Failed")
     assert (failed["reason"], job["status"]["incarnation"]) == ("InexactRecovery", 1)
@@ -125,8 +129,10 @@ def test_rerun_with_other_size_fails_once(tmp_path: Path, line: str, before: int
     ],
 )
 def test_fsdp_recovers_from_memory(tmp_path: Path, line: str, wrapper: str, is_loop: bool) -> None:
-    recovery = {"snapshotEverySteps": 5, "resumeLoops": is_loop}
-    with LocalRun(tmp_path, with_fault("kill", 1, 14, *line.split()), workers=2, recovery=recovery) as run:
+    recovery = {"resumeLoops": is_loop}
+    with LocalRun(
+        tmp_path, with_fault("kill", 1, 14, *line.split()), workers=2, recovery=recovery, snapshot_steps=5
+    ) as run:
         status = run.wait()["status"]
     assert (status["state"], status["incarnation"], status["progress"]["step"]) == ("Succeeded", 2, 20)
     assert re.findall(r"wrapper=(\w+)", run.log) == [wrapper] * 2

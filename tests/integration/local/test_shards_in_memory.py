@@ -15,43 +15,46 @@ from support.harness.local_run import SCRIPTS, LocalRun, assert_restored, refere
 pytestmark = pytest.mark.torch
 
 SCRIPT = SCRIPTS / "fsdp_faults.py"
-SNAPSHOTS = {"snapshotEverySteps": 4}
 
 
-def recover(folder: Path, faults: str, *arguments: str, **spec: Any) -> list[tuple[str, str, int, int]]:
+def recover(
+    folder: Path, faults: str, *arguments: str, repeated_steps: int, **spec: Any
+) -> list[tuple[str, str, int, int]]:
     """Check that the job ends with the undisturbed weights, and return the main facts of each recovery."""
     with LocalRun(folder, ["python", SCRIPT, *arguments], env={"FAULTS": faults}, workers=2, **spec) as run:
         status = run.wait(300)["status"]
     assert status["state"] == "Succeeded"
     assert run.digests == reference_digests(SCRIPT, *arguments, ranks=2 * spec.get("processesPerWorker", 1))
-    assert_restored(run.job)
+    assert_restored(run.job, repeated_steps=repeated_steps)
     recoveries = [*status["recovery"].get("history", ()), status["recovery"]["last"]]
     return [(each["method"], each["source"], each["restoredStep"], each["lostSteps"]) for each in recoveries]
 
 
 def test_full_sharding_restarts_from_snapshots(tmp_path: Path) -> None:
     """An evaluation leaves the model gathered before each snapshot and each restore."""
-    recoveries = recover(tmp_path, "1:1:7:rank 2:0:14:pod", "--gathered", recovery=SNAPSHOTS)
+    recoveries = recover(tmp_path, "1:1:7:rank 2:0:14:pod", "--gathered", snapshot_steps=4, repeated_steps=3 + 2)
     assert recoveries == [("Memory", "memory", 4, 3), ("Memory", "memory", 12, 2)]
 
 
 @pytest.mark.more
 def test_blocked_rank_does_not_use_grace_period(tmp_path: Path) -> None:
     template = {"spec": {"terminationGracePeriodSeconds": 3600}}
-    assert recover(tmp_path, "1:0:7:block 1:1:7:rank", recovery=SNAPSHOTS, template=template) == [
+    assert recover(tmp_path, "1:0:7:block 1:1:7:rank", snapshot_steps=4, template=template, repeated_steps=3) == [
         ("Memory", "memory", 4, 3)
     ]
 
 
 @pytest.mark.more
 def test_hybrid_sharding_restarts_from_snapshots(tmp_path: Path) -> None:
-    recoveries = recover(tmp_path, "1:3:7:rank 2:0:14:pod", "--hybrid", processesPerWorker=2)
+    recoveries = recover(
+        tmp_path, "1:3:7:rank 2:0:14:pod", "--hybrid", processesPerWorker=2, snapshot_steps=1, repeated_steps=0
+    )
     assert recoveries == [("Memory", "memory", 7, 0), ("Memory", "memory", 14, 0)]
 
 
 @pytest.mark.more
 def test_damaged_snapshot_falls_back_to_checkpoint(tmp_path: Path) -> None:
-    assert recover(tmp_path, "1:1:18:damage", recovery=SNAPSHOTS) == [("Checkpoint", "volume", 10, 8)]
+    assert recover(tmp_path, "1:1:18:damage", snapshot_steps=4, repeated_steps=8) == [("Checkpoint", "volume", 10, 8)]
 
 
 @pytest.mark.more
@@ -61,8 +64,10 @@ def test_model_sharded_by_from_pretrained(tmp_path: Path, processes: int) -> Non
     from transformers import AutoModelForCausalLM
 
     faults = " ".join(f"1:{rank}:13:pods" for rank in range(2 * processes)) + " 2:1:19:rank"
-    spec = {"recovery": SNAPSHOTS, "checkpoint": {"everySteps": 10}, "processesPerWorker": processes}
-    assert [each[:3] for each in recover(tmp_path, faults, "--tensor", **spec)] == [
+    spec = {"checkpoint": {"everySteps": 10}, "processesPerWorker": processes}
+    assert [
+        each[:3] for each in recover(tmp_path, faults, "--tensor", snapshot_steps=4, repeated_steps=3 + 3, **spec)
+    ] == [
         ("Checkpoint", "volume", 10),
         ("Memory", "memory", 16),
     ]

@@ -32,7 +32,7 @@ def evict_worker(folder, command: list[str], action: str, step_seconds: float = 
     wrapper = folder / "with_handler.py"
     wrapper.write_text(WITH_HANDLER.format(action=action))
     env = {"STEP_SECONDS": str(step_seconds)}
-    with LocalRun(folder, ["python", wrapper, *command[1:]], workers=2, env=env, **spec) as run:
+    with LocalRun(folder, ["python", wrapper, *command[1:]], workers=2, env=env, snapshot_steps=1, **spec) as run:
         run.wait_for_step(1)
         run.kill_worker(1, number=signal.SIGTERM)
         assert run.wait()["status"]["state"] == "Succeeded"
@@ -56,13 +56,13 @@ def test_handler_saves_trainer_checkpoint(tmp_path):
         WITH_HANDLER.format(action=f"trainer = {trainer}; trainer._save_checkpoint(trainer.model, None)")
     )
     command = ["python", wrapper, *with_fault("none", 0, 0, "hf_trainer.py", "--resume", "--save-steps", "1000")[1:]]
-    with LocalRun(tmp_path, command, workers=2, env={"STEP_SECONDS": "0.3"}) as run:
+    with LocalRun(tmp_path, command, workers=2, env={"STEP_SECONDS": "0.3"}, snapshot_steps=1) as run:
         run.wait_for_step(1)
         run.terminate()
         step = run.wait()["status"]["checkpoint"]["lastCommitted"]["step"]
     assert (run.job_dir / f"out/checkpoint-{step}/trainer_state.json").exists()
 
-    with LocalRun(tmp_path, command, workers=2) as run:
+    with LocalRun(tmp_path, command, workers=2, snapshot_steps=1) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert run.status["recovery"]["restoreReason"] == "FilesVerified"
     assert run.digests == reference_digests("hf_trainer.py")

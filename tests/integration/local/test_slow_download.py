@@ -37,7 +37,9 @@ def test_slow_download_does_not_end_recovery(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(120)
         command = ["python", "train.py", str(server.getsockname()[1])]
-        with LocalRun(tmp_path, command, workers=2, recovery={"resumeLoops": True, "timeoutSeconds": 30}) as run:
+        with LocalRun(
+            tmp_path, command, workers=2, recovery={"resumeLoops": True, "timeoutSeconds": 30}, snapshot_steps=1
+        ) as run:
             run.wait_for_step(5)
             run.kill_worker(1)
             with server.accept()[0] as connection:

@@ -25,7 +25,7 @@ GRACE_SECONDS = 10
 TEMPLATE = {"spec": {"terminationGracePeriodSeconds": GRACE_SECONDS}}
 
 
-def start(folder, switches, script=None, *arguments, recovery=None, env=None, workers=2, **spec):
+def start(folder, switches, script=None, *arguments, snapshot_steps=None, recovery=None, env=None, workers=2, **spec):
     """Start a job with `support.slow_volume`."""
     for name in switches.split():
         (folder / name).touch()
@@ -34,9 +34,18 @@ def start(folder, switches, script=None, *arguments, recovery=None, env=None, wo
         text = (SCRIPTS / script).read_text().replace("\nimport torch\n", "\nimport torch, support.slow_volume\n")
         (folder / script).write_text(text)
         command = ["python", folder / script, "--output-dir", OUT, *arguments]
-    recovery = {"snapshotEverySteps": None, "spares": False, **(recovery or {})}
+    recovery = {"spares": False, **(recovery or {})}
     env = {"CONTROL": str(folder), **(env or {})}
-    return LocalRun(folder, command, env=env, workers=workers, recovery=recovery, template=TEMPLATE, **spec)
+    return LocalRun(
+        folder,
+        command,
+        env=env,
+        workers=workers,
+        recovery=recovery,
+        template=TEMPLATE,
+        snapshot_steps=snapshot_steps,
+        **spec,
+    )
 
 
 def list_steps(run):
@@ -64,7 +73,7 @@ def drain(run, step, attempt=1):
 @pytest.mark.parametrize("kind", ["fsdp", *more("ddp")])
 def test_loop_trains_during_write(tmp_path, kind):
     """The checkpoint of step 8 is read only after step 12. That of step 16 meets a lost job, and later a drain."""
-    spec = {"checkpoint": {"everySteps": 8}, "recovery": {"resumeLoops": True, "snapshotEverySteps": 2}}
+    spec = {"checkpoint": {"everySteps": 8}, "recovery": {"resumeLoops": True}, "snapshot_steps": 2}
     with start(tmp_path, "slow-8 pause-13 slow-16 pause-19", "large_loop.py", kind, **spec) as run:
         run.wait_for_log("step 13 of attempt 1")
         run.wait_until(lambda: "Use a faster volume" in run.status.get("instrumentation", {}).get("message", ""))
@@ -85,11 +94,11 @@ def test_loop_trains_during_write(tmp_path, kind):
 def test_loop_without_snapshots_waits_for_write(tmp_path):
     spec = {"checkpoint": {"everySteps": 8}, "recovery": {"resumeLoops": True, "fromMemory": False}}
     with start(tmp_path, "pause-12", "large_loop.py", "fsdp", **spec) as run:
-        run.wait_for_log("step 12 of attempt 1")
+        run.wait_until(lambda: run.log.count("step 12 of attempt 1") == 2)
         run.wait_until(lambda: list(run.job_dir.glob("checkpoints/*/step-00000008")))
         run.kill_rank(1)
         (tmp_path / "pause-12").unlink()
-        assert_restored(run.wait())
+        assert_restored(run.wait(), repeated_steps=4)
     assert "restored from step 8" in run.log and run.digests == reference_digests("large_loop.py", "fsdp")
 
 
@@ -102,7 +111,7 @@ def test_drain_does_not_wait_for_framework(tmp_path, program):
         env["PYTHONPATH"] = f"{ensure_overlay('deepspeed')}{os.pathsep}{build_environment()['PYTHONPATH']}"
     with start(tmp_path, "slow-all pause-3", *program.split(), env=env, checkpoint={"everySteps": 1000}) as run:
         drain(run, 3)
-        assert_restored(run.wait())
+        assert_restored(run.wait(), repeated_steps=0)
     assert run.digests == reference_digests(*program.replace("--num-nodes", "--devices").split(), env=env)
 
 
@@ -113,7 +122,7 @@ def test_drain_leaves_out_checkpoint_that_is_known_to_be_slow(tmp_path):
         run.wait_for_log("step 11 of attempt 1")
         time.sleep(GRACE_SECONDS)
         drain(run, 11)
-        assert_restored(run.wait())
+        assert_restored(run.wait(), repeated_steps=0)
     assert "has only a snapshot" in run.log
 
 
@@ -128,7 +137,7 @@ def test_drain_of_pod_and_buddy_stores_snapshot(tmp_path):
         first = int(run.wait_for_log(r"step (\d+) of attempt [2-9]")[1])
         assert first - 1 == max(map(int, re.findall(r"step (\d+) of attempt 1", run.log)))
         (tmp_path / "slow-all").unlink()
-        assert_restored(run.wait())
+        assert_restored(run.wait(), repeated_steps=0)
         assert run.status["recovery"]["last"]["method"] != "Memory"
     assert run.digests == reference_digests(*arguments, ranks=3)
 

@@ -52,7 +52,7 @@ def test_replacement_pod_has_same_code_and_packages(tmp_path: Path) -> None:
     write_files(wheels, build_wheel("extra", "1", "torch"))
     source, pip = {"git": {"repository": repository.path.as_uri()}}, {"requirementsFile": "requirements.txt"}
     variables = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(wheels)}
-    with LocalRun(tmp_path, ["python", "train.py"], source=source, pip=pip, env=variables) as run:
+    with LocalRun(tmp_path, ["python", "train.py"], source=source, pip=pip, env=variables, snapshot_steps=1) as run:
         run.wait_for_log("waiting to be killed")
         repository.commit({"helper.py": "NAME = 'second'"})
         write_files(wheels, build_wheel("extra", "2"))
@@ -84,11 +84,11 @@ def test_config_map_with_shell_script(tmp_path: Path) -> None:
     ]
     (tmp_path / "job.yaml").write_text("\n---\n".join(map(json.dumps, objects)))
     (lock := tmp_path / "job/.preparation/lock").parent.mkdir(parents=True)
-    with file_lock(lock), LocalRun(tmp_path, cli=["-f", "job.yaml"]) as stopped:
+    with file_lock(lock), LocalRun(tmp_path, cli=["-f", "job.yaml"], snapshot_steps=None) as stopped:
         stopped.wait_until(lambda: stopped.status.get("state") == "Preparing")
         stopped.terminate()
         assert stopped.wait()["status"]["state"] == "Suspended"
-    with LocalRun(tmp_path, cli=["-f", "job.yaml"]) as run:
+    with LocalRun(tmp_path, cli=["-f", "job.yaml"], snapshot_steps=None) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert run.log.count("script of extra 1") == 4 and run.log.count("Successfully installed") == 1
     assert sorted(path.name for path in (run.job_dir / "work").iterdir()) == ["done-0", "done-1", "run.sh"]
@@ -97,7 +97,7 @@ def test_config_map_with_shell_script(tmp_path: Path) -> None:
 
 @pytest.mark.more
 def test_unknown_package_fails_once(tmp_path: Path) -> None:
-    with LocalRun(tmp_path, ["true"], workers=2, pip={"packages": ["--no-index", "typo"]}) as run:
+    with LocalRun(tmp_path, ["true"], workers=2, pip={"packages": ["--no-index", "typo"]}, snapshot_steps=1) as run:
         job = run.wait()
     failed = find_condition(job, "Failed")
     assert failed["reason"] == "PackageError" and "No matching distribution found for typo" in failed["message"]
@@ -110,7 +110,12 @@ def test_edited_task_does_not_resume(tmp_path: Path) -> None:
     def run_task(text: str, **checkpoint: str) -> dict[str, Any]:
         source = upload(tmp_path, {"project/task.py": text})
         with LocalRun(
-            tmp_path, entrypoint="project.task:build", source=source, workingDir="out", checkpoint=checkpoint
+            tmp_path,
+            entrypoint="project.task:build",
+            source=source,
+            workingDir="out",
+            checkpoint=checkpoint,
+            snapshot_steps=1,
         ) as run:
             return run.wait()
 
@@ -127,10 +132,14 @@ def test_edited_task_does_not_resume(tmp_path: Path) -> None:
 def test_edited_framework_script_does_not_resume(tmp_path: Path, script: str) -> None:
     """The script's own output is deleted, so that only the run record can tell the difference."""
     text, command = (SCRIPTS / script).read_text(), ["python", "train.py", "--output-dir", "out"]
-    with LocalRun(tmp_path, command, source=upload(tmp_path, {"train.py": text}), checkpoint={"everySteps": 10}) as run:
+    with LocalRun(
+        tmp_path, command, source=upload(tmp_path, {"train.py": text}), checkpoint={"everySteps": 10}, snapshot_steps=1
+    ) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     shutil.rmtree(run.job_dir / "work/out", ignore_errors=True)
-    with LocalRun(tmp_path, command, source=upload(tmp_path, {"train.py": f"{text}# Edited\n"})) as run:
+    with LocalRun(
+        tmp_path, command, source=upload(tmp_path, {"train.py": f"{text}# Edited\n"}), snapshot_steps=1
+    ) as run:
         failed = find_condition(run.wait(), "Failed")
     assert failed["reason"] == "RunChanged" and "the checkpoints in" in failed["message"]
     assert "the source was sha256:" in failed["message"]

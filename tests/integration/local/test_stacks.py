@@ -27,17 +27,21 @@ SLOW_STEPS = {"STEP_SECONDS": "0.1"}
 """Gives a checkpoint the time to be committed before the ranks are killed."""
 
 
-def run_exactly(folder: Path, rank: int, step: int, script: str, *arguments: str, overlay: str = "") -> LocalRun:
+def run_exactly(
+    folder: Path, rank: int, step: int, script: str, *arguments: str, repeated_steps: int, overlay: str = ""
+) -> LocalRun:
     """Kill one rank, or all ranks of a job without snapshots, and check for the weights of plain torchrun."""
     env = {"PYTHONPATH": f"{ensure_overlay(overlay)}{os.pathsep}{build_environment()['PYTHONPATH']}"} if overlay else {}
     layout = ONE_POD if overlay else {"workers": 2}
     if rank == ALL_RANKS:
         layout = ONE_POD | NO_SNAPSHOTS
-    with LocalRun(folder, with_fault("kill", rank, step, script, *arguments), env=env | SLOW_STEPS, **layout) as run:
+    with LocalRun(
+        folder, with_fault("kill", rank, step, script, *arguments), env=env | SLOW_STEPS, snapshot_steps=1, **layout
+    ) as run:
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
     assert run.digests == reference_digests(script, *arguments, env=env)
-    assert_restored(run.job)
+    assert_restored(run.job, repeated_steps=repeated_steps)
     last = status["recovery"]["last"]
     assert status["recovery"]["count"] == 1
     if rank == ALL_RANKS:
@@ -53,18 +57,18 @@ def list_versions(run: LocalRun) -> list[str]:
 
 
 def test_lightning_cli(tmp_path):
-    assert list_versions(run_exactly(tmp_path, 1, 9, CLI)) == ["version_0"]
+    assert list_versions(run_exactly(tmp_path, 1, 9, CLI, repeated_steps=0)) == ["version_0"]
 
 
 @pytest.mark.parametrize("schedule", ["cosine", "mixed"])
 def test_lightning_cli_schedule(tmp_path, schedule):
-    run = run_exactly(tmp_path, ALL_RANKS, 17, CLI, "--schedule", schedule)
+    run = run_exactly(tmp_path, ALL_RANKS, 17, CLI, "--schedule", schedule, repeated_steps=3)
     assert run.status["recovery"]["last"]["restoredStep"] == 13, "the step after the script's save"
 
 
 def test_wrong_schedule_is_not_exact(tmp_path):
     command = with_fault("kill", ALL_RANKS, 17, CLI, "--schedule", "lossy")
-    with LocalRun(tmp_path, command, env=SLOW_STEPS, **ONE_POD, **NO_SNAPSHOTS) as run:
+    with LocalRun(tmp_path, command, env=SLOW_STEPS, snapshot_steps=None, **ONE_POD, **NO_SNAPSHOTS) as run:
         run.wait()
     condition = run.condition("RecoveryExact")
     assert condition["status"] == "False"
@@ -72,25 +76,32 @@ def test_wrong_schedule_is_not_exact(tmp_path):
 
 
 def test_logger_folder_with_script_files_is_not_reused(tmp_path):
-    assert list_versions(run_exactly(tmp_path, ALL_RANKS, 17, CLI, "--own-folder")) == ["version_0", "version_1"]
+    assert list_versions(run_exactly(tmp_path, ALL_RANKS, 17, CLI, "--own-folder", repeated_steps=3)) == [
+        "version_0",
+        "version_1",
+    ]
 
 
 def test_lightning_batch_norm(tmp_path):
-    run_exactly(tmp_path, 1, 9, "lightning_batch_norm.py")
+    run_exactly(tmp_path, 1, 9, "lightning_batch_norm.py", repeated_steps=0)
 
 
 def test_muon_with_adamw(tmp_path):
-    run_exactly(tmp_path, 1, 19, "hf_muon_with_adamw.py")  # In step 7, because each step has three optimizers.
+    run_exactly(
+        tmp_path, 1, 19, "hf_muon_with_adamw.py", repeated_steps=0
+    )  # In step 7, because each step has three optimizers.
 
 
 def test_cross_encoder(tmp_path):
-    run_exactly(tmp_path, 0, 13, "hf_cross_encoder.py", overlay="libraries")
+    run_exactly(tmp_path, 0, 13, "hf_cross_encoder.py", overlay="libraries", repeated_steps=0)
 
 
 def run_with_handle(folder: Path, script: str, updates: int = 17, **spec) -> LocalRun:
     """Kill all ranks of a script that fails once its tracked state is restored."""
     python, *arguments = with_fault("kill", ALL_RANKS, updates, script)
-    with LocalRun(folder, [python, SCRIPTS / "with_handle.py", *arguments], env=SLOW_STEPS, **ONE_POD, **spec) as run:
+    with LocalRun(
+        folder, [python, SCRIPTS / "with_handle.py", *arguments], env=SLOW_STEPS, snapshot_steps=1, **ONE_POD, **spec
+    ) as run:
         run.wait()
     return run
 

@@ -33,7 +33,9 @@ def list_warnings(run: LocalRun) -> list[str]:
 
 @pytest.mark.more
 def test_one_recovery_has_few_events_and_no_warning(tmp_path: Path) -> None:
-    with LocalRun(tmp_path, with_fault("kill", 1, 25, "hf_trainer.py"), workers=2, env={"STEP_SECONDS": "0.1"}) as run:
+    with LocalRun(
+        tmp_path, with_fault("kill", 1, 25, "hf_trainer.py"), workers=2, env={"STEP_SECONDS": "0.1"}, snapshot_steps=1
+    ) as run:
         job = run.wait()
     reasons = [event["reason"] for event in run.events]
     assert reasons == ["Accepted", "Running", "Signal", "FromMemory", "WorkersFinished"]
@@ -42,7 +44,9 @@ def test_one_recovery_has_few_events_and_no_warning(tmp_path: Path) -> None:
 
 @pytest.mark.more
 def test_script_that_starts_over_is_not_called_recovered(tmp_path: Path) -> None:
-    with LocalRun(tmp_path, with_fault("kill", 1, 35, "ddp_loop.py"), workers=2, env={"STEP_SECONDS": "0.01"}) as run:
+    with LocalRun(
+        tmp_path, with_fault("kill", 1, 35, "ddp_loop.py"), workers=2, env={"STEP_SECONDS": "0.01"}, snapshot_steps=1
+    ) as run:
         job = run.wait()
     status = job["status"]
     assert status["instrumentation"] == {"integration": "Script", "recovery": "Restart"}
@@ -57,7 +61,7 @@ def test_script_that_starts_over_is_not_called_recovered(tmp_path: Path) -> None
 @pytest.mark.more
 def test_repeated_tuner_does_not_count_as_starting_over(tmp_path: Path) -> None:
     command = with_fault("kill", 1, 70, "lightning_tuner.py")
-    with LocalRun(tmp_path, command, env={"STEP_SECONDS": "0.03"}, **ONE_POD) as run:
+    with LocalRun(tmp_path, command, env={"STEP_SECONDS": "0.03"}, snapshot_steps=1, **ONE_POD) as run:
         last = run.wait()["status"]["recovery"]["last"]
     assert (last["method"], list_warnings(run)) == ("Memory", ["Signal"])
     assert last["lostSteps"] <= 1, "the other rank may have completed the interrupted step"
@@ -69,14 +73,14 @@ def test_only_the_interrupted_script_can_start_over(tmp_path: Path, options: lis
     """The line runs again from the top, because it has no launcher."""
     first = with_fault("none", 0, 0, "ddp_loop.py", "--output-dir", str(tmp_path / "first"))
     line = f"{shlex.join(first)} && {shlex.join(with_fault('kill', 1, 35, 'ddp_loop.py', *options))}"
-    with LocalRun(tmp_path, ["sh", "-c", line], env={"STEP_SECONDS": "0.03"}, **ONE_POD) as run:
+    with LocalRun(tmp_path, ["sh", "-c", line], env={"STEP_SECONDS": "0.03"}, snapshot_steps=1, **ONE_POD) as run:
         last = run.wait()["status"]["recovery"]["last"]
     assert (last["source"], list_warnings(run)[1:]) == ("script" if options else "none", warnings)
 
 
 @pytest.mark.more
 def test_success_with_nan_weights_is_reported(tmp_path: Path) -> None:
-    with LocalRun(tmp_path, with_fault("nan", 1, 25, "ddp_loop.py"), workers=2) as run:
+    with LocalRun(tmp_path, with_fault("nan", 1, 25, "ddp_loop.py"), workers=2, snapshot_steps=1) as run:
         job = run.wait()
     assert (job["status"]["state"], find_condition(job, "Succeeded")["reason"]) == ("Succeeded", "NonFiniteWeights")
     assert "the model is unusable" in run.log
@@ -85,7 +89,7 @@ def test_success_with_nan_weights_is_reported(tmp_path: Path) -> None:
 @pytest.mark.more
 def test_hung_trainer_rank_is_replaced_on_request(tmp_path: Path) -> None:
     command = with_fault("hang", 1, 25, "hf_trainer.py")
-    with LocalRun(tmp_path, command, workers=2, recovery={"hangTimeoutSeconds": 5}) as run:
+    with LocalRun(tmp_path, command, workers=2, recovery={"hangTimeoutSeconds": 5}, snapshot_steps=1) as run:
         last = run.wait()["status"]["recovery"]["last"]
     assert (last["class"], last["rank"], last["source"], last["restoredStep"]) == ("Hang", 1, "memory", 24)
     assert run.digests == reference_digests("hf_trainer.py", ranks=2)
@@ -97,7 +101,7 @@ def test_restart_that_times_out_is_repeated_from_memory(tmp_path: Path) -> None:
     (tmp_path / "slow.py").write_text(SLOW_TO_JOIN)
     command = ["python", str(tmp_path / "slow.py"), *with_fault("none", 0, 0, "hf_trainer.py")[1:]]
     recovery, env = {"timeoutSeconds": 2}, {"STEP_SECONDS": "0.2"}
-    with LocalRun(tmp_path, command, workers=2, recovery=recovery, env=env) as run:
+    with LocalRun(tmp_path, command, workers=2, recovery=recovery, env=env, snapshot_steps=1) as run:
         run.wait_until(lambda: run.status.get("checkpoint"))
         run.kill_worker(1)
         status = run.wait()["status"]

@@ -12,8 +12,8 @@ pytestmark = [pytest.mark.torch, pytest.mark.more]
 @pytest.mark.parametrize(
     ("ranks", "recovery", "line"),
     [
-        (2, {"snapshotEverySteps": 11}, "resuming at step 11 from a snapshot"),
-        (1, {"snapshotEverySteps": 11}, "resuming at step 11 from a snapshot"),
+        (2, {}, "resuming at step 11 from a snapshot"),
+        (1, {}, "resuming at step 11 from a snapshot"),
         (2, {"fromMemory": False}, "restored from step 7"),
     ],
     ids=["snapshot", "single rank", "checkpoint"],
@@ -21,7 +21,9 @@ pytestmark = [pytest.mark.torch, pytest.mark.more]
 def test_killed_rank_ends_with_weights_of_torchrun(tmp_path, ranks, recovery, line):
     command = with_fault("kill", ranks - 1, 13, "toy_integration.py")
     spec = {"workers": 1, "processesPerWorker": ranks, "checkpoint": {"everySteps": 7}, "recovery": recovery}
-    with LocalRun(tmp_path, command, env={"STEP_SECONDS": "0.1"}, **spec) as run:  # Commits run in the background.
+    with LocalRun(
+        tmp_path, command, env={"STEP_SECONDS": "0.1"}, snapshot_steps=11, **spec
+    ) as run:  # Commits run in the background.
         job = run.wait()
 
     assert job["status"]["state"] == "Succeeded"
@@ -39,14 +41,16 @@ def test_32_ranks_survive_killed_rank_and_lost_pod(tmp_path):
     """The reference is the same job without faults, because each of torchrun's ranks would import torch."""
     spec = {"workers": 4, "processesPerWorker": 8, "recovery": {"spares": False}}
     command = with_fault("kill", 13, 4, "toy_integration.py")
-    with LocalRun(tmp_path / "faults", command, env={"STEP_SECONDS": "0.6"}, **spec) as run:
+    with LocalRun(tmp_path / "faults", command, env={"STEP_SECONDS": "0.6"}, snapshot_steps=1, **spec) as run:
         run.wait_for_step(7, timeout=400)
         recoveries = [run.status["recovery"]["last"]]
         run.kill_worker(0)
         job = run.wait(timeout=400)
     recoveries.append(job["status"]["recovery"]["last"])
     print(*recoveries, sep="\n")
-    with LocalRun(tmp_path / "reference", with_fault("none", 0, 0, "toy_integration.py"), **spec) as reference:
+    with LocalRun(
+        tmp_path / "reference", with_fault("none", 0, 0, "toy_integration.py"), snapshot_steps=1, **spec
+    ) as reference:
         reference.wait(timeout=400)
 
     assert job["status"]["state"] == "Succeeded"

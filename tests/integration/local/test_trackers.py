@@ -27,7 +27,7 @@ def test_each_fold_has_one_run(tmp_path: Path, framework: str, workers: int) -> 
         "WANDB_MODE": "offline",
     }
     command = ["python", SCRIPTS / "tracked_folds.py", framework, *FAULTS]
-    with LocalRun(tmp_path, command, workers=workers, env=env) as run:
+    with LocalRun(tmp_path, command, workers=workers, env=env, snapshot_steps=1) as run:
         status = run.wait()["status"]
     assert (status["state"], status["recovery"]["count"]) == ("Succeeded", workers + 1)
     assert "mlflow runs: FINISHED FINISHED\n" in run.log

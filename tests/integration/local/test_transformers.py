@@ -7,6 +7,7 @@ import re
 import shutil
 import signal
 from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ from tests.support.harness.local_run import (
     LocalRun,
     assert_restored,
     build_environment,
+    count_repeated_steps,
     find_condition,
     reference_digests,
     with_fault,
@@ -31,13 +33,24 @@ pytestmark = pytest.mark.torch
 RECIPES = "hf_recipes.py"
 SMALL = "hf_memory.py"
 MANY_FAILURES = {"budget": {"failures": 20}}
-EVERY_FIVE = {"snapshotEverySteps": 5}
 
 
 def list_restores(run: LocalRun) -> list[str]:
     """Return each resume that rank zero has logged, as in "memory 25" or "checkpoint 20"."""
     found = re.findall(r"resuming at step (\d+) from a snapshot|restored from step (\d+)", run.log)
     return [f"memory {memory}" if memory else f"checkpoint {stored}" for memory, stored in found]
+
+
+def list_restored_steps(run: LocalRun) -> list[int]:
+    return [int(restore.split()[1]) for restore in list_restores(run)]
+
+
+def count_repeats_from_log(*faults: int) -> Callable[[LocalRun], int]:
+    """Return `repeated_steps` for faults after these steps, if timing decides which steps are restored."""
+    return lambda run: sum(
+        count_repeated_steps(restored=restored, completed=completed)
+        for restored, completed in zip(list_restored_steps(run), faults, strict=True)
+    )
 
 
 def list_recoveries(status: dict) -> list[tuple[str, int, int]]:
@@ -47,7 +60,16 @@ def list_recoveries(status: dict) -> list[tuple[str, int, int]]:
 
 
 def run_recipe(
-    folder: Path, recipe: str, faults: str, *, workers: int = 2, out: str = OUT, env=None, overlay=None, **spec
+    folder: Path,
+    recipe: str,
+    faults: str,
+    *,
+    repeated_steps: int | Callable[[LocalRun], int],
+    workers: int = 2,
+    out: str = OUT,
+    env=None,
+    overlay=None,
+    **spec,
 ):
     """Run a recipe with faults, check its result against plain torchrun, and return the run and the job's status."""
     command = ["python", SCRIPTS / RECIPES, "--output-dir", out, recipe]
@@ -62,7 +84,7 @@ def run_recipe(
     assert run.digests == reference_digests(
         RECIPES, recipe, ranks=workers * spec.get("processesPerWorker", 1), env=packages
     )
-    assert_restored(run.job)
+    assert_restored(run.job, repeated_steps=repeated_steps(run) if callable(repeated_steps) else repeated_steps)
     return run, status
 
 
@@ -72,7 +94,14 @@ def test_repeated_steps_are_logged_evaluated_and_saved_once(tmp_path, env):
     """The digest covers `log_history`, the best model and what a callback does in `on_save`."""
     faults = "1:on_step_begin:7 0:on_prediction_step:12 1:on_save:16 pods:on_step_begin:23"
     run, _ = run_recipe(
-        tmp_path, "evaluation", faults, env=env, recovery=EVERY_FIVE, checkpoint={"async": False}, **ONE_POD
+        tmp_path,
+        "evaluation",
+        faults,
+        env=env,
+        snapshot_steps=5,
+        checkpoint={"async": False},
+        repeated_steps=2 + 2 + 0 + 3,
+        **ONE_POD,
     )
     assert list_restores(run) == ["memory 5", "memory 10", "memory 16", "checkpoint 20"]
     assert {path.name for path in (run.job_dir / "out").iterdir()} == {"checkpoint-4", "checkpoint-24"}
@@ -83,7 +112,7 @@ def test_repeated_steps_are_logged_evaluated_and_saved_once(tmp_path, env):
 @pytest.mark.parametrize("env", [{}, {"OWN_LOOP": "1"}], ids=["epochs", "events"])
 def test_save_at_end_of_epoch_takes_snapshot(tmp_path, env):
     faults = "1:on_step_begin:9 0:on_prediction_step:14 0:on_save:21 1:on_save:42"
-    run, _ = run_recipe(tmp_path, "epochs", faults, env=env, recovery=EVERY_FIVE, **ONE_POD)
+    run, _ = run_recipe(tmp_path, "epochs", faults, env=env, snapshot_steps=5, repeated_steps=2 + 4, **ONE_POD)
     assert list_restores(run) == ["memory 7", "memory 10", "memory 21", "memory 42"]
 
 
@@ -91,8 +120,16 @@ def test_save_at_end_of_epoch_takes_snapshot(tmp_path, env):
 @pytest.mark.parametrize("source", ["memory", "checkpoint"])
 def test_state_is_kept_after_save_only_model(tmp_path, source):
     """The ranks agree on that step in the background. The second fault repeats a save and its rotation."""
-    spec = {"recovery": {"snapshotEverySteps": 100, "fromMemory": source == "memory"}, "checkpoint": {"async": False}}
-    run, _ = run_recipe(tmp_path, "model-only", "1:on_step_begin:11 0:on_save:16", **spec, **ONE_POD)
+    spec = {"recovery": {"fromMemory": source == "memory"}, "checkpoint": {"async": False}}
+    run, _ = run_recipe(
+        tmp_path,
+        "model-only",
+        "1:on_step_begin:11 0:on_save:16",
+        snapshot_steps=100,
+        repeated_steps=count_repeats_from_log(11, 16),
+        **spec,
+        **ONE_POD,
+    )
     first, second = list_restores(run)
     assert first in {f"{source} {step}" for step in (9, 10, 11)}
     assert second in {f"{source} {step}" for step in (13, 14, 15)}
@@ -100,24 +137,24 @@ def test_state_is_kept_after_save_only_model(tmp_path, source):
 
 
 def test_kill_while_weights_are_perturbed(tmp_path):
-    _, status = run_recipe(tmp_path, "adversarial", "1:perturbed:12", recovery=EVERY_FIVE)
+    _, status = run_recipe(tmp_path, "adversarial", "1:perturbed:12", snapshot_steps=5, repeated_steps=2)
     assert list_recoveries(status) == [("Memory", 10, 2)]
 
 
 @pytest.mark.more
 def test_weights_around_a_save_are_not_restored(tmp_path):
-    _, status = run_recipe(tmp_path, "wrapped-save", "0:on_step_begin:9", workers=1, recovery=EVERY_FIVE)
+    _, status = run_recipe(tmp_path, "wrapped-save", "0:on_step_begin:9", workers=1, snapshot_steps=5, repeated_steps=2)
     assert list_recoveries(status) == [("Memory", 7, 2)]
 
 
 def test_single_rank_recovers_with_default_interval(tmp_path):
     command = with_fault("kill", 0, 25, "hf_trainer.py", "--save-steps", "1000")
-    with LocalRun(tmp_path, command, workers=1, recovery={"snapshotEverySteps": None}) as run:
+    with LocalRun(tmp_path, command, workers=1, snapshot_steps=None) as run:
         recovery = run.wait()["status"]["recovery"]
     assert recovery["last"]["source"] == "memory"
     assert 1 <= recovery["last"]["restoredStep"] <= 24
     assert run.digests == reference_digests("hf_trainer.py", ranks=1)
-    assert_restored(run.job)
+    assert_restored(run.job, repeated_steps=count_repeated_steps(restored=list_restored_steps(run)[0], completed=24))
     assert recovery["snapshot"]["everySeconds"] > 0
 
 
@@ -125,7 +162,9 @@ def test_single_rank_recovers_with_default_interval(tmp_path):
 @pytest.mark.parametrize(("step", "arguments"), [(25, ["--resume"]), (35, [])])
 def test_killed_rank_resumes_from_snapshot(tmp_path, step, arguments):
     """The rows `kill 1 25`, Trainer, `--resume`, and `kill 1 35 hf_trainer.py`."""
-    with LocalRun(tmp_path, with_fault("kill", 1, step, "hf_trainer.py", *arguments), workers=2) as run:
+    with LocalRun(
+        tmp_path, with_fault("kill", 1, step, "hf_trainer.py", *arguments), workers=2, snapshot_steps=1
+    ) as run:
         status = run.wait()["status"]
 
     assert status["state"] == "Succeeded"
@@ -152,7 +191,12 @@ def test_kill_during_a_save(tmp_path, from_memory):
     """The script itself names the torn checkpoint-20. The test of the state after the first step saves too."""
     command = with_fault("kill-save", 0, 7, "hf_trainer.py", "--resume")
     with LocalRun(
-        tmp_path, command, workers=2, recovery={"fromMemory": from_memory}, env={"STEP_SECONDS": "0.1"}
+        tmp_path,
+        command,
+        workers=2,
+        recovery={"fromMemory": from_memory},
+        env={"STEP_SECONDS": "0.1"},
+        snapshot_steps=1,
     ) as run:
         status = run.wait()["status"]
 
@@ -168,7 +212,9 @@ def test_three_ranks_survive_failures_anywhere_in_the_loop(tmp_path):
         "1:on_optimizer_step:1 0:on_substep_end:3 2:on_prediction_step:8 0:on_epoch_end:10 0:on_save:12 "
         "1+2:on_step_begin:15 0+1+2:on_step_begin:17 pods:on_step_begin:19 1:on_log:21"
     )
-    run, status = run_recipe(tmp_path, "evaluation", faults, workers=3, env={"STEP_SECONDS": "0.2"})
+    run, status = run_recipe(
+        tmp_path, "evaluation", faults, workers=3, env={"STEP_SECONDS": "0.2"}, snapshot_steps=1, repeated_steps=0
+    )
     restores = list_restores(run)
     assert restores[:7] == [f"memory {step}" for step in (1, 3, 8, 10, 12, 15, 17)]
     assert restores[7:] == ["checkpoint 16", "memory 21"]
@@ -180,7 +226,13 @@ def test_three_ranks_survive_failures_anywhere_in_the_loop(tmp_path):
 def test_random_workers_and_checkpoints_from_the_spec(tmp_path):
     faults = "0:on_optimizer_step:3 pods:on_step_begin:11 1:on_optimizer_step:17"
     run, _ = run_recipe(
-        tmp_path, "workers", faults, checkpoint={"everySteps": 3, "keep": 2}, env={"STEP_SECONDS": "0.2"}
+        tmp_path,
+        "workers",
+        faults,
+        checkpoint={"everySteps": 3, "keep": 2},
+        env={"STEP_SECONDS": "0.2"},
+        snapshot_steps=1,
+        repeated_steps=2,
     )
     assert list_restores(run) == ["memory 3", "checkpoint 9", "memory 17"]
     assert not list((run.job_dir / "out").iterdir())
@@ -193,7 +245,15 @@ def test_random_workers_and_checkpoints_from_the_spec(tmp_path):
 @pytest.mark.more
 def test_adapter_on_a_stream_with_output_outside_the_volume(tmp_path):
     faults = "0:on_step_begin:3 1:on_optimizer_step:6 pods:on_step_begin:14"
-    run, _ = run_recipe(tmp_path, "adapter", faults, out=str(tmp_path / "disk"), env={"STEP_SECONDS": "0.2"})
+    run, _ = run_recipe(
+        tmp_path,
+        "adapter",
+        faults,
+        out=str(tmp_path / "disk"),
+        env={"STEP_SECONDS": "0.2"},
+        snapshot_steps=1,
+        repeated_steps=4,
+    )
     assert list_restores(run) == ["memory 3", "memory 6", "checkpoint 10"]
 
 
@@ -201,7 +261,14 @@ def test_adapter_on_a_stream_with_output_outside_the_volume(tmp_path):
 @pytest.mark.parametrize("has_own_loop", [False, True])
 def test_each_call_resumes_from_its_own_state(tmp_path, has_own_loop):
     env = {"OWN_LOOP": "1"} if has_own_loop else {}
-    run, status = run_recipe(tmp_path, "folds", "1:on_step_begin:5:fold-0 0:on_step_begin:5:phase-2", env=env)
+    run, status = run_recipe(
+        tmp_path,
+        "folds",
+        "1:on_step_begin:5:fold-0 0:on_step_begin:5:phase-2",
+        env=env,
+        snapshot_steps=1,
+        repeated_steps=0,
+    )
     assert list_restores(run) == ["memory 5", "checkpoint 8", "checkpoint 8", "memory 5"]
     assert list_recoveries(status) == [("Memory", 5, 0)] * 2
 
@@ -211,7 +278,7 @@ def test_each_call_resumes_from_its_own_state(tmp_path, has_own_loop):
 def test_version_restarts_from_memory(tmp_path, version):
     faults = "0:on_substep_end:3 1:on_prediction_step:8"
     overlay = None if version == "locked" else f"transformers-{version}"
-    run, status = run_recipe(tmp_path, "evaluation", faults, overlay=overlay)
+    run, status = run_recipe(tmp_path, "evaluation", faults, overlay=overlay, snapshot_steps=1, repeated_steps=0)
     assert list_restores(run) == ["memory 3", "memory 8"]
     assert (status["recovery"]["last"]["method"], status["recovery"]["last"]["lostSteps"]) == ("Memory", 0)
 
@@ -219,7 +286,9 @@ def test_version_restarts_from_memory(tmp_path, version):
 @pytest.mark.more
 def test_old_version_recovers_anywhere_in_the_loop(tmp_path):
     faults = "0:on_substep_end:3 2:on_prediction_step:8 1:on_epoch_end:10 0:on_optimizer_step:13 1:on_log:20"
-    run, status = run_recipe(tmp_path, "evaluation", faults, workers=3, overlay="transformers-4.57")
+    run, status = run_recipe(
+        tmp_path, "evaluation", faults, workers=3, overlay="transformers-4.57", snapshot_steps=1, repeated_steps=0
+    )
     assert list_restores(run) == [f"memory {step}" for step in (3, 8, 10, 13, 20)]
     assert "message" not in status["instrumentation"]
 
@@ -227,16 +296,19 @@ def test_old_version_recovers_anywhere_in_the_loop(tmp_path):
 @pytest.mark.more
 def test_old_version_resumes_a_stream_and_its_result(tmp_path):
     faults = "0:on_step_begin:9 1:on_optimizer_step:17 1:on_train_end:18"
-    run, _ = run_recipe(tmp_path, "adapter", faults, overlay="transformers-4.57")
+    run, _ = run_recipe(tmp_path, "adapter", faults, overlay="transformers-4.57", snapshot_steps=1, repeated_steps=0)
     assert list_restores(run) == ["memory 9", "memory 17", "memory 18"]
 
 
 @pytest.mark.more
 @pytest.mark.parametrize(
-    ("recipe", "faults"), [("experts", "1:on_step_begin:2 pods:on_step_begin:5"), ("vision", "pods:on_train_end:8")]
+    ("recipe", "faults", "repeated_steps"),
+    [("experts", "1:on_step_begin:2 pods:on_step_begin:5", 2), ("vision", "pods:on_train_end:8", 0)],
 )
-def test_converted_weights_are_restored(tmp_path, recipe, faults):
-    run, _ = run_recipe(tmp_path, recipe, faults, env={"STEP_SECONDS": "0.2"})
+def test_converted_weights_are_restored(tmp_path, recipe, faults, repeated_steps):
+    run, _ = run_recipe(
+        tmp_path, recipe, faults, env={"STEP_SECONDS": "0.2"}, snapshot_steps=1, repeated_steps=repeated_steps
+    )
     assert list_restores(run)[-1].startswith("checkpoint")
     assert set(re.findall(r"best model is loaded: (\w+)", run.log)) == {"True"}
 
@@ -244,12 +316,14 @@ def test_converted_weights_are_restored(tmp_path, recipe, faults):
 @pytest.mark.more
 def test_pretrained_vit_resumes_exactly(tmp_path):
     model = f"--model={download_vit()}"
-    with LocalRun(tmp_path, ["python", SCRIPTS / "hf_vit.py", model], workers=2, env={"PAUSE": "0.3"}) as run:
+    with LocalRun(
+        tmp_path, ["python", SCRIPTS / "hf_vit.py", model], workers=2, env={"PAUSE": "0.3"}, snapshot_steps=1
+    ) as run:
         run.wait_for_log("2 steps are done")
         run.kill_worker(0, 1, number=signal.SIGTERM)
         job = run.wait()
     assert list_restores(run)[-1].startswith("checkpoint")
-    assert_restored(job)
+    assert_restored(job, repeated_steps=0)
     assert run.digests == reference_digests("hf_vit.py", model)
 
 
@@ -257,7 +331,7 @@ def test_pretrained_vit_resumes_exactly(tmp_path):
 def test_hook_state_fails_require_exact_before_any_fault(tmp_path):
     command = ["python", SCRIPTS / RECIPES, "--output-dir", OUT, "power-sgd"]
     env = {"FAULTS": "1:on_step_begin:9"}
-    with LocalRun(tmp_path, command, env=env, workers=2, recovery={"requireExact": True}) as run:
+    with LocalRun(tmp_path, command, env=env, workers=2, recovery={"requireExact": True}, snapshot_steps=1) as run:
         job = run.wait()
     assert find_condition(job, "Succeeded")["reason"] == "InexactRecovery"
     assert job["status"]["incarnation"] == 1
@@ -267,13 +341,21 @@ def test_hook_state_fails_require_exact_before_any_fault(tmp_path):
 @pytest.mark.more
 def test_loss_keeps_its_ddp_wrapper(tmp_path):
     faults = "1:on_step_begin:3 pods:on_step_begin:7"
-    run, _ = run_recipe(tmp_path, "embeddings", faults, overlay="libraries", env={"STEP_SECONDS": "0.2"})
+    run, _ = run_recipe(
+        tmp_path,
+        "embeddings",
+        faults,
+        overlay="libraries",
+        env={"STEP_SECONDS": "0.2"},
+        snapshot_steps=1,
+        repeated_steps=3,
+    )
     assert list_restores(run) == ["memory 3", "checkpoint 4"]
 
 
 @pytest.mark.more
 def test_finished_fold_loads_its_own_best_model(tmp_path):
-    run_recipe(tmp_path, "shared-directory", "0:on_save:8")
+    run_recipe(tmp_path, "shared-directory", "0:on_save:8", snapshot_steps=1, repeated_steps=0)
 
 
 @pytest.mark.more
@@ -283,6 +365,8 @@ def test_script_that_skips_a_finished_fold_resumes_the_next_one(tmp_path):
         "skipped-folds",
         "1:on_step_begin:2 0:on_step_begin:3 pods:on_step_begin:7",
         env={"STEP_SECONDS": "0.2"},
+        snapshot_steps=1,
+        repeated_steps=3,
     )
     assert list_restores(run) == ["memory 2", "memory 3", "checkpoint 4"]
 
@@ -291,7 +375,7 @@ def test_script_that_skips_a_finished_fold_resumes_the_next_one(tmp_path):
 @pytest.mark.matrix
 def test_sigterm_saves_checkpoint(tmp_path, reruns_finished_job):
     command = with_fault("none", 0, 0, "hf_trainer.py", "--save-steps", "1000")
-    with LocalRun(tmp_path, command, workers=2, env={"STEP_SECONDS": "0.3"}) as run:
+    with LocalRun(tmp_path, command, workers=2, env={"STEP_SECONDS": "0.3"}, snapshot_steps=1) as run:
         run.wait_for_step(2)
         run.kill_worker(0, number=signal.SIGTERM)
         evicted_at = int(run.wait_for_log(r"resuming at step (\d+) from a snapshot")[1])
@@ -304,7 +388,7 @@ def test_sigterm_saves_checkpoint(tmp_path, reruns_finished_job):
     assert not (run.job_dir / "out" / "final").exists()
 
     for step in (stopped_at, 40) if reruns_finished_job else (stopped_at,):
-        with LocalRun(tmp_path, command, workers=1, processesPerWorker=2) as run:
+        with LocalRun(tmp_path, command, workers=1, processesPerWorker=2, snapshot_steps=1) as run:
             assert run.wait()["status"]["state"] == "Succeeded"
         assert list_restores(run) == [f"checkpoint {step}"]
         assert run.digests == reference_digests("hf_trainer.py")
@@ -313,11 +397,11 @@ def test_sigterm_saves_checkpoint(tmp_path, reruns_finished_job):
 @pytest.mark.more
 def test_new_world_size_continues_at_the_same_sample(tmp_path):
     command = ["python", SCRIPTS / RECIPES, "--output-dir", OUT, "samples"]
-    with LocalRun(tmp_path, command, workers=2, env={"STEP_SECONDS": "1"}) as first:
+    with LocalRun(tmp_path, command, workers=2, env={"STEP_SECONDS": "1"}, snapshot_steps=1) as first:
         first.wait_for_log("samples of epoch 0")
         first.terminate()
         first.wait()
-    with LocalRun(tmp_path, command, workers=1) as second:
+    with LocalRun(tmp_path, command, workers=1, snapshot_steps=1) as second:
         status = second.wait()["status"]
 
     assert status["state"] == "Succeeded"
@@ -330,18 +414,22 @@ def test_new_world_size_continues_at_the_same_sample(tmp_path):
 
 @pytest.mark.more
 def test_set_up_may_broadcast_another_value(tmp_path):
-    run, status = run_recipe(tmp_path, "timestamp", "0:on_step_begin:5", env={"STEP_SECONDS": "0.2"})
+    run, status = run_recipe(
+        tmp_path, "timestamp", "0:on_step_begin:5", env={"STEP_SECONDS": "0.2"}, snapshot_steps=1, repeated_steps=0
+    )
     assert list_restores(run) == ["memory 5"]
     assert "fallback" not in status["recovery"]["last"]
 
 
 @pytest.mark.more
 def test_job_starts_at_checkpoint_that_script_names(tmp_path):
-    with LocalRun(tmp_path / "a", with_fault("none", 0, 0, "hf_trainer.py"), **ONE_POD) as run:
+    with LocalRun(tmp_path / "a", with_fault("none", 0, 0, "hf_trainer.py"), snapshot_steps=1, **ONE_POD) as run:
         run.wait()
 
     shutil.copytree(run.job_dir / "out/checkpoint-30", tmp_path / "b/job/out/checkpoint-30")
-    with LocalRun(tmp_path / "b", with_fault("kill", 0, 3, "hf_trainer.py", "--resume"), workers=2) as run:
+    with LocalRun(
+        tmp_path / "b", with_fault("kill", 0, 3, "hf_trainer.py", "--resume"), workers=2, snapshot_steps=1
+    ) as run:
         run.wait()
     assert list_restores(run) == ["memory 32"]
     assert run.digests == reference_digests("hf_trainer.py")
@@ -349,7 +437,9 @@ def test_job_starts_at_checkpoint_that_script_names(tmp_path):
 
 def start_small(folder: Path, faults: str, *arguments: str, **spec) -> LocalRun:
     command = ["python", SCRIPTS / SMALL, "--output-dir", OUT, *arguments]
-    return LocalRun(folder, command, env={"FAULTS": faults}, recovery=MANY_FAILURES, **{"workers": 2, **spec})
+    return LocalRun(
+        folder, command, env={"FAULTS": faults}, recovery=MANY_FAILURES, snapshot_steps=1, **{"workers": 2, **spec}
+    )
 
 
 def finish_small(run: LocalRun, faults: str, *arguments: str) -> dict:
@@ -358,7 +448,7 @@ def finish_small(run: LocalRun, faults: str, *arguments: str) -> dict:
     assert status["state"] == "Succeeded"
     assert re.findall(r"fault: (\S+)", run.log) == faults.split()
     assert run.digests == reference_digests(SMALL, *arguments)
-    assert_restored(run.job)
+    assert_restored(run.job, repeated_steps=0)
     return status
 
 
@@ -383,7 +473,9 @@ def test_second_failure_keeps_snapshot(tmp_path, faults, layout):
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["lost", "evicted"])
 def test_replaced_pod_needs_no_checkpoint(tmp_path, number):
     command = with_fault("none", 0, 0, "hf_trainer.py", "--save-steps", "1000")
-    with LocalRun(tmp_path, command, workers=2, env={"STEP_SECONDS": "0.2"}, checkpoint={"everySteps": 15}) as run:
+    with LocalRun(
+        tmp_path, command, workers=2, env={"STEP_SECONDS": "0.2"}, checkpoint={"everySteps": 15}, snapshot_steps=1
+    ) as run:
         run.wait_until(lambda: run.status.get("checkpoint", {}).get("lastCommitted"))
         (run.job_dir / "checkpoints").rename(tmp_path / "removed")
         run.kill_worker(0, number=number)
@@ -401,7 +493,9 @@ def test_replaced_pod_needs_no_checkpoint(tmp_path, number):
 def test_smaller_group_continues_from_memory(tmp_path, workers):
     command = ["python", SCRIPTS / RECIPES, "--output-dir", OUT, "samples"]
     elastic = {"minWorkers": workers - 1, "maxWorkers": workers}
-    with LocalRun(tmp_path, command, workers=workers, elastic=elastic, env={"STEP_SECONDS": "1"}) as run:
+    with LocalRun(
+        tmp_path, command, workers=workers, elastic=elastic, env={"STEP_SECONDS": "1"}, snapshot_steps=1
+    ) as run:
         run.wait_until(lambda: run.log.count("samples of epoch 0") >= 3 * workers)
         run.kill_worker(0)
         status = run.wait()["status"]
@@ -450,7 +544,7 @@ trainer.train()
 @pytest.mark.more
 def test_trainer_without_ddp_fails_once(tmp_path):
     (tmp_path / "train.py").write_text(EVALUATES_FIRST)
-    with LocalRun(tmp_path, ["python", "train.py"], workers=2) as run:
+    with LocalRun(tmp_path, ["python", "train.py"], workers=2, snapshot_steps=1) as run:
         job = run.wait()
     failed = find_condition(job, "Failed")
     assert (failed["reason"], job["status"]["incarnation"]) == ("LaunchError", 1)

@@ -60,9 +60,11 @@ def wait_for_pause(run: LocalRun, step: int) -> Path:
 )
 def test_kill_drain_and_loss_of_all_pods(tmp_path: Path, line: str, overlays: str) -> None:
     env = add_overlays(overlays)
-    recovery = {"snapshotEverySteps": 5, "resumeLoops": "trainer" not in line}
+    recovery = {"resumeLoops": "trainer" not in line}
     command = with_pauses("9,17,39", line)
-    with LocalRun(tmp_path, command, workers=2, env=env, recovery=recovery, checkpoint={"everySteps": 5}) as run:
+    with LocalRun(
+        tmp_path, command, workers=2, env=env, recovery=recovery, checkpoint={"everySteps": 5}, snapshot_steps=5
+    ) as run:
         wait_for_pause(run, 9)
         run.kill_rank(1)
         marker = wait_for_pause(run, 17)
@@ -97,8 +99,15 @@ def test_kill_drain_and_loss_of_all_pods(tmp_path: Path, line: str, overlays: st
 @pytest.mark.more
 def test_loop_with_own_resume_and_default_interval(tmp_path: Path) -> None:
     env = add_overlays()
-    recovery = {"snapshotEverySteps": None, "resumeLoops": True}
-    with LocalRun(tmp_path, with_pauses("14", "zero_loop.py --stage=3"), workers=2, env=env, recovery=recovery) as run:
+    recovery = {"resumeLoops": True}
+    with LocalRun(
+        tmp_path,
+        with_pauses("14", "zero_loop.py --stage=3"),
+        workers=2,
+        env=env,
+        recovery=recovery,
+        snapshot_steps=None,
+    ) as run:
         wait_for_pause(run, 14)
         run.kill_rank(1)
         job = run.wait()
@@ -114,10 +123,14 @@ def test_second_job_reports_untested_version_and_saved_clipping(tmp_path: Path) 
     script = tmp_path / "train.py"
     source = (SCRIPTS / "sharded_trainer.py").read_text()
     script.write_text(source)
-    with LocalRun(tmp_path, with_fault("kill", 1, 27, script, "zero2"), recovery=recovery, **spec) as run:
+    with LocalRun(
+        tmp_path, with_fault("kill", 1, 27, script, "zero2"), recovery=recovery, snapshot_steps=1, **spec
+    ) as run:
         run.wait()
     script.write_text(f"import deepspeed\ndeepspeed.__version__ = '0.99.0'\n{source}")
-    with LocalRun(tmp_path, with_fault("none", 0, 0, script, "zero2", "--clipping=0.5"), **spec) as run:
+    with LocalRun(
+        tmp_path, with_fault("none", 0, 0, script, "zero2", "--clipping=0.5"), snapshot_steps=1, **spec
+    ) as run:
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
     assert "returns to the last checkpoint: DeepSpeed 0.99.0 is not one of the tested versions" in json.dumps(status)
@@ -131,7 +144,13 @@ def test_loop_reports_untested_version_at_start(tmp_path: Path) -> None:
     script.write_text(f"import deepspeed\ndeepspeed.__version__ = '0.99.0'\n{(SCRIPTS / 'zero_loop.py').read_text()}")
     command = with_pauses("3", f"{script} --stage=2")
     with LocalRun(
-        tmp_path, command, workers=1, processesPerWorker=2, env=add_overlays(), recovery={"resumeLoops": True}
+        tmp_path,
+        command,
+        workers=1,
+        processesPerWorker=2,
+        env=add_overlays(),
+        recovery={"resumeLoops": True},
+        snapshot_steps=1,
     ) as run:
         marker = wait_for_pause(run, 3)
         run.wait_until(lambda: "DeepSpeed 0.99.0 is not one of the tested" in json.dumps(run.status), timeout=30)

@@ -1,10 +1,10 @@
 """Runs the programs in `programs/` as local jobs on simulated or real GPUs. Tests use the fixture `gpus`.
 
 Example:
-    run = gpus.run("own_loop", "kill", env={"SIMGPU_CONNECT_SECONDS": "3"})
+    run = gpus.run("own_loop", "kill", snapshot_steps=5, env={"SIMGPU_CONNECT_SECONDS": "3"})
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed("own_loop"))
 
-    with gpus.start("own_loop", "die-on-sigterm") as run:
+    with gpus.start("own_loop", "die-on-sigterm", snapshot_steps=5) as run:
         run.wait_for_log("fault: die-on-sigterm")
 """
 
@@ -76,6 +76,7 @@ class GpuJobs:
         program: str | Path,
         cases: str = "",
         *,
+        snapshot_steps: int | None,
         env: Mapping[str, str] | None = None,
         devices: int | None = None,
         **spec: Any,
@@ -85,6 +86,7 @@ class GpuJobs:
         Args:
             program: The name of a module in `programs/`, or the path of a script.
             cases: Faults and options, separated by spaces. See `programs/common.py`.
+            snapshot_steps: See `LocalRun`.
             env: Further variables, such as SIMGPU_CONNECT_SECONDS.
             devices: The GPUs of the machine. The default is one per rank.
             spec: Fields of the job's spec.
@@ -95,7 +97,9 @@ class GpuJobs:
         else:
             spec["command"] = ["python", program if isinstance(program, Path) else PROGRAMS / f"{program}.py"]
         gpus = build_gpu_environment(devices or spec["workers"] * spec.get("processesPerWorker", 1))
-        return LocalRun(self.folder, env={**gpus, "TEST_CASES": cases, **(env or {})}, **spec)
+        return LocalRun(
+            self.folder, env={**gpus, "TEST_CASES": cases, **(env or {})}, snapshot_steps=snapshot_steps, **spec
+        )
 
     def run(self, program: str | Path, cases: str = "", *, timeout: float = 180.0, **options: Any) -> LocalRun:
         """Run a job as `start` does, and check that it succeeded on the GPU and that each fault happened."""
@@ -108,7 +112,7 @@ class GpuJobs:
 
     def run_undisturbed(self, program: str | Path, cases: str = "", **options: Any) -> str:
         """Return the log of a job without faults, which runs only once in a test session. By default it has one pod."""
-        options = options or ONE_POD
+        options = {"snapshot_steps": 1, **(options or ONE_POD)}
         script = program if isinstance(program, Path) else PROGRAMS / f"{program}.py"
         inputs = [script.read_text(), (PROGRAMS / "common.py").read_text(), cases, options]
         key = hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()[:12]

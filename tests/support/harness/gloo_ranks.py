@@ -19,6 +19,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
+from types import EllipsisType
 from typing import Any
 
 from dev.ports import allocate_port
@@ -111,9 +112,9 @@ class Ranks:
         incarnation: int = 1,
         uid: str = "uid-1",
         supervised: bool = False,
+        snapshot_steps: int | EllipsisType | None = ...,
         env: dict[str, str] | None = None,
         network: FaultyNetwork | None = None,
-        has_default_snapshots: bool = False,
         rank_env: dict[int, dict[str, str]] | None = None,
     ):
         """Start the ranks.
@@ -121,11 +122,14 @@ class Ranks:
         With `supervised`, each is alone in a pod whose memory outlives it, and `restart` recovers from there. If
         `env` has LOCAL_WORLD_SIZE, a pod has that many ranks, and `kill` takes only the victim's part of its memory.
         With `network`, each runs in its own namespace of that network instead of on loopback.
-        Supervised ranks take a snapshot in every step, so that the restored step is known, unless `run` has another
-        interval or `has_default_snapshots` is set. `rank_env` has further variables for the first start of some ranks.
+        Supervised ranks require `snapshot_steps`, the steps between snapshots. None is the product's default, which
+        depends on timing. `rank_env` has further variables for the first start of some ranks.
         """
-        if supervised and run.snapshot_every_steps is None and not has_default_snapshots:
-            run = replace(run, snapshot_every_steps=1)
+        if snapshot_steps is not ...:
+            assert run.snapshot_every_steps in (None, snapshot_steps), "`run` has another interval than snapshot_steps"
+            run = replace(run, snapshot_every_steps=snapshot_steps)
+        elif supervised:
+            raise TypeError("supervised ranks require snapshot_steps")
         self.reports, self.world = RankMessages(), world
         self._events: queue.Queue[tuple[int, Any]] = queue.Queue()
         self._logs, self._closed, self._supervised = logs, 0, supervised

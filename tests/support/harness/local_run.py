@@ -1,9 +1,9 @@
 """Runs jobs with `disttrain run --local`, and the same scripts with plain torchrun for comparison.
 
 Example:
-    with LocalRun(tmp_path, with_fault("kill", 1, 25, "hf_trainer.py"), workers=2) as run:
+    with LocalRun(tmp_path, with_fault("kill", 1, 25, "hf_trainer.py"), workers=2, snapshot_steps=7) as run:
         job = run.wait()
-    assert job["status"]["state"] == "Succeeded"
+    assert_restored(job, repeated_steps=3)
     assert run.digests == reference_digests("hf_trainer.py", ranks=2)
 """
 
@@ -75,12 +75,23 @@ def find_warning(job: Raw, kind: str) -> Raw:
     return next((w for w in job.get("status", {}).get("warnings", ()) if w["type"] == kind), {})
 
 
-def assert_restored(job: Raw) -> None:
-    """Assert that all state was restored and checked, and that no repeated step differed, if there were any."""
+def assert_restored(job: Raw, *, repeated_steps: int) -> None:
+    """Assert that all state was restored and checked, and that this many repeated steps had their earlier losses.
+
+    Args:
+        job: The job object.
+        repeated_steps: The steps between the restored state and the fault, summed over all recoveries. A recovery that
+            repeats only one step adds nothing. Derive it from the faults of the test, never from the status.
+    """
     exact = find_condition(job, "RecoveryExact")
-    has_repeated = job["status"]["recovery"]["checks"].get("repeatedSteps")
-    expected = ("True", "ChecksPassed") if has_repeated else ("Unknown", "NoRepeatedSteps")
-    assert (exact["status"], exact["reason"]) == expected, exact
+    found = (exact["status"], exact["reason"], job["status"]["recovery"]["checks"].get("repeatedSteps", 0))
+    expected = ("True", "ChecksPassed", repeated_steps) if repeated_steps else ("Unknown", "NoRepeatedSteps", 0)
+    assert found == expected, f"expected {expected}, found {found}: {exact['message']}"
+
+
+def count_repeated_steps(*, restored: int, completed: int) -> int:
+    """Return what one recovery adds to `repeated_steps` of `assert_restored`."""
+    return completed - restored if completed - restored >= 2 else 0
 
 
 def parse_digests(log: str) -> dict[int, str]:
@@ -94,10 +105,11 @@ class LocalRun:
     Args:
         folder: The working directory. The output directory is `folder/job`, so another run in this folder resumes.
         command: The value of `spec.command`.
+        snapshot_steps: The steps between snapshots, unless `recovery.fromMemory` is false. None is the product's
+            default, which depends on timing. With 1, a recovery has no steps to repeat and compare.
         env: Variables for the CLI, which the workers inherit. They are not part of the spec.
         cli: If given, these arguments describe the job instead of `command` and `spec`.
         spec: Further fields of the spec, such as `workers=2`. `checkpoint` gets a volume unless it is None.
-            `recovery.snapshotEverySteps` is 1, so that the restored step is known. None gives the real default.
     """
 
     def __init__(
@@ -105,6 +117,7 @@ class LocalRun:
         folder: Path,
         command: Sequence[str] = (),
         *,
+        snapshot_steps: int | None,
         env: Mapping[str, str] | None = None,
         cli: Sequence[str] | None = None,
         **spec: Any,
@@ -113,19 +126,23 @@ class LocalRun:
         self.job_dir = folder / "job"
         self._files = Path(tempfile.mkdtemp(prefix="run-", dir=folder))
         self._previous_uid = (read_job(self.job_dir) or {}).get("metadata", {}).get("uid")
-        arguments = ["-f", str(self._write_job(command, spec))] if cli is None else cli
+        if cli is None:
+            arguments = ["-f", str(self._write_job(command, snapshot_steps, spec))]
+        else:
+            arguments = [*cli] if snapshot_steps is None else [f"--snapshot-every-steps={snapshot_steps}", *cli]
         with (self._files / "stdout").open("w") as stdout, (self._files / "stderr").open("w") as stderr:
             self.process = subprocess.Popen(
                 [*CLI, "run", "--local", "-o", "json", "--output-dir", str(self.job_dir), *arguments],
                 env=build_environment(env), cwd=folder, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr,
             )  # fmt: skip
 
-    def _write_job(self, command: Sequence[str], spec: Raw) -> Path:
+    def _write_job(self, command: Sequence[str], snapshot_steps: int | None, spec: Raw) -> Path:
         checkpoint = spec.pop("checkpoint", {})
         spec = {"image": "local", **({"command": [str(word) for word in command]} if command else {}), **spec}
-        recovery = {"snapshotEverySteps": 1, **spec.get("recovery", {})}
-        if recovery["snapshotEverySteps"] is None or recovery.get("fromMemory") is False:
-            del recovery["snapshotEverySteps"]
+        recovery = dict(spec.get("recovery", {}))
+        assert "snapshotEverySteps" not in recovery, "pass the interval as snapshot_steps"
+        if snapshot_steps is not None and recovery.get("fromMemory", True):
+            recovery["snapshotEverySteps"] = snapshot_steps
         spec["recovery"] = recovery
         if checkpoint is not None:
             spec["checkpoint"] = {"volume": {"size": "1Gi"}, **checkpoint}

@@ -69,7 +69,13 @@ def assert_succeeds(ranks: Ranks) -> None:
 
 
 def start_paused(
-    folder: Path, config: RunConfig, world: int, *calls: int, rank: int | None = None, **options: Any
+    folder: Path,
+    config: RunConfig,
+    world: int,
+    *calls: int,
+    snapshot_steps: int | None,
+    rank: int | None = None,
+    **options: Any,
 ) -> tuple[Ranks, StepGate]:
     """Start the job `folder / "job"`, and return when it waits at the first of `calls`.
 
@@ -79,7 +85,15 @@ def start_paused(
     if rank is None:
         rank = 0 if config.strategy.parallelism.schedule == "zeroBubble" else world - 1
     config = with_gates(config, folder, calls, rank)
-    ranks = Ranks(folder / "logs", config, world, job_dir=folder / "job", supervised=True, **options)
+    ranks = Ranks(
+        folder / "logs",
+        config,
+        world,
+        job_dir=folder / "job",
+        supervised=True,
+        snapshot_steps=snapshot_steps,
+        **options,
+    )
     gate.wait_for_rank()
     return ranks, gate
 

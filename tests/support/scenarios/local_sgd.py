@@ -54,7 +54,14 @@ def weights(folder: Path, name: str, step: int = STEPS) -> Tensor:
 def kill_rank_before_step_13(folder: Path, config: RunConfig) -> Ranks:
     """Start a job, and kill rank 1 before step 13."""
     gate = StepGate(folder, 13)
-    ranks = Ranks(folder / "logs", with_pause(config, folder, 13), WORLD, job_dir=folder / "job", supervised=True)
+    ranks = Ranks(
+        folder / "logs",
+        with_pause(config, folder, 13),
+        WORLD,
+        job_dir=folder / "job",
+        supervised=True,
+        snapshot_steps=1,
+    )
     gate.wait_for_rank()
     kill_ranks(ranks, gate, 1)
     return ranks

@@ -83,6 +83,7 @@ def assert_recovery_is_exact(
     config: RunConfig,
     world: int,
     *,
+    snapshot_steps: int,
     victim: int,
     fault_step: int,
     back_to: int,
@@ -92,7 +93,7 @@ def assert_recovery_is_exact(
     """Kill a rank in `fault_step`, and assert that checkpoint, ledger and epsilon match an undisturbed run."""
     config, gate = with_gate(config, folder, fault_step)
     run_through_gate(folder, config, world, gate, "baseline", kill=False)
-    with start_private_job(folder, config, world, supervised=True) as ranks:
+    with start_private_job(folder, config, world, supervised=True, snapshot_steps=snapshot_steps) as ranks:
         gate.wait_for_rank()
         kill_ranks(ranks, gate, victim)
         ranks.restart(incarnation=2)

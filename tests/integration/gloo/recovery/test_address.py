@@ -31,7 +31,9 @@ def test_rank_of_another_job_cannot_join_or_disturb_group(tmp_path: Path) -> Non
     env_a = {"MASTER_PORT": str(port), "TORCHELASTIC_RUN_ID": "job-a"}
     env_b = env_a | {"TORCHELASTIC_RUN_ID": "job-b"}
     with (
-        Ranks(tmp_path / "a", TASK, 0, job_dir=tmp_path / "stray", supervised=True, env=env_a) as stray,
+        Ranks(
+            tmp_path / "a", TASK, 0, job_dir=tmp_path / "stray", supervised=True, env=env_a, snapshot_steps=1
+        ) as stray,
         Ranks(tmp_path / "b", TASK, 0, job_dir=tmp_path / "job", env=env_b) as other,
     ):
         start_rank(stray, 1)

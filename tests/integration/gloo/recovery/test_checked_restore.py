@@ -31,7 +31,7 @@ from support.scenarios.jobs import (
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 CHECKPOINT = CheckpointConfig(every_steps=4, asynchronous=False)
-LOSSY = RunConfig(entrypoint="support.tasks.lossy:build", checkpoint=CHECKPOINT, snapshot_every_steps=1)
+LOSSY = RunConfig(entrypoint="support.tasks.lossy:build", checkpoint=CHECKPOINT)
 REPLICATED = StrategyConfig()
 SHARDED = StrategyConfig(parallelism=Parallelism(shard="full"))
 
@@ -85,7 +85,9 @@ def test_job_fails_if_no_checkpoint_restores_the_weights(tmp_path: Path, fault: 
     [("load", REPLICATED, "0.bias"), *more(("save", REPLICATED, "0.bias"), ("optimizer", SHARDED, "optimizer state"))],
 )
 def test_replacement_refuses_wrong_state(tmp_path: Path, fault: str, strategy: StrategyConfig, words: str) -> None:
-    ranks, gate = start_paused(tmp_path, replace(with_args(LOSSY, f"--fault={fault}"), strategy=strategy), 2, 6)
+    ranks, gate = start_paused(
+        tmp_path, replace(with_args(LOSSY, f"--fault={fault}"), strategy=strategy), 2, 6, snapshot_steps=1
+    )
     with ranks:
         kill_ranks(ranks, gate, 1)
         ranks.restart(incarnation=2)
@@ -120,7 +122,7 @@ def test_report_names_what_is_not_exact(
     tmp_path: Path, strategy: StrategyConfig, victim: int, world: int, not_restored: str, unchecked: str
 ) -> None:
     config = replace(LOSSY, entrypoint="support.tasks.basic:build", args=("--steps=24",), strategy=strategy)
-    ranks, gate = start_paused(tmp_path, config, 2, 18, rank=victim)
+    ranks, gate = start_paused(tmp_path, config, 2, 18, rank=victim, snapshot_steps=1)
     with ranks:
         kill_ranks(ranks, gate, victim)
         ranks.restart(incarnation=2, world=world)
@@ -141,7 +143,7 @@ def test_report_names_what_is_not_exact(
 def test_rank_zero_gets_its_own_buffers_back(tmp_path: Path) -> None:
     strategy = StrategyConfig(parallelism=Parallelism(shard="hybrid"))
     config = replace(LOSSY, entrypoint="support.tasks.basic:build", args=("--steps=8",), strategy=strategy)
-    ranks, gate = start_paused(tmp_path, config, 4, 5, env={"LOCAL_WORLD_SIZE": "2"})
+    ranks, gate = start_paused(tmp_path, config, 4, 5, env={"LOCAL_WORLD_SIZE": "2"}, snapshot_steps=1)
     kill_and_recover(ranks, gate, 0)
     assert list_restores(ranks)[-1] == (6, "memory")
     run_job(tmp_path, "baseline", config, 4, env={"LOCAL_WORLD_SIZE": "2"})

@@ -118,7 +118,7 @@ def test_missing_evaluation_is_repeated_after_restart(tmp_path: Path, undisturbe
 @pytest.mark.parametrize("step", [11, 12])
 def test_history_has_repeated_steps_once(tmp_path: Path, undisturbed: dict[str, list[Point]], step: int) -> None:
     """Rank 0 is lost after step 14, and the evaluation of step 12 is repeated."""
-    ranks, gate = start_paused(tmp_path, replace(TASK, snapshot_every_steps=step), WORLD, 14, rank=0)
+    ranks, gate = start_paused(tmp_path, TASK, WORLD, 14, rank=0, snapshot_steps=step)
     kill_and_recover(ranks, gate, 0)
     assert ranks.reports.restores[-1] == Restore(step=step, source="memory")
     assert build_history(ranks.reports) == undisturbed
@@ -129,7 +129,7 @@ def test_kill_in_final_evaluation_loses_no_step_without_volume(
 ) -> None:
     trigger = tmp_path / "begun"
     config = RunConfig(entrypoint=TASK.entrypoint, args=(*TASK.args, f"--eval_wait_file={trigger}"))
-    with Ranks(tmp_path / "logs", config, WORLD, supervised=True) as ranks:
+    with Ranks(tmp_path / "logs", config, WORLD, supervised=True, snapshot_steps=1) as ranks:
         wait_for_evaluation(ranks, trigger)
         ranks.kill(0)
         trigger.touch()
@@ -176,7 +176,9 @@ def test_early_stop_is_unchanged_by_recovery(tmp_path: Path, shard: str, source:
     else:
         gate = StepGate(tmp_path, 14)
         config = replace(config, args=(*config.args, f"--gate_dir={tmp_path}", "--trigger_steps=[14]"))
-        with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
+        with Ranks(
+            tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True, snapshot_steps=11
+        ) as ranks:
             with gate:
                 ranks.kill(0)
             ranks.restart(incarnation=2)
@@ -240,7 +242,7 @@ def test_sigterm_cancels_evaluation_and_saves(tmp_path: Path, world: int) -> Non
         TASK, args=(*TASK.args, f"--eval_wait_file={trigger}"), evaluation=EvaluationConfig(every_steps=10),
         checkpoint=CheckpointConfig(every_steps=100),
     )  # fmt: skip
-    with Ranks(tmp_path / "logs", config, world, job_dir=tmp_path / "job", supervised=True) as ranks:
+    with Ranks(tmp_path / "logs", config, world, job_dir=tmp_path / "job", supervised=True, snapshot_steps=1) as ranks:
         wait_for_evaluation(ranks, trigger)
         for rank in range(world):
             ranks.kill(rank, signal.SIGTERM)
@@ -260,7 +262,7 @@ def test_change_in_on_end_is_not_recovered_as_the_result(tmp_path: Path) -> None
     trigger = tmp_path / "begun"
     args = ("--ranks=[0,1]", f"--wait_file={trigger}")
     config = RunConfig(entrypoint="support.tasks.basic:build_with_final_change", args=args)
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True, snapshot_steps=1) as ranks:
         wait_for_evaluation(ranks, trigger)
         while "final weight" not in ranks.output(0):
             time.sleep(0.01)

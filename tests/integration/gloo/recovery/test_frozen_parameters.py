@@ -99,7 +99,7 @@ def test_checkpoint_replaces_changed_frozen_parameters(tmp_path: Path, before: s
 def test_restart_from_memory_keeps_frozen_file(tmp_path: Path) -> None:
     config = make_config(tmp_path)
     run_job(tmp_path, "baseline", config, 2)
-    ranks, gate = start_paused(tmp_path, config, 2, 7)
+    ranks, gate = start_paused(tmp_path, config, 2, 7, snapshot_steps=1)
     kill_and_recover(ranks, gate, 0)
     assert list_restores(ranks)[-1][1] == "memory"
     assert_equal(load_state(tmp_path, "job"), load_state(tmp_path, "baseline"))
@@ -111,7 +111,7 @@ def test_restart_from_memory_keeps_frozen_file(tmp_path: Path) -> None:
 @pytest.mark.more
 def test_restart_from_memory_refuses_changed_frozen_parameters(tmp_path: Path) -> None:
     """A snapshot leaves out the parameters that each process builds, so only a checkpoint has the original ones."""
-    ranks, gate = start_paused(tmp_path, make_config(tmp_path), 2, 7)
+    ranks, gate = start_paused(tmp_path, make_config(tmp_path), 2, 7, snapshot_steps=1)
     with ranks:
         (tmp_path / "changed").touch()
         kill_ranks(ranks, gate, 0)

@@ -39,7 +39,7 @@ def pause_in_transfer(folder: Path, world: int) -> Iterator[tuple[Ranks, StepGat
     """Kill rank 1 in step 13, and pause rank 0 after it has sent part of 7 MB of state to the replacement."""
     dying, sending = StepGate(folder, 13), StepGate(folder, SEND_GATE)
     config = make_config(folder, "--width=40000", "--src_rank=0", "--rank=1", "--trigger_step=13")
-    with Ranks(folder / "logs", config, world, job_dir=folder / "job", supervised=True) as ranks:
+    with Ranks(folder / "logs", config, world, job_dir=folder / "job", supervised=True, snapshot_steps=1) as ranks:
         dying.wait_for_rank()
         ranks.kill(1)
         dying.open()
@@ -92,7 +92,7 @@ def test_second_failure_before_a_new_step_changes_no_bit(tmp_path: Path) -> None
     config = with_args(TASK, "--width=40000", "--norm=false")
     first, later = StepGate(tmp_path, 0), StepGate(tmp_path, 13)
     waiting = with_gates(config, tmp_path, [0, 13], rank=2)
-    with Ranks(tmp_path / "logs", waiting, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
+    with Ranks(tmp_path / "logs", waiting, WORLD, job_dir=tmp_path / "job", supervised=True, snapshot_steps=1) as ranks:
         with first:
             pass
         for incarnation, gate in enumerate([later, first], start=2):
@@ -109,7 +109,9 @@ def test_second_failure_before_a_new_step_changes_no_bit(tmp_path: Path) -> None
 def test_ranks_complete_the_snapshot_of_pods_that_have_exited(tmp_path: Path, shard: str) -> None:
     """Pod 0 stores its parts, and pods 1 and 2 are lost. Only the memory of pod 3 has the state of rank 1."""
     config = replace(with_args(TASK, "--norm=false"), strategy=strategy_from_json({"parallelism": {"shard": shard}}))
-    ranks, gate = start_paused(tmp_path, config, 4, 12 if shard == "full" else 13)  # Shards have no warm-up.
+    ranks, gate = start_paused(
+        tmp_path, config, 4, 12 if shard == "full" else 13, snapshot_steps=1
+    )  # Shards have no warm-up.
     with ranks:
         assert ranks.store_snapshot(0, tmp_path / "job")
         kill_ranks(ranks, gate, 0, 1, 2)

@@ -38,7 +38,9 @@ def block_saves(folder: Path, config: RunConfig, **options: Any) -> Iterator[tup
     """Start a job, and take the lock at its gate 1. Closing the stack releases the lock."""
     gate = StepGate(folder, 1)
     with (
-        Ranks(folder / "logs", config, WORLD, job_dir=folder / "job", supervised=True, **options) as ranks,
+        Ranks(
+            folder / "logs", config, WORLD, job_dir=folder / "job", supervised=True, snapshot_steps=1, **options
+        ) as ranks,
         ExitStack() as lock,
     ):
         with gate:

@@ -24,7 +24,9 @@ def test_replacement_with_wrong_secret_gets_no_state(tmp_path: Path, victim: int
     config, gate = replace(TASK, args=(*TASK.args, "--norm=false")), StepGate(tmp_path, 13)
     paused = replace(config, args=(*config.args, f"--gate_dir={tmp_path}", "--trigger_steps=[13]", f"--rank={victim}"))
     peers, secret = set(range(WORLD)) - {victim}, {JOB_SECRET: "secret"}
-    with Ranks(tmp_path / "logs", paused, WORLD, job_dir=tmp_path / "job", supervised=True, env=secret) as ranks:
+    with Ranks(
+        tmp_path / "logs", paused, WORLD, job_dir=tmp_path / "job", supervised=True, env=secret, snapshot_steps=1
+    ) as ranks:
         gate.wait_for_rank()
         ranks.kill(victim)
         ranks.wait_for_failure(*peers)

@@ -66,7 +66,9 @@ def test_group_continues_without_partitioned_rank(
     config = replace(
         TASK, entrypoint="support.tasks.basic:build_ledger", args=(f"--gate_dir={tmp_path}", "--trigger_steps=[7]")
     )
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True, network=network) as ranks:
+    with Ranks(
+        tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True, network=network, snapshot_steps=1
+    ) as ranks:
         gate.wait_for_rank()
         network.partition(*directions)
         gate.open()
@@ -93,7 +95,9 @@ def test_partitioned_rank_zero_rejoins_as_another_rank(tmp_path: Path, network: 
     config = replace(
         TASK, entrypoint="support.tasks.basic:build_ledger", args=(f"--gate_dir={tmp_path}", "--trigger_steps=[7]")
     )
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True, network=network) as ranks:
+    with Ranks(
+        tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True, network=network, snapshot_steps=1
+    ) as ranks:
         gate.wait_for_rank()
         network.partition((0, 1), (0, 2), (1, 0), (2, 0))
         gate.open()

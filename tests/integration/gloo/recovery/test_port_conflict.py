@@ -66,6 +66,7 @@ def test_port_conflict_is_reported_and_next_group_forms(
             job_dir=tmp_path / "job",
             supervised=True,
             env={"MASTER_PORT": str(port)},
+            snapshot_steps=1,
         ) as ranks,
     ):
         failure = ranks.wait_for(lambda rank, body: rank == 0 and isinstance(body, Failure))

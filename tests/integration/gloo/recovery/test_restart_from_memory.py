@@ -32,7 +32,9 @@ PLAIN = ("--norm=false",)
 """Disables BatchNorm, whose statistics differ between ranks and depend on their number."""
 
 
-def start_paused(folder: Path, pause_step: int, rank: int = 1, config: RunConfig = TASK) -> tuple[Ranks, StepGate]:
+def start_paused(
+    folder: Path, pause_step: int, rank: int = 1, config: RunConfig = TASK, *, snapshot_steps: int
+) -> tuple[Ranks, StepGate]:
     """Start a group and pause `rank` in step `pause_step`, where the others then wait for it.
 
     The step should be late enough that the next processes, which count their own steps, do not reach the gate again.
@@ -41,7 +43,9 @@ def start_paused(folder: Path, pause_step: int, rank: int = 1, config: RunConfig
     config = replace(
         config, args=(*config.args, f"--gate_dir={folder}", f"--trigger_steps=[{pause_step}]", f"--rank={rank}")
     )
-    ranks = Ranks(folder / "logs", config, WORLD, job_dir=folder / "job", supervised=True)
+    ranks = Ranks(
+        folder / "logs", config, WORLD, job_dir=folder / "job", supervised=True, snapshot_steps=snapshot_steps
+    )
     gate.wait_for_rank()
     return ranks, gate
 
@@ -61,8 +65,8 @@ def lose_rank_1(ranks: Ranks) -> None:
 )
 def test_killed_rank_changes_no_bit(tmp_path: Path, victim: int, every: int, step: int, extra: tuple[str, ...]) -> None:
     """This includes rank 0, which hosts the store, reports progress and saves checkpoints, and large buffers."""
-    config = replace(TASK, args=(*TASK.args, *extra), snapshot_every_steps=every)
-    ranks, gate = start_paused(tmp_path, pause_step=13, rank=victim, config=config)
+    config = replace(TASK, args=(*TASK.args, *extra))
+    ranks, gate = start_paused(tmp_path, pause_step=13, rank=victim, config=config, snapshot_steps=every)
     with ranks:
         ranks.kill(victim)
         gate.remove()
@@ -77,9 +81,7 @@ def test_killed_rank_changes_no_bit(tmp_path: Path, victim: int, every: int, ste
 
 def test_default_interval_changes_no_bit(tmp_path: Path) -> None:
     gate, config = StepGate(tmp_path, 13), with_gates(TASK, tmp_path, [13], rank=1)
-    ranks = Ranks(
-        tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True, has_default_snapshots=True
-    )
+    ranks = Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True, snapshot_steps=None)
     gate.wait_for_rank()
     gate.remove()
     lose_rank_1(ranks)
@@ -92,7 +94,7 @@ def test_default_interval_changes_no_bit(tmp_path: Path) -> None:
 def test_resized_cache_buffer_changes_no_bit(tmp_path: Path) -> None:
     """The previous step was the last of its epoch and had a smaller batch, so the cached mask has another size."""
     config = replace(TASK, args=(*TASK.args, "--cached=true"))
-    ranks, _ = start_paused(tmp_path, pause_step=16, config=config)
+    ranks, _ = start_paused(tmp_path, pause_step=16, config=config, snapshot_steps=1)
     lose_rank_1(ranks)
     assert ranks.reports.restores[-1] == Restore(step=16, source="memory")
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
@@ -102,7 +104,7 @@ def test_resized_cache_buffer_changes_no_bit(tmp_path: Path) -> None:
 def test_kill_between_microbatches_changes_no_bit(tmp_path: Path) -> None:
     """The gate counts calls of the loss, of which each step has two."""
     config = replace(TASK, strategy=StrategyConfig(accumulate=2))
-    ranks, _ = start_paused(tmp_path, pause_step=2 * 13 + 1, config=config)
+    ranks, _ = start_paused(tmp_path, pause_step=2 * 13 + 1, config=config, snapshot_steps=1)
     lose_rank_1(ranks)
     assert ranks.reports.restores[-1] == Restore(step=13, source="memory")
     assert checkpoint_digests(tmp_path / "job", STEPS) == run_undisturbed(tmp_path, config)
@@ -117,7 +119,7 @@ def test_quantized_moments_survive_kill_and_checkpoint(tmp_path: Path) -> None:
         checkpoint=CheckpointConfig(every_steps=10, asynchronous=False),
     )
     expected = run_undisturbed(tmp_path, config)
-    ranks, _ = start_paused(tmp_path, pause_step=13, config=config)
+    ranks, _ = start_paused(tmp_path, pause_step=13, config=config, snapshot_steps=1)
     lose_rank_1(ranks)
     assert checkpoint_digests(tmp_path / "job", STEPS) == expected
     shutil.rmtree(tmp_path / "job" / "checkpoints" / f"step-{STEPS:08d}")
@@ -135,7 +137,7 @@ def test_three_deaths_in_a_row(tmp_path: Path) -> None:
     """One rank dies during the rendezvous, so the third incarnation replaces the second."""
     early, dying = StepGate(tmp_path, 3), StepGate(tmp_path, 14)
     config = replace(TASK, args=(*TASK.args, f"--gate_dir={tmp_path}", "--trigger_steps=[3,14]", "--rank=1"))
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True, snapshot_steps=1) as ranks:
         with early:
             pass
         dying.wait_for_rank()
@@ -155,7 +157,7 @@ def test_three_deaths_in_a_row(tmp_path: Path) -> None:
 
 @pytest.mark.more
 def test_all_but_one_die(tmp_path: Path) -> None:
-    ranks, _ = start_paused(tmp_path, pause_step=16)
+    ranks, _ = start_paused(tmp_path, pause_step=16, snapshot_steps=1)
     with ranks:
         for rank in (1, 2):
             ranks.kill(rank)
@@ -167,7 +169,7 @@ def test_all_but_one_die(tmp_path: Path) -> None:
 
 @pytest.mark.more
 def test_sigterm_after_recovery_saves_checkpoint(tmp_path: Path) -> None:
-    ranks, gate = start_paused(tmp_path, pause_step=9)
+    ranks, gate = start_paused(tmp_path, pause_step=9, snapshot_steps=1)
     with ranks:
         ranks.kill(1)
         gate.open()
@@ -181,7 +183,7 @@ def test_sigterm_after_recovery_saves_checkpoint(tmp_path: Path) -> None:
 
 @pytest.mark.more
 def test_peer_death_after_sigterm_keeps_snapshot(tmp_path: Path) -> None:
-    ranks, gate = start_paused(tmp_path, pause_step=11)
+    ranks, gate = start_paused(tmp_path, pause_step=11, snapshot_steps=1)
     with ranks:
         for rank in (0, 2):
             ranks.kill(rank, signal.SIGTERM)
@@ -199,7 +201,7 @@ def test_shrinking_and_growing_uses_each_sample_once(tmp_path: Path) -> None:
         TASK, entrypoint="support.tasks.basic:build_ledger", args=(f"--gate_dir={tmp_path}", "--trigger_steps=[7]")
     )
     gate = StepGate(tmp_path, 7)
-    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True) as ranks:
+    with Ranks(tmp_path / "logs", config, WORLD, job_dir=tmp_path / "job", supervised=True, snapshot_steps=1) as ranks:
         with gate:
             ranks.kill(2)
         ranks.restart(incarnation=2, world=2)
@@ -216,7 +218,9 @@ def test_single_rank_grows_without_volume(tmp_path: Path) -> None:
     """Without noise and dropout, the result does not depend on the number of ranks."""
     config = RunConfig(entrypoint=TASK.entrypoint, args=(*TASK.args, *PLAIN, "--noise=0", "--dropout=0"), elastic=True)
     gate = StepGate(tmp_path, 13)
-    with Ranks(tmp_path / "logs", with_gates(config, tmp_path, [13], rank=0), 1, supervised=True) as ranks:
+    with Ranks(
+        tmp_path / "logs", with_gates(config, tmp_path, [13], rank=0), 1, supervised=True, snapshot_steps=1
+    ) as ranks:
         gate.wait_for_rank()
         step = stop_ranks(ranks, gate)
         ranks.restart(incarnation=2, world=2)
@@ -228,7 +232,7 @@ def test_single_rank_grows_without_volume(tmp_path: Path) -> None:
 
 def test_spare_that_cannot_build_the_task_waits_for_its_rank(tmp_path: Path) -> None:
     config = RunConfig(entrypoint="support.tasks.basic:build_from_variable")
-    with Ranks(tmp_path / "logs", config, 1, supervised=True, env={SPARE: "1"}) as ranks:
+    with Ranks(tmp_path / "logs", config, 1, supervised=True, env={SPARE: "1"}, snapshot_steps=1) as ranks:
         ranks.promote(0, {"TEST_STEPS": "3"})
         assert ranks.wait_for_exit() == [0], ranks.output(0)
     assert ranks.reports.progress.step == 3 and "KeyError('TEST_STEPS')" in ranks.output(0)
@@ -239,7 +243,9 @@ def test_spare_opens_shared_memory_only_as_rank(tmp_path: Path) -> None:
     segment = Path("/dev/shm", f"test-{uuid.uuid4().hex}")
     segment.write_text("data")
     config = RunConfig(entrypoint="support.tasks.basic:build_with_shared_memory")
-    with Ranks(tmp_path / "logs", config, 1, supervised=True, env={SPARE: "1", "TEST_SEGMENT": segment.name}) as ranks:
+    with Ranks(
+        tmp_path / "logs", config, 1, supervised=True, env={SPARE: "1", "TEST_SEGMENT": segment.name}, snapshot_steps=1
+    ) as ranks:
         ranks.promote(0, {"TEST_STEPS": "3"})
         assert ranks.wait_for_exit() == [0], ranks.output(0)
     segment.unlink(missing_ok=True)

@@ -36,7 +36,7 @@ for step in resumable(itertools.count()):
 
 def test_spare_waits_before_side_effect_and_replaces_its_rank(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
-    with LocalRun(tmp_path, ["python", "train.py"], workers=1, processesPerWorker=2) as run:
+    with LocalRun(tmp_path, ["python", "train.py"], workers=1, processesPerWorker=2, snapshot_steps=1) as run:
 
         def find_spares() -> set[int]:
             try:

@@ -29,7 +29,9 @@ def start_under_limit(folder: Path, mebibytes: int, *args: str, job_dir: Path | 
         entrypoint = "support.scenarios.memory_limits:build_under_limit"
         checkpoint = CheckpointConfig(every_steps=100 if job_dir else None, asynchronous=False)
         config = RunConfig(entrypoint=entrypoint, args=(f"--cgroup={cgroup.name}", *args), checkpoint=checkpoint)
-        with Ranks(folder / f"logs-{mebibytes}", config, 2, job_dir=job_dir, supervised=True) as ranks:
+        with Ranks(
+            folder / f"logs-{mebibytes}", config, 2, job_dir=job_dir, supervised=True, snapshot_steps=1
+        ) as ranks:
             yield ranks
         assert not cgroup.count_oom_kills()
 

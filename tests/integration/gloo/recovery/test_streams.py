@@ -59,10 +59,14 @@ def assert_trained_on(folder: Path, batches: Sequence[Sequence[int]]) -> None:
     torch.testing.assert_close(load_weights(folder), train_on(batches[:STEPS]))
 
 
-def run_with_failure(folder: Path, job: RunConfig, sample: int, victim: int, world: int = 2, to: int = 2) -> Ranks:
+def run_with_failure(
+    folder: Path, job: RunConfig, sample: int, victim: int, world: int = 2, to: int = 2, *, snapshot_steps: int
+) -> Ranks:
     """Let the rank that gets this sample die, and finish the job on `to` ranks."""
     job = with_args(job, f"--kill_at={sample}", f"--marker={folder / 'killed'}")
-    with Ranks(folder / "logs", job, world, job_dir=folder / "job", supervised=True) as ranks:
+    with Ranks(
+        folder / "logs", job, world, job_dir=folder / "job", supervised=True, snapshot_steps=snapshot_steps
+    ) as ranks:
         ranks.processes[victim].join(DEADLINE)
         assert ranks.processes[victim].exitcode == -signal.SIGKILL, ranks.output(victim)
         ranks.kill(victim)  # Its pod is lost too.
@@ -76,7 +80,7 @@ def list_offsets(ranks: Ranks, rank: int) -> list[int]:
 
 
 def test_replacement_continues_from_state_of_stream(tmp_path: Path) -> None:
-    ranks = run_with_failure(tmp_path, make_job("stateful"), sample=22 * BATCH_SIZE, victim=0)
+    ranks = run_with_failure(tmp_path, make_job("stateful"), sample=22 * BATCH_SIZE, victim=0, snapshot_steps=1)
     assert list_restores(ranks)[-1] == (22, "memory")
     assert list_offsets(ranks, 0)[-1] == list_offsets(ranks, 1)[-1] == 15 * BATCH_SIZE
     assert_trained_on(tmp_path, cut(range(200)))
@@ -86,13 +90,13 @@ def test_replacement_continues_from_state_of_stream(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("world", "to"), [(3, 2), (2, 3)])
 def test_resize_keeps_batches(tmp_path: Path, world: int, to: int) -> None:
     job = replace(make_job("plain", "--samples=100", "--loaders=2"), elastic=True)
-    run_with_failure(tmp_path, job, sample=59, victim=world - 1, world=world, to=to)
+    run_with_failure(tmp_path, job, sample=59, victim=world - 1, world=world, to=to, snapshot_steps=1)
     assert_trained_on(tmp_path, cut(range(100)) + cut(range(99, -1, -1)))
 
 
 @pytest.mark.more
 def test_inexact_state_is_not_trusted(tmp_path: Path) -> None:
-    ranks = run_with_failure(tmp_path, make_job("inexact"), sample=22 * BATCH_SIZE, victim=0)
+    ranks = run_with_failure(tmp_path, make_job("inexact"), sample=22 * BATCH_SIZE, victim=0, snapshot_steps=1)
     assert "read from its start instead" in ranks.output(0)
     assert_trained_on(tmp_path, cut(range(200)))
 
@@ -102,10 +106,9 @@ def test_inexact_state_is_not_trusted(tmp_path: Path) -> None:
 def test_sharded_model_rewinds_stream(tmp_path: Path, step: int, source: str) -> None:
     job = replace(
         with_parallelism(make_job("stateful"), shard="full"),
-        snapshot_every_steps=3,
         recovers_from_memory=source == "memory",
     )
-    ranks = run_with_failure(tmp_path, job, sample=17 * BATCH_SIZE, victim=0)
+    ranks = run_with_failure(tmp_path, job, sample=17 * BATCH_SIZE, victim=0, snapshot_steps=3)
     assert list_restores(ranks)[-1] == (step, source)
     assert_trained_on(tmp_path, cut(range(200)))
 
@@ -114,7 +117,7 @@ def test_sharded_model_rewinds_stream(tmp_path: Path, step: int, source: str) ->
 def test_local_steps_rewind_stream(tmp_path: Path) -> None:
     """The gradients do not depend on the weights, so the average of the replicas is the result of one process."""
     job = with_strategy(make_job("stateful"), synchronization=Synchronization(method="modelAveraging", every_steps=7))
-    ranks = run_with_failure(tmp_path, job, sample=26 * BATCH_SIZE, victim=0)
+    ranks = run_with_failure(tmp_path, job, sample=26 * BATCH_SIZE, victim=0, snapshot_steps=1)
     assert list_restores(ranks)[-1] == (21, "memory")
     assert_trained_on(tmp_path, cut(range(200)))
 
@@ -122,7 +125,7 @@ def test_local_steps_rewind_stream(tmp_path: Path) -> None:
 @pytest.mark.more
 def test_part_continues_after_its_only_reader_dies(tmp_path: Path) -> None:
     """The second part ends after 11 steps, the first after 23, and then both begin again."""
-    ranks = run_with_failure(tmp_path, make_job("parts", "--samples=100"), sample=60, victim=0)
+    ranks = run_with_failure(tmp_path, make_job("parts", "--samples=100"), sample=60, victim=0, snapshot_steps=1)
     assert 15 * BATCH_SIZE // 2 in list_offsets(ranks, 0)[-2:]
     assert_trained_on(tmp_path, 2 * cut_parts(100))
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -113,12 +114,12 @@ def quota_disk(tmp_path: Path) -> Iterator[SmallDisk]:
 
 @contextmanager
 def start_with_gates(
-    folder: Path, job_dir: Path, *steps: int, supervised: bool = False
+    folder: Path, job_dir: Path, *steps: int, **options: Any
 ) -> Iterator[tuple[Ranks, list[StepGate]]]:
     """Start two ranks that pause at each of these steps until the test opens its gate."""
     gates = [StepGate(folder, step=step) for step in steps]
     config = replace(VOLUME_TASK, args=(*VOLUME_TASK.args, f"--gate_dir={folder}", f"--trigger_steps={list(steps)}"))
-    with Ranks(folder / "logs", config, 2, job_dir=job_dir, supervised=supervised) as ranks:
+    with Ranks(folder / "logs", config, 2, job_dir=job_dir, **options) as ranks:
         yield ranks, gates
 
 
@@ -149,7 +150,10 @@ def test_saving_resumes_after_disk_was_full(
 @pytest.mark.more
 @pytest.mark.parametrize("trouble", ["full", "read-only"])
 def test_new_rank_zero_continues_on_unwritable_volume(tmp_path: Path, disk: SmallDisk, trouble: str) -> None:
-    with start_with_gates(tmp_path, disk.path / "job", 7, 9, supervised=True) as (ranks, (gate, death)):
+    with start_with_gates(tmp_path, disk.path / "job", 7, 9, supervised=True, snapshot_steps=1) as (
+        ranks,
+        (gate, death),
+    ):
         with gate:
             disk.fill() if trouble == "full" else disk.read_only()
         with death:

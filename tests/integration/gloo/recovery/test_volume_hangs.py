@@ -77,7 +77,7 @@ def freeze_during_training(folder: Path, disk: HangingDisk, *later: int) -> Iter
         VOLUME_TASK, args=(*VOLUME_TASK.args, "--norm=false", f"--gate_dir={folder}", f"--trigger_steps={[7, *later]}"),
         checkpoint=CheckpointConfig(every_steps=5, keep=2),
     )  # fmt: skip
-    with Ranks(folder / "logs", config, 2, job_dir=disk.path / "job", supervised=True) as ranks:
+    with Ranks(folder / "logs", config, 2, job_dir=disk.path / "job", supervised=True, snapshot_steps=1) as ranks:
         try:
             with gate:
                 # Otherwise that save could block, and rank 0 could not exit.

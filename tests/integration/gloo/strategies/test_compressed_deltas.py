@@ -136,14 +136,14 @@ def test_gossip_recovery_is_exact(tmp_path: Path) -> None:
     """With plain SGD, the failed rank has no state of its own. Its replacement needs the last sync point's weights."""
     job = make_job("gossip", TOP_TENTH, "--optimizer=sgd", global_sync_every_steps=4)
     run_job(tmp_path, "baseline", job, WORLD)
-    kill_and_recover(*start_paused(tmp_path, job, WORLD, 13, rank=1), 1)
+    kill_and_recover(*start_paused(tmp_path, job, WORLD, 13, rank=1, snapshot_steps=1), 1)
     assert_bitwise_equal(tmp_path, STEPS)
 
 
 @pytest.mark.parametrize("compression", [TOP_TENTH, *more(Compression(method="powerSGD"))], ids=["topK", "powerSGD"])
 def test_round_robin_still_learns_after_failure(tmp_path: Path, compression: Compression) -> None:
     job = make_job("roundRobin", compression, every_steps=2)
-    ranks, gate = start_paused(tmp_path, job, WORLD, 13, rank=1)
+    ranks, gate = start_paused(tmp_path, job, WORLD, 13, rank=1, snapshot_steps=1)
     kill_and_recover(ranks, gate, 1)
     assert ranks.reports.restores[-1].step == 12
     assert ranks.reports.progress.metrics["accuracy"] > 0.6

@@ -199,7 +199,7 @@ def test_restore_from_checkpoint_is_exact(tmp_path: Path, method: str) -> None:
 
 def run_with_and_without_failure(folder: Path, config: RunConfig) -> None:
     """Run "job", in which rank 1 of 3 is replaced in step 13, and an undisturbed "baseline"."""
-    ranks, gate = start_paused(folder, config, 3, 13, rank=1)
+    ranks, gate = start_paused(folder, config, 3, 13, rank=1, snapshot_steps=1)
     kill_and_recover(ranks, gate, 1)
     assert ranks.reports.restores[-1] == Restore(step=13, source="memory")
     run_job(folder, "baseline", config, 3)

@@ -184,7 +184,15 @@ def test_repeated_round_is_the_same_release(
 ) -> None:
     config, epsilon = with_strategy(make_job(method), parallelism=parallelism), compute_epsilon(len(SYNC_STEPS))
     assert_recovery_is_exact(
-        tmp_path, config, world, victim=victim, fault_step=13, back_to=12, steps=STEPS, epsilon=epsilon
+        tmp_path,
+        config,
+        world,
+        victim=victim,
+        fault_step=13,
+        back_to=12,
+        steps=STEPS,
+        epsilon=epsilon,
+        snapshot_steps=1,
     )
 
 

@@ -205,14 +205,22 @@ def test_repeated_steps_are_the_same_releases(
     config = replace(config, snapshot_every_steps=4)
     epsilon = compute_epsilon(steps)
     assert_recovery_is_exact(
-        tmp_path, config, 2, victim=1, fault_step=fault_step, back_to=back_to, steps=steps, epsilon=epsilon
+        tmp_path,
+        config,
+        2,
+        victim=1,
+        fault_step=fault_step,
+        back_to=back_to,
+        steps=steps,
+        epsilon=epsilon,
+        snapshot_steps=4,
     )
 
 
 def recover_in_step_9(folder: Path, config: RunConfig, world: int = 2) -> Ranks:
     """Lose rank 1 of two. The only periodic snapshot is that of step 5."""
-    config, gate = with_gate(replace(config, snapshot_every_steps=5), folder, 8)
-    with start_private_job(folder, config, 2, supervised=True) as ranks:
+    config, gate = with_gate(config, folder, 8)
+    with start_private_job(folder, config, 2, supervised=True, snapshot_steps=5) as ranks:
         gate.wait_for_rank()
         kill_ranks(ranks, gate, 1)
         ranks.restart(incarnation=2, world=world)
@@ -243,7 +251,7 @@ def test_evaluated_steps_are_not_repeated(tmp_path: Path) -> None:
 @pytest.mark.parametrize("kind", ["attribute", "extra_state"])
 def test_snapshot_has_no_sample(tmp_path: Path, kind: str) -> None:
     config, gate = with_gate(with_own_state(kind), tmp_path, 3)
-    with start_private_job(tmp_path, config, 2, supervised=True) as ranks:
+    with start_private_job(tmp_path, config, 2, supervised=True, snapshot_steps=1) as ranks:
         with gate:
             paths = [path for pod in ranks._memory.values() for path in pod.get_paths(1).split(":")]
             memory = b"".join(Path(path).read_bytes() for path in paths)

@@ -70,7 +70,7 @@ def test_static_graph_recovers_from_killed_rank(tmp_path: Path) -> None:
         args=("--steps=24",),
         checkpoint=CheckpointConfig(every_steps=100, asynchronous=False),
     )
-    ranks, gate = start_paused(tmp_path, replace(config, strategy=static()), 3, 15, rank=1)
+    ranks, gate = start_paused(tmp_path, replace(config, strategy=static()), 3, 15, rank=1, snapshot_steps=1)
     kill_and_recover(ranks, gate, 1)
     assert list_restores(ranks)[-1] == (14, "memory")
     run_job(tmp_path, "baseline", replace(config, strategy=static()), 3)

@@ -126,7 +126,7 @@ def test_rank_does_not_wait_for_slow_one(tmp_path: Path, method: str, fields: di
     slow, fast = StepGate(tmp_path, 17), StepGate(tmp_path, 17 + ahead)
     job = config(method, "--steps=32", f"--gate_dir={tmp_path}", f"--gate_steps=[{17 + ahead},17]", **fields)
     job = replace(job, entrypoint="support.tasks.local_sgd:build_with_gate_per_rank", args=job.args[1:])
-    with Ranks(tmp_path / "logs", job, 2, job_dir=tmp_path / "job", supervised=True) as ranks:
+    with Ranks(tmp_path / "logs", job, 2, job_dir=tmp_path / "job", supervised=True, snapshot_steps=1) as ranks:
         with slow, fast:
             pass
         assert ranks.wait_for_exit() == [0, 0], ranks.output(0)

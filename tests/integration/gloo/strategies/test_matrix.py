@@ -557,7 +557,15 @@ FAILURES = {
 @pytest.mark.parametrize("failure", select(FAILURES, "full"))
 def test_job_recovers_from_killed_ranks(tmp_path: Path, failure: Failure) -> None:
     config, world, env = failure.config, failure.world, failure.env
-    ranks, gate = start_paused(tmp_path, config, world, failure.call, rank=failure.gate_rank, env=env)
+    ranks, gate = start_paused(
+        tmp_path,
+        config,
+        world,
+        failure.call,
+        rank=failure.gate_rank,
+        env=env,
+        snapshot_steps=config.snapshot_every_steps,
+    )
     kill_and_recover(ranks, gate, *failure.victims)
     first, (step, source) = list_restores(ranks)
     assert first == (0, "none")
@@ -585,7 +593,9 @@ def test_ranks_keep_their_own_state(tmp_path: Path, job: tuple[RunConfig, int, i
     config, world, call, step = job
     env = TWO_PER_WORKER if world == 4 else {}
     last_step = run_job(tmp_path, "baseline", config, world, env=env).reports.progress.step
-    ranks, gate = start_paused(tmp_path, config, world, call, rank=1, env=env)
+    ranks, gate = start_paused(
+        tmp_path, config, world, call, rank=1, env=env, snapshot_steps=config.snapshot_every_steps
+    )
     kill_and_recover(ranks, gate, 0)
     assert list_restores(ranks) == [(0, "none"), (step, "memory")]
     assert_bitwise_equal(tmp_path, last_step)

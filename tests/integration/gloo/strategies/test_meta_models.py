@@ -192,7 +192,7 @@ def test_recovery_without_snapshots(tmp_path: Path, meta: bool, every_steps: int
         checkpoint=CheckpointConfig(every_steps=every_steps, asynchronous=False),
         recovers_from_memory=False,
     )
-    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", supervised=True) as ranks:
+    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", supervised=True, snapshot_steps=1) as ranks:
         gate.wait_for_rank()
         kill_ranks(ranks, gate, 1)
         ranks.restart(incarnation=2, world=world)

@@ -132,7 +132,7 @@ def test_slow_rank_raises_staleness_up_to_bound(bound: int) -> None:
 
 @pytest.mark.more
 def test_stale_server_is_replaced_between_sync_points(tmp_path: Path) -> None:
-    ranks, gate = start_paused(tmp_path, replace(JOB, strategy=with_servers(1, 2)), 3, 20, rank=0)
+    ranks, gate = start_paused(tmp_path, replace(JOB, strategy=with_servers(1, 2)), 3, 20, rank=0, snapshot_steps=1)
     kill_and_recover(ranks, gate, 0)
     assert list_restores(ranks)[-1] == (SYNC_EVERY_STEPS, "memory")
     assert ranks.reports.progress.metrics["stalenessMax"] <= 2
@@ -159,7 +159,7 @@ def test_residuals_of_a_replica_stay_equal_after_a_failure(tmp_path: Path) -> No
     """Otherwise the tensor-parallel ranks would send different gradients for the last layer, which both hold."""
     config = local_sgd.config("parameterServer", save=SYNC_EVERY_STEPS, max_staleness=2)
     config = with_strategy(config, parallelism=Parallelism(tensor=2), compression=Compression(method="topK", ratio=0.1))
-    ranks, gate = start_paused(tmp_path, config, 4, 18)
+    ranks, gate = start_paused(tmp_path, config, 4, 18, snapshot_steps=1)
     kill_and_recover(ranks, gate, 1)
     assert list_restores(ranks) == [(0, "none"), (SYNC_EVERY_STEPS, "memory")]
     checkpoint = load_checkpoint(tmp_path, "job", 22)

@@ -67,7 +67,7 @@ def test_zero_bubble_with_activation_checkpointing_is_bitwise_equal(tmp_path: Pa
 def test_ranks_restart_from_initial_model_without_any_copy(tmp_path: Path) -> None:
     config = replace(TWO_STAGES, recovers_from_memory=False)
     run_job(tmp_path, "baseline", config, 2)
-    kill_and_recover(*start_paused(tmp_path, config, 2, 3 * 4), 1)
+    kill_and_recover(*start_paused(tmp_path, config, 2, 3 * 4, snapshot_steps=1), 1)
     assert_bitwise_equal(tmp_path)
 
 

@@ -155,7 +155,7 @@ def test_tied_weights_recover_bitwise(tmp_path: Path, from_memory: bool, restore
         SNAPSHOT_JOB, entrypoint="support.tasks.hub_pipelines:build_job", args=(), recovers_from_memory=from_memory
     )
     config = with_pipeline(job, microbatches=2, split=("transformer.h.1",))
-    ranks, gate = start_paused(tmp_path, config, 2, 7 * 2)
+    ranks, gate = start_paused(tmp_path, config, 2, 7 * 2, snapshot_steps=3)
     kill_and_recover(ranks, gate, 1)
     assert list_restores(ranks)[1] == restore
     run_job(tmp_path, "baseline", config, 2)

@@ -124,7 +124,7 @@ def test_recipe_resumes_under_any_strategy(tmp_path: Path, first: str, second: s
 def test_recipe_recovers_from_killed_rank(tmp_path: Path, strategy: str, call: int, step: int) -> None:
     """The evaluation of step 6 or 9 is repeated, and the schedules must see it once."""
     averages = strategy == "allReduce"
-    ranks, gate = start_paused(tmp_path, make_job(strategy, averages=averages), 2, call)
+    ranks, gate = start_paused(tmp_path, make_job(strategy, averages=averages), 2, call, snapshot_steps=2)
     kill_and_recover(ranks, gate, 1)
     assert list_restores(ranks)[-1] == (step, "memory")
     assert_matches(tmp_path, train_reference(), averages=averages)

@@ -41,7 +41,7 @@ FULL = with_parallelism(SNAPSHOT_JOB, shard="full")
 
 
 RESIZED = with_pipeline(
-    replace(JOB, evaluation=EvaluationConfig(), checkpoint=CheckpointConfig(), snapshot_every_steps=100, elastic=True),
+    replace(JOB, evaluation=EvaluationConfig(), checkpoint=CheckpointConfig(), elastic=True),
     microbatches=2,
 )
 """A pipeline without dropout, whose masks depend on the number of replicas. Rank 1 calls the loss twice in a step."""
@@ -57,8 +57,8 @@ def assert_ends_like_single_process(folder: Path, ranks: Ranks) -> None:
 def test_pipeline_with_replicas_grows_and_shrinks_without_volume(tmp_path: Path) -> None:
     """Two replicas become three after four steps, and one after four more."""
     gate = StepGate(tmp_path, 4 * 2)
-    config = with_gates(replace(RESIZED, snapshot_every_steps=4), tmp_path, [4 * 2], 1)
-    with Ranks(tmp_path / "logs", config, 4, supervised=True) as ranks:
+    config = with_gates(RESIZED, tmp_path, [4 * 2], 1)
+    with Ranks(tmp_path / "logs", config, 4, supervised=True, snapshot_steps=4) as ranks:
         gate.wait_for_rank()
         ranks.kill(1)
         gate.open()
@@ -74,7 +74,9 @@ def test_pipeline_with_replicas_grows_and_shrinks_without_volume(tmp_path: Path)
 def test_stopped_pipeline_grows_from_snapshots(tmp_path: Path) -> None:
     """There is no volume, and no periodic snapshot is due."""
     gate = StepGate(tmp_path, 4 * 2)
-    with Ranks(tmp_path / "logs", with_gates(RESIZED, tmp_path, [4 * 2], 1), 2, supervised=True) as ranks:
+    with Ranks(
+        tmp_path / "logs", with_gates(RESIZED, tmp_path, [4 * 2], 1), 2, supervised=True, snapshot_steps=100
+    ) as ranks:
         gate.wait_for_rank()
         last_step = stop_ranks(ranks, gate)
         ranks.restart(incarnation=2, world=4)
@@ -90,7 +92,7 @@ def test_renumbered_ranks_swap_shards(tmp_path: Path) -> None:
     # Without dropout, whose masks depend on the number of replicas.
     config = with_pipeline(replace(SNAPSHOT_JOB, args=JOB.args))
     run_job(tmp_path, "baseline", config, 2)
-    ranks, gate = start_paused(tmp_path, config, 4, 7 * 4)
+    ranks, gate = start_paused(tmp_path, config, 4, 7 * 4, snapshot_steps=3)
     with ranks:
         kill_ranks(ranks, gate, 0)
         ranks.kill(3)
@@ -102,7 +104,7 @@ def test_renumbered_ranks_swap_shards(tmp_path: Path) -> None:
 
 @pytest.mark.more
 def test_tensor_parallel_replica_leaves_and_rejoins(tmp_path: Path) -> None:
-    ranks, gate = start_paused(tmp_path, with_parallelism(SNAPSHOT_JOB, tensor=2), 4, 7)
+    ranks, gate = start_paused(tmp_path, with_parallelism(SNAPSHOT_JOB, tensor=2), 4, 7, snapshot_steps=3)
     with ranks:
         kill_ranks(ranks, gate, 0, 1)
         ranks.restart(incarnation=2, members=(2, 3))
@@ -114,7 +116,7 @@ def test_tensor_parallel_replica_leaves_and_rejoins(tmp_path: Path) -> None:
 
 @pytest.mark.more
 def test_snapshots_of_another_layout_are_ignored(tmp_path: Path) -> None:
-    ranks, gate = start_paused(tmp_path, FULL, 3, 7)
+    ranks, gate = start_paused(tmp_path, FULL, 3, 7, snapshot_steps=3)
     with ranks:
         kill_ranks(ranks, gate, 2)
         ranks.restart(incarnation=2, world=2)
@@ -127,7 +129,7 @@ def test_second_failure_before_new_snapshots(tmp_path: Path) -> None:
     """The replacement dies right after it has received its shard, of which its buddy still has the copy."""
     run_job(tmp_path, "baseline", FULL, 3)
     first_step = StepGate(tmp_path, -1)
-    ranks, gate = start_paused(tmp_path, FULL, 3, -1, 7)
+    ranks, gate = start_paused(tmp_path, FULL, 3, -1, 7, snapshot_steps=3)
     with ranks:
         gate.open()
         gate = StepGate(tmp_path, 7)
@@ -147,7 +149,7 @@ def test_second_failure_before_new_snapshots(tmp_path: Path) -> None:
 def test_failed_diloco_replica_keeps_its_progress(tmp_path: Path) -> None:
     """One fragment is synchronized after step 12, and the other was after step 10."""
     config = local_sgd.config("diLoCo", "--optimizer=sgd", every_steps=4, fragments=2)
-    ranks, gate = start_paused(tmp_path, with_parallelism(config, tensor=2), 4, 12)
+    ranks, gate = start_paused(tmp_path, with_parallelism(config, tensor=2), 4, 12, snapshot_steps=1)
     kill_and_recover(ranks, gate, 1)
     assert list_restores(ranks) == [(0, "none"), (12, "memory")]
     expected = simulate_diloco(2, 4, 2, 0.7, 0.9, optimizer="sgd")

@@ -65,7 +65,7 @@ def test_checkpoint_from_snapshot_equals_one_from_live_tensors(tmp_path: Path) -
     """Training goes on while rank 1 has not written its files of step 5, and a snapshot follows step 6."""
     run_job(tmp_path, "baseline", replace(FULL, recovers_from_memory=False), 2)
     config, write_gate = with_slow_write(FULL, tmp_path)
-    ranks, gate = start_paused(tmp_path, config, 2, 7)
+    ranks, gate = start_paused(tmp_path, config, 2, 7, snapshot_steps=3)
     with ranks:
         write_gate.wait_for_rank()
         open_for_good(write_gate)
@@ -80,7 +80,7 @@ def test_failure_during_shard_write_loses_only_that_checkpoint(tmp_path: Path) -
     """Rank 1 hangs in the save of step 5 while training continues, and dies in step 8. The new group saves at once."""
     run_job(tmp_path, "baseline", FULL, 3)
     config, _ = with_slow_write(FULL, tmp_path)
-    ranks, gate = start_paused(tmp_path, config, 3, 7)
+    ranks, gate = start_paused(tmp_path, config, 3, 7, snapshot_steps=3)
     kill_and_recover(ranks, gate, 1)
     assert list_restores(ranks) == [(0, "none"), (6, "memory")]  # Files this small do not delay a snapshot.
     assert [commit.step for commit in ranks.reports.checkpoints] == [7, 10, STEPS]
@@ -92,7 +92,7 @@ def test_best_checkpoint_waits_for_slow_shard(tmp_path: Path) -> None:
     """The first evaluation, after step 6, is the best so far."""
     evaluation = EvaluationConfig(every_steps=6, metric="evalLoss")
     config, write_gate = with_slow_write(replace(FULL, evaluation=evaluation), tmp_path)
-    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", supervised=True) as ranks:
+    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", supervised=True, snapshot_steps=3) as ranks:
         write_gate.wait_for_rank()
         time.sleep(2)  # Without the wait, the job would pass step 6 in this time.
         open_for_good(write_gate)

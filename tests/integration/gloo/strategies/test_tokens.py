@@ -135,7 +135,7 @@ def read_losses(reports: RankMessages) -> dict[int, float]:
 
 @pytest.mark.more
 def test_recovers_from_failure_before_token_count_is_exchanged(tmp_path: Path) -> None:
-    ranks, gate = start_paused(tmp_path, TASK, 3, 13, rank=1)
+    ranks, gate = start_paused(tmp_path, TASK, 3, 13, rank=1, snapshot_steps=1)
     kill_and_recover(ranks, gate, 1)
     assert list_restores(ranks)[-1] == (13, "memory")
     run_job(tmp_path, "baseline", TASK, 3)
