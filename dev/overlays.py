@@ -12,6 +12,7 @@ import argparse
 import fcntl
 import hashlib
 import os
+import py_compile
 import re
 import shutil
 import subprocess
@@ -67,7 +68,23 @@ OVERLAYS = {
     "ms-swift": ("ms-swift==4.6.*",),
     # Axolotl requires torch 2.13 or older. With a CUDA build and several ranks, it also needs an NVIDIA driver.
     "axolotl": ("axolotl==0.19.*",),
+    # Later versions require Python 3.12.
+    "megatron": ("megatron-core==0.16.*",),
 }
+_SOURCE_EDITS = {
+    # Megatron Core requires CUDA. Only device names change, and its tracker forks the CPU's generator instead.
+    "megatron": {
+        r"device ?= ?['\"]cuda['\"]": "device='cpu'",
+        r"torch\.cuda\.current_device\(\)": "torch.device(torch.cpu.current_device())",  # It may be in an f-string.
+        r"\.cuda\(\)": ".cpu()",
+        r"torch\.cuda\.(synchronize|current_stream)\(": r"torch.cpu.\1(",
+        r"torch\.cuda\.(FloatTensor|HalfTensor|BFloat16Tensor|manual_seed|get_rng_state)": r"torch.\1",
+        r"torch\.cuda\.random\.get_rng_state\(device=device\)": "torch.get_rng_state()",
+        r"_lazy_call\(cb\)": "torch.set_rng_state(new_state)",
+        r"logging.*'CPU RNG state changed.*": "pass",
+    },
+}
+"""Regular expressions and their replacements, for the Python files of the package that has the overlay's name."""
 NATIVE_LIBRARIES = "native-libraries"
 """The folder in an overlay with its own torch that must be on LD_LIBRARY_PATH."""
 _UV = str(Path(sys.executable).with_name("uv"))
@@ -78,6 +95,8 @@ def ensure_overlay(name: str) -> Path:
     lock = _get_lock_path(name)
     torch_lock = lock.with_suffix(".json")
     pins = lock.read_bytes() + (torch_lock.read_bytes() if torch_lock.exists() else b"")
+    if edits := _SOURCE_EDITS.get(name):
+        pins += repr(edits).encode()
     version = hashlib.sha256(pins).hexdigest()[:12]
     # The fork server takes a package outside of site-packages for the user's own code, and does not preload it.
     parent = Paths.from_env(os.environ).root / "overlays" / "site-packages"
@@ -93,6 +112,8 @@ def ensure_overlay(name: str) -> Path:
             subprocess.run(command, cwd=parent, check=True)
             if torch_lock.exists():
                 _link_torch(torch_lock, parent.with_name(folder.name), partial)
+            if edits:
+                _edit_sources(partial / name, edits)
             partial.rename(folder)
     return folder
 
@@ -117,6 +138,17 @@ def update_overlay_lock(name: str) -> None:
         subprocess.run(command, input="\n".join(OVERLAYS[name]), text=True, cwd=folder, check=True)
         entries = re.split(r"^(?=\S)", output.read_text(), flags=re.MULTILINE)
     lock.write_text("".join(entry for entry in entries if entry and entry.split()[0] not in locked))
+
+
+def _edit_sources(package: Path, edits: dict[str, str]) -> None:
+    for path in package.rglob("*.py"):
+        text = original = path.read_text()
+        for pattern, replacement in edits.items():
+            text = re.sub(pattern, replacement, text)
+        if text != original:
+            path.unlink()  # The file may be a hard link into uv's cache.
+            path.write_text(text)
+            py_compile.compile(str(path), doraise=True)
 
 
 def _link_torch(lock: Path, prefix: Path, overlay: Path) -> None:
