@@ -1,62 +1,77 @@
-"""`silent_recoveries`, `noisy_detection` and `false_alarms`: what `RecoveryExact` says after real faults."""
+"""`silent_recoveries`, `wrong_called_exact`, `right_called_exact` and `false_alarms`: verdicts after real faults."""
 
 from __future__ import annotations
 
 import argparse
 import json
 import multiprocessing
-from concurrent.futures import ProcessPoolExecutor
-from dataclasses import asdict
+from concurrent.futures import Executor, ProcessPoolExecutor
+from contextlib import nullcontext
+from dataclasses import asdict, replace
 from pathlib import Path
 
-from benchmarks.detection.jobs import measure_model, measure_program
+from benchmarks.detection.jobs import MEGATRON, JobResult, run_trial
 from benchmarks.detection.models import MODELS
 from benchmarks.detection.programs import TRIALS
-from benchmarks.detection.results import compute_targets, format_tables
-from benchmarks.detection.trial import PRECISIONS
+from benchmarks.detection.results import Results, compute_targets, format_tables
+from benchmarks.detection.trial import BACKWARD, BOTH, PRECISIONS, Trial
 from benchmarks.report import RESULTS
 from benchmarks.scripts.results import create_work_directory, record_result
 
 FAULTS = 10
+PROGRAMS = TRIALS | {name: Trial(program=name, ranks=2, precision="bfloat16") for name in MEGATRON}
+NOISES = (BACKWARD, BOTH)
 
 
 def parse_options() -> argparse.Namespace:
     """Parse the command line."""
     parser = argparse.ArgumentParser(description=__doc__, epilog="An option without values skips that part.")
-    parser.add_argument("--programs", nargs="*", choices=TRIALS, default=TRIALS, help="for wrong recoveries")
+    parser.add_argument("--programs", nargs="*", choices=PROGRAMS, default=PROGRAMS, help="for wrong recoveries")
     parser.add_argument("--models", nargs="*", choices=MODELS, default=MODELS, help="for right recoveries")
-    parser.add_argument("--precisions", nargs="*", choices=PRECISIONS, default=PRECISIONS, help="of random sums")
-    parser.add_argument("--faults", type=int, default=FAULTS, help="right recoveries for each model and precision")
+    parser.add_argument("--noises", nargs="*", choices=NOISES, default=NOISES, help="the passes with random sums")
     parser.add_argument("--jobs", type=int, default=2, help="how many jobs run at the same time")
-    parser.add_argument("--output", type=Path, help="a file for the results as JSON, also of a partial run")
+    parser.add_argument("--keep", type=Path, help="keeps the recorded steps, and continues an interrupted run")
     return parser.parse_args()
+
+
+def measure(folder: Path, pool: Executor, options: argparse.Namespace) -> Results:
+    """Run each program and model without noise, and then the models and the wrong programs with noise."""
+    trials = {name: Trial(model=name) for name in options.models} | {name: PROGRAMS[name] for name in options.programs}
+    results: dict[str, list[JobResult]] = {name: [] for name in trials}
+
+    def run_all(named: list[tuple[str, Trial]]) -> None:
+        futures = [pool.submit(run_trial, folder / f"{name}-{t.noise}-{t.precision}", t) for name, t in named]
+        for (name, trial), future in zip(named, futures, strict=True):
+            results[name].append(job := future.result())
+            print(name, trial.noise, trial.precision, *job.verdicts, flush=True)
+
+    run_all(list(trials.items()))
+    noisy = {}
+    for name, (job,) in results.items():
+        if name not in TRIALS and job.has_changed != (name in MEGATRON):
+            raise SystemExit(f"The recovery of {name} should not be {'wrong' if job.has_changed else 'right'}.")
+        if name in MODELS or (name in TRIALS and job.has_changed):
+            noisy[name] = replace(job.trial, faults=FAULTS if name in MODELS else 1)
+    for noise in options.noises:
+        run_all([(name, replace(t, noise=noise, precision=each)) for name, t in noisy.items() for each in PRECISIONS])
+    return results
 
 
 def main() -> None:
     """Run the jobs, print the tables, and record the targets after a full run."""
     options = parse_options()
-    precisions = options.precisions
     context = multiprocessing.get_context("fork")  # Or each worker would import torch again.
-    with create_work_directory() as folder, ProcessPoolExecutor(options.jobs, context) as pool:
-        futures = {n: pool.submit(measure_model, folder / n, n, precisions, options.faults) for n in options.models}
-        futures |= {n: pool.submit(measure_program, folder / n, n, precisions) for n in options.programs}
-        for name, future in futures.items():
-            print(f"{name}: {future.exception() or 'done'}", flush=True)
-        results = {name: future.result() for name, future in futures.items() if not future.exception()}
-        programs, models = ({n: results[n] for n in names if n in results} for names in (TRIALS, MODELS))
-        samples = json.dumps({"programs": programs, "models": models}, default=asdict) + "\n"
-        if options.output:
-            options.output.write_text(samples)
-        print(page := format_tables(programs, models))
-        targets = compute_targets(programs, models)
-        for name, result in targets.items():
-            print(f"{name}: {result.value:.3g} (target {result.target}), {result.ours}. {result.note}")
-        if failed := futures.keys() - results.keys():
-            raise SystemExit(f"There is no result for {', '.join(sorted(failed))}. The logs are in {folder}.")
-    if {*results, *precisions} != {*TRIALS, *MODELS, *PRECISIONS} or options.faults != FAULTS:
+    directory = nullcontext(options.keep.resolve()) if options.keep else create_work_directory()
+    with directory as folder, ProcessPoolExecutor(options.jobs, context) as pool:
+        results = measure(folder, pool, options)
+    print(page := format_tables(results))
+    targets = compute_targets(results)
+    for name, result in targets.items():
+        print(f"{name}: {result.value:.3g} (target {result.target}), {result.ours} against {result.baseline}.")
+    if {*results, *options.noises} != {*PROGRAMS, *MODELS, *NOISES}:
         print("This was not a full run, so nothing was recorded.")
         return
-    (RESULTS / "detection.json").write_text(samples)
+    (RESULTS / "detection.json").write_text(json.dumps(results, default=asdict) + "\n")
     (RESULTS / "detection.md").write_text(page)
     for name, result in targets.items():
         record_result(name, result)

@@ -5,34 +5,58 @@ No noise is added. The operands are permuted and the result is permuted back, wh
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from benchmarks.detection.trial import DETERMINISTIC, read_trial
+from benchmarks.detection.trial import BACKWARD, BOTH, read_trial
 
 FEATURES, CLASSES, SAMPLES, BATCH = 64, 10, 4096, 32
 _TOKENS, _WIDTH = 8, 32
 
 
-def draw_order(size: int) -> Tensor:
-    """Return a permutation from the operating system's entropy, which no recovery can repeat."""
-    if read_trial().mode == DETERMINISTIC:
+def draw_order(size: int, noise: str = BOTH) -> Tensor:
+    """Return a permutation that no recovery can repeat if the trial has this noise, and else the identity."""
+    if read_trial().noise != noise:
         return torch.arange(size)
     return torch.from_numpy(numpy.random.default_rng().permutation(size))
 
 
 class UnorderedLinear(nn.Linear):
-    """Permutes all three dimensions of its product, and so the sums of the output and of each gradient."""
+    """Permutes all three dimensions of its products, and so the sums of the output or of the gradients."""
 
     def forward(self, inputs: Tensor) -> Tensor:
-        flat = inputs.flatten(end_dim=-2)
-        rows, inner, columns = map(draw_order, (*flat.shape, self.out_features))
-        left, right = _select(flat, rows, inner).chunk(2, 1), _select(self.weight, columns, inner).chunk(2, 1)
-        # Two partial sums, as in a split-K kernel. A single one in bfloat16 would rarely differ in a model this small.
-        outputs = functional.linear(left[0], right[0], self.bias[columns]) + functional.linear(left[1], right[1])
-        return _select(outputs, rows.argsort(), columns.argsort()).unflatten(0, inputs.shape[:-1])
+        multiply = _UnorderedBackward.apply if read_trial().noise == BACKWARD else _multiply
+        return multiply(inputs.flatten(end_dim=-2), self.weight, self.bias).unflatten(0, inputs.shape[:-1])
+
+
+def _multiply(inputs: Tensor, weight: Tensor, bias: Tensor | None, noise: str = BOTH) -> Tensor:
+    rows, inner, columns = (draw_order(size, noise) for size in (*inputs.shape, len(weight)))
+    left, right = _select(inputs, rows, inner).chunk(2, 1), _select(weight, columns, inner).chunk(2, 1)
+    # Two partial sums, as in a split-K kernel. A single one in bfloat16 would rarely differ in a model this small.
+    first = functional.linear(left[0], right[0], None if bias is None else bias[columns])
+    return _select(first + functional.linear(left[1], right[1]), rows.argsort(), columns.argsort())
+
+
+class _UnorderedBackward(torch.autograd.Function):
+    """A linear layer that uses the unordered product only for its gradients."""
+
+    @staticmethod
+    def forward(ctx: Any, inputs: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
+        ctx.save_for_backward(inputs, weight)
+        return functional.linear(inputs, weight, bias)
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, ...]:
+        inputs, weight = (saved.to(gradient.dtype) for saved in ctx.saved_tensors)
+        return (
+            _multiply(gradient, weight.T, None, BACKWARD),
+            _multiply(gradient.T, inputs.T, None, BACKWARD),
+            gradient[draw_order(len(gradient), BACKWARD)].sum(0),
+        )
 
 
 def _select(matrix: Tensor, rows: Tensor, columns: Tensor) -> Tensor:

@@ -1,82 +1,98 @@
-"""Turns the results of the jobs into the three targets and two tables."""
+"""Turns the results of the jobs into the four targets and their tables."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 
-from benchmarks.detection.jobs import JobResult
-from benchmarks.detection.programs import DROPPING, HIDING, TRIALS
-from benchmarks.detection.trial import DETERMINISTIC, PRECISIONS
+from benchmarks.detection.jobs import MEGATRON, VERDICTS, JobResult
+from benchmarks.detection.models import MODELS
+from benchmarks.detection.outcomes import BASELINE
+from benchmarks.detection.programs import DROPPING, HIDING
+from benchmarks.detection.trial import BACKWARD, BOTH, NO_NOISE, PRECISIONS
 from benchmarks.scripts.results import TargetResult
 from benchmarks.targets import is_met
 
-ProgramResults = Mapping[str, Mapping[str, JobResult]]
-ModelResults = Mapping[str, Mapping[str, Sequence[JobResult]]]
+Results = Mapping[str, Sequence[JobResult]]
+"""The jobs of each program or model. The first one has no noise, and shows whether the recovery is wrong."""
 COMMAND = "make bench NAME=detection"
+_NOISY = [(noise, precision) for noise in (BACKWARD, BOTH) for precision in PRECISIONS]
 
 
-def compute_targets(programs: ProgramResults, models: ModelResults) -> dict[str, TargetResult]:
+def _select_jobs(results: Results, names: Iterable[str], noise: str, precision: str = "") -> list[JobResult]:
+    jobs = (job for name in names for job in results.get(name, ()))
+    return [job for job in jobs if job.trial.noise == noise and precision in ("", job.trial.precision)]
+
+
+def _list_wrong(results: Results) -> list[str]:
+    return [name for name, jobs in results.items() if jobs[0].has_changed and name not in MEGATRON]
+
+
+def _count_verdicts(jobs: Sequence[JobResult]) -> tuple[Counter[str], Counter[str]]:
+    ours = Counter(verdict for job in jobs for verdict in job.verdicts)
+    return ours, Counter(verdict for job in jobs for verdict in job.baseline_verdicts)
+
+
+def _format_counts(counts: Counter[str]) -> str:
+    return ", ".join(f"{counts[verdict]} {verdict}" for verdict in VERDICTS if counts[verdict])
+
+
+def compute_targets(results: Results) -> dict[str, TargetResult]:
     """Return the targets for which any job has run."""
+    wrong = _list_wrong(results)
+    definitions = {
+        "silent_recoveries": (wrong, NO_NOISE, "True", "<= 0"),
+        "wrong_called_exact": (wrong, BACKWARD, "True", "<= 0.05"),
+        "right_called_exact": (MODELS, BACKWARD, "True", ">= 0.9"),
+        "false_alarms": (MODELS, BOTH, "False", "<= 1"),
+    }
     targets = {}
-    if wrong := [modes[DETERMINISTIC] for modes in programs.values() if modes[DETERMINISTIC].has_changed]:
-        silent = sum(job.status == "True" for job in wrong)
-        ours = f"{silent} of {len(wrong)} wrong recoveries"
-        note = f"In another {len(programs) - len(wrong)} programs, the five steps did not change."
-        targets["silent_recoveries"] = _build_target(silent, "<= 0", ours, note)
-    noisy = {mode: [modes[mode] for modes in programs.values() if mode in modes] for mode in PRECISIONS}
-    if jobs := [job for group in noisy.values() for job in group]:
-        share = sum(job.is_reported for job in jobs) / len(jobs)
-        note = f"The repeated steps alone report {sum(bool(job.checks.get('difference')) for job in jobs)}."
-        targets["noisy_detection"] = _build_target(share, ">= 0.9", _describe_reports(noisy), note)
-    right = {mode: [job for modes in models.values() for job in modes.get(mode, ())] for mode in PRECISIONS}
-    if jobs := [job for group in right.values() for job in group]:
-        rounded = sum(any(recovery.differences) for job in jobs for recovery in job.recoveries)
-        note = f"{len(models)} models. Rounding changed a repeated loss in {rounded} recoveries."
-        alarms = sum(job.is_reported for job in jobs)
-        targets["false_alarms"] = _build_target(alarms, "<= 1", _describe_reports(right), note)
+    for name, (names, noise, verdict, target) in definitions.items():
+        jobs = _select_jobs(results, names, noise)
+        note = "Deterministic kernels."
+        if noise == BACKWARD:
+            both = _format_counts(_count_verdicts(_select_jobs(results, names, BOTH))[0])
+            note = f"Noise in backward passes. With noise in forward passes too: {both}."
+        if name == "wrong_called_exact":
+            jobs += _select_jobs(results, MEGATRON, NO_NOISE)
+        if name == "false_alarms":
+            jobs += _select_jobs(results, names, BACKWARD)
+            note = "Half with noise in backward passes, and half in both passes."
+        if not jobs:
+            continue
+        ours, old = _count_verdicts(jobs)
+        value = ours[verdict] / ours.total() if noise == BACKWARD else ours[verdict]
+        targets[name] = TargetResult(
+            value=value, target=target, met=is_met(value, target), ours=_format_counts(ours),
+            baseline=f"{_format_counts(old)} ({BASELINE})", n=1, note=note, command=COMMAND,
+        )  # fmt: skip
     return targets
 
 
-def _build_target(value: float, target: str, ours: str, note: str) -> TargetResult:
-    met = is_met(value, target)
-    baseline = "the program's own log"
-    return TargetResult(
-        value=value, target=target, met=met, ours=ours, baseline=baseline, n=1, note=note, command=COMMAND
-    )
+def format_tables(results: Results) -> str:
+    """Return a page with the totals, and with one row for each program and model."""
+    columns = [(NO_NOISE, ""), *_NOISY]
+    header = " | ".join(["No noise", *(f"{noise.capitalize()}, {precision}" for noise, precision in _NOISY)])
 
+    def format_row(label: str, names: Iterable[str]) -> str:
+        cells = []
+        for column in columns:
+            ours, old = map(_format_counts, _count_verdicts(_select_jobs(results, names, *column)))
+            cells.append(ours if ours == old else f"{ours} ({old})")
+        return f"| {label} | {' | '.join(cells)} |"
 
-def _describe_reports(modes: Mapping[str, Sequence[JobResult]]) -> str:
-    return ", ".join(f"{_format_count(jobs)} in {mode}" for mode, jobs in modes.items())
-
-
-def _format_count(jobs: Sequence[JobResult]) -> str:
-    return f"{sum(job.is_reported for job in jobs)} of {sum(len(job.recoveries) for job in jobs)}"
-
-
-def format_tables(programs: ProgramResults, models: ModelResults) -> str:
-    """Return a page with one row for each program, and one for each model and precision."""
     lines = [
         "# Detection of wrong recoveries\n",
-        f"Written by `{COMMAND}`. A cell has the reason of `RecoveryExact`, and the largest relative difference",
-        "of the six repeated losses. Wrong recoveries that were not called False are bold.\n",
-        "| Program | What it does | Changes five steps | Deterministic | Random order, float32 | bfloat16 |",
-        "|---" * 6 + "|",
+        f"Written by `{COMMAND}`. A column names the passes that sum in a random order. A cell counts the",
+        f"values of `RecoveryExact`, with the verdicts of {BASELINE} for the same steps in parentheses if they differ.",
+        f"\n| Recoveries | {header} |\n{'|---' * 6}|",
+        format_row("Wrong", _list_wrong(results)),
+        format_row("Wrong, Megatron", MEGATRON),
+        format_row("Right", MODELS),
+        f"\n## Programs and models\n\n| Name | What it does | Wrong | {header} |\n{'|---' * 8}|",
     ]
-    for name, modes in programs.items():
-        is_wrong = modes[DETERMINISTIC].has_changed
-        cells = [f"`{name}`", (HIDING | DROPPING)[TRIALS[name].program].__doc__, "yes" if is_wrong else "no"]
-        for job in map(modes.get, (DETERMINISTIC, *PRECISIONS)):
-            text = f"{job.reason}, {_find_largest([job]):.1e}" if job else ""
-            cells.append(f"**{text}**" if job and is_wrong and not job.is_reported else text)
-        lines.append(f"| {' | '.join(cells)} |")
-    lines += ["\n## Right recoveries\n", "| Model | Precision | Called False | Equal steps | Largest difference |"]
-    lines.append("|---" * 5 + "|")
-    for name, modes in models.items():
-        for mode, jobs in modes.items():
-            steps = sum(job.checks.get("repeatedSteps", 0) for job in jobs)
-            lines.append(f"| {name} | {mode} | {_format_count(jobs)} | {steps} | {_find_largest(jobs):.1e} |")
+    for name, (first, *_) in results.items():
+        program = (HIDING | DROPPING).get(first.trial.program)
+        label = f"`{name}` | {program.__doc__ if program else ''} | {'yes' if first.has_changed else 'no'}"
+        lines.append(format_row(label, [name]))
     return "\n".join(lines) + "\n"
-
-
-def _find_largest(jobs: Sequence[JobResult]) -> float:
-    return max(max(recovery.differences) for job in jobs for recovery in job.recoveries)

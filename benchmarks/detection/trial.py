@@ -9,9 +9,9 @@ import signal
 from dataclasses import dataclass
 from pathlib import Path
 
-DETERMINISTIC = "deterministic"
+NO_NOISE, BACKWARD, BOTH = ("none", "backward", "both")
+"""Which passes sum in a random order."""
 PRECISIONS = ("float32", "bfloat16")
-"""The modes that sum in a random order."""
 SNAPSHOT_STEPS = 40
 REPEATED_STEPS = 6
 JUDGED_STEPS = 5
@@ -25,7 +25,8 @@ class Trial:
     client: str = "loop"
     ranks: int = 1
     model: str = "mlp"
-    mode: str = DETERMINISTIC
+    noise: str = NO_NOISE
+    precision: str = "float32"
     faults: int = 1
     seed: int = 0
 

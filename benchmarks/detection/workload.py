@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import LambdaLR
 
 from benchmarks.detection.models import CLASSES, FEATURES, SAMPLES, build_model
+from benchmarks.detection.outcomes import log_outcomes
 from benchmarks.detection.programs import DROPPING, HIDING, Training
 from benchmarks.detection.trial import has_returned_to, kill_if_due, log_step, read_trial
 
@@ -30,6 +31,7 @@ class Workload(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
+        log_outcomes()
         trial = self.trial = read_trial()
         torch.manual_seed(trial.seed)
         self.labels = torch.randint(CLASSES, (SAMPLES,))
@@ -49,7 +51,7 @@ class Workload(nn.Module):
             DROPPING[self.trial.program](self.parts)
         samples = self.parts.choose_samples(samples)
         inputs = self.parts.augment(self.inputs[samples])
-        with torch.autocast("cpu", torch.bfloat16, enabled=self.trial.mode == "bfloat16"):
+        with torch.autocast("cpu", torch.bfloat16, enabled=self.trial.precision == "bfloat16"):
             logits = self.model(inputs)
         loss = self.parts.compute_loss(logits.float(), self.labels[samples])
         if self.is_last_rank:

@@ -9,11 +9,9 @@ from __future__ import annotations
 
 import argparse
 import copy
-import json
 import random
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -21,11 +19,16 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.report import RESULTS
-from disttrain_contract.losses import Precision, StepComparison, StepOutcome
+from disttrain_contract.losses import Sample, StepComparison, StepOutcome
+from disttrain_runtime.recovery.repeats.check import SAMPLED_STEPS
+from disttrain_runtime.recovery.repeats.recorder import OutcomeRecorder
+from disttrain_runtime.recovery.repeats.sample import take_sample
 
 STEPS = 10
 _DEPTHS = {"2 convolutions": 2, "10 convolutions": 10}
 _ENTROPY = random.SystemRandom()
+Pair = tuple[Sample, list[StepOutcome], list[StepOutcome]]
+"""The weights at the start, and the steps of both runs."""
 
 
 def _randomize_sums(layer: nn.Linear | nn.Conv2d, num_parts: int) -> None:
@@ -63,9 +66,9 @@ def _build_model(name: str) -> nn.Module:
     return nn.Sequential(nn.Linear(256, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 8))
 
 
-def _train(name: str, model: Any, optimizer: torch.optim.Optimizer, first: int, dtype: str) -> list[float]:
+def _train(name: str, model: Any, optimizer: torch.optim.Optimizer, first: int, dtype: str) -> list[StepOutcome]:
     teacher = torch.randn(256, 8, generator=torch.Generator().manual_seed(0)) / 16
-    losses = []
+    recorder = OutcomeRecorder(SAMPLED_STEPS)
     for step in range(first, first + STEPS):
         inputs = torch.randn(32, 256, generator=torch.Generator().manual_seed(step + 1))
         targets = inputs @ teacher
@@ -78,15 +81,16 @@ def _train(name: str, model: Any, optimizer: torch.optim.Optimizer, first: int, 
             else functional.cross_entropy(outputs, targets.argmax(1))
         )
         optimizer.zero_grad()
-        torch.autograd.backward(loss)
-        optimizer.step()
-        losses.append(loss.item())
-    return losses
+        with recorder.attach():
+            torch.autograd.backward(loss)
+            optimizer.step()
+        recorder.end_step(step, (), model.parameters)
+    return list(recorder.pop_outcomes())
 
 
-def measure_pairs(name: str, dtype: str, source: str, trials: int) -> list[tuple[list[float], list[float]]]:
-    """Return the losses of two runs from each of several states along one training."""
-    torch.manual_seed(0)
+def measure_pairs(name: str, dtype: str, source: str, trials: int, seed: int) -> list[Pair]:
+    """Return two runs from each of several states along one training."""
+    torch.manual_seed(seed)
     model = _build_model(name)
     for layer in model.modules():
         if isinstance(layer, nn.Linear | nn.Conv2d) and source != "compiled":
@@ -100,14 +104,15 @@ def measure_pairs(name: str, dtype: str, source: str, trials: int) -> list[tuple
         earlier = _train(name, model, optimizer, trial * STEPS, dtype)
         model.load_state_dict(saved[0])
         optimizer.load_state_dict(saved[1])
-        pairs.append((earlier, _train(name, other, optimizer, trial * STEPS, dtype)))
+        start = take_sample(model.parameters()).read()
+        pairs.append((start, earlier, _train(name, other, optimizer, trial * STEPS, dtype)))
     return pairs
 
 
-def _compare(earlier: list[float], repeated: list[float], precision: Precision) -> StepComparison:
-    comparison = StepComparison(StepOutcome(step, (loss,), (), precision) for step, loss in enumerate(earlier))
-    for step, loss in enumerate(repeated):
-        comparison.add(StepOutcome(step, (loss,), (), precision))
+def _compare(start: Sample, earlier: list[StepOutcome], repeated: list[StepOutcome]) -> StepComparison:
+    comparison = StepComparison(earlier, start)
+    for outcome in repeated:
+        comparison.add(outcome)
     return comparison
 
 
@@ -115,28 +120,26 @@ def main() -> None:
     """Print and store the largest relative difference up to each step."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--trials", type=int, default=40)
-    parser.add_argument("--losses", type=Path, help="Also write all losses to this file.")
+    parser.add_argument("--seed", type=int, default=0)
     options = parser.parse_args()
     steps = (1, 2, 3, 4, 5, STEPS)
     lines = [["type", "difference", "model", *(f"step {step}" for step in steps), "False", "Unknown"], ["---"] * 11]
     names = ("regression", "classifier", *_DEPTHS, "transformer")
     cases = [(source, name) for source in ("backward", "both") for name in names]
-    losses = {}
-    for dtype, precision in (("float32", Precision.FULL), ("bfloat16", Precision.REDUCED)):
+    for dtype in ("float32", "bfloat16"):
         for source, name in (*cases, ("compiled", "2 convolutions"), ("compiled", "transformer")):
-            pairs = losses[f"{dtype} {source} {name}"] = measure_pairs(name, dtype, source, options.trials)
-            earlier, repeated = torch.tensor(pairs, dtype=torch.float64).unbind(1)
+            pairs = measure_pairs(name, dtype, source, options.trials, options.seed)
+            losses = [[[outcome.losses[0] for outcome in run] for run in pair[1:]] for pair in pairs]
+            earlier, repeated = torch.tensor(losses, dtype=torch.float64).unbind(1)
             sizes = (repeated - earlier).abs() / earlier.amax(1, keepdim=True)
-            results = [_compare(*pair, precision) for pair in pairs]
+            results = [_compare(*pair) for pair in pairs]
             counts = [
                 sum(bool(r.difference) for r in results),
-                sum(bool(r.drift and not r.difference) for r in results),
+                sum(bool(r.doubt and not r.difference) for r in results),
             ]
             lines.append([dtype, source, name, *(f"{sizes[:, :step].max():.0e}" for step in steps), *map(str, counts)])
             print(*lines[-1], flush=True)
     (RESULTS / "rounding.md").write_text("".join(f"| {' | '.join(line)} |\n" for line in lines))
-    if options.losses:
-        options.losses.write_text(json.dumps(losses))
 
 
 if __name__ == "__main__":

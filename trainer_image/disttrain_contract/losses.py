@@ -1,13 +1,14 @@
-"""Compares repeated steps with their first attempt, and tells rounding from lost state.
+"""Compares repeated steps with their first attempt: the losses, the learning rates and a sample of the weights.
 
-Kernels that sum in a varying order change the last bits of a loss, and training amplifies that difference with every
-step. Lost state usually makes a loss jump instead. So a difference above the tolerance is reported if it is sudden. If
-it has grown from step to step, it may have either cause. The limits come from docs/benchmarks/repeated-steps.md.
+A value is *equal* if it is identical, or if noise that was observed in the gradients before it explains its difference.
+No gradient precedes the first forward pass, so its loss must be identical. Any other value is *close* if it is within
+the tolerance, and *different* if it is not. See docs/benchmarks/repeated-steps.md for the limits and their measurement.
 """
 
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
@@ -21,14 +22,27 @@ _LATE_STEPS = 15
 """How many further steps are searched for a jump that is large in any precision."""
 _MIN_LOSS = 1e-6
 """A smaller loss may be nothing but the rounding of terms that cancel, as with centered advantages."""
-_BFLOAT16_BITS = 8
 _SCALE_STEPS = 8
 """A difference is relative to the largest loss within this many steps, because a single loss may be close to zero."""
 _RATE_TOLERANCE = 1e-6
+_MAX_NOISE = 0.02
+"""The largest relative difference that counts as noise in gradients that come from identical forward passes."""
+_NOISE_FACTOR = 3
+"""How much larger than the noise in the gradients the difference of an update or of a later loss may be."""
+_MAX_ROUNDING = 5e-3
+"""The largest relative difference of a loss that noise explains."""
+_MAX_GROWTH = 10
+"""By which factor one step may amplify noise, and noise may widen the tolerance of a loss."""
+_JUMP_FACTOR = 100
+"""Training does not amplify rounding by this factor in one step."""
+_UPDATE_TOLERANCES = (0.1, 0.75)
+"""The tolerance of the weights relative to their movement, without noise and at most. Frozen weights differ by 1."""
+_MIN_MOVED = 6
+"""Fewer weights may all have crossed a rounding boundary by chance."""
 
 
 class Precision(IntEnum):
-    """How much two runs of the same step may differ."""
+    """Separates close losses from different ones. It never makes a loss count as equal."""
 
     DETERMINISTIC = 0
     """The program has asked torch for deterministic algorithms."""
@@ -38,10 +52,23 @@ class Precision(IntEnum):
     """Some may use bfloat16, float16 or TF32."""
 
 
-TOLERANCES = {Precision.DETERMINISTIC: 0.0, Precision.FULL: 1e-6, Precision.REDUCED: 5e-3}
-"""The largest relative difference of a loss that counts as rounding."""
-_MAX_GROWTH = {Precision.DETERMINISTIC: 100, Precision.FULL: 100, Precision.REDUCED: 10}
-"""By which factor one step may amplify rounding."""
+TOLERANCES = {Precision.DETERMINISTIC: 1e-6, Precision.FULL: 1e-6, Precision.REDUCED: 1e-2}
+"""The largest relative difference of a loss that the rounding of one forward pass could cause."""
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """Some elements of the weights or of the gradients.
+
+    Attributes:
+        layout: A checksum of their positions. Only samples with the same layout can be compared.
+    """
+
+    layout: int = 0
+    values: tuple[float, ...] = ()
+
+
+EMPTY_SAMPLE = Sample()
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,55 +78,66 @@ class StepOutcome:
     Attributes:
         losses: The argument of each backward pass.
         rates: The learning rate of each parameter group.
+        num_later_losses: How many of the losses followed the step's first update, as with a GAN or L-BFGS.
+        gradients: The gradients of that update.
+        weights: The weights at the end of the step.
     """
 
     step: int
     losses: tuple[float, ...]
     rates: tuple[float, ...] = ()
     precision: Precision = Precision.FULL
+    num_later_losses: int = 0
+    gradients: Sample = EMPTY_SAMPLE
+    weights: Sample = EMPTY_SAMPLE
 
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """A value of a repeated step that differs by more than the tolerance.
+    """A value of a repeated step that is not equal to its first attempt.
 
     Attributes:
-        quantity: Such as "loss" or "learning rate".
+        value: A noun phrase, such as "the loss 2 instead of 1".
+        size: The relative difference.
     """
 
     step: int
-    quantity: str
-    earlier: float
-    repeated: float
+    value: str
+    size: float
 
     def describe(self, rank: int) -> str:
         """Return a clause with the step, the rank and the size of the difference."""
-        text = f"repeated step {self.step} on rank {rank} has the {self.quantity} {self.repeated:.7g}"
-        size = _measure(self.earlier, self.repeated, abs(self.earlier))
-        relative = f" (relative difference {size:.1e})" if math.isfinite(size) else ""
-        return f"{text} instead of {self.earlier:.7g}{relative}"
+        relative = f" (relative difference {self.size:.1e})" if 0 < self.size < math.inf else ""
+        return f"repeated step {self.step} on rank {rank} has {self.value}{relative}"
 
 
 class StepComparison:
-    """The comparison of one rank's steps after a recovery with those that had followed the same state before.
+    """The comparison of one rank's steps after a recovery with the steps that had followed the same state before.
+
+    Args:
+        earlier: The consecutive steps that followed the restored state.
+        restored: The weights in that state, from which their movement is measured.
 
     Attributes:
-        num_equal: How many steps had the same losses, up to rounding. Steps whose losses are all zero do not count.
-        rounding: The largest relative difference in these steps, which is 0 if they were identical.
-        difference: The first one that rounding does not explain.
-        drift: The first one beyond the tolerance that may be rounding or lost state.
+        num_equal: How many steps were equal. Steps without a loss other than zero do not count.
+        rounding: The largest relative difference of a loss in these steps, which is 0 if they were identical.
+        doubt: The first value that is only close, which may be rounding or lost state.
+        difference: The first value beyond the tolerance.
     """
 
-    def __init__(self, earlier: Iterable[StepOutcome]) -> None:
-        """Start with the consecutive steps that followed the restored state."""
+    def __init__(self, earlier: Iterable[StepOutcome], restored: Sample = EMPTY_SAMPLE) -> None:
         self._earlier = {outcome.step: outcome for outcome in earlier}
+        self._restored = restored
         self._first_step = min(self._earlier, default=0)
         self._last_step = max(self._earlier, default=0)
         self.num_equal = 0
         self.rounding = 0.0
+        self.doubt: Difference | None = None
         self.difference: Difference | None = None
-        self.drift: Difference | None = None
+        self._noise = 0.0
+        """The largest relative difference of the gradients so far."""
         self._largest = 0.0
+        """The largest relative difference of a loss so far."""
         self._num_rounded = 0
 
     @property
@@ -110,64 +148,133 @@ class StepComparison:
     def add(self, repeated: StepOutcome) -> None:
         """Compare the next step."""
         if (earlier := self._earlier.get(repeated.step)) is not None:
-            self.difference = self._compare_losses(earlier, repeated) or self._compare_rates(earlier, repeated)
-        if self.difference is not None or repeated.step >= self._last_step:
+            self._compare_step(earlier, repeated)
+        is_last = repeated.step >= self._last_step or self._num_rounded >= ROUNDED_STEPS + _LATE_STEPS
+        if self.difference is not None or is_last:
             self._earlier = {}
 
-    def _compare_losses(self, earlier: StepOutcome, repeated: StepOutcome) -> Difference | None:
+    def _compare_step(self, earlier: StepOutcome, repeated: StepOutcome) -> None:
         step = repeated.step
+        counts = len(earlier.losses), len(repeated.losses)
         # The first step of a process may begin with other backward passes, such as those of a warm-up.
-        if len(earlier.losses) != len(repeated.losses) and step != self._first_step:
-            counts = Difference(step, "number of backward passes", len(earlier.losses), len(repeated.losses))
-            self.drift = self.drift if self._largest else counts  # Rounding may end a line search earlier.
+        if counts[0] != counts[1] and step != self._first_step:
+            if not self._noise:  # Rounding may end a line search earlier.
+                self.doubt = self.doubt or _build_difference(step, "number of backward passes", *counts)
             self._last_step = step
-            return None
-        precision = max(earlier.precision, repeated.precision)
+            return
+        if _has_transient_fault(earlier, repeated):
+            self._last_step = step
+            return
+        indices = range(-min(counts), 0)
+        num_first = max(len(indices) - earlier.num_later_losses, 1)
         is_late = self._num_rounded >= ROUNDED_STEPS
-        indices = range(-min(len(earlier.losses), len(repeated.losses)), 0)
+        self._compare_losses(earlier, repeated, indices[:num_first])
+        self._observe_noise(earlier, repeated)
+        self._compare_losses(earlier, repeated, indices[num_first:])
+        self._compare_rates(earlier, repeated)
+        if not is_late:
+            self._compare_weights(earlier, repeated)
+        self._num_rounded += self._largest > 0
+        if self.doubt is None and not is_late:
+            self.num_equal += bool(_find_largest([earlier.losses[index] for index in indices]))
+            self.rounding = self._largest
+
+    def _judge(self, found: Difference, size: float, explained: float, tolerance: float) -> None:
+        if size > tolerance:
+            self.difference = self.difference or found
+        if size > min(explained, tolerance):
+            self.doubt = self.doubt or found
+
+    def _compare_losses(self, earlier: StepOutcome, repeated: StepOutcome, indices: range) -> None:
+        limit = TOLERANCES[max(earlier.precision, repeated.precision)]
+        explained = min(_NOISE_FACTOR * self._noise, _MAX_ROUNDING)
+        tolerance = _clamp(_NOISE_FACTOR * self._noise, limit, limit * _MAX_GROWTH)
+        if self._num_rounded >= ROUNDED_STEPS:  # Training has amplified the rounding, so only a jump says anything.
+            explained = max(_MAX_ROUNDING, self._largest * _MAX_GROWTH)
+            tolerance = max(TOLERANCES[Precision.REDUCED], self._largest * _JUMP_FACTOR)
         for index in indices:
             before, now = earlier.losses[index], repeated.losses[index]
             if _is_same(before, now):
                 continue
-            if not math.isfinite(before):  # That may have been the fault itself.
-                self._last_step = step
-                return None
-            size = _measure(before, now, scale := self._find_scale(step, index))
-            if size > _find_tolerance(Precision.REDUCED if is_late else precision, before, now):
-                is_tiny = size <= TOLERANCES[Precision.FULL] or max(abs(now), scale) < _MIN_LOSS
-                if size > self._largest * _MAX_GROWTH[Precision.FULL if is_late else precision] and not is_tiny:
-                    return Difference(step, "loss", before, now)
-                if not is_late or size > self._largest * _MAX_GROWTH[Precision.REDUCED]:
-                    self.drift = self.drift or Difference(step, "loss", before, now)
+            size = _measure(before, now, scale := self._find_scale(repeated.step, index))
+            is_tiny = max(abs(now), scale) < _MIN_LOSS
+            found = _build_difference(repeated.step, "loss", before, now)
+            self._judge(found, size, explained, math.inf if is_tiny else tolerance)
             self._largest = max(self._largest, size)
-        self._num_rounded += self._largest > 0
-        if self._num_rounded >= ROUNDED_STEPS + _LATE_STEPS:
-            self._last_step = step
-        if self.drift is None and (not is_late or self._largest <= TOLERANCES[precision]):
-            self.num_equal += bool(_find_largest([earlier.losses[index] for index in indices]))
-            self.rounding = self._largest
-        return None
 
-    def _compare_rates(self, earlier: StepOutcome, repeated: StepOutcome) -> Difference | None:
-        if len(earlier.rates) != len(repeated.rates) or not all(map(math.isfinite, earlier.losses)):
-            return None
+    def _observe_noise(self, earlier: StepOutcome, repeated: StepOutcome) -> None:
+        pairs = _zip_samples(earlier.gradients, repeated.gradients)
+        sizes = [_measure_element(a, b) for a, b in pairs if (a or b) and math.isfinite(a)]
+        if not any(sizes):
+            return
+        # Noise changes an element by at least its last bit, however few elements it reaches.
+        noise = statistics.median_low(filter(None, sizes))
+        typical = statistics.median_low(sizes)
+        is_deterministic = max(earlier.precision, repeated.precision) is Precision.DETERMINISTIC
+        if is_deterministic or typical > _MAX_NOISE * (_MAX_GROWTH if self._largest else 1):
+            self.doubt = self.doubt or Difference(repeated.step, "other gradients", noise)
+        self._noise = max(self._noise, typical, min(noise, _MAX_NOISE))
+
+    def _compare_weights(self, earlier: StepOutcome, repeated: StepOutcome) -> None:
+        rows = [row for row in _zip_samples(self._restored, earlier.weights, repeated.weights) if math.isfinite(row[1])]
+        if all(before == now for _, before, now in rows):
+            return
+        moved = [(before - start, now - start) for start, before, now in rows if not start == before == now]
+        # Adam turns the noise in a gradient that should be zero into a full update, so some weights always differ.
+        size = statistics.median_low(_measure_element(a, b) for a, b in moved)
+        has_moved = any(now for _, now in moved)
+        found = Difference(repeated.step, f"{'another' if has_moved else 'no'} update of the weights", size)
+        explained = _NOISE_FACTOR * self._noise
+        is_enough = len(moved) >= min(_MIN_MOVED, len(rows))
+        self._judge(found, size, explained, _clamp(explained, *_UPDATE_TOLERANCES) if is_enough else math.inf)
+        if not self._noise or (repeated.step == self._first_step and self._has_outliers(earlier, repeated)):
+            self.doubt = self.doubt or found
+
+    def _has_outliers(self, earlier: StepOutcome, repeated: StepOutcome) -> bool:
+        """Return whether several weights have moved differently although their own gradients agree."""
+        rows = _zip_samples(self._restored, earlier.weights, repeated.weights, earlier.gradients, repeated.gradients)
+        sizes = (
+            _measure_element(before - start, now - start)
+            for start, before, now, *gradients in rows
+            if _measure_element(*gradients) <= _MAX_NOISE
+        )
+        return sum(size > _UPDATE_TOLERANCES[0] for size in sizes) >= _MIN_MOVED
+
+    def _compare_rates(self, earlier: StepOutcome, repeated: StepOutcome) -> None:
+        if len(earlier.rates) != len(repeated.rates):
+            return
         # A learning rate may be computed from the losses or the gradients, and then has their rounding.
-        tolerance = max(_RATE_TOLERANCE, self._largest * _MAX_GROWTH[repeated.precision])
+        tolerance = max(_RATE_TOLERANCE, self._largest * _MAX_GROWTH, self._noise * _NOISE_FACTOR)
         for before, now in zip(earlier.rates, repeated.rates, strict=True):
-            if not _is_same(before, now) and _measure(before, now, abs(before)) > tolerance:
-                return Difference(repeated.step, "learning rate", before, now)
-        return None
+            if not _is_same(before, now):
+                found = _build_difference(repeated.step, "learning rate", before, now)
+                self._judge(found, found.size, _RATE_TOLERANCE, tolerance)
 
     def _find_scale(self, step: int, index: int) -> float:
         nearby = (self._earlier.get(other) for other in range(step - _SCALE_STEPS, step + _SCALE_STEPS + 1))
         return _find_largest([each.losses[index] for each in nearby if each and len(each.losses) >= -index])
 
 
-def _find_tolerance(precision: Precision, *losses: float) -> float:
-    is_bfloat16 = all((math.frexp(loss)[0] * (1 << _BFLOAT16_BITS)).is_integer() for loss in losses)
-    if precision is Precision.REDUCED and is_bfloat16:  # The last bit of such a loss is above the tolerance.
-        return 2 / (1 << _BFLOAT16_BITS)
-    return TOLERANCES[precision]
+def _has_transient_fault(earlier: StepOutcome, repeated: StepOutcome) -> bool:
+    """Return whether only the first attempt has a value that is not finite, which may have been the fault itself."""
+    losses = zip(reversed(earlier.losses), reversed(repeated.losses), strict=False)
+    pairs = (*losses, *_zip_samples(earlier.weights, repeated.weights))
+    return any(not math.isfinite(before) and not _is_same(before, now) for before, now in pairs)
+
+
+def _zip_samples(*samples: Sample) -> list[tuple[float, ...]]:
+    if len({(sample.layout, len(sample.values)) for sample in samples}) > 1:
+        return []
+    return list(zip(*(sample.values for sample in samples), strict=True))
+
+
+def _build_difference(step: int, quantity: str, earlier: float, repeated: float) -> Difference:
+    value = f"the {quantity} {repeated:.8g} instead of {earlier:.8g}"
+    return Difference(step, value, _measure(earlier, repeated, abs(earlier)))
+
+
+def _clamp(value: float, low: float, high: float) -> float:
+    return min(max(value, low), high)
 
 
 def _is_same(first: float, second: float) -> bool:
@@ -176,6 +283,10 @@ def _is_same(first: float, second: float) -> bool:
 
 def _find_largest(values: Sequence[float]) -> float:
     return max(map(abs, filter(math.isfinite, values)), default=0.0)
+
+
+def _measure_element(earlier: float, repeated: float) -> float:
+    return 0.0 if earlier == repeated else _measure(earlier, repeated, max(abs(earlier), abs(repeated)))
 
 
 def _measure(earlier: float, repeated: float, scale: float) -> float:

@@ -291,8 +291,10 @@ class RecoveryReport:
     """How many repeated steps had the same losses as before, or 0 if they are too few to confirm anything."""
     rounding: float = 0.0
     """The largest relative difference in these steps."""
+    doubt: str = ""
+    """Describes the first repeated step that was only close, which may be rounding or lost state."""
     difference: str = ""
-    """Describes the first repeated step whose difference is larger than rounding."""
+    """Describes the first repeated step that differed beyond the tolerance."""
 
 
 REGISTER_STATE_FIX = (

@@ -10,7 +10,7 @@ from dataclasses import asdict, dataclass
 
 from disttrain_contract import decode, paths
 from disttrain_contract.compat import StrEnum
-from disttrain_contract.losses import Precision, StepOutcome
+from disttrain_contract.losses import Precision, Sample, StepOutcome
 
 PLAN_VARIABLE = "_DISTTRAIN_VERIFY"
 """The encoded `VerificationPlan`. A job may not set variables that start with `env.PREFIX`."""
@@ -78,6 +78,9 @@ class RankRecord:
         trained: One digest of the parameters of the step's optimizers.
         losses: As text, because they may be NaN.
         rates: The learning rates of the step's last optimizer.
+        num_later_losses: How many losses followed the step's first update.
+        gradient_sample: The result of `encode_sample` for the gradients of that update.
+        weight_sample: The same for the weights after the step.
         before_update: One digest of that optimizer's parameters before it changed them.
         after_update: The same at the end of the step.
         copies: The digests, before the update, of all tensors of the process with the shape of its largest parameter.
@@ -97,6 +100,9 @@ class RankRecord:
     losses: tuple[str, ...] = ()
     rates: tuple[str, ...] = ()
     precision: Precision = Precision.FULL
+    num_later_losses: int = 0
+    gradient_sample: str = "0"
+    weight_sample: str = "0"
     before_update: str = ""
     after_update: str = ""
     copies: tuple[str, ...] = ()
@@ -107,11 +113,23 @@ class RankRecord:
 
     @property
     def outcome(self) -> StepOutcome:
-        return StepOutcome(self.step, tuple(map(float, self.losses)), tuple(map(float, self.rates)), self.precision)
+        losses, rates = tuple(map(float, self.losses)), tuple(map(float, self.rates))
+        samples = map(_decode_sample, (self.gradient_sample, self.weight_sample))
+        return StepOutcome(self.step, losses, rates, self.precision, self.num_later_losses, *samples)
 
     def encode(self) -> bytes:
         """Return the line. It also starts with a line break, in case a kill has cut the previous one short."""
         return f"\n{json.dumps(asdict(self))}\n".encode()
+
+
+def encode_sample(sample: Sample) -> str:
+    """Return the layout and the values as text, because JSON has no NaN."""
+    return " ".join(map(repr, (sample.layout, *sample.values)))
+
+
+def _decode_sample(text: str) -> Sample:
+    layout, *values = text.split()
+    return Sample(int(layout), tuple(map(float, values)))
 
 
 def decode_plan(text: str) -> VerificationPlan:

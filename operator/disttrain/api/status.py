@@ -294,7 +294,10 @@ class RecoveryChecksStatus(ApiModel):
     rounding: float | None = Field(
         None, description="The largest relative difference of a loss in these steps. Absent if they were identical."
     )
-    difference: Text | None = Field(None, description="The first repeated step that differed by more than rounding.")
+    doubt: Text | None = Field(
+        None, description="The first repeated step that was only close, which may be rounding or lost state."
+    )
+    difference: Text | None = Field(None, description="The first repeated step that differed beyond the tolerance.")
 
 
 class TrainingStatus(ApiModel):

@@ -13,9 +13,13 @@ from disttrain_contract.messages import REGISTER_STATE_FIX, RecoveryReport, Rest
 from disttrain_operator.core import finish, program, progress
 from disttrain_operator.core.conditions import ConditionType, remove_condition
 from disttrain_operator.core.model import CheckResults, JobSnapshot, Status
-from disttrain_operator.core.status import CHECKS_PENDING, NO_REPEATED_STEPS, set_job_condition
+from disttrain_operator.core.status import CHECKS_PENDING, NO_REPEATED_STEPS, STEPS_CLOSE, set_job_condition
 
 SCRIPT_STATE = "the state that the program loaded with its own code"
+_ONLY_CLOSE = (
+    "That is within the tolerance, but noise in the backward passes does not explain it. Either other kernels are not "
+    "deterministic, or some state was lost. To find out, run `disttrain verify` with deterministic algorithms"
+)
 _NOT_CONFIRMED = (
     "the restored state matches, but fewer than two repeated steps could be compared, which is normal after a planned "
     "stop, just after a snapshot, or if all pods are new"
@@ -78,6 +82,7 @@ def _apply_report(checks: CheckResults, report: RecoveryReport) -> CheckResults:
         repeated_steps=(earlier_steps + report.repeated_steps) or None,
         last_repeated_steps=report.repeated_steps or None,
         rounding=max(checks.rounding or 0.0, float(f"{report.rounding:.1e}")) or None,
+        doubt=checks.doubt or report.doubt or None,
         difference=checks.difference or report.difference or None,
     )
 
@@ -113,6 +118,8 @@ def _describe_checks(status: Status, *, is_comparing: bool) -> tuple[bool | None
         return False, "StateNotRestored", "; ".join(filter(None, [message, _describe_repeated_steps(checks)]))
     if checks.unchecked:
         return None, "StateNotChecked", "; ".join(filter(None, [message, _describe_repeated_steps(checks)]))
+    if checks.doubt:
+        return None, STEPS_CLOSE, f"{checks.doubt}. {_ONLY_CLOSE}"
     is_restarted = status.incarnation > max(checks.incarnation, 1) and progress.has_run(status)
     if is_restarted or checks.pending_step is not None:
         reason = "StateNotChecked" if finish.is_finished(status) else CHECKS_PENDING
@@ -127,8 +134,8 @@ def _describe_checks(status: Status, *, is_comparing: bool) -> tuple[bool | None
 
 
 def _describe_repeated_steps(checks: CheckResults) -> str:
-    if not checks.repeated_steps:
-        return ""
+    if checks.doubt or not checks.repeated_steps:
+        return checks.doubt or ""
     rounding = f", up to rounding (relative difference {checks.rounding:.1e})" if checks.rounding else ""
     total = "in total, " if 0 < (checks.last_repeated_steps or 0) < checks.repeated_steps else ""
     return f"{total}{checks.repeated_steps} repeated steps had the same losses as before{rounding}"

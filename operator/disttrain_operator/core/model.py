@@ -284,6 +284,7 @@ class CheckResults:
     last_repeated_steps: int | None = None
     """The part of `repeated_steps` that `incarnation` has reported."""
     rounding: float | None = None
+    doubt: str | None = None
     difference: str | None = None
 
 

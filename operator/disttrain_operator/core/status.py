@@ -60,6 +60,7 @@ NO_REPEATED_STEPS = "NoRepeatedSteps"
 PREFLIGHT_RUNNING = "PreflightRunning"
 PREFLIGHT_PASSED = "PreflightPassed"
 RESTORING = "Restoring"
+STEPS_CLOSE = "StepsClose"
 STATUS_STALE = "StatusStale"
 STARTED_OVER = "StartedOver"
 NON_FINITE_WEIGHTS = "NonFiniteWeights"
@@ -82,6 +83,7 @@ _REASONS_WITHOUT_EVENT = _ROUTINE_REASONS | {
     RESTORING,
     CHECKS_PENDING,
     NO_REPEATED_STEPS,
+    STEPS_CLOSE,
 }
 _SUSPEND_REASONS = frozenset({"Suspended", "Suspending"})
 """Several conditions take these reasons, but only the Suspended condition causes an event."""

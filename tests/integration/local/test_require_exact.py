@@ -39,3 +39,49 @@ def test_first_different_step_is_named(tmp_path: Path, options: list[str], reaso
     assert "repeated step 7 on rank 1" in exact["message"] and "5.0e-01" in exact["message"]
     assert "register_state" in exact["message"]
     assert job["status"]["incarnation"] == 2, "a difference alone discards no training"
+
+
+CHANGES_AFTER_RECOVERY = """
+import os, signal, sys, torch
+from disttrain_runtime import resumable
+torch.manual_seed(0)
+change = sys.argv[1] if os.environ["DISTTRAIN_INCARNATION"] != "1" else None
+model = torch.nn.Linear(8, 8)
+optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
+for step in resumable(range(1, 13)):
+    if step == 10 and change is None:
+        os.kill(os.getpid(), signal.SIGKILL)
+    with torch.autocast("cpu", torch.bfloat16):
+        loss = model(torch.randn(32, 8)).float().square().mean()
+    optimizer.zero_grad()
+    (loss + 1e-4 * (change == f"loss-{step}")).backward()
+    if change == "frozen":
+        optimizer.zero_grad(set_to_none=False)
+    optimizer.step()
+"""
+
+
+def run_with_change(folder: Path, change: str) -> LocalRun:
+    (folder / "train.py").write_text(CHANGES_AFTER_RECOVERY)
+    line = ["--require-exact", "--workers", "1", "--", "python", "train.py", change]
+    with LocalRun(folder, cli=line, snapshot_steps=5) as run:
+        run.wait()
+    assert "resuming at step 5 from a snapshot" in run.log
+    return run
+
+
+def test_model_that_stops_changing_fails(tmp_path: Path) -> None:
+    run = run_with_change(tmp_path, "frozen")
+    assert run.condition("Succeeded")["reason"] == "InexactRecovery"
+    assert "repeated step 6 on rank 0 has no update of the weights" in run.condition("RecoveryExact")["message"]
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("step", [6, 8])
+def test_small_bfloat16_difference_is_unknown_without_an_alarm(tmp_path: Path, step: int) -> None:
+    run = run_with_change(tmp_path, f"loss-{step}")
+    exact = run.condition("RecoveryExact")
+    assert (run.status["state"], exact["status"], exact["reason"]) == ("Succeeded", "Unknown", "StepsClose")
+    assert f"repeated step {step} on rank 0 has the loss" in exact["message"]
+    assert run.condition("Degraded").get("status") != "True"
+    assert not [event for event in run.events if "repeated step" in event["message"]]

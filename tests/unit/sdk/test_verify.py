@@ -40,6 +40,7 @@ def record_run(plan: VerificationPlan, *, is_noisy: bool = False, restored: int 
             kind=RecordKind.STEP, rank=rank, incarnation=incarnation, step=step, batches=(f"batch-{step}",),
             loaded_batch=f"batch-{step}", weights=(f"Net.weight {after}",) * 2, rates=("0.1",),
             losses=("1.0000001" if "~" in before else "1.0",), before_update=before, after_update=after, trained=after,
+            gradient_sample="1 1.0000001" if "~" in after else "1 1.0",
             copies=(before,), changed_copies=(before,), carried_copies=(before,),
         )  # fmt: skip
 

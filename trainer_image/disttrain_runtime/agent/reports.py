@@ -146,6 +146,7 @@ def _keep_findings(earlier: RecoveryReport | None, report: RecoveryReport) -> Re
         checked=tuple(name for name in report.checked if name in earlier.checked or not earlier.not_restored),
         repeated_steps=report.repeated_steps or earlier.repeated_steps,
         rounding=max(earlier.rounding, report.rounding),
+        doubt=earlier.doubt or report.doubt,
         difference=earlier.difference or report.difference,
     )
 

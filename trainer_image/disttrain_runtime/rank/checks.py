@@ -52,7 +52,7 @@ class RecoveryChecks:
         self._step = self._num_equal = 0
         self._rounding = 0.0
         self._difference: Difference | None = None
-        self._drift: Difference | None = None
+        self._doubt: Difference | None = None
         self._published = self._summarize()
 
     def set_restored_step(self, step: int) -> None:
@@ -75,7 +75,7 @@ class RecoveryChecks:
             len(self._not_restored),
             self._num_equal,
             self._difference is None,
-            self._drift is None,
+            self._doubt is None,
             self.is_comparing,
         )
 
@@ -85,7 +85,7 @@ class RecoveryChecks:
         self._num_equal = comparison.num_equal
         self._rounding = comparison.rounding
         self._difference = comparison.difference
-        self._drift = comparison.drift
+        self._doubt = comparison.doubt
 
     def add_passed(self, check: Check) -> None:
         """Record that the live state equals what was recorded before the failure."""
@@ -120,23 +120,23 @@ class RecoveryChecks:
             return
         own = [sorted(self._checked - self._failed), self._not_restored, self._unchecked]
         found = [
-            each and (each.step, group.rank, each.describe(group.rank)) for each in (self._difference, self._drift)
+            each and (each.step, group.rank, each.describe(group.rank)) for each in (self._difference, self._doubt)
         ]
         repeated = [self.is_comparing, self._num_equal, self._rounding, *found]
         rows = map(json.loads, group.all_gather_bytes(json.dumps([*own, *repeated]).encode()))
         checked, not_restored, unchecked, comparing, counts, roundings, *columns = zip(*rows, strict=True)
-        difference, drift = (min(filter(None, column), default=[""])[-1] for column in columns)
-        doubts = [f"why {drift}, which need not be lost state"] if drift else []
+        difference, doubt = (min(filter(None, column), default=[""])[-1] for column in columns)
         # A rank has nothing to compare if its pod is new, or if its pipeline stage has no loss.
         count = min(filter(None, counts), default=0)
         report = RecoveryReport(
             step=self._step,
             checked=tuple(check.value for check in Check if all(check.value in passed for passed in checked)),
             not_restored=_merge(not_restored),
-            unchecked=_merge([doubts, *unchecked]),
+            unchecked=_merge(unchecked),
             repeated_steps=count if count >= MIN_EQUAL_STEPS else 0,
             is_comparing=any(comparing),
             rounding=max(roundings),
+            doubt="" if difference else doubt,
             difference=difference,
         )
         self.is_pending = False

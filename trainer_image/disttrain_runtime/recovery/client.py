@@ -138,7 +138,10 @@ class SessionClient(ABC):
 
     @abstractmethod
     def list_weights(self) -> Sequence[Tensor]:
-        """Return the parameters, or this rank's parts of those of a sharded model, or nothing if that is unknown."""
+        """Return the parameters, or this rank's parts of those of a sharded model, or nothing if that is unknown.
+
+        Single ranks also call this in `end_step`, so it must neither communicate nor wait for the device.
+        """
 
     @abstractmethod
     def capture(self) -> Capture:

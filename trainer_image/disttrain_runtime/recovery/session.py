@@ -224,7 +224,7 @@ class TrainingSession:
             cleanup.enter_context(_defer_sigterm_handler(runtime))
             cleanup.callback(self._wait_for_writes)
             cleanup.enter_context(patch_attribute(runtime, "on_stop", self._points.request_barrier))
-            cleanup.enter_context(self._repeats.record_losses())
+            cleanup.enter_context(self._repeats.record_steps())
             try:
                 runtime.handle_sigterm()
                 self._points.announce()
@@ -364,7 +364,8 @@ class TrainingSession:
         """
         self._restorer.restore()
         is_plain = self._runtime.config.identity.uses_plain_resume  # The next steps then have other batches.
-        self._repeats.start_comparison("" if is_plain else self._state.restored_attempt, self.step)
+        attempt = "" if is_plain else self._state.restored_attempt
+        self._repeats.start_comparison(attempt, self.step, self._points.client.list_weights)
         self._note_changed_settings(self._snapshots.changed_settings)
 
     def pack_counters(self) -> bytes:
@@ -402,7 +403,8 @@ class TrainingSession:
         """Count `step` steps as completed, after the optimizer's update. This does not communicate."""
         self._points.step = step
         optimizers = self._state.optimizers
-        self._repeats.end_step(step, optimizers.list_learning_rates() if optimizers is not None else ())
+        rates = optimizers.list_learning_rates() if optimizers is not None else ()
+        self._repeats.end_step(step, rates, self._points.client.list_weights)
         self._heartbeat.enter(Phase.COORDINATING, step)
         self._heartbeat.announce_step(step)
 

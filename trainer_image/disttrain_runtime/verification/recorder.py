@@ -21,12 +21,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.weak import WeakIdKeyDictionary
 
 from disttrain_contract.losses import StepOutcome
 from disttrain_contract.stall import Phase
-from disttrain_contract.verification import RecordKind, VerificationPlan
+from disttrain_contract.verification import RecordKind, VerificationPlan, encode_sample
 from disttrain_runtime.instrumentation.records import get_incarnation, get_rank
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.heartbeat import STEP_LISTENERS, Heartbeat
@@ -36,6 +35,7 @@ from disttrain_runtime.torch_compat.autograd import add_backward_listener, is_ba
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.data import add_pass_listener
 from disttrain_runtime.torch_compat.modules import get_non_persistent_names
+from disttrain_runtime.torch_compat.optimizers import add_update_listener
 from disttrain_runtime.verification.faults import FaultTrigger, report_step
 from disttrain_runtime.verification.files import RecordFiles
 
@@ -94,7 +94,8 @@ class StepRecorder:
         self._steps: list[int] = []
         """The steps that have led to the current weights, including those of earlier processes."""
         self._trigger = FaultTrigger(plan, files, self._steps)
-        self._get_outcomes = functools.cache(OutcomeRecorder)  # It belongs to the thread that creates it.
+        # The recorder belongs to the thread that creates it.
+        self._get_outcomes = functools.cache(lambda: OutcomeRecorder(sampled_steps=plan.steps))
         self._copies: _CopyFinder | None = None
         self._offset = 0
         self._has_new_iterator = False
@@ -121,7 +122,7 @@ class StepRecorder:
 
         add_pass_listener(self._begin_pass)
         nn.Module.__call__ = call  # type: ignore[method-assign]
-        register_optimizer_step_pre_hook(_exclude_from_compilation(self._begin_update))
+        add_update_listener(self._begin_update, lambda optimizer: self._get_outcomes().end_update(optimizer))
         add_backward_listener(self._begin_backward)
         STEP_LISTENERS.append(self._end_step)
 
@@ -157,6 +158,8 @@ class StepRecorder:
     def _begin_backward(self, tensors: object) -> None:
         if not self._is_training_code():
             return
+        if not self._current.has_backward and self._get_outcomes().has_updated:
+            self._get_outcomes().discard_step()  # A restore may call the optimizer to create its state.
         self._get_outcomes().add_losses(tensors)
         if not self._current.has_backward:
             self._current.has_backward = True
@@ -165,8 +168,9 @@ class StepRecorder:
             self._trigger.note_saves()
             self._trigger.advance(is_step_end=False)
 
-    def _begin_update(self, optimizer: Optimizer, *_: object) -> None:
+    def _begin_update(self, optimizer: Optimizer) -> None:
         activity = self._current
+        self._get_outcomes().begin_update(optimizer)
         activity.optimizers.append(optimizer)
         activity.before_update = _digest_parameters(optimizer)
         rates = (group["lr"] for group in optimizer.param_groups if group.get("lr") is not None)
@@ -186,7 +190,8 @@ class StepRecorder:
         if len(self._steps) >= self._plan.steps or (self._steps and step <= self._steps[-1]):
             self._stop(step, heartbeat)  # A lower number belongs to a second training call.
         self._trigger.note_saves()
-        self._get_outcomes().end_step(step, activity.rates)
+        weights = [weight for optimizer in dict.fromkeys(activity.optimizers) for weight in _list_parameters(optimizer)]
+        self._get_outcomes().end_step(step, activity.rates, lambda: weights)
         outcome = next(self._get_outcomes().pop_outcomes(waits=True), StepOutcome(step, ()))
         trained = {id(optimizer): _digest_parameters(optimizer) for optimizer in activity.optimizers}
         self._files.append(
@@ -199,6 +204,9 @@ class StepRecorder:
             losses=tuple(map(repr, outcome.losses)),
             rates=tuple(map(repr, activity.rates)),
             precision=outcome.precision,
+            num_later_losses=outcome.num_later_losses,
+            gradient_sample=encode_sample(outcome.gradients),
+            weight_sample=encode_sample(outcome.weights),
             before_update=activity.before_update,
             after_update=trained[id(activity.optimizers[-1])] if trained else "",
             **activity.copies,

@@ -2512,10 +2512,14 @@ spec:
                       rounding:
                         type: number
                         description: The largest relative difference of a loss in these steps. Absent if they were identical.
+                      doubt:
+                        maxLength: 32768
+                        type: string
+                        description: The first repeated step that was only close, which may be rounding or lost state.
                       difference:
                         maxLength: 32768
                         type: string
-                        description: The first repeated step that differed by more than rounding.
+                        description: The first repeated step that differed beyond the tolerance.
                   snapshot:
                     description: The newest snapshot, and what snapshots cost. Absent if the ranks take none.
                     type: object

@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from disttrain_contract.losses import Precision, StepComparison
+from disttrain_contract.losses import EMPTY_SAMPLE, Precision, StepComparison
 from disttrain_contract.verification import RankRecord
 
 
@@ -35,13 +35,14 @@ def compare_repeated_steps(before: Sequence[RankRecord], after: Sequence[RankRec
     """Compare the steps that a rank has made after a fault with the latest attempts before it."""
     latest = {record.step: record for record in before}
     pairs = [(latest[record.step], record) for record in after if record.step in latest]
-    losses = StepComparison(earlier.outcome for earlier, _ in pairs)
     if not pairs:
-        return RankComparison(0, losses, "", is_identical=False)
+        return RankComparison(0, StepComparison(()), "", is_identical=False)
+    start = latest.get(max((step for step in latest if step < pairs[0][0].step), default=0))
+    losses = StepComparison((earlier.outcome for earlier, _ in pairs), start.outcome.weights if start else EMPTY_SAMPLE)
     for _, repeated in pairs:
         losses.add(repeated.outcome)
     (first, restored), (last, repeated) = pairs[0], pairs[-1]
-    is_identical = bool(last.trained) and last.trained == repeated.trained and not losses.rounding
+    is_identical = bool(last.trained) and last.trained == repeated.trained and not (losses.rounding or losses.doubt)
     where = f"step {first.step} on rank {first.rank}"
     found = []
     # A program may change its weights between two updates, and in that case with rounding.
@@ -60,7 +61,7 @@ def compare_repeated_steps(before: Sequence[RankRecord], after: Sequence[RankRec
             "weights or the state of an optimizer"
         )
     doubts = [f"repeated step {a.step} on rank {a.rank} has another batch" for a, b in pairs if _has_other_batch(a, b)]
-    doubts += [losses.drift.describe(first.rank)] if losses.drift else []
+    doubts += [losses.doubt.describe(first.rank)] if losses.doubt else []
     return RankComparison(len(pairs), losses, next(iter(found), ""), is_identical, next(iter(doubts), ""))
 
 

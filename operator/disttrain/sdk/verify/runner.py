@@ -226,7 +226,7 @@ def _judge_agreement(ranks: Sequence[RankComparison]) -> tuple[Verdict, str]:
         return Verdict.IDENTICAL, ""
     # Only the last stage of a pipeline has a loss.
     if doubt := next((rank.doubt for rank in ranks if rank.doubt), ""):
-        return Verdict.INCONCLUSIVE, f"{doubt}, which may be amplified rounding; try deterministic algorithms"
+        return Verdict.INCONCLUSIVE, f"{doubt}, which may be rounding or lost state; try deterministic algorithms"
     if all(rank.repeated_steps for rank in ranks) and max(rank.losses.num_equal for rank in ranks) >= MIN_EQUAL_STEPS:
         rounding = max(rank.losses.rounding for rank in ranks)
         return Verdict.EQUIVALENT, f"rounding changes the weights, and the losses by at most {rounding:.1e} (relative)"

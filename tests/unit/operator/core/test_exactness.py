@@ -64,6 +64,7 @@ def get_outcome(decision: Plan) -> tuple[str, str] | None:
         (2, None, EXACT, PASSED),
         (2, RESTORE, replace(EXACT, is_comparing=True), PENDING),
         (2, RESTORE, replace(EXACT, repeated_steps=0), ("Unknown", "NoRepeatedSteps")),
+        (2, RESTORE, replace(EXACT, doubt="step 8 is close"), ("Unknown", "StepsClose")),
         (2, RESTORE, RecoveryReport(step=7), NOT_CHECKED),
         (2, Restore(step=0, source="memory"), None, NOT_CHECKED),
         (2, replace(FRESH, call=2), EXACT, PASSED),

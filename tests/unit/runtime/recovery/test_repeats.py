@@ -11,10 +11,10 @@ from torch.utils.checkpoint import checkpoint
 
 from disttrain_contract.losses import Precision, StepOutcome
 from disttrain_runtime.rank.checks import RecoveryChecks
-from disttrain_runtime.recovery.repeats.check import RepeatCheck
+from disttrain_runtime.recovery.repeats.check import SAMPLED_STEPS, RepeatCheck
 from disttrain_runtime.recovery.repeats.history import StepHistory
 from disttrain_runtime.recovery.repeats.recorder import MAX_LOSSES, OutcomeRecorder
-from disttrain_runtime.torch_compat.autograd import add_backward_listener
+from disttrain_runtime.recovery.repeats.sample import SAMPLE_SIZE, take_sample
 
 pytestmark = pytest.mark.torch
 
@@ -31,9 +31,8 @@ def history(tmp_path):
 @pytest.fixture
 def recorder():
     recorder = OutcomeRecorder()
-    remove = add_backward_listener(recorder.add_losses)
-    yield recorder
-    remove()
+    with recorder.attach():
+        yield recorder
 
 
 def train(history, losses, *, is_first=False, scope="job"):
@@ -41,12 +40,12 @@ def train(history, losses, *, is_first=False, scope="job"):
     checks = RecoveryChecks(reporter := Mock(), require_exact=False)
     checks.set_restored_step(10)
     repeats = RepeatCheck(checks, history, None, "first" if is_first else "later", scope)
-    with repeats.record_losses():
-        repeats.note_snapshot(10) if is_first else repeats.start_comparison("first", 10)
+    with repeats.record_steps():
+        repeats.note_snapshot(10) if is_first else repeats.start_comparison("first", 10, list)
         for step, loss in enumerate(losses, 11):
             repeats.begin_step()
             run_backward(loss)
-            repeats.end_step(step, [0.1])
+            repeats.end_step(step, [0.1], list)
             run_backward(torch.rand(()))  # An evaluation.
     repeats.report_progress(is_final=True)
     checks.publish(Mock(rank=0, is_rank_zero=True, all_gather_bytes=lambda own: [own]))
@@ -81,15 +80,56 @@ def test_torn_row_is_ignored(history, tmp_path):
 
 
 def test_large_step_fits_a_row(history, recorder):
+    recorder.sampled_steps = 2
+    weight = torch.nn.Parameter(torch.randn(1000))
+    weight.grad = torch.randn(1000)
     for step in (1, 2):
         for _ in range(500):
             run_backward(1)
-        recorder.end_step(step, [torch.tensor(0.5)] * 300)
+        torch.optim.SGD([weight]).step()
+        recorder.end_step(step, [torch.tensor(0.5)] * 300, lambda: [weight])
     outcomes = list(recorder.pop_outcomes())
     for outcome in outcomes:
         history.write("first", outcome)
     assert history.read("first", 0) == outcomes
     assert (len(outcomes[0].losses), sum(outcomes[0].losses)) == (MAX_LOSSES, 500)
+    assert len(outcomes[0].gradients.values) == len(outcomes[0].weights.values) == SAMPLE_SIZE
+
+
+@pytest.mark.parametrize(
+    ("before", "inside", "after", "expected"), [(3, 0, 0, 0), (2, 1, 0, 0), (1, 0, 1, 1), (0, 4, 0, 3)]
+)
+def test_losses_after_the_first_update_are_counted(recorder, before, inside, after, expected):
+    optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))])
+    list(map(run_backward, range(before)))
+    optimizer.step(lambda: list(map(run_backward, range(inside))))
+    list(map(run_backward, range(after)))
+    optimizer.step()
+    recorder.end_step(1, [])
+    assert next(recorder.pop_outcomes()).num_later_losses == expected
+
+
+def test_only_steps_after_a_snapshot_are_sampled(history):
+    repeats = RepeatCheck(Mock(), history, None, "first", "job")
+    list_weights = Mock(return_value=[])
+    repeats.note_snapshot(10)
+    for step in range(11, 100):
+        repeats.end_step(step, [], list_weights)
+    assert list_weights.call_count == SAMPLED_STEPS
+
+
+def test_sample_ignores_memory_layout_and_frozen_weights():
+    weights = [torch.randn(9, size) for size in range(1, 40)]
+    frozen = torch.nn.Parameter(torch.ones(5), requires_grad=False)
+    expected = take_sample(weights).read()
+    assert len(set(expected.values)) == SAMPLE_SIZE
+    assert take_sample([frozen, *(weight.T.contiguous().T for weight in reversed(weights))]).read() == expected
+
+
+def test_freed_weight_is_not_sampled():
+    weight = torch.ones(100)
+    weight.untyped_storage().resize_(0)
+    assert take_sample([weight]).read().values == ()
 
 
 def test_inner_passes_and_other_threads_are_not_recorded(recorder):

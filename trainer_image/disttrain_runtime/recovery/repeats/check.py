@@ -6,8 +6,8 @@ the same state in the same way. So each snapshot and each checkpoint names its a
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 
 from torch import Tensor
 
@@ -15,16 +15,17 @@ from disttrain_contract.losses import ROUNDED_STEPS, StepComparison
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.repeats.history import StepHistory
 from disttrain_runtime.recovery.repeats.recorder import OutcomeRecorder
-from disttrain_runtime.torch_compat.autograd import add_backward_listener
 
 MEMORY_ROWS = 4096
 VOLUME_ROWS = 251
 """A prime, so that the steps after a checkpoint rarely replace those after the previous one."""
 _STEPS_AFTER_CHECKPOINT = 32
+SAMPLED_STEPS = 8
+"""In how many steps after a snapshot the gradients and the weights are sampled. Later steps do not have that cost."""
 
 
 class RepeatCheck:
-    """The steps of one training call on one rank. Nothing here communicates or waits for the device.
+    """The steps of one training call on one rank. No step communicates or waits for the device.
 
     Args:
         checks: Receives the result.
@@ -48,27 +49,24 @@ class RepeatCheck:
         self._comparison = StepComparison(())
         self._is_between_steps = False
 
-    @contextmanager
-    def record_losses(self) -> Iterator[None]:
-        """Record the backward passes inside the block."""
-        remove = add_backward_listener(self._recorder.add_losses) if self._memory is not None else lambda: None
-        try:
-            yield
-        finally:
-            remove()
+    def record_steps(self) -> AbstractContextManager[None]:
+        """Record the backward passes and the updates inside the block."""
+        return self._recorder.attach() if self._memory is not None else nullcontext()
 
-    def start_comparison(self, attempt: str, step: int) -> None:
+    def start_comparison(self, attempt: str, step: int, list_weights: Callable[[], Sequence[Tensor]]) -> None:
         """Compare the next steps with those that this attempt had made after the restored one."""
-        self._recorder.discard_losses()
+        self._recorder.discard_step()
         found = (history.read(f"{self._scope} {attempt}", step) for history in self._last_steps if attempt)
         longest = max([[], *found], key=len)
-        self._comparison = StepComparison(longest)
+        self._recorder.sampled_steps = min(len(longest), SAMPLED_STEPS)
+        self._comparison = StepComparison(longest, self._recorder.sample(list_weights).read())
         self._checks.is_comparing = not self._comparison.is_finished
 
     def note_snapshot(self, step: int) -> None:
         """Keep the next steps, because a recovery could start at this one."""
         if self._memory is not None:
             self._last_steps[self._memory] = step + self._memory.num_rows
+            self._recorder.sampled_steps = SAMPLED_STEPS
 
     def note_checkpoint(self, step: int) -> None:
         """Like `note_snapshot`, but also for a recovery in a new pod."""
@@ -80,12 +78,14 @@ class RepeatCheck:
         """Drop the backward passes between two steps, such as those of an evaluation."""
         if self._is_between_steps:
             self._is_between_steps = False
-            self._recorder.discard_losses()
+            self._recorder.discard_step()
 
-    def end_step(self, step: int, rates: Sequence[float | Tensor]) -> None:
+    def end_step(
+        self, step: int, rates: Sequence[float | Tensor], list_weights: Callable[[], Sequence[Tensor]]
+    ) -> None:
         """Close the record of a step."""
         self._is_between_steps = True
-        self._recorder.end_step(step, rates)
+        self._recorder.end_step(step, rates, list_weights)
         self.read_outcomes()
 
     def read_outcomes(self) -> None:
@@ -103,7 +103,7 @@ class RepeatCheck:
     def report_progress(self, *, is_final: bool = False) -> None:
         """Record the result so far. That of the very first steps is held back, as lost state often shows later."""
         self.read_outcomes()
-        if is_final or self._comparison.drift or self._comparison.num_equal >= ROUNDED_STEPS:
+        if is_final or self._comparison.doubt or self._comparison.num_equal >= ROUNDED_STEPS:
             self._checks.set_repeated_steps(self._comparison)
 
     def clear(self) -> None:

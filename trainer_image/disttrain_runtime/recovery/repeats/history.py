@@ -11,20 +11,23 @@ import struct
 import threading
 from collections import deque
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 
 import xxhash
 from typing_extensions import override
 
-from disttrain_contract.losses import Precision, StepOutcome
+from disttrain_contract.losses import Precision, Sample, StepOutcome
 from disttrain_runtime.system.durable import create_parents
 
-_ROW_BYTES = 512
+_ROW_BYTES = 1536
 _CHECKSUM_BYTES = 8
 _MAX_STRIDE = 8
 """By how much the step may rise from one row to the next. Lightning counts a step for each optimizer."""
-_HEADER = struct.Struct("<BBB")
-"""The precision, the number of losses and the number of learning rates."""
+_HEADER = struct.Struct("<BBII4B")
+"""The precision, the number of later losses, the layouts of both samples, and the four lengths of `_VALUES`."""
+_VALUES = "<{}d{}d{}f{}f"
+"""The losses, the learning rates, the gradients and the weights."""
 
 
 class StepHistory:
@@ -39,9 +42,7 @@ class StepHistory:
 
     def write(self, attempt: str, outcome: StepOutcome) -> None:
         """Store one step."""
-        values = (*outcome.losses, *outcome.rates)
-        header = _HEADER.pack(outcome.precision, len(outcome.losses), len(outcome.rates))
-        body = (header + struct.pack(f"<{len(values)}d", *values)).ljust(_ROW_BYTES - _CHECKSUM_BYTES, b"\0")
+        body = _encode_outcome(outcome).ljust(_ROW_BYTES - _CHECKSUM_BYTES, b"\0")
         with suppress(OSError):
             fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666)
             try:
@@ -60,9 +61,7 @@ class StepHistory:
             row = data[self._find_offset(step) : self._find_offset(step) + _ROW_BYTES]
             body = row[_CHECKSUM_BYTES:]
             if row[:_CHECKSUM_BYTES] == _compute_checksum(attempt, step, body):
-                precision, num_losses, num_rates = _HEADER.unpack_from(body)
-                values = struct.unpack_from(f"<{num_losses + num_rates}d", body, _HEADER.size)
-                outcomes.append(StepOutcome(step, values[:num_losses], values[num_losses:], Precision(precision)))
+                outcomes.append(_decode_outcome(step, body))
             elif step - (outcomes[-1].step if outcomes else after_step) >= _MAX_STRIDE:
                 break
         return outcomes
@@ -102,6 +101,22 @@ class BackgroundHistory(StepHistory):
                     return
                 row = self._queue.popleft()
             super().write(*row)
+
+
+def _encode_outcome(outcome: StepOutcome) -> bytes:
+    gradients, weights = outcome.gradients, outcome.weights
+    columns = outcome.losses, outcome.rates, gradients.values, weights.values
+    lengths = list(map(len, columns))
+    header = _HEADER.pack(outcome.precision, outcome.num_later_losses, gradients.layout, weights.layout, *lengths)
+    return header + struct.pack(_VALUES.format(*lengths), *sum(columns, ()))
+
+
+def _decode_outcome(step: int, body: bytes) -> StepOutcome:
+    precision, num_later, gradient_layout, weight_layout, *lengths = _HEADER.unpack_from(body)
+    values = iter(struct.unpack_from(_VALUES.format(*lengths), body, _HEADER.size))
+    losses, rates, gradients, weights = (tuple(islice(values, length)) for length in lengths)
+    samples = Sample(gradient_layout, gradients), Sample(weight_layout, weights)
+    return StepOutcome(step, losses, rates, Precision(precision), num_later, *samples)
 
 
 def _compute_checksum(attempt: str, step: int, body: bytes) -> bytes:

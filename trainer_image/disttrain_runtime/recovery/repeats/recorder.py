@@ -1,21 +1,29 @@
-"""`OutcomeRecorder`: the losses and the learning rates of each step, which arrive when the device has computed them."""
+"""`OutcomeRecorder`: the outcome of each step, which arrives when the device has computed it."""
 
 from __future__ import annotations
 
 import os
 import threading
 from collections import deque
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from disttrain_contract.losses import Precision, StepOutcome
 from disttrain_runtime.recovery.dtensors import get_local_tensor
+from disttrain_runtime.recovery.repeats.sample import NO_SAMPLE, PendingSample, take_sample
 from disttrain_runtime.serialization.host_copy import HostCopy
-from disttrain_runtime.torch_compat.autograd import has_reduced_precision, is_backward_running, is_capturing_graph
+from disttrain_runtime.torch_compat.autograd import (
+    add_backward_listener,
+    has_reduced_precision,
+    is_backward_running,
+    is_capturing_graph,
+)
+from disttrain_runtime.torch_compat.optimizers import add_update_listener
 
 MAX_LOSSES = 40
 """Of a step with more backward passes, the earlier losses are added up."""
@@ -31,6 +39,13 @@ class _UnreadStep:
     rates: Sequence[float | Tensor]
     precision: Precision
     copy: HostCopy
+    num_later_losses: int
+    gradients: PendingSample
+    weights: PendingSample
+
+    @property
+    def is_complete(self) -> bool:
+        return self.copy.is_complete and self.gradients.copy.is_complete and self.weights.copy.is_complete
 
     def read(self) -> StepOutcome:
         copies = iter(self.copy.read())
@@ -40,22 +55,51 @@ class _UnreadStep:
         )
         if len(losses) > MAX_LOSSES:
             losses[: 1 - MAX_LOSSES] = [sum(losses[: 1 - MAX_LOSSES])]
-        return StepOutcome(self.step, tuple(losses), tuple(rates), self.precision)
+        num_later = min(self.num_later_losses, MAX_LOSSES)
+        samples = self.gradients.read(), self.weights.read()
+        return StepOutcome(self.step, tuple(losses), tuple(rates), self.precision, num_later, *samples)
 
 
 class OutcomeRecorder:
-    """Records the backward passes of the thread that has created it. Pass `add_losses` to `add_backward_listener`."""
+    """Records the backward passes and the updates of the thread that has created it.
 
-    def __init__(self) -> None:
+    Attributes:
+        sampled_steps: In how many further steps the gradients and the weights are sampled.
+    """
+
+    def __init__(self, sampled_steps: int = 0) -> None:
         self._thread = (os.getpid(), threading.get_ident())
         self._losses: list[float | Tensor] = []
         self._unread: deque[_UnreadStep] = deque()
         self._num_steps = 0
         self._is_reduced = False
+        self._num_first_losses: int | None = None
+        """How many losses preceded this step's first update, once that update has begun."""
+        self._gradients: PendingSample | None = None
+        """The gradients of that update, once it has ended."""
+        self.sampled_steps = sampled_steps
+
+    @contextmanager
+    def attach(self) -> Iterator[None]:
+        """Record the backward passes and the updates inside the block."""
+        removers = add_backward_listener(self.add_losses), add_update_listener(self.begin_update, self.end_update)
+        try:
+            yield
+        finally:
+            for remove in removers:
+                remove()
+
+    @property
+    def has_updated(self) -> bool:
+        """Whether an update of this step has ended."""
+        return self._gradients is not None
+
+    def _is_own_thread(self) -> bool:
+        return self._thread == (os.getpid(), threading.get_ident())
 
     def add_losses(self, tensors: object) -> None:
         """Record the scalars among the tensors from which a backward pass starts."""
-        if self._thread != (os.getpid(), threading.get_ident()) or is_backward_running() or is_capturing_graph():
+        if not self._is_own_thread() or is_backward_running() or is_capturing_graph():
             return
         for tensor in tensors if isinstance(tensors, list | tuple) else [tensors]:
             with suppress(Exception):  # A tensor may have no values, as when it is only traced.
@@ -67,19 +111,47 @@ class OutcomeRecorder:
         # Convolutions on a GPU use TF32 by default, which no type shows.
         return not loss.is_cpu or (self._num_steps < _INSPECTED_STEPS and has_reduced_precision(loss))
 
-    def discard_losses(self) -> None:
-        """Forget the backward passes since the last step, which are not part of the next one."""
-        self._losses = []
+    def begin_update(self, _: Optimizer) -> None:
+        """Note that an optimizer begins its step."""
+        if self._num_first_losses is None and self._is_own_thread():
+            self._num_first_losses = len(self._losses)
 
-    def end_step(self, step: int, rates: Sequence[float | Tensor]) -> None:
-        """Assign the new losses and these learning rates to a step."""
-        losses, self._losses = self._losses, []
+    def end_update(self, optimizer: Optimizer) -> None:
+        """Sample the gradients, if this was the first update of the step."""
+        if not self.has_updated and self._num_first_losses is not None and self._is_own_thread():
+            # The first call of a closure precedes the update too.
+            self._num_first_losses = min(self._num_first_losses + 1, len(self._losses))
+            self._gradients = self.sample(lambda: (p.grad for group in optimizer.param_groups for p in group["params"]))
+
+    def sample(self, list_tensors: Callable[[], Iterable[Tensor | None]]) -> PendingSample:
+        """Return a sample of some tensors, which is empty unless this step is sampled."""
+        if self.sampled_steps and not is_capturing_graph():
+            with suppress(Exception):  # A subclass of Tensor may not support an operation.
+                return take_sample(list_tensors())
+        return NO_SAMPLE
+
+    def discard_step(self) -> None:
+        """Forget the backward passes and the updates since the last step, which are not part of the next one."""
+        self._losses = []
+        self._num_first_losses = self._gradients = None
+
+    def end_step(
+        self, step: int, rates: Sequence[float | Tensor], list_weights: Callable[[], Iterable[Tensor]] = tuple
+    ) -> None:
+        """Assign the new losses, these learning rates and the present weights to a step."""
+        losses, gradients = self._losses, self._gradients or NO_SAMPLE
+        num_later = len(losses) - (self._num_first_losses or len(losses))
+        self.discard_step()
         if is_capturing_graph():
             return
         self._num_steps += 1
         kept = [_keep_value(rate) if isinstance(rate, Tensor) else rate for rate in rates[:MAX_RATES]]
         copy = HostCopy([value for value in (*losses, *kept) if isinstance(value, Tensor)])
-        self._unread.append(_UnreadStep(step, losses, kept, self._find_precision(), copy))
+        weights = self.sample(list_weights)
+        self.sampled_steps = max(self.sampled_steps - 1, 0)
+        self._unread.append(
+            _UnreadStep(step, losses, kept, self._find_precision(), copy, num_later, gradients, weights)
+        )
 
     def _find_precision(self) -> Precision:
         if torch.are_deterministic_algorithms_enabled() and not torch.is_deterministic_algorithms_warn_only_enabled():
@@ -88,7 +160,7 @@ class OutcomeRecorder:
 
     def pop_outcomes(self, *, waits: bool = False) -> Iterator[StepOutcome]:
         """Yield the new steps in order, as far as they have arrived unless `waits` is set."""
-        while self._unread and (waits or self._unread[0].copy.is_complete):
+        while self._unread and (waits or self._unread[0].is_complete):
             yield self._unread.popleft().read()
 
 
