@@ -47,6 +47,7 @@ def inject_fault():
         if fault.endswith("pods"):
             while any(Path(options.output_dir).parent.glob("checkpoints/*/.writing-*")):
                 time.sleep(0.02)
+            time.sleep(0.5)  # The step history reaches the volume in the background.
             torch.distributed.barrier()
         if fault.endswith(("pod", "pods")):
             os.kill(int(os.environ["DISTTRAIN_HEARTBEAT_FILE"].split("/")[2]), signal.SIGKILL)

@@ -47,6 +47,8 @@ class Faults(TrainerCallback):
             if not is_due or marker.exists():
                 continue
             marker.touch()
+            if ranks == "pods":
+                time.sleep(0.5)  # The step history reaches the volume in the background.
             if not ranks.isdigit():  # The first failure would end the slower ranks before their own.
                 with suppress(RuntimeError):
                     dist.barrier()

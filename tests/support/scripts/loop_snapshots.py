@@ -34,6 +34,8 @@ def reach(point):
     action, _, planned = "".join(faults[:1]).partition("@")
     if planned != str(point):
         return
+    if action == "pod":
+        time.sleep(0.5)  # The step history reaches the volume in the background.
     dist.barrier()
     if action == "raise":
         raise ArithmeticError("a planned error")

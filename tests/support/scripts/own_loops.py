@@ -39,6 +39,7 @@ def inject(place, step):
             marker.touch()
             print(f"fault: {fault}", flush=True)
             if ranks == "pod":  # The path is /proc/PID/fd/NUMBER, with the PID of the agent.
+                time.sleep(0.5)  # The step history reaches the volume in the background.
                 os.kill(int(os.environ["DISTTRAIN_HEARTBEAT_FILE"].split("/")[2]), signal.SIGKILL)
             os.kill(os.getpid(), signal.SIGKILL)
 

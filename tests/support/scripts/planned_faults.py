@@ -22,6 +22,7 @@ def reach(point):
     if planned != str(point):
         return
     if ranks == "pod":
+        time.sleep(0.5)  # The step history reaches the volume in the background.
         print("fault: waiting for the loss of the pod", flush=True)
         time.sleep(3600)
     try:

@@ -37,6 +37,7 @@ def inject_fault(step):
         if ":all:" in fault:
             while any(options.output_dir.parent.glob("checkpoints/*/.writing-*")):
                 time.sleep(0.02)
+            time.sleep(0.5)  # The step history reaches the volume in the background.
             torch.distributed.barrier()
         agent = int(os.environ["DISTTRAIN_HEARTBEAT_FILE"].split("/")[2])
         number = signal.SIGTERM if fault.endswith("drain") else signal.SIGKILL
