@@ -305,3 +305,8 @@ def has_private_job_dir(env: Mapping[str, str]) -> bool:
 def compute_stop_seconds(grace_seconds: float) -> float:
     """Return the part of the grace period that ranks get. The rest is for the agent's final report and log lines."""
     return max(grace_seconds - 3.0, grace_seconds / 2)
+
+
+def estimate_handover_seconds(pause_seconds: float, transfer_seconds: float) -> float:
+    """Return the time to allow for a snapshot and its transfer, given the last ones. The next may be slower."""
+    return 1.5 * (pause_seconds + transfer_seconds)

@@ -115,13 +115,15 @@ class BestMetric:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotReport:
-    """The newest snapshot, and what snapshots cost. Exactly one of the intervals is set."""
+    """The last complete snapshot, and what snapshots cost. Exactly one of the intervals is set."""
 
     step: int
     every_steps: int | None = None
     every_seconds: float | None = None
     pause_seconds: float
     """How long training waits for one."""
+    transfer_seconds: float | None = None
+    """How much longer it takes to reach the buddies, while training goes on."""
     bytes: int
     """The size of the state of rank zero in it."""
 

@@ -39,8 +39,8 @@ class JobWarning(ApiModel):
     """A problem that does not stop the job."""
 
     type: Annotated[str, Field(max_length=316)] = Field(
-        description="What it is about: Learning, Stuck, Files, Image, Restart, Restore, Checkpoint, RemoteCopy, Node, "
-        "Preflight, Straggler, Standby or Queue."
+        description="What it is about: Learning, Stuck, Files, Image, Restart, Restore, Checkpoint, Snapshot, "
+        "RemoteCopy, Node, Preflight, Straggler, Standby or Queue."
     )
     reason: Annotated[str, Field(max_length=1024)] = Field(
         description="The cause in CamelCase. The corresponding event has the same reason."
@@ -316,6 +316,7 @@ class SnapshotStatus(ApiModel):
     every_steps: int | None = Field(None, description="The interval, if spec.recovery.snapshotEverySteps sets it.")
     every_seconds: float | None = Field(None, description="The interval that the ranks have chosen otherwise.")
     pause_seconds: float | None = Field(None, description="Measured time for which a snapshot blocks training.")
+    transfer_seconds: float | None = Field(None, description="Measured time that it then takes to reach other pods.")
     size: int | None = Field(None, alias="bytes", description="Size of the state of rank 0 in the snapshot.")
 
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
-from disttrain_contract.env import compute_stop_seconds
-from disttrain_contract.messages import Checkpoint, Progress
+from disttrain_contract.env import compute_stop_seconds, estimate_handover_seconds
+from disttrain_contract.messages import Checkpoint, Progress, SnapshotReport
 from disttrain_operator.core.model import Claim, Job, JobSnapshot
 from disttrain_operator.core.wording import format_count
 
@@ -117,11 +117,32 @@ def check_grace_period(
         return None
     step_seconds = 1 / progress.steps_per_second if progress is not None and progress.steps_per_second else 0.0
     # The ranks finish their step, and an earlier save may still be in progress.
-    needed = math.ceil(min(2 * checkpoint.seconds + step_seconds + 3, 86400) / 30) * 30
+    advice = _suggest_grace_period(2 * checkpoint.seconds + step_seconds)
     loss = "can lose the steps since the last checkpoint"
     effect = f"stopping all pods {loss}. Draining one pod loses none" if hands_over else f"a stop or a drain {loss}"
     return (
         f"a save took {checkpoint.seconds:.1f} s, but the grace period of {grace_seconds} s leaves {available:g} s, so "
-        f"{effect}. Set "
-        f"spec.template.spec.terminationGracePeriodSeconds to {needed}, in a new job or while this one is suspended"
+        f"{effect}. {advice}"
+    )
+
+
+def check_handover(grace_seconds: int, snapshot: SnapshotReport) -> str | None:
+    """Return a warning if a snapshot that starts at SIGTERM may not reach the other pods before its pod is killed."""
+    available = compute_stop_seconds(grace_seconds)
+    transfer_seconds = snapshot.transfer_seconds or 0.0
+    if (needed := estimate_handover_seconds(snapshot.pause_seconds, transfer_seconds)) <= available:
+        return None
+    interval = f"{snapshot.every_steps} steps" if snapshot.every_steps else f"{snapshot.every_seconds or 0:.0f} s"
+    return (
+        f"a snapshot took {snapshot.pause_seconds + transfer_seconds:.1f} s to reach the other pods, and the grace "
+        f"period of {grace_seconds} s leaves {available:g} s. Unless a checkpoint finishes in that time, a drain can "
+        f"lose the steps since the last complete snapshot, which is taken every {interval}. "
+        f"{_suggest_grace_period(needed + transfer_seconds)}"  # An earlier transfer may still be in progress.
+    )
+
+
+def _suggest_grace_period(seconds: float) -> str:
+    needed = math.ceil(min(seconds + 3, 86400) / 30) * 30
+    return (
+        f"Set spec.template.spec.terminationGracePeriodSeconds to {needed}, in a new job or while this one is suspended"
     )

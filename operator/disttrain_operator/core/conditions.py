@@ -67,6 +67,7 @@ class WarningType(StrEnum):
     RESTORE = "Restore"
     """The files from which the state was taken. RecoveryExact covers what was loaded from them."""
     CHECKPOINT = "Checkpoint"
+    SNAPSHOT = "Snapshot"
     REMOTE_COPY = "RemoteCopy"
     NODE = "Node"
     PREFLIGHT = "Preflight"

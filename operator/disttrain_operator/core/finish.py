@@ -228,7 +228,7 @@ def record_stop(snapshot: JobSnapshot, status: Status, stopping: str, stopped: s
         message = f"{stopped.lower()}{_describe_loss(snapshot.job.spec, status)}"
         kinds += (ConditionType.WORKERS_READY,)
         status = replace(
-            clear_warnings(status, WarningType.NODE, WarningType.STANDBY, WarningType.PREFLIGHT),
+            clear_warnings(status, WarningType.SNAPSHOT, WarningType.NODE, WarningType.STANDBY, WarningType.PREFLIGHT),
             replacing=(),
             lost_steps=_count_lost_steps(snapshot.job.spec, status),
         )

@@ -10,7 +10,7 @@ long as `membership.answer_sigterms` allows.
 
 from __future__ import annotations
 
-from disttrain_contract.env import compute_stop_seconds
+from disttrain_contract.env import compute_stop_seconds, estimate_handover_seconds
 from disttrain_operator.core import admission, program
 from disttrain_operator.core.members import find_bucket_problem, find_remote_copy
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
@@ -71,6 +71,8 @@ def compute_handover_seconds(snapshot: JobSnapshot, status: Status, pod: Pod) ->
     available = compute_stop_seconds(grace if may_lose_pod else min(grace, SHORTEST_NOTICE_SECONDS))
     # An earlier save may be in progress, and the ranks may agree on the stop only in the next step.
     needed = 2 * save_seconds + (2 / speed if speed > 0 else 0) + STOP_MARGIN_SECONDS
+    if status.snapshot is not None:  # A stop gives half of its time to a transfer that is still in progress.
+        needed += 2 * estimate_handover_seconds(status.snapshot.pause_seconds, status.snapshot.transfer_seconds or 0.0)
     needed += 0 if is_measured else UNMEASURED_SHARE * available
     return int(available - needed) if 0 < needed < available else 0
 

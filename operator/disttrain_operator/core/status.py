@@ -112,6 +112,7 @@ def update_conditions(snapshot: JobSnapshot, status: Status, now: datetime) -> S
     status = _update_same_image(snapshot, status, now)
     status = _update_running(snapshot, status, now)
     status = _update_restart_outcome(snapshot, status, now)
+    status = _update_handover(snapshot, status, now)
     status = _update_checkpointed(snapshot, status, now)
     status = _update_remote_copied(snapshot, status, now)
     status = _update_files_consistent(snapshot, status, now)
@@ -681,9 +682,24 @@ def update_committed(snapshot: JobSnapshot, status: Status, now: datetime) -> St
         return status  # Save times vary, and each change would be another event.
     grace = snapshot.job.spec.grace_seconds
     hands_over = len(status.members) > 1 and program.takes_snapshots(status.instrumentation)
+    hands_over = hands_over and find_warning(status, WarningType.SNAPSHOT) is None
     if warning := admission.check_grace_period(grace, status.checkpoint, status.progress, hands_over=hands_over):
         return set_warning(status, kind, "GracePeriodTooShort", warning, now)
     return clear_warnings(status, kind)
+
+
+def _update_handover(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+    kind = WarningType.SNAPSHOT
+    if status.snapshot is None or len(status.members) <= 1:
+        return clear_warnings(status, kind)
+    if (warning := admission.check_handover(snapshot.job.spec.grace_seconds, status.snapshot)) is None:
+        return clear_warnings(status, kind)
+    if find_warning(status, kind) is not None and snapshot.job.status.observed_generation == snapshot.job.generation:
+        return status  # Transfer times vary, and each change would be another write.
+    checkpoint = find_warning(status, WarningType.CHECKPOINT)
+    if checkpoint is not None and checkpoint.reason == "GracePeriodTooShort":
+        status = clear_warnings(status, WarningType.CHECKPOINT)  # It returns without its promise about drains.
+    return set_warning(status, kind, "HandoverTooSlow", warning, now)
 
 
 def _update_remote_copied(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:

@@ -60,7 +60,7 @@ PACKED_FIELDS: Mapping[str, tuple[str, ...]] = {
         "oomKill",
         "inconclusive",
     ),
-    "status.recovery.snapshot": ("everySteps", "everySeconds", "pauseSeconds", "bytes"),
+    "status.recovery.snapshot": ("everySteps", "everySeconds", "pauseSeconds", "transferSeconds", "bytes"),
     "status.goodput": ("current", "since", "lastStepTime", "timeline", *(f"{bucket}Seconds" for bucket in TimeBucket)),
 }
 """The names of the packed fields, by the path of their object."""

@@ -1,4 +1,4 @@
-"""Training goes on while a checkpoint is written, and a drain loses no step if one outlasts the grace period."""
+"""Training goes on while a checkpoint is written, and a drain keeps the last state on a slow volume or link."""
 
 from __future__ import annotations
 
@@ -6,10 +6,13 @@ import os
 import re
 import signal
 import time
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
 from dev.overlays import ensure_overlay
+from disttrain_runtime.checkpoint.memory_file import read_label
 from tests.support.cases import more
 from tests.support.harness.local_run import (
     OUT,
@@ -19,6 +22,7 @@ from tests.support.harness.local_run import (
     build_environment,
     reference_digests,
 )
+from tests.support.harness.slow_link import enter_network_namespace
 
 pytestmark = pytest.mark.torch
 GRACE_SECONDS = 10
@@ -35,6 +39,7 @@ def start(folder, switches, script=None, *arguments, snapshot_steps=None, recove
         (folder / script).write_text(text)
         command = ["python", folder / script, "--output-dir", OUT, *arguments]
     recovery = {"spares": False, **(recovery or {})}
+    spec.setdefault("template", TEMPLATE)
     env = {"CONTROL": str(folder), **(env or {})}
     return LocalRun(
         folder,
@@ -42,7 +47,6 @@ def start(folder, switches, script=None, *arguments, snapshot_steps=None, recove
         env=env,
         workers=workers,
         recovery=recovery,
-        template=TEMPLATE,
         snapshot_steps=snapshot_steps,
         **spec,
     )
@@ -124,6 +128,61 @@ def test_drain_leaves_out_checkpoint_that_is_known_to_be_slow(tmp_path):
         drain(run, 11)
         assert_restored(run.wait(), repeated_steps=0)
     assert "has only a snapshot" in run.log
+
+
+@pytest.mark.parametrize("volume", ["slow-all", *more("fast")])
+def test_drain_on_a_slow_link(tmp_path, volume):
+    """The link becomes slow after the snapshot of step 6, so only a checkpoint could keep the later steps."""
+    spec = {"checkpoint": {"everySteps": 1000}, "recovery": {"resumeLoops": True}, "snapshot_steps": 6}
+    if volume == "fast":  # The messages of the checkpoint share the link.
+        spec["template"] = {"spec": {"terminationGracePeriodSeconds": 45}}
+    with (
+        enter_network_namespace() as set_rate,
+        start(tmp_path, f"{volume} pause-7 pause-9", "expert_loop.py", **spec) as run,
+    ):
+        run.wait_for_log("step 7 of attempt 1")
+        run.wait_until(lambda: [count_parts(run.find_agent(worker), step=6) for worker in (0, 1)] == [2, 2])
+        (tmp_path / "pause-7").unlink()
+        run.wait_for_log("step 9 of attempt 1")
+        set_rate("5mbit")
+        leaving = run.find_agent(1)
+        run.kill_worker(1, number=signal.SIGTERM)
+        run.wait_until(lambda: run.find_agent(1) != leaving)
+        set_rate("10gbit")
+        first = int(run.wait_for_log(r"step (\d+) of attempt [2-9]")[1])
+        (tmp_path / volume).unlink()
+        (tmp_path / "pause-9").unlink()
+        job = run.wait()
+    stopped = max(map(int, re.findall(r"step (\d+) of attempt 1", run.log)))
+    expected = (stopped, "Checkpoint") if volume == "fast" else (6, "Memory")
+    assert (first - 1, job["status"]["recovery"]["last"]["method"]) == expected
+    assert_restored(job, repeated_steps=stopped - expected[0])
+    assert run.digests == reference_digests("expert_loop.py")
+
+
+def count_parts(agent, step):
+    """Return how many own parts of a snapshot a pod holds."""
+    labels = []
+    for path in Path(f"/proc/{agent}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            if "disttrain-shard" in str(path.readlink()):
+                with path.open("rb") as file:
+                    labels.append(read_label(file.fileno()))
+    return sum(label is not None and label.step == step and label.part >= 0 for label in labels)
+
+
+def test_mapped_files_leave_snapshots_on(tmp_path):
+    spec = {
+        "checkpoint": {"everySteps": 1000},
+        "recovery": {"resumeLoops": True},
+        "snapshot_steps": 6,
+        "processesPerWorker": 2,
+    }
+    with start(tmp_path, "pause-9", "expert_loop.py", "--map-files", workers=1, **spec) as run:
+        run.wait_for_log("step 9 of attempt 1")
+        run.kill_rank(1)
+        assert run.wait_for_log(r"step (\d+) of attempt 2")[1] == "7"
+    assert "snapshots are off" not in run.log
 
 
 @pytest.mark.more

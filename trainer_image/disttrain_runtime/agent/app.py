@@ -65,7 +65,12 @@ from disttrain_runtime.agent.preflight import PreflightRunner
 from disttrain_runtime.agent.rank_process import RankListener, RankProcess
 from disttrain_runtime.agent.rank_starter import RankStarter, create_fork_server
 from disttrain_runtime.agent.reports import RankReports, apply_opt_out, build_report, number_training
-from disttrain_runtime.agent.snapshot_memory import PeakMonitor, SnapshotEvictor, SnapshotMemory
+from disttrain_runtime.agent.snapshot_memory import (
+    PeakMonitor,
+    SnapshotEvictor,
+    SnapshotMemory,
+    sample_anonymous_memory,
+)
 from disttrain_runtime.agent.spares import SparePool, has_stepped
 from disttrain_runtime.agent.supervisor import Supervisor
 from disttrain_runtime.agent.termination import write_termination_message
@@ -224,7 +229,10 @@ class App:
             self._handle(sm.SigtermReceived())
         elif self._config.standalone:
             self._on_assignment(self._build_standalone_assignment())
+        supervisor = self._supervisor
+        sampling = asyncio.create_task(sample_anonymous_memory(lambda: [*supervisor.ranks, *supervisor.spares]))
         code = await self._exit_code
+        sampling.cancel()
         logger.info("exiting: %s, %s", self._agent.state, describe(code))
         if self._client is not None:
             self._client.is_exiting = True

@@ -11,13 +11,21 @@ import asyncio
 import logging
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from disttrain_contract.sizes import format_size
-from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, NO_ROOM, Label, read_label, write_label
+from disttrain_runtime.agent.rank_process import RankProcess
+from disttrain_runtime.checkpoint.memory_file import (
+    FILES_PER_RANK,
+    NO_ROOM,
+    PART_FILES_PER_RANK,
+    Label,
+    read_label,
+    write_label,
+)
 from disttrain_runtime.checkpoint.stored_snapshots import SnapshotStore
-from disttrain_runtime.system import syscalls
+from disttrain_runtime.system import procfs, syscalls
 from disttrain_runtime.system.memory import MemoryMonitor
 
 logger = logging.getLogger(__name__)
@@ -56,10 +64,25 @@ class SnapshotMemory:
         """The memory that the files use."""
         return sum(os.fstat(fd).st_blocks * 512 for fd in self.files)
 
+    def free_unlabelled(self) -> None:
+        """Return the memory of replaced and unfinished parts. No rank may be running."""
+        for index, fd in enumerate(self.files):
+            if index % FILES_PER_RANK < PART_FILES_PER_RANK and read_label(fd) is None:
+                os.ftruncate(fd, 0)
+
     def clear(self) -> None:
         """Return the memory. No rank may be running."""
         for fd in self.files:
             os.ftruncate(fd, 0)
+
+
+async def sample_anonymous_memory(list_processes: Callable[[], Sequence[RankProcess]]) -> None:
+    """Record the peak of each process until cancelled. The kernel's peak includes mapped files, such as a model's."""
+    while True:
+        for process in list_processes():
+            page = process.heartbeat_page
+            page.record_anonymous_bytes(procfs.read_resident_memory(page.pid or process.pid).anonymous)
+        await asyncio.sleep(SET_UP_POLL_SECONDS)
 
 
 class PeakMonitor:
@@ -142,8 +165,9 @@ class SnapshotEvictor:
         labels = set(map(read_label, self._snapshots.files))
         has_failed_start, self._labels_at_start = labels == self._labels_at_start, labels
         is_forced = was_oom_killed or self._memory.count_rank_kills() > 0
-        limit = self._memory.limit_bytes()
-        if is_forced or (limit is not None and peak + self._snapshots.allocated_bytes > MEMORY_FRACTION * limit):
+        if is_forced or self._lacks_room(peak):
+            self._snapshots.free_unlabelled()
+        if is_forced or self._lacks_room(peak):
             if self._has_bucket or (self.store is None and is_forced and has_failed_start):
                 self._drop()
             elif self._tried != self.store:
@@ -151,6 +175,10 @@ class SnapshotEvictor:
                 self._began = self._loop.time()
                 self._eviction = asyncio.create_task(self._evict(is_forced=is_forced))
         return self._pending
+
+    def _lacks_room(self, peak: int) -> bool:
+        limit = self._memory.limit_bytes()
+        return limit is not None and peak + self._snapshots.allocated_bytes > MEMORY_FRACTION * limit
 
     async def _evict(self, *, is_forced: bool) -> None:
         if await self.save() or is_forced:

@@ -127,7 +127,10 @@ class SparePool:
 
     def _find_shortage(self, ranks: Sequence[RankProcess]) -> str:
         limits = self._memory.read_limits()
-        own = {rank.pid: procfs.read_resident_memory(rank.pid) for rank in ranks}
+        own = {
+            rank.pid: procfs.read_resident_memory(rank.pid).exclude_released_files(rank.heartbeat_page.anonymous_peak)
+            for rank in ranks
+        }
         for limit in (limit for limit in limits if limit.is_container):
             # These are loader workers and other children, and in a local run also the ranks of the other workers.
             others = set(procfs.list_container_processes()) - {*own, *(spare.pid for spare in self._supervisor.spares)}

@@ -273,6 +273,10 @@ class CheckpointManager(ABC):
         if start.path is not None:
             self._store.reject(start.digest, reason)
 
+    def expect_bytes(self, size: int) -> None:
+        """Set the estimated size of a checkpoint, for the advice about a volume that is too small for the first one."""
+        self._store.expected_bytes = size
+
     def confirm_start(self) -> None:
         """Record that the restored state has led to a new step."""
         self._store.confirm_snapshot()

@@ -113,6 +113,7 @@ class CheckpointStore:
         self._archive: Path | None = None
         self._last_call: str | None = None
         self._last_commit: Checkpoint | None = None
+        self.expected_bytes = 0
         self.fence: Fence | None = None
         self.last_save = StepTime(0, 0.0)
         self.save_seconds = 0.0
@@ -358,7 +359,7 @@ class CheckpointStore:
         return problem.message
 
     def _add_needed_bytes(self, problem: CheckpointProblem, *, is_size_known: bool = False) -> CheckpointProblem:
-        size = self._last_commit.bytes if self._last_commit is not None else 0
+        size = self._last_commit.bytes if self._last_commit is not None else self.expected_bytes
         largest = size if is_size_known else space.estimate_largest_save(self._config.rank_info.world_size)
         return space.add_needed_bytes(problem, self.volume.job_dir, size, largest)
 

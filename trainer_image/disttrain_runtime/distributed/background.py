@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Sequence
 from threading import Thread
@@ -30,13 +31,15 @@ class BackgroundTransfer:
         """Whether all functions have ended, successfully or not."""
         return not any(thread.is_alive() for thread in self._threads)
 
-    def finish(self) -> None:
-        """Wait for all functions, and raise the error of any."""
-        while not self.is_done and self._error is None:
+    def finish(self, timeout: float = math.inf) -> bool:
+        """Wait up to `timeout` seconds for all functions, raise the error of any, and return whether all have ended."""
+        deadline = self._clock() + timeout
+        while not (is_done := self.is_done) and self._error is None and self._clock() < deadline:
             for thread in self._threads:
-                thread.join(_POLL_SECONDS)
+                thread.join(min(_POLL_SECONDS, deadline - self._clock()))
         if self._error is not None:
             raise self._error
+        return is_done
 
     def join(self) -> None:
         """Wait for all functions after their connections were closed, and ignore their errors."""

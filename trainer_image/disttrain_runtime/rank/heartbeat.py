@@ -8,6 +8,7 @@ in this order:
 - a liveness lock, which the rank holds until it dies;
 - a semaphore with which the agent asks for the pending collective, and the answer;
 - the time at which the agent of a terminating pod kills the rank;
+- the peak of the rank's anonymous memory, which the agent samples;
 - after the page, the stack that the rank dumps when it receives `STACK_SIGNAL`.
 
 The liveness lock is a robust mutex; see pthread_mutexattr_setrobust(3) and futex(2). A parent receives SIGCHLD only
@@ -69,6 +70,8 @@ _ANSWER = struct.Struct("=127s?d")
 _IS_ASKED_OFFSET = _ANSWER_OFFSET + _ANSWER.size
 _NEW_GROUP_OFFSET = _IS_ASKED_OFFSET + 1
 _DEADLINE_OFFSET = _NEW_GROUP_OFFSET + 1
+_PEAK_OFFSET = _DEADLINE_OFFSET + _DURATION.size
+_SIZE = struct.Struct("=q")
 _MAX_ENDED_CALLS = 127
 _PTHREAD_PROCESS_SHARED = _PTHREAD_MUTEX_ROBUST = 1
 _libc = ctypes.CDLL(None)
@@ -193,6 +196,10 @@ class Heartbeat:
         deadline: float = _DURATION.unpack_from(self._page, _DEADLINE_OFFSET)[0]
         return max(0.0, deadline - self._clock()) if deadline else None
 
+    def read_anonymous_peak(self) -> int:
+        """Return `HeartbeatPage.anonymous_peak` in bytes, or 0 without an agent."""
+        return int(_SIZE.unpack_from(self._page, _PEAK_OFFSET)[0])
+
     def mark_ended_call(self) -> None:
         """Record that a framework's `train()` or `fit()` has returned or raised."""
         self._page[_FINISHED_OFFSET] = self.ended_calls % _MAX_ENDED_CALLS + 1
@@ -277,6 +284,7 @@ class HeartbeatPage:
 
     def __init__(self) -> None:
         self._last: HeartbeatRecord | None = None
+        self.anonymous_peak = self._anonymous_bytes = 0
         self._fd = syscalls.memfd_create("rank")
         try:
             os.ftruncate(self._fd, PAGE)
@@ -325,6 +333,13 @@ class HeartbeatPage:
         """Tell the rank when it will be killed because its pod terminates, on CLOCK_MONOTONIC."""
         if not self._page.closed:
             _DURATION.pack_into(self._page, _DEADLINE_OFFSET, at)
+
+    def record_anonymous_bytes(self, size: int) -> None:
+        """Update `anonymous_peak` with a sample. Memory that grows may go on doing so until just before the next."""
+        self.anonymous_peak = max(self.anonymous_peak, size, 2 * size - (self._anonymous_bytes or size))
+        self._anonymous_bytes = size
+        if not self._page.closed:
+            _SIZE.pack_into(self._page, _PEAK_OFFSET, self.anonymous_peak)
 
     def request_collective(self) -> None:
         """Ask the rank to set `HeartbeatRecord.collective`."""

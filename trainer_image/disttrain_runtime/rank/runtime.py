@@ -150,7 +150,7 @@ class RankRuntime:
 
         def leave() -> None:
             if self.stop_requested:
-                os.write(2, b"the checkpoint has outlasted the grace period, so training continues from the snapshot\n")
+                os.write(2, b"the grace period has ended, so training continues from the last complete snapshot\n")
                 os._exit(ExitCode.STOPPED)
 
         timer = threading.Timer(seconds, leave)

@@ -2,7 +2,7 @@
 
 At most sync points, a rank only compares counters and reads the clock. The ranks have a barrier at their first ones,
 at fixed intervals of steps, and where a `StepCoordinator` has chosen one. There they review their state, take a
-snapshot, write a checkpoint and stop, as far as any rank asks for that. No checkpoint is newer than the snapshot.
+snapshot, write a checkpoint and stop, as far as any rank asks for that. Each checkpoint follows a snapshot.
 
 While a checkpoint is written from the snapshot, the next one is put off. That of a stop cancels the checkpoint instead.
 """
@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -96,6 +97,7 @@ class SyncPoints:
         # Pods that were created at different times may have different settings.
         self._snapshot_steps, self._save_steps = group.all_reduce_max(intervals if group.is_rank_zero else [0, 0])
         self._stop_seconds = compute_stop_seconds(run.grace_seconds)
+        self._has_volume = checkpoints.is_enabled and not run.checkpoint.is_remote_only
         self._requests = _NOTHING
         self._is_snapshot_lent = self._is_commit_requested = self._is_save_put_off = self._is_script_save_slow = False
         self._snapshot_put_off_at: float | None = None
@@ -128,9 +130,14 @@ class SyncPoints:
         snapshots = self._snapshots
         has_volume = self._checkpoints.is_enabled
         mode = RecoveryMode.CHECKPOINT if has_volume else RecoveryMode.RESTART
+        effect = "returns to the last checkpoint" if has_volume else "starts training over, as there is no volume"
         if snapshots.obstacle:
-            effect = "returns to the last checkpoint" if has_volume else "starts training over, as there is no volume"
             self._status.add_note(f"snapshots are off, so a failure {effect}: {snapshots.obstacle}", mode)
+        if snapshots.shortage:
+            self._status.add_note(
+                "each snapshot overwrites the previous one, so losing a pod while one is written or sent "
+                f"{effect}. Two generations do not fit: {snapshots.shortage}"
+            )
         if snapshots.is_enabled and is_training:
             self._status.set_mode(RecoveryMode.MEMORY, can_resize=snapshots.can_resize)
         else:
@@ -279,7 +286,7 @@ class SyncPoints:
         self._group.wait_for_device()
         return self._reviewer.review(self.client, self.step)
 
-    def _take_snapshot(self, *, can_wait: bool = False, is_stop: bool = False) -> TakenSnapshot | None:
+    def _take_snapshot(self, *, can_wait: bool = False, stop_at: float | None = None) -> TakenSnapshot | None:
         """Review the state, and copy it unless it may be wrong."""
         snapshots = self._snapshots
         if not self.count:  # The source of the restored state stays until a new step has passed its checks.
@@ -293,7 +300,7 @@ class SyncPoints:
                 self._status.add_note("some weights have been NaN or infinite, and no snapshot is taken while they are")
             elif snapshots.is_enabled and not self._is_snapshot_lent:
                 self._snapshot_put_off_at = None
-                taken = snapshots.take(self.client, self.step, began, can_wait=can_wait, is_stop=is_stop)
+                taken = snapshots.take(self.client, self.step, began, can_wait=can_wait, stop_at=stop_at)
                 self._reviewer.repeats.note_snapshot(self.step)
                 self.announce()
         if snapshots.obstacle and snapshots.latest is None:
@@ -357,7 +364,10 @@ class SyncPoints:
         runtime = self._runtime
         rank = self._group.all_reduce_max([self._group.rank if runtime.stop_requested else 0])[0]
         self._status.report(self.step, is_final=True)
-        self._save_for_stop()
+        try:
+            self._save_for_stop()
+        finally:
+            self._snapshots.abort_transfers()  # Their threads must not be inside torch when the interpreter exits.
         if self._group.is_rank_zero:
             logger.info("stopped at step %d after SIGTERM", self.step)
         if runtime.stop_requested:
@@ -370,36 +380,56 @@ class SyncPoints:
         checkpoints.poll()
         save_seconds = max(checkpoints.save_seconds, saver.write_seconds)
         own = [self._runtime.heartbeat.read_seconds_left(), save_seconds, saver.is_reading, checkpoints.is_saving_best]
+        own.append(self._snapshots.read_transfer_seconds())
         rows = map(json.loads, group.all_gather_bytes(json.dumps(own).encode()))
-        left, saves, is_reading, is_best = zip(*rows, strict=True)
-        has_volume = not self._runtime.config.run.checkpoint.is_remote_only
-        plan = plan_stop(left[:: group.local_world_size], max(saves), has_volume=has_volume)
+        left, saves, is_reading, is_best, links = zip(*rows, strict=True)
+        plan = plan_stop(left[:: group.local_world_size], max(saves), max(links), has_volume=self._has_volume)
         return plan, any(is_reading) and (any(is_best) or (plan.is_too_slow and not plan.is_drain))
 
     def _save_for_stop(self) -> None:
-        """Hand the snapshot over before anything waits for the volume, and then write a checkpoint if there is time."""
-        runtime = self._runtime
+        """Hand a new snapshot over and write a checkpoint, so that neither a slow link nor the volume delays both."""
+        runtime, snapshots = self._runtime, self._snapshots
         plan, waits = self._plan_stop()
         began = runtime.clock()
-        seconds = self._stop_seconds if plan.seconds is None else plan.seconds
+        deadline, transfer_deadline = began + plan.seconds, began + plan.transfer_seconds
         if waits:
-            self._saver.wait(seconds / 2)
+            self._saver.wait(min(plan.seconds, self._stop_seconds) / 2)
         self._cancel_save()
-        taken = self._take_snapshot(is_stop=True)
-        timer = None
-        if taken and plan.is_drain:
-            self._snapshots.wait()
-            timer = runtime.exit_after(began + seconds - runtime.clock())
-        if taken and not plan.writes_checkpoint:
+        taken = timer = None
+        if plan.takes_snapshot and snapshots.wait(transfer_deadline - runtime.clock()):
+            taken = self._take_snapshot(stop_at=deadline if plan.keeps_pods else math.inf)
+        elif self.count:
+            self._review()  # The checkpoint needs the comparison of the replicas.
+        if plan.is_drain and snapshots.is_enabled and snapshots.latest is not None:
+            snapshots.wait(transfer_deadline - runtime.clock())
+            timer = runtime.exit_after(deadline - runtime.clock())
+        self._write_stop_checkpoint(plan, taken)
+        is_handed_over = False
+        with suppress(RuntimeError, WorkerError):  # The volume gets this step too.
+            is_handed_over = snapshots.wait(transfer_deadline - runtime.clock()) and taken is not None
+        runtime.heartbeat.enter(Phase.SAVING)
+        self._checkpoints.finish(is_result=False)
+        if plan.keeps_pods and snapshots.latest is not None and not is_handed_over:
+            with suppress(RuntimeError, WorkerError):
+                self._finish_late_handover(plan, deadline)
+        if timer is not None:
+            timer.cancel()  # The script's own handler runs next.
+
+    def _write_stop_checkpoint(self, plan: StopPlan, taken: TakenSnapshot | None) -> None:
+        if self._snapshots.is_enabled and (kept := self._snapshots.latest) is not None and not plan.writes_checkpoint:
             if self._group.is_rank_zero:
-                logger.warning("a checkpoint would outlast the grace period, so step %d has only a snapshot", self.step)
+                logger.warning("a checkpoint would outlast the grace period, so step %d has only a snapshot", kept.step)
         elif self.client.prepare_save(self._saver, SaveReason.STOP):
             self._write_checkpoint(SaveReason.STOP, taken)
             if self._saver.has_shards:
                 self._saver.wait()
-        with suppress(RuntimeError, WorkerError):  # The volume gets this step too.
-            self._snapshots.wait()
-        runtime.heartbeat.enter(Phase.SAVING)
-        self._checkpoints.finish(is_result=False)
-        if timer is not None:
-            timer.cancel()  # The script's own handler runs next.
+
+    def _finish_late_handover(self, plan: StopPlan, deadline: float) -> None:
+        """Let the checkpoint of this step replace the last complete snapshot, or else give the transfer more time."""
+        # Without a volume, a committed checkpoint may exist only in the pod that terminates.
+        is_saved = self._has_volume and self._checkpoints.committed_step == self.step
+        if self._group.all_reduce_max([self._group.is_rank_zero and is_saved])[0]:
+            self._snapshots.abort_transfers()
+            self._snapshots.give_up_before(self.step)
+        elif plan.is_drain or not self._has_volume:  # Otherwise the agents need the time to store their parts.
+            self._snapshots.wait(deadline - self._runtime.clock())

@@ -111,15 +111,6 @@ def read_memory_limits(group: MemoryCgroup) -> list[MemoryLimit]:
     return limits
 
 
-def read_bytes_below_peak() -> int:
-    """Return how far this process's resident memory is below the most that it has had, or 0 if that is unknown."""
-    try:
-        peak, present = _read_sizes("/proc/self/status", b"VmHWM:", b"VmRSS:")
-    except (OSError, ValueError):
-        return 0
-    return peak - present
-
-
 def _read_sizes(path: str, *names: bytes) -> list[int]:
     fields = Path(path).read_bytes().split()
     return [int(fields[fields.index(name) + 1]) * 1024 for name in names]

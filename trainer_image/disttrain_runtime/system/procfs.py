@@ -10,7 +10,7 @@ import os
 import signal
 from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
@@ -48,6 +48,16 @@ class ResidentMemory:
     """The most that it has had. The kernel records this, so no short peak is missed. Mapped files count too."""
     total: int
     anonymous: int
+
+    def exclude_released_files(self, anonymous_peak: int) -> ResidentMemory:
+        """Return the sizes with a peak that leaves out files which are no longer mapped, as the kernel can drop them.
+
+        Args:
+            anonymous_peak: The sampled peak of `anonymous`, or 0 if it is unknown.
+        """
+        if not anonymous_peak:
+            return self
+        return replace(self, peak=min(self.peak, self.total + max(0, anonymous_peak - self.anonymous)))
 
 
 def read_stat_fields(path: Path) -> list[str]:

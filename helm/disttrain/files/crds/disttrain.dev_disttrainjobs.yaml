@@ -1947,8 +1947,8 @@ spec:
                   type: object
                   properties:
                     type:
-                      description: 'What it is about: Learning, Stuck, Files, Image, Restart, Restore, Checkpoint, RemoteCopy,
-                        Node, Preflight, Straggler, Standby or Queue.'
+                      description: 'What it is about: Learning, Stuck, Files, Image, Restart, Restore, Checkpoint, Snapshot,
+                        RemoteCopy, Node, Preflight, Straggler, Standby or Queue.'
                       maxLength: 316
                       type: string
                     reason:
@@ -2536,6 +2536,9 @@ spec:
                       pauseSeconds:
                         type: number
                         description: Measured time for which a snapshot blocks training. Stored in status.controller.
+                      transferSeconds:
+                        type: number
+                        description: Measured time that it then takes to reach other pods. Stored in status.controller.
                       bytes:
                         type: integer
                         description: Size of the state of rank 0 in the snapshot. Stored in status.controller.

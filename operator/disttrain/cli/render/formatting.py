@@ -159,6 +159,8 @@ def format_snapshot(job: Job) -> str:
     else:
         interval = f"{snapshot.every_seconds or 0:g} s"
     cost = f"each pauses training for {snapshot.pause_seconds or 0:g} s"
+    if snapshot.transfer_seconds:
+        cost += f" and reaches other pods {snapshot.transfer_seconds:g} s later"
     return f"{format_size(snapshot.size or 0)}; taken every {interval}, and {cost}"
 
 

@@ -50,7 +50,10 @@ def test_snapshots_that_do_not_fit_name_a_sufficient_limit(tmp_path: Path) -> No
     notes = run_under_limit(tmp_path, 400)
     needed = re.search(r"they take 129Mi in the container of rank \d, which has 400Mi .*? need (\d+)Mi", notes)
     assert needed, notes
-    assert "snapshots are off" not in run_under_limit(tmp_path, int(needed[1]) + 20)
+    notes = run_under_limit(tmp_path, int(needed[1]) + 20)
+    needed = re.search(r"Two generations do not fit: they take 257Mi .*? need (\d+)Mi", notes)
+    assert needed and "snapshots are off" not in notes, notes
+    assert "would need" not in run_under_limit(tmp_path, int(needed[1]) + 20)
 
 
 @pytest.mark.more

@@ -291,6 +291,20 @@ def test_status_shows_the_snapshot() -> None:
     assert job.status.snapshot is None
 
 
+def test_slow_transfer_warns_of_a_drain() -> None:
+    def report(seconds: float) -> list[str]:
+        taken = SnapshotReport(step=5, every_seconds=800, pause_seconds=1, transfer_seconds=seconds, bytes=64)
+        first = replace(make_report(instrumentation=REPLICATED), progress=Progress(step=9, snapshot=taken))
+        job.plan(10, make_pod(0, first), make_pod(1, make_report(instrumentation=REPLICATED)))
+        return [warning.message for warning in job.status.warnings if warning.reason == "HandoverTooSlow"]
+
+    job = CommandJob(workers=2)
+    (message,) = report(40)
+    assert "every 800 s" in message and "terminationGracePeriodSeconds to 120" in message
+    assert report(41) == [message]
+    assert report(5) == []
+
+
 def test_report_and_status_of_version_0_3_are_understood() -> None:
     attached = {"integration": "Trainer", "recovery": "SurvivorCheckpoint"}
     restore = {"step": 25, "source": "survivor", "survivor_incarnation": 0}

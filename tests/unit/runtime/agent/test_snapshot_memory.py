@@ -85,6 +85,12 @@ async def test_place_of_snapshot_at_each_start(
         assert pod.place == place
 
 
+async def test_replaced_generation_is_freed_before_the_snapshot(pod: Pod) -> None:
+    os.pwrite(pod.snapshots.files[1], bytes(LIMIT // 5), mmap.PAGESIZE)
+    await prepare_start(pod.create_evictor("bucket"), LOW_PEAK)
+    assert pod.place == "memory" and pod.snapshots.allocated_bytes < LIMIT // 5
+
+
 async def test_standby_stores_its_snapshot_before_it_rejoins(pod: Pod) -> None:
     evictor = pod.create_evictor("volume")
     evictor.leave_group()
@@ -114,7 +120,7 @@ async def test_spare_needs_room_for_set_up_and_snapshots(
     monkeypatch.setattr(spares, "SPARE_DELAY_SECONDS", 0)
     monkeypatch.setattr(spares, "has_stepped", lambda _: True)
     monkeypatch.setattr(spares.procfs, "list_container_processes", list)
-    supervisor = Mock(ranks=[Mock(pid=0)], spares=())
+    supervisor = Mock(ranks=[Mock(pid=0, heartbeat_page=Mock(anonymous_peak=0))], spares=())
     spares.SparePool(supervisor, pod.memory, lambda: False, lambda: peak).maintain([Mock()])
     await asyncio.sleep(0.01)
     assert supervisor.start_spare.called == has_spare

@@ -1,8 +1,12 @@
 """The snapshots, which outlive the ranks in the memory of their agents. See docs/design/0069-snapshots.md.
 
+**A complete snapshot survives until its successor is complete.** A snapshot is complete when each of its parts is in
+all pods that are meant to hold it, so that any processes may die and any one of several pods may be lost. The successor
+is the next snapshot, or the checkpoint of a stop. The only exception is a job without the memory for two generations.
+
 - `snapshots`: takes and reads those of one training call.
 - `schedule`, `budget`: decide when the next one is due, and whether it fits.
-- `writer`: the order of the writes, which always leaves a complete snapshot.
+- `writer`: the order of the writes, which keeps this rule.
 - `placement`: which rank holds which part, and how a new group gets what it lacks.
 - `pod`, `state_file`: the agent's files.
 """

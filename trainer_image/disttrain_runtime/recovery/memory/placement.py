@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from disttrain_runtime.checkpoint.memory_file import Label
@@ -30,11 +30,13 @@ class Placement:
         replicas = range(local_rank % version.num_shards, self.local_world_size, version.num_shards)
         return version.list_shared_parts(rank)[replicas.index(local_rank) :: len(replicas)]
 
-    def find_turn(self, num_shards: int, rank: int) -> int | None:
-        """Return 0 or 1 for the turn in which a rank overwrites its slices, or None if no other pod has them."""
-        replicas = range(rank % num_shards, self.world_size, num_shards)
-        first, own, last = (each // self.local_world_size for each in (replicas[0], rank, replicas[-1]))
-        return None if first == last else int(own - first > last - own)
+    def count_replica_pods(self, num_shards: int) -> int:
+        """Return the number of pods that hold each shared part."""
+        return self.world_size // max(self.local_world_size, num_shards)
+
+    def is_in_second_turn(self, num_shards: int, rank: int) -> bool:
+        """Return whether a rank belongs to the second half of the pods that hold its shared parts."""
+        return 2 * (rank // max(self.local_world_size, num_shards)) >= self.count_replica_pods(num_shards)
 
     def list_buddy_distances(self, part_bytes: int) -> list[int]:
         """Return how many ranks after a rank its buddies are, which hold its own part in other pods."""
@@ -61,16 +63,18 @@ class FetchPlan:
         needed: The transfers without which a rank could not load it.
         backups: Those that give the buddies their copies again.
         parts: What each rank must hold in the end.
+        previous: The complete snapshot that must stay until the backups have arrived, if `version` is not complete.
     """
 
     version: Label
     needed: Sequence[Transfer]
     backups: Sequence[Transfer]
     parts: Sequence[Collection[int]]
+    previous: Label | None = None
 
 
 def plan_fetch(labels: Sequence[Collection[Label]], local_world_size: int) -> FetchPlan | None:
-    """Choose the newest complete snapshot, given what each rank has in its own files. Return None if there is none."""
+    """Choose the snapshot to load, given the labels of each rank's files. Return None if each one lacks a part."""
     world_size = len(labels)
     placement = Placement(world_size, local_world_size)
     holders: defaultdict[Label, defaultdict[int, deque[int]]] = defaultdict(lambda: defaultdict(deque))
@@ -80,12 +84,31 @@ def plan_fetch(labels: Sequence[Collection[Label]], local_world_size: int) -> Fe
             holders[label.version][label.part].append(rank)
             if label.part >= 0:
                 largest[label.version] = max(largest[label.version], label.total_bytes)
-    version = max((v for v, held in holders.items() if held.keys() >= v.list_all_parts(world_size)), default=None)
-    if version is None:
+
+    def find_newest(min_pods: int) -> Label | None:
+        for version in sorted(holders, reverse=True):
+            places = (holders[version][part] for part in version.list_all_parts(world_size))
+            if all(len({rank // local_world_size for rank in ranks}) >= min_pods for ranks in places):
+                return version
         return None
-    senders = holders[version]
+
+    newest, complete = find_newest(min_pods=1), find_newest(min_pods=2)
+    if newest is None:
+        return None
+    plan = _plan_transfers(placement, newest, holders[newest], largest[newest])
+    if complete is None or complete == newest:
+        return plan
+    if plan.needed:  # A pod that overwrites its shared parts has no memory to fetch them beside the complete ones.
+        return _plan_transfers(placement, complete, holders[complete], largest[complete])
+    return replace(plan, previous=complete)
+
+
+def _plan_transfers(
+    placement: Placement, version: Label, senders: Mapping[int, deque[int]], own_bytes: int
+) -> FetchPlan:
+    world_size = placement.world_size
     present = {(part, rank) for part, ranks in senders.items() for rank in ranks}
-    parts: list[set[int]] = [set() for _ in labels]
+    parts: list[set[int]] = [set() for _ in range(world_size)]
 
     def place(wanted: Sequence[Sequence[int]]) -> list[Transfer]:
         transfers = []
@@ -99,7 +122,7 @@ def plan_fetch(labels: Sequence[Collection[Label]], local_world_size: int) -> Fe
         return transfers
 
     ranks = range(world_size)
-    distances = placement.list_buddy_distances(largest[version])
+    distances = placement.list_buddy_distances(own_bytes)
     needed = place([[rank % version.world_size, *placement.list_slices(version, rank)] for rank in ranks])
     backups = place([[(rank - distance) % world_size % version.world_size for distance in distances] for rank in ranks])
     return FetchPlan(version, needed, backups, parts)

@@ -1,13 +1,14 @@
 """`PodMemory`: the files of the agent in which the ranks keep their snapshots.
 
 Each local rank writes only its own files, and can read those of the others. When a new process group forms, the ranks
-choose the newest complete snapshot. A pod that lacks a part fetches it in the background, while the script sets up its
-model and its data. That snapshot stays until a newer one is complete, so a further failure loses nothing.
+choose a snapshot. A pod that lacks a part fetches it in the background, while the script sets up its model and its
+data. That snapshot stays until a newer one is complete, so a further failure loses nothing.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import os
 import random
 import weakref
@@ -32,6 +33,8 @@ from disttrain_runtime.recovery.memory.state_file import StateFile
 if TYPE_CHECKING:
     from disttrain_runtime.rank.runtime import RankRuntime
 
+TransferCall = Callable[[Callable[[], None]], None]
+"""Sends or receives parts, and calls its argument after each chunk."""
 _GROUP_ID_BITS = 62
 _NO_ROOM_LOSS = (
     "the snapshot was dropped from memory, because the program may not have fit beside it. Raise the memory limit"
@@ -44,8 +47,9 @@ class PodMemory:
     Attributes:
         is_available: Whether all ranks of the current group have such files.
         group_id: The value for `Label.group`.
-        version: The newest complete snapshot, which is the same on all ranks, or None.
-        is_inherited: Whether earlier processes have taken it, and these have not trained yet.
+        version: The newest snapshot that the ranks have written or chosen, which is the same on all ranks, or None.
+        completed: The last snapshot that has reached all buddies. Each rank learns of it in the background.
+        is_inherited: Whether earlier processes have taken `version`, and these have not trained yet.
         loaded_bytes: The size of the parts that this process has loaded.
         history_path: The file for this rank's `StepHistory`.
         has_room: Whether no agent has dropped a snapshot for lack of memory.
@@ -75,10 +79,12 @@ class PodMemory:
         self.is_available = self.is_inherited = False
         self.group_id = self.loaded_bytes = 0
         self.version: Label | None = None
+        self.completed: Label | None = None
         self._world: Callable[[], object] = object
         self._close_links: Callable[[], None] = lambda: None
         self._plan: FetchPlan | None = None
         self._transfer: BackgroundTransfer | None = None
+        self._exchange: BackgroundTransfer | None = None
         self._on_chunk: Callable[[], None] = lambda: None
         if is_rejected:
             self.clear()
@@ -86,7 +92,7 @@ class PodMemory:
     # Starting from a snapshot
 
     def start_fetch(self, group: Group, num_shards: int = 1) -> None:
-        """Set `version`, drop all other snapshots, and start fetching. Collective. It acts once in a process group.
+        """Set `version`, drop unneeded snapshots, and start fetching. Collective. It acts once in a process group.
 
         Args:
             group: The ranks.
@@ -96,10 +102,7 @@ class PodMemory:
         if self._world() is world:
             return
         self._world = weakref.ref(world) if world is not None else lambda: None
-        if self._transfer is not None:  # The script has replaced its process group.
-            self._close_links()
-            self._transfer.join()
-            self._transfer = None
+        self.abort_transfers()  # The script may have replaced its process group.
         if isinstance(group, LinkedGroup):
             self._close_links = group.links.close
         labels = [label for file in self._files if (label := file.label) and label.fits(group.world_size, num_shards)]
@@ -119,26 +122,27 @@ class PodMemory:
             self.store(only_completes=True)
         self.loss = "" if plan else describe_loss(inventory) if self.has_room else _NO_ROOM_LOSS
         self.version = plan.version if plan else None
+        self.completed = plan.previous if plan else None
         self.is_inherited = plan is not None
         self._slots = {x.part: [file] for file in self._files if (x := file.label) and x.version == self.version}
         self.keep_only(self._slots)
         if plan is not None:
-            self._start_transfers(plan.needed, group)
+            fetch = self._prepare_transfers(plan.needed, group.open_channel())
+            self._transfer = BackgroundTransfer([partial(fetch, self._signal_chunk)]) if plan.needed else None
 
-    def _start_transfers(self, transfers: Sequence[Transfer], group: Group) -> None:
-        channel = group.open_channel()
+    def _prepare_transfers(self, transfers: Sequence[Transfer], channel: Group) -> TransferCall:
         calls = []
         for part, src_rank, dst_rank in transfers:
-            if dst_rank == group.rank:
+            if dst_rank == channel.rank:
                 calls.append(partial(self.reserve(part, 1)[0].receive, channel, src_rank))
-            elif src_rank == group.rank:
+            elif src_rank == channel.rank:
                 calls.append(partial(self._slots[part][0].send, channel, dst_rank))
 
-        def run() -> None:
+        def run(on_chunk: Callable[[], None]) -> None:
             for call in calls:
-                call(self._signal_chunk)
+                call(on_chunk)
 
-        self._transfer = BackgroundTransfer([run]) if calls else None
+        return run
 
     def finish_fetch(self, group: Group, on_chunk: Callable[[], None]) -> None:
         """Wait until all pods can load `version`, and start giving the buddies their copies. Collective.
@@ -150,7 +154,8 @@ class PodMemory:
         self.wait(on_chunk)
         group.barrier()
         self.loaded_bytes = sum(file.allocated_bytes for file in self.open_parts(group.rank))
-        self._start_transfers(self._plan.backups, group)
+        channel = group.open_channel()
+        self.start_completion([self._prepare_transfers(self._plan.backups, channel)], channel)
 
     def open_parts(self, rank: int) -> list[StateFile]:
         """Return the files of this pod that have the `Label.list_parts` of `version`."""
@@ -172,10 +177,41 @@ class PodMemory:
 
     # Transfers
 
-    def start_exchange(self, calls: Sequence[Callable[[Callable[[], None]], None]]) -> BackgroundTransfer:
+    def start_exchange(self, calls: Sequence[TransferCall]) -> BackgroundTransfer:
         """Run each of some sends and receives in a thread. The previous ones must have ended."""
-        self._transfer = BackgroundTransfer([partial(call, self._signal_chunk) for call in calls])
+        self._transfer = self._exchange = BackgroundTransfer([partial(call, self._signal_chunk) for call in calls])
         return self._transfer
+
+    def start_completion(self, calls: Sequence[TransferCall], channel: Group) -> BackgroundTransfer:
+        """Start the last transfers of `version`, and call `mark_complete` when all ranks are done. Collective."""
+        exchange = self.start_exchange(calls)
+
+        def complete() -> None:
+            exchange.finish()
+            channel.barrier()
+            self.mark_complete()
+
+        self._transfer = BackgroundTransfer([complete])
+        return self._transfer
+
+    def mark_complete(self) -> None:
+        """Record that `version` is in all of its places, and give up its predecessor."""
+        self.completed = self.version
+        self.erase_labels(lambda label: label.version != self.version)
+
+    def erase_labels(self, is_outdated: Callable[[Label], bool]) -> None:
+        """Give up some parts, but keep their pages. The agent does not store such files, and may free them."""
+        for file in self._files:
+            if (label := file.label) is not None and is_outdated(label):
+                file.label = None
+
+    def abort_transfers(self) -> None:
+        """End the transfers that `wait` has not seen end. If there are any, the ranks can no longer communicate."""
+        if self._transfer is not None:
+            self._close_links()
+            for transfer in filter(None, (self._transfer, self._exchange)):
+                transfer.join()
+            self._transfer = None
 
     @property
     def is_busy(self) -> bool:
@@ -185,15 +221,16 @@ class PodMemory:
     def _signal_chunk(self) -> None:
         self._on_chunk()
 
-    def wait(self, on_chunk: Callable[[], None]) -> None:
-        """Wait for this rank's sends and receives."""
+    def wait(self, on_chunk: Callable[[], None], timeout: float = math.inf) -> bool:
+        """Wait up to `timeout` seconds for this rank's sends and receives, and return whether they have ended."""
         if self._transfer is not None:
             self._on_chunk = on_chunk
             try:
-                self._transfer.finish()
+                if self._transfer.finish(timeout):
+                    self._transfer = None
             finally:
                 self._on_chunk = lambda: None
-            self._transfer = None
+        return self._transfer is None
 
     # Files
 
@@ -213,7 +250,10 @@ class PodMemory:
         return slots
 
     def _list_unused(self) -> list[StateFile]:
-        return [file for file in self._files if not any(file in slots for slots in self._slots.values())]
+        unused = [file for file in self._files if not any(file in slots for slots in self._slots.values())]
+        if self.completed == self.version:
+            return unused
+        return [file for file in unused if (label := file.label) is None or label.version != self.completed]
 
     def keep_only(self, parts: Collection[int]) -> None:
         """Return the memory of this rank's files for all other parts."""
@@ -228,7 +268,7 @@ class PodMemory:
 
     def clear(self) -> None:
         """Drop this rank's parts. No rank may be reading or sending them."""
-        self.version = None
+        self.version = self.completed = None
         self.keep_only(())
 
 

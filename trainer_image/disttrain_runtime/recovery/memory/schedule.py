@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 MAX_PAUSE_FRACTION = 0.01
 """The fraction of the time for which training waits for snapshots, unless failures are frequent."""
 MAX_TRANSFER_FRACTION = 0.05
-"""The fraction of the time in which large parts are on their way to the buddies, so that no pod may be lost."""
+"""The fraction of the time in which large parts are on their way to the buddies, and compete with the gradients."""
 FIRST_PAUSE_SLOWDOWN = 2.0
 """An estimate of how many times longer the first snapshot takes, in which all code runs for the first time."""
 _PRIOR_SECONDS = 60.0
@@ -23,7 +23,7 @@ class SnapshotHistory:
 
     Attributes:
         pauses: The seconds for which training has waited for each of the last snapshots.
-        transfer_seconds: The duration of the last transfer in the background.
+        transfer_seconds: The duration of the last transfer in the background, or 0 if none has been measured.
         trained_seconds: The time of training up to the last snapshot.
         failures: How often a snapshot was restored that no stop had asked for.
     """

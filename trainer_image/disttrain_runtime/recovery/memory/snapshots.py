@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import math
 import os
-from collections.abc import Callable, Hashable, Mapping, Sequence
-from dataclasses import asdict, replace
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -16,6 +16,7 @@ from torch import Tensor
 
 from disttrain_contract import env
 from disttrain_contract.decode import build
+from disttrain_contract.env import estimate_handover_seconds
 from disttrain_contract.messages import SnapshotReport
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.manager import CheckpointManager
@@ -29,8 +30,6 @@ from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import SessionClient, TrainingCall
 from disttrain_runtime.recovery.dtensors import clone_state
 from disttrain_runtime.recovery.memory.budget import (
-    KEEP_FRACTION,
-    START_FRACTION,
     RankMemory,
     describe_shortage,
     format_quantity,
@@ -45,11 +44,29 @@ from disttrain_runtime.recovery.save import TakenSnapshot
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.serialization.frozen import identify_bytes, identify_view
 from disttrain_runtime.serialization.packed import FlatState, Name
-from disttrain_runtime.system.memory import find_memory_cgroup, read_bytes_below_peak, read_memory_limits
+from disttrain_runtime.system.memory import find_memory_cgroup, read_memory_limits
+from disttrain_runtime.system.procfs import read_resident_memory
 
 _POSITION, _STATE, _CHECKED, _CALL = "position", "state", "checked", "call"
 _BACKGROUND_BYTES = 4 * SMALL_PART_BYTES
 """From this size on, new pages are allocated while training goes on. That takes much longer than to fill them."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Verdict:
+    """What rank zero has decided about the next snapshot.
+
+    Attributes:
+        obstacle: The value for `Snapshots.obstacle`.
+        shortage: The value for `Snapshots.shortage`.
+        missing_bytes: The most memory that any rank has yet to allocate.
+        is_too_slow: Whether the snapshot may not be complete in the time that is left.
+    """
+
+    obstacle: str
+    shortage: str
+    missing_bytes: int
+    is_too_slow: bool
 
 
 class SavedSnapshot:
@@ -99,6 +116,7 @@ class Snapshots:
     Attributes:
         owner: The value for `Label.owner`.
         obstacle: Why the ranks take no snapshots although the job wants them, or an empty string. It is equal on all.
+        shortage: Why each snapshot overwrites the previous one, or an empty string. It is equal on all ranks.
         changed_settings: The settings that differ from those of the stored snapshot that was opened, for a message.
         num_shards: Rank r is a replica of rank r modulo this number.
     """
@@ -125,7 +143,7 @@ class Snapshots:
         self._writer = SnapshotWriter(group, memory, self._signal_transfer)
         self._is_wanted = runtime.config.run.recovers_from_memory and runtime.config.report_fd is not None
         self.owner = self._identify_owner()
-        self.obstacle = self.changed_settings = ""
+        self.obstacle = self.shortage = self.changed_settings = ""
         self.num_shards = 1
         self.disable(call.obstacle)
         if not memory.is_available:
@@ -136,7 +154,7 @@ class Snapshots:
         self._taken_at = -math.inf
         self._allocation: BackgroundTransfer | None = None
         self._transfer: BackgroundTransfer | None = None
-        self._total_bytes = self._wanted_bytes = 0
+        self._total_bytes = self._wanted_bytes = self._optional_bytes = 0
 
     def _identify_owner(self) -> int:
         """Return the number under which the previous processes knew this call. Collective.
@@ -173,8 +191,14 @@ class Snapshots:
 
     @property
     def latest(self) -> Label | None:
-        """The newest complete snapshot of this call."""
+        """The newest snapshot of this call, which may still be on its way to the buddies."""
         version = self._memory.version
+        return version if version is not None and version.owner == self.owner else None
+
+    @property
+    def completed(self) -> Label | None:
+        """The last snapshot of this call that has reached all buddies. The ranks learn of it at different times."""
+        version = self._memory.completed
         return version if version is not None and version.owner == self.owner else None
 
     @property
@@ -238,10 +262,18 @@ class Snapshots:
         """Return whether the default interval asks for a snapshot at this reading of the clock."""
         if not self.is_enabled or self._memory.is_busy or (self._allocation and not self._allocation.is_done):
             return False
-        if self._transfer is not None:
+        self._record_transfer()
+        return at - self._taken_at >= choose_interval(self._history)
+
+    def read_transfer_seconds(self) -> float:
+        """Return how long the last snapshot took to reach the buddies in the background, or 0."""
+        self._record_transfer()
+        return self._history.transfer_seconds
+
+    def _record_transfer(self) -> None:
+        if self._transfer is not None and self._transfer.is_done:
             self._history = replace(self._history, transfer_seconds=self._transfer.seconds)
             self._transfer = None
-        return at - self._taken_at >= choose_interval(self._history)
 
     def postpone(self, began: float) -> None:
         """Count the pause since `began` as that of a snapshot, and start the next interval."""
@@ -249,7 +281,7 @@ class Snapshots:
         self._history = self._history.add_pause(self._taken_at - began)
 
     def take(
-        self, client: SessionClient, step: int, began: float, *, can_wait: bool, is_stop: bool
+        self, client: SessionClient, step: int, began: float, *, can_wait: bool, stop_at: float | None
     ) -> TakenSnapshot | None:
         """Copy the present state and return it, or set `obstacle`. Collective, at a sync point.
 
@@ -258,16 +290,19 @@ class Snapshots:
             step: The number of completed steps.
             began: When training paused for this snapshot.
             can_wait: Whether it may be left to a later step, while its memory is allocated.
-            is_stop: Whether the ranks stop next, so that a start from this snapshot does not count as a failure.
+            stop_at: If the ranks stop next, the reading of the clock at which a pod is lost, or infinity. The only
+                generation is not overwritten unless its successor is expected to be complete by then.
         """
         self._signal_transfer()
         self._wait_for_allocation()
+        self._memory.wait(self._signal_transfer)
+        self._record_transfer()
         flush_writers()  # A failure ends the process at once, and only the later steps are logged again.
         state, omitted, problem = FlatState({}), dict[Name, str](), ""
         try:
             captured = client.capture()
             checked, frozen = self._state.pack()
-            call = self._describe_call(step, is_stop=is_stop)
+            call = self._describe_call(step, is_stop=stop_at is not None)
             state = FlatState({_POSITION: captured.position, _STATE: captured.state, _CHECKED: checked, _CALL: call})
             views = {name: identify_view(each) for name, each in state.tensors.items() if frozen and name[0] == _STATE}
             omitted = {name: frozen[view] for name, view in views.items() if view in frozen}
@@ -276,11 +311,19 @@ class Snapshots:
                 raise
             problem = f"the state cannot be copied ({error})"
         plan = self._writer.plan(self._build_label(step), state, omitted)
-        missing_bytes = self._check_memory(plan, problem)
+        self._checkpoints.expect_bytes(plan.group_bytes)
+        verdict = self._judge_plan(plan, problem, math.inf if stop_at is None else stop_at - self._runtime.clock())
+        self.disable(verdict.obstacle)
         if self.obstacle:
             return None
+        self.shortage = verdict.shortage
+        if self.shortage:
+            plan = self._writer.keep_one_generation(plan)
+            if verdict.is_too_slow and self.latest is not None:
+                return None
+        self._wanted_bytes, self._optional_bytes = plan.count_bytes()
         is_first, self._total_bytes = not self._total_bytes, plan.total_bytes
-        if can_wait and missing_bytes > _BACKGROUND_BYTES and is_first:
+        if can_wait and verdict.missing_bytes > _BACKGROUND_BYTES and is_first:
             self._allocation = BackgroundTransfer([partial(f.allocate, size) for f, size in plan.list_allocations()])
             return None
         self._transfer = self._writer.write(plan)
@@ -325,57 +368,75 @@ class Snapshots:
 
     def describe(self) -> SnapshotReport | None:
         """Return what the status says about the snapshots."""
-        if (latest := self.latest) is None or not self._history.pauses or not self._total_bytes:
+        if (completed := self.completed) is None or not self._history.pauses or not self._total_bytes:
             return None
+        self._record_transfer()
         every_steps = self._runtime.config.run.snapshot_every_steps
         return SnapshotReport(
-            step=latest.step,
+            step=completed.step,
             every_steps=every_steps,
             every_seconds=None if every_steps else round(choose_interval(self._history), 1),
             pause_seconds=round(self._history.pause_seconds, 3),
+            transfer_seconds=round(self._history.transfer_seconds, 1) or None,
             bytes=self._total_bytes,
         )
 
     # Memory
 
-    def _measure_memory(self, wanted: int, allocated: int, problem: str = "") -> RankMemory:
-        # The process's peak includes the parts that it has loaded.
-        reserve = max(read_bytes_below_peak() - self._memory.loaded_bytes, min(wanted, TRANSFER_BYTES))
-        return RankMemory(wanted, allocated, reserve, tuple(read_memory_limits(self._cgroup)), problem)
+    def _measure_memory(self, wanted: int, optional: int, allocated: int, problem: str = "") -> RankMemory:
+        resident = read_resident_memory(os.getpid())
+        # The kernel's peak includes the parts that the process has loaded.
+        resident = replace(resident, peak=resident.peak - self._memory.loaded_bytes)
+        peak = resident.exclude_released_files(self._runtime.heartbeat.read_anonymous_peak()).peak
+        reserve = max(peak - resident.total, min(wanted - optional, TRANSFER_BYTES))
+        return RankMemory(wanted, optional, allocated, reserve, tuple(read_memory_limits(self._cgroup)), problem)
 
     def is_memory_short(self) -> bool:
-        """Return whether the next snapshot would find that they no longer fit, judging from this rank alone."""
-        size = self._wanted_bytes
-        return self.is_enabled and bool(size and describe_shortage([self._measure_memory(size, size)], KEEP_FRACTION))
+        """Return whether the next snapshot would give up a generation or all, judging from this rank alone."""
+        if not self.is_enabled or not (size := self._wanted_bytes):
+            return False
+        own = self._measure_memory(size, self._optional_bytes, size)
+        return bool(describe_shortage([own], 2 if own.optional else 1, has_started=True))
 
-    def _check_memory(self, plan: WritePlan, problem: str) -> int:
-        """Set `obstacle` if any rank has a problem or too little memory. Return the most bytes that one must add."""
+    def _judge_plan(self, plan: WritePlan, problem: str, seconds: float) -> _Verdict:
+        """Decide whether all ranks have the memory for a plan, and whether it takes over `seconds`. Collective."""
         group = self._group
-        wanted = self._wanted_bytes = sum(size for _, size in plan.list_allocations())
+        wanted, optional = plan.count_bytes()
         allocated = sum(min(size, file.allocated_bytes) for file, size in plan.list_allocations())
         if os.environ.get(env.WAS_OOM_KILLED) == "1":
-            problem = (
-                f"a process of this job was killed for lack of memory, and they take {format_quantity(wanted)} per rank"
-            )
-        rows = group.gather_bytes(json.dumps(asdict(self._measure_memory(wanted, allocated, problem))).encode())
-        verdict: Mapping[str, Any] = {}
+            size = format_quantity(wanted - optional)
+            problem = f"a process of this job was killed for lack of memory, and they take {size} per rank"
+        own = self._measure_memory(wanted, optional, allocated, problem)
+        rows = group.gather_bytes(json.dumps(asdict(own)).encode())
+        message = None
         if group.is_rank_zero:
             ranks = [build(RankMemory, json.loads(row)) for row in rows]
-            shortage = describe_shortage(ranks, KEEP_FRACTION if self._total_bytes or self.latest else START_FRACTION)
-            verdict = {
-                "obstacle": next((rank.problem for rank in ranks if rank.problem), shortage),
-                "missing": max(rank.wanted - rank.allocated for rank in ranks),
-            }
-        verdict = json.loads(group.broadcast_bytes(json.dumps(verdict).encode()))
-        self.disable(verdict["obstacle"])
-        return int(verdict["missing"])
+            describe = partial(describe_shortage, ranks, has_started=bool(self._total_bytes or self.latest))
+            shortage = self.shortage or (describe(2) if any(rank.optional for rank in ranks) else "")
+            transfer_seconds = 0.0 if plan.is_small else self._history.transfer_seconds or math.inf
+            verdict = _Verdict(
+                obstacle=next((rank.problem for rank in ranks if rank.problem), describe(1)),
+                shortage=shortage,
+                missing_bytes=max(rank.count_bytes(1 if shortage else 2) - rank.allocated for rank in ranks),
+                is_too_slow=estimate_handover_seconds(self._history.pause_seconds, transfer_seconds) > seconds,
+            )
+            message = json.dumps(asdict(verdict)).encode()
+        return build(_Verdict, json.loads(group.broadcast_bytes(message)))
 
     # Ending
 
-    def wait(self) -> None:
-        """Wait until all transfers between the pods have ended. Collective."""
-        self._memory.wait(self._signal_transfer)
-        self._group.barrier()
+    def wait(self, timeout: float = math.inf) -> bool:
+        """Wait up to `timeout` seconds for the transfers of all ranks, and return whether they ended. Collective."""
+        is_done = self._memory.wait(self._signal_transfer, timeout)
+        return not self._group.all_reduce_max([not is_done])[0]
+
+    def abort_transfers(self) -> None:
+        """See `PodMemory.abort_transfers`."""
+        self._memory.abort_transfers()
+
+    def give_up_before(self, step: int) -> None:
+        """Keep the next ranks from preferring an older snapshot to the committed checkpoint of this step."""
+        self._memory.erase_labels(lambda label: label.owner == self.owner and label.step < step)
 
     def store(self) -> bool:
         """Put the snapshot on the volume unless a checkpoint has it, and return whether either has. Collective."""
