@@ -481,7 +481,12 @@ class Report:
     is_idle: bool = False
     """Whether no rank of the pod has computed or waited for a disk for a while."""
     transfer_seconds: int = 0
-    """How long ranks of the pod have made progress in downloading, sending, saving or loading in this incarnation."""
+    """How long ranks of the pod have made progress in downloading, sending, saving or loading in this incarnation.
+
+    The time for which the volume has hung is included, because it must extend the same time limits.
+    """
+    is_volume_hanging: bool = False
+    """Whether the job's volume does not respond in this pod."""
     terminating: bool = False
     """The pod was asked to stop while its ranks were running. They get the grace period, and then the agent exits."""
     holds_sigterm: bool = False

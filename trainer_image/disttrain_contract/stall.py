@@ -51,6 +51,8 @@ class Phase(IntEnum):
         return self.name.lower()
 
 
+VOLUME_HANG_SECONDS = 10.0
+"""A volume hangs if it leaves a small write unanswered for this long."""
 HANG_TIMEOUT_HINT = (
     "; if this duration is normal, set spec.recovery.hangTimeoutSeconds, then suspend and resume the job"
 )

@@ -39,7 +39,7 @@ class JobWarning(ApiModel):
     """A problem that does not stop the job."""
 
     type: Annotated[str, Field(max_length=316)] = Field(
-        description="What it is about: Learning, Stuck, Files, Image, Restart, Restore, Checkpoint, Snapshot, "
+        description="What it is about: Learning, Volume, Stuck, Files, Image, Restart, Restore, Checkpoint, Snapshot, "
         "RemoteCopy, Node, Preflight, Straggler, Standby or Queue."
     )
     reason: Annotated[str, Field(max_length=1024)] = Field(

@@ -55,6 +55,7 @@ from disttrain_operator.core import (
     timing,
     upgrade,
     versions,
+    volume_hang,
     waiting,
 )
 from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreateService, DeletePod, Plan
@@ -143,6 +144,8 @@ def _recover(snapshot: JobSnapshot, now: datetime) -> Plan | None:
         return _handle_failures(snapshot, failures, now)
     if (message := launch.describe_incomplete_group(snapshot)) is not None:
         return finish.fail(snapshot, progress.apply_reports(snapshot, now), now, FailureClass.LAUNCH, message)
+    if volume_hang.list_affected_members(snapshot):
+        return None  # The findings below are acted on when the volume responds, if they still hold.
     if (deadlock := failure.find_deadlock(snapshot)) is not None:
         return restart.restart_or_fail(snapshot, deadlock, (), now)
     if (finding := script_health.find_failure(snapshot)) is not None:
@@ -212,6 +215,7 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
         # Agents start their ranks when an assignment contains a membership. Until then they wait.
         mismatch = group.describe_process_mismatch(snapshot) or versions.describe_mismatch(snapshot)
         must_wait = backing_off or saving or preflight.is_due(snapshot) or mismatch
+        must_wait = must_wait or volume_hang.is_blocking_restart(snapshot)
         actions += _create_service_and_claim(snapshot)
         actions += expansion.expand_claim(snapshot)
         actions += group.reconcile_pods(snapshot, now)

@@ -31,6 +31,7 @@ from disttrain_operator.core import (
     startup,
     step_times,
     timing,
+    volume_hang,
 )
 from disttrain_operator.core.actions import Event, Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
@@ -77,7 +78,8 @@ def restart_or_fail(
     """
     cause = _add_unobserved_time(snapshot, _explain_move(snapshot, cause), now)
     status = progress.apply_reports(snapshot, now)
-    method = fallback.find_failed_method(snapshot, status, cause)
+    is_excused = volume_hang.may_have_caused(snapshot, cause.failure_class)
+    method = None if is_excused else fallback.find_failed_method(snapshot, status, cause)
     cause = _explain_early_exit(snapshot, status, cause) if method is None else cause
     if fallback.has_lost_position(status, cause, method):
         return _give_up_position(snapshot, status, cause, pods_to_replace, now)
@@ -209,6 +211,8 @@ def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[
     spec = snapshot.job.spec
     status = progress.apply_reports(snapshot, now)
     action = failure.select_action(snapshot.job, cause)
+    if action is RuleAction.RESTART_GROUP and volume_hang.may_have_caused(snapshot, cause.failure_class):
+        action = RuleAction.IGNORE
     previous = status.last_recovery
     charged = action is RuleAction.RESTART_GROUP
     recovery = _build_recovery(status, cause, now)

@@ -25,6 +25,7 @@ from disttrain_operator.core import (
     standby,
     timing,
     versions,
+    volume_hang,
 )
 from disttrain_operator.core.actions import Event
 from disttrain_operator.core.conditions import (
@@ -117,6 +118,7 @@ def update_conditions(snapshot: JobSnapshot, status: Status, now: datetime) -> S
     status = _update_remote_copied(snapshot, status, now)
     status = _update_files_consistent(snapshot, status, now)
     status = _update_restore_source(snapshot, status, now)
+    status = volume_hang.update_warning(snapshot, status, now)
     status = _update_stuck(snapshot, status, now)
     status = _update_straggler(snapshot, status, now)
     return _update_learning(snapshot, status, now)
@@ -141,6 +143,8 @@ def _clear_ended_warnings(status: Status) -> Status:
     """Remove the warnings about ranks and pods that are gone. Those that can have changed the result stay."""
     if not is_true(status.conditions, ConditionType.RUNNING):
         status = clear_warnings(status, WarningType.STUCK, WarningType.STRAGGLER)
+    if status.completion_time is not None or is_true(status.conditions, ConditionType.SUSPENDED):
+        status = clear_warnings(status, WarningType.VOLUME)
     if status.completion_time is None:
         return status
     if (saving := find_warning(status, WarningType.CHECKPOINT)) is not None and saving.reason in _CHECKPOINT_RISKS:

@@ -42,6 +42,7 @@ from disttrain_contract.messages import (
 from disttrain_contract.paths import CHECKPOINTS, MANIFEST
 from disttrain_runtime.agent.snapshot_memory import SnapshotMemory
 from disttrain_runtime.checkpoint.fence import LOCK, FenceHolder
+from disttrain_runtime.checkpoint.step_rows import StepRowWriter
 from disttrain_runtime.checkpoint.stored_snapshots import SnapshotStore
 from disttrain_runtime.config import from_env
 from support.harness import faulty_network
@@ -141,8 +142,10 @@ class Ranks:
             contract.RUN: json.dumps(asdict(run)), contract.INCARNATION: str(incarnation),
             "DISTTRAIN_JOB": "mnist", "DISTTRAIN_JOB_UID": uid, **(env or {}),
         }  # fmt: skip
+        self._step_rows = None
         if job_dir is not None:
-            env[contract.JOB_DIR] = str(job_dir)
+            self._step_rows = StepRowWriter(job_dir)
+            env |= {contract.JOB_DIR: str(job_dir), **self._step_rows.environment}
         self._env, self._network = env, network
         self.processes = [
             self._start(rank, self._environment(rank, rank, leader=0) | (rank_env or {}).get(rank, {}))
@@ -158,6 +161,10 @@ class Ranks:
             process.join()
         for memory in self._memory.values():
             memory.clear()
+        if (step_rows := self._step_rows) is not None:
+            self._step_rows = None
+            step_rows.drain(DEADLINE)
+            step_rows.close()
 
     def wait_for(self, predicate: Callable[[int, Any], bool]) -> Any:
         """Return the next message for which `predicate` is true."""

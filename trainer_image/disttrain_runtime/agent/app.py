@@ -74,11 +74,13 @@ from disttrain_runtime.agent.snapshot_memory import (
 from disttrain_runtime.agent.spares import SparePool, has_stepped
 from disttrain_runtime.agent.supervisor import Supervisor
 from disttrain_runtime.agent.termination import write_termination_message
+from disttrain_runtime.agent.volume_monitor import VolumeMonitor
 from disttrain_runtime.agent.watchdog.detection import HangPolicy
 from disttrain_runtime.agent.watchdog.monitor import Watchdog, WatchdogCallbacks
 from disttrain_runtime.bundle.digest import compute_runtime_digest
 from disttrain_runtime.checkpoint.fence import FenceHolder
 from disttrain_runtime.checkpoint.previous_run import is_run_refused
+from disttrain_runtime.checkpoint.step_rows import StepRowWriter
 from disttrain_runtime.checkpoint.stored_snapshots import SnapshotStore
 from disttrain_runtime.rank.heartbeat import ExitState
 from disttrain_runtime.run_record import RunRecord, build_record
@@ -96,6 +98,8 @@ COMMAND_EXIT_SECONDS = 0.5
 """The least time that a shell gets to exit after the ranks of its launcher have ended."""
 CLEANUP_POLL_SECONDS = 0.01
 """The interval at which new ranks check whether the shared memory of the old ones has been removed."""
+BLOCKED_POLL_SECONDS = 0.5
+"""The interval at which they check whether an old rank's child, which may hold its GPU, waits for the volume."""
 FLUSH_SECONDS = 2.0
 """How long to wait for the operator to read the final report. The termination message delivers it too, but later."""
 
@@ -135,7 +139,7 @@ class App:
         self._port_lock = reserve_port_block() if environment.get(HOST_NETWORK) else None
         if self._port_lock is not None:
             environment = {**build_interface_env(worker.pod_ip), **environment}
-        self._environment = environment
+        self._environment = environment = {**environment, **self._start_volume_threads()}
         digest = environment.get(SOURCE_DIGEST)
         commit = environment.get(SOURCE_COMMIT, "")
         self._source = SourceVersion(digest=digest, commit=commit) if digest else None
@@ -181,7 +185,12 @@ class App:
         self._stop_deadline = 0.0
         self._early_save: asyncio.Task[None] | None = None
         self._peak = PeakMonitor(self._memory, self._measure_added_memory, self._is_setting_up)
-        self._evictor = SnapshotEvictor(self._snapshot_memory, self._memory, has_bucket=self._file_sync is not None)
+        self._evictor = SnapshotEvictor(
+            self._snapshot_memory,
+            self._memory,
+            has_bucket=self._file_sync is not None,
+            is_volume_blocking=self._volume.may_be_blocking,
+        )
         self._spares = SparePool(self._supervisor, self._memory, self._is_stopping, self._estimate_peak)
         self._fork_server: ForkServerClient | None = None
         self._fork_server_key: object = None
@@ -199,7 +208,8 @@ class App:
         fork_server_error = self._fork_server.error if self._fork_server is not None else None
         port_block = self._port_lock.getsockname()[1] if self._port_lock is not None else None
         report = replace(report, source=self._source, port_block=port_block, is_idle=self._watchdog.is_idle)
-        report = replace(report, transfer_seconds=int(self._watchdog.transfer_seconds + self._evictor.seconds))
+        seconds = self._watchdog.transfer_seconds + self._evictor.seconds + self._volume.hung_seconds
+        report = replace(report, transfer_seconds=int(seconds), is_volume_hanging=self._volume.is_hanging)
         report = replace(report, has_snapshot=self._snapshot_memory.has_snapshot, preparation=self._caches.preparation)
         report = replace(report, is_importing=self._fork_server is not None and not self._fork_server.startup.done())
         report = replace(report, preflight=self._preflight.report, previous_step=self._previous_step)
@@ -260,6 +270,8 @@ class App:
 
     def flush_logs(self) -> None:
         """Block, for a limited time, until the remaining log lines are written."""
+        if self._step_rows is not None:
+            self._step_rows.drain(FLUSH_SECONDS)
         self._history.drain(FLUSH_SECONDS)
         self._output.drain(FLUSH_SECONDS)
 
@@ -329,6 +341,19 @@ class App:
 
     # Setup
 
+    def _start_volume_threads(self) -> dict[str, str]:
+        """Start the probes and the writer of the step histories, and return the variables that the ranks need."""
+        worker = self._worker
+        job_dir = Path(directory) if (directory := get_job_directory(worker)) is not None else None
+        self._step_rows: StepRowWriter | None = StepRowWriter(job_dir) if job_dir is not None else None
+        self._volume: VolumeMonitor = VolumeMonitor(
+            None if worker.run.checkpoint.is_remote_only else job_dir,
+            worker.worker_index,
+            lambda: self._supervisor.list_killed(),
+            lambda urgent: self._notify_operator(urgent=urgent),
+        )
+        return self._volume.environment | (self._step_rows.environment if self._step_rows is not None else {})
+
     def _create_client(self) -> OperatorClient:
         # Imported late, so that the fork server is already importing torch, which every worker waits for.
         from disttrain_runtime.agent.operator_client import OperatorClient, OperatorEndpoint
@@ -355,7 +380,7 @@ class App:
         callbacks = WatchdogCallbacks(
             self._output.write_stacks, self._on_rank_hung, self._on_rank_killed, self._on_stall
         )
-        return Watchdog(policy, lambda: self._supervisor.ranks, callbacks)
+        return Watchdog(policy, lambda: self._supervisor.ranks, callbacks, self._volume)
 
     def _build_standalone_assignment(self) -> Assignment:
         """Return the assignment that an operator would send to the only worker of a job."""
@@ -388,6 +413,7 @@ class App:
                 self._early_save = self._loop.create_task(self._evictor.save_during_stop(seconds, self._is_stop_late))
         if before.stop_reason is None and self._agent.stop_reason is not None:
             self._watchdog.end_group()
+            self._volume.request_probe()
         for action in actions:
             self._perform(action)
         if self._agent.is_standby and not before.is_standby:
@@ -414,6 +440,7 @@ class App:
         match action:
             case sm.StartRanks(members, group_rank):
                 self._caches.stop_restoring()
+                self._volume.hung_seconds = 0.0
                 self._exited_step = 0
                 self._activity = ActivityLog(self._loop.time())
                 self._protect_previous_logs(members)
@@ -444,7 +471,7 @@ class App:
         self._timer = self._loop.call_at(deadline, self._tick) if deadline is not None else None
 
     def _tick(self) -> None:
-        self._handle(sm.Tick(self._supervisor.pop_saved_bytes()))
+        self._handle(sm.Tick(self._supervisor.pop_saved_bytes(), self._volume.may_be_blocking()))
 
     def _notify_operator(self, *, urgent: bool = True) -> None:
         if self._client is not None:
@@ -514,6 +541,9 @@ class App:
         self._watchdog.is_whole_group = members.workers == 1
         if not self._supervisor.kill_orphans():
             self._loop.call_later(CLEANUP_POLL_SECONDS, self._start_when_ready, members, group_rank)
+            return
+        if self._volume.may_be_blocking() and any(map(procfs.list_blocked_threads, self._supervisor.list_killed())):
+            self._loop.call_later(BLOCKED_POLL_SECONDS, self._start_when_ready, members, group_rank)
             return
         if (eviction := self._make_room(members)) is not None:
             eviction.add_done_callback(lambda _: self._start_when_ready(members, group_rank))

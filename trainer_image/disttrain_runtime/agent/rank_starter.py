@@ -7,10 +7,10 @@ the fork server, or a newly executed program.
 from __future__ import annotations
 
 import asyncio
-import os
+import shutil
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 
 from disttrain_contract import compat
 from disttrain_contract.env import WorkerEnv
@@ -21,6 +21,7 @@ from disttrain_runtime.agent.launch import (
     SCRIPT_PRELOAD,
     build_base_environment,
     build_position_environment,
+    build_rank_command,
     build_rank_specs,
     find_interpreter,
     get_job_directory,
@@ -28,10 +29,11 @@ from disttrain_runtime.agent.launch import (
     select_preload_modules,
 )
 from disttrain_runtime.agent.supervisor import Supervisor
+from disttrain_runtime.system.durable import ensure_directory
 from disttrain_runtime.system.memory import MemoryMonitor
 
 VOLUME_SECONDS = 5.0
-"""How long the first ranks wait for the job's directory to be created. The ranks report a hung volume themselves."""
+"""How long the first ranks wait for the job's directory to be created."""
 MIN_SCRIPT_PRELOAD_BYTES = 1 << 30
 """Under a lower memory limit, scripts get no fork server, because the limit may be sized for the script alone."""
 
@@ -70,16 +72,28 @@ class RankStarter:
         self._supervisor = supervisor
         self._fork_server = fork_server
         self._volume_ready = asyncio.ensure_future(_create_job_directory(get_job_directory(worker)))
+        self._program_read: asyncio.Future[None] | None = None
 
     def find_prerequisite(self, members: Membership) -> asyncio.Future[None] | None:
-        """Return what new ranks still have to wait for: the job's directory or the fork server. None means nothing."""
+        """Return what new ranks still have to wait for: the volume or the fork server. None means nothing."""
         if not self._volume_ready.done():
             return self._volume_ready
         # A fork server that is being replaced must not delay a recovery that needs no new process.
         needs_fork = members.processes_per_worker > self._supervisor.spare_count
         if needs_fork and self._fork_server is not None and not self._fork_server.startup.done():
             return self._fork_server.startup
-        return None
+        run = self._worker.run
+        if not (run.source or run.pip or run.working_dir):
+            return None
+        self._program_read = self._program_read or asyncio.ensure_future(asyncio.to_thread(self._read_program))
+        return None if self._program_read.done() else self._program_read
+
+    def _read_program(self) -> None:
+        """Block where `exec` would. On the event loop, a volume that hangs would make the pod look lost."""
+        with suppress(OSError, ValueError):
+            if path := shutil.which(build_rank_command(self._worker.run)[0], path=self._environment.get("PATH")):
+                with Path(path).open("rb") as file:
+                    file.read(1)
 
     def start_ranks(self, members: Membership, group_rank: int) -> tuple[frozenset[int], Failure | None]:
         """Promote a spare or start a process for each rank, and stop at the first error.
@@ -87,6 +101,7 @@ class RankStarter:
         Returns:
             The local ranks that now have a process, and the failure of the rank that could not be started, if any.
         """
+        self._program_read = None
         if not members.expects_snapshot:  # The script resumes from files that have changed since its spare read them.
             self._supervisor.kill_spares(is_script_spare)
         live: frozenset[int] = frozenset()
@@ -109,4 +124,4 @@ async def _create_job_directory(directory: PurePosixPath | None) -> None:
         return
     with suppress(OSError, TimeoutError):
         async with compat.timeout(VOLUME_SECONDS):
-            await asyncio.to_thread(os.makedirs, directory, exist_ok=True)
+            await asyncio.to_thread(ensure_directory, Path(directory))

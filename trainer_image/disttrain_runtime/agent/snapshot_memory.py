@@ -124,12 +124,21 @@ class SnapshotEvictor:
         snapshots: The files.
         memory: Provides the container's limit and its OOM kills.
         has_bucket: Whether the job's checkpoints are only in a bucket.
+        is_volume_blocking: See `VolumeMonitor.may_be_blocking`.
 
     Attributes:
         store: Writes as the last incarnation of which this pod is or was a member. None without a volume.
     """
 
-    def __init__(self, snapshots: SnapshotMemory, memory: MemoryMonitor, *, has_bucket: bool) -> None:
+    def __init__(
+        self,
+        snapshots: SnapshotMemory,
+        memory: MemoryMonitor,
+        *,
+        has_bucket: bool,
+        is_volume_blocking: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._is_volume_blocking = is_volume_blocking
         self._snapshots = snapshots
         self._memory = memory
         self._has_bucket = has_bucket
@@ -181,7 +190,7 @@ class SnapshotEvictor:
         return limit is not None and peak + self._snapshots.allocated_bytes > MEMORY_FRACTION * limit
 
     async def _evict(self, *, is_forced: bool) -> None:
-        if await self.save() or is_forced:
+        if await self.save(outlasts_hang=is_forced) or is_forced:
             self._drop()
         self._ended = self._loop.time()
 
@@ -216,8 +225,11 @@ class SnapshotEvictor:
             await asyncio.sleep(POLL_SECONDS)
         await self.save()
 
-    async def save(self, seconds: float | None = None) -> bool:
-        """Return whether the volume has the state after at most `seconds`, which by default follow from its size."""
+    async def save(self, seconds: float | None = None, *, outlasts_hang: bool = False) -> bool:
+        """Return whether the volume has the state after at most `seconds`, which by default follow from its size.
+
+        With `outlasts_hang`, the time in which the volume hangs does not count.
+        """
         if (store := self.store) is None or not self._snapshots.has_snapshot:
             return False
         result: asyncio.Future[bool] = self._loop.create_future()
@@ -230,7 +242,11 @@ class SnapshotEvictor:
         if seconds is None:
             seconds = MIN_STORE_SECONDS + self._snapshots.allocated_bytes / MIN_BYTES_PER_SECOND
         threading.Thread(target=write, daemon=True).start()  # The exit of the agent would wait for an executor.
-        await asyncio.wait([result], timeout=seconds)
+        remaining = seconds
+        while remaining > 0 and not result.done():
+            await asyncio.wait([result], timeout=min(remaining, POLL_SECONDS))
+            if not (outlasts_hang and self._is_volume_blocking()):
+                remaining -= POLL_SECONDS
         if not result.done():
             logger.warning("the snapshot in memory was not stored within %.0f s: check the volume", seconds)
         return result.done() and result.result()

@@ -38,7 +38,10 @@ FLUSH_BYTES_PER_SECOND = 20_000_000
 MAX_FLUSH_SECONDS = 600.0
 """An fsync shows no progress, so a save gets the time in which a slow disk stores what was written, up to this."""
 UNKILLABLE_SECONDS = 30.0
-"""How long the pod waits after SIGKILL for a rank that is blocked in the kernel, on a disk or a GPU, before it exits.
+"""How long the pod waits after SIGKILL for a rank that is blocked in the kernel, as by a driver, before it exits.
+
+While the job's volume may be the cause, the pod waits without a limit. New ranks never start beside such a process,
+because it still holds its devices, its ports and its locks, and its pending write would take effect later.
 """
 
 
@@ -188,6 +191,8 @@ class Tick:
 
     saved_bytes: int = 0
     """What a saving rank has read and written since SIGTERM or the previous tick."""
+    is_volume_blocking: bool = False
+    """See `VolumeMonitor.may_be_blocking`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -269,7 +274,8 @@ def _dispatch(config: AgentConfig, agent: AgentSnapshot, event: AgentEvent, now:
             return (replace(agent, sigterm_at=now), ()) if holds else _shut_down(config, agent, now)
         case FilesReady(incarnation):
             return _reconcile(config, replace(agent, files_incarnation=incarnation), now)
-        case Tick(saved_bytes):
+        case Tick(saved_bytes, is_volume_blocking):
+            agent = _wait_for_volume(agent, now) if is_volume_blocking else agent
             return _on_tick(config, _extend_deadline(config, agent, saved_bytes, now), now)
 
 
@@ -291,6 +297,12 @@ def _extend_deadline(config: AgentConfig, agent: AgentSnapshot, saved_bytes: int
         return agent
     flush_seconds = min(saved_bytes / FLUSH_BYTES_PER_SECOND, MAX_FLUSH_SECONDS)
     return replace(agent, kill_at=now + config.stop_seconds + flush_seconds)
+
+
+def _wait_for_volume(agent: AgentSnapshot, now: float) -> AgentSnapshot:
+    """Give killed ranks more time to exit, unless the pod must exit anyway."""
+    can_wait = agent.killed and agent.stop_reason is not StopReason.STOP
+    return replace(agent, kill_at=now + UNKILLABLE_SECONDS) if can_wait else agent
 
 
 def _mark_reported(agent: AgentSnapshot, local_rank: int) -> AgentSnapshot:

@@ -288,6 +288,13 @@ class Supervisor:
         _kill(list(self._tracker_deadlines))  # Later, it would unlink what the new ranks have created.
         return True
 
+    def list_killed(self) -> list[int]:
+        """Return the ranks that have outlasted SIGKILL so far and, once no rank is left, their descendants."""
+        if not self._ranks:
+            return self._list_leftovers()
+        killed = [rank for rank in self._ranks.values() if rank.killed]
+        return [pid for rank in killed for pid in (rank.pid, *self._find_adopted(rank))]
+
     def _list_leftovers(self) -> list[int]:
         """Return the descendants that belong to no spare, fork server or parked command."""
         known = {*self._spares, self._fork_server.pid if self._fork_server is not None else None}

@@ -14,6 +14,7 @@ from pathlib import Path
 from disttrain_contract import env, paths
 from disttrain_contract.env import WorkerEnv
 from disttrain_runtime.agent.launch import get_job_directory
+from disttrain_runtime.system.durable import ensure_directory
 from disttrain_runtime.system.wording import choose_wording
 
 _VARIABLE = re.compile(r"\$\((\w+)\)")
@@ -34,7 +35,7 @@ def find_working_directory(worker: WorkerEnv, environment: Mapping[str, str]) ->
     variables = {**environment, **({env.JOB_DIR: str(job_dir)} if job_dir else {})}
     try:
         directory = (source or Path.cwd()) / _VARIABLE.sub(lambda match: variables[match[1]], worker.run.working_dir)
-        directory.mkdir(parents=True, exist_ok=True)
+        ensure_directory(directory)
     except KeyError as error:
         raise ValueError(f"spec.workingDir refers to $({error.args[0]}), which is not set") from None
     except OSError as error:

@@ -60,7 +60,12 @@ def file_lock(path: Path, mode: int = 0o644, *, wait: bool = True) -> Iterator[N
     Raises:
         BlockingIOError: `wait` is false and the lock is taken.
     """
-    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, mode)
+    flags = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
+    try:
+        path.lstat()  # On a frozen file system, `open` may block if it has O_CREAT or must look the name up.
+        fd = os.open(path, flags)
+    except FileNotFoundError:
+        fd = os.open(path, flags | os.O_CREAT, mode)
     try:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))

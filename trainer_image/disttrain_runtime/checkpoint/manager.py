@@ -21,6 +21,7 @@ from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from disttrain_contract import paths
@@ -48,6 +49,7 @@ from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.system import procfs
 from disttrain_runtime.system.schedule import StepTime
+from disttrain_runtime.system.volume_state import is_volume_hanging
 from disttrain_runtime.system.wording import name_storage
 
 logger = logging.getLogger(__name__)
@@ -145,6 +147,7 @@ class CheckpointManager(ABC):
         self._store.last_save = StepTime(0, self._clock())
         self._store.history = None
         self._has_failed = False
+        self._deferred_claim: Callable[[], None] | None = None
         self._commit_seconds = 0.0
         self.call_name = ""
         self.committed_step: int | None = None
@@ -291,7 +294,9 @@ class CheckpointManager(ABC):
             schedule: The `export_schedule` of an earlier process. Without it, a save is due at once.
         """
         if self._config.job_dir is not None:
-            self._pending.append(self._executor.submit(self._claim, self._store.inherit(), step))
+            self._deferred_claim = partial(self._claim, self._store.inherit(), step)
+            if not is_volume_hanging():  # A blocked thread would keep this process from exiting in the next recovery.
+                self._start_claim()
         self._store.last_save = StepTime(max(step - 1, 0), -math.inf)
         if schedule is not None:
             self._store.last_save = StepTime(schedule[0], self._clock() - schedule[1])
@@ -300,6 +305,11 @@ class CheckpointManager(ABC):
 
     def _report_restore(self, restore: Restore) -> None:
         self._reporter.report_restore(restore)
+
+    def _start_claim(self) -> None:
+        claim, self._deferred_claim = self._deferred_claim, None
+        if claim is not None:
+            self._pending.append(self._executor.submit(claim))
 
     def _claim(self, fence: Fence, step: int) -> None:
         """Fence older incarnations, in the background thread. If the volume fails, the next save reports that."""
@@ -332,9 +342,11 @@ class CheckpointManager(ABC):
         if not self.is_enabled:
             return False
         self.poll()
+        if self._deferred_claim is not None and not is_volume_hanging():
+            self._start_claim()
         if (self._pending or self._drafts) and self._config.run.checkpoint.every_steps is None:
             return False
-        return self._store.is_due(step, self._clock())
+        return self._store.is_due(step, self._clock()) and not is_volume_hanging()
 
     def _start_history(self, *, has_lost_state: bool) -> None:
         if self.is_enabled and self._config.run.checkpoint.has_default_interval:
@@ -455,6 +467,7 @@ class CheckpointManager(ABC):
         """
         if not self.is_enabled:
             return None
+        self._start_claim()
         self._wait_for_commits(MAX_PENDING_COMMITS - 1)
         self._store.last_save = StepTime(step, self._clock())
         name = ""
@@ -576,6 +589,11 @@ class CheckpointManager(ABC):
         """Wait for all commits, and return whether the last save succeeded. Raises FencedError."""
         self._wait_for_commits(0)
         return not self._has_failed
+
+    def wait_unless_hanging(self) -> None:
+        """Wait for all commits, or until the volume hangs. Raises FencedError."""
+        while self._pending and not is_volume_hanging():
+            self.wait_briefly(1.0)
 
     def wait_briefly(self, seconds: float) -> None:
         """Wait for all commits, but for no longer than `seconds`, and report those that have ended."""

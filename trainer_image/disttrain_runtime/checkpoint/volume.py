@@ -19,7 +19,7 @@ from typing import BinaryIO
 
 from disttrain_contract.paths import CHECKPOINTS, MANIFEST, step_dir_name
 from disttrain_runtime.checkpoint.manifest import MAX_BYTES, Manifest, RejectedError, UnreadableError, decode
-from disttrain_runtime.system.durable import sync_directory, write_file
+from disttrain_runtime.system.durable import ensure_directory, sync_directory, write_file
 
 WRITING, REMOVING = ".writing-", ".removing-"
 """Name prefixes of drafts and of directories that are being deleted."""
@@ -48,7 +48,7 @@ class Volume:
 
     def create(self) -> None:
         """Create the directory and its parents."""
-        self.checkpoints.mkdir(parents=True, exist_ok=True)
+        ensure_directory(self.checkpoints)
 
     def path(self, step: int) -> Path:
         """Return the path of a step's checkpoint, which need not exist."""

@@ -16,6 +16,13 @@ def get_records_directory() -> Path:
     return Path(tempfile.gettempdir(), f"disttrain-{get_job_uid()}")
 
 
+def replace_record(path: Path, text: str) -> None:
+    """Write a file so that a kill leaves its old or its new contents. Raises OSError."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.with_suffix(".tmp").write_text(text)
+    path.with_suffix(".tmp").replace(path)
+
+
 def get_job_uid() -> str:
     """Return the UID of this process's job."""
     return os.environ.get(env.PREFIX + "JOB_UID", "")

@@ -48,6 +48,7 @@ from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.snapshot.watchers import Hashes, reuse_hashes
 from disttrain_runtime.recovery.weights import digest_tensors
+from disttrain_runtime.system.volume_state import is_volume_hanging
 
 logger = logging.getLogger(__name__)
 
@@ -366,10 +367,10 @@ class CheckpointSaver:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a save would now wait for the last one, or delay snapshots too often. Rank zero only."""
+        """Whether a save would now wait for the volume, or delay snapshots too often. Rank zero only."""
         write = self._write
         is_recent = write.reads_snapshot and time.monotonic() < write.began + self.write_seconds / MAX_READING_FRACTION
-        return is_recent or (write.written is not _NO_FILES and self._checkpoints.is_committing)
+        return is_recent or (write.written is not _NO_FILES and self._checkpoints.is_committing) or is_volume_hanging()
 
     def cancel(self) -> None:
         """Give up the checkpoint unless this rank has read all that it needs from the snapshot."""

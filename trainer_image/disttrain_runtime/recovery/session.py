@@ -20,7 +20,6 @@ from typing import Any, NoReturn
 
 from torch import Tensor
 
-from disttrain_contract import paths
 from disttrain_contract.decode import build
 from disttrain_contract.env import LaunchMode
 from disttrain_contract.stall import Phase
@@ -53,7 +52,7 @@ from disttrain_runtime.recovery.load import StateRestorer
 from disttrain_runtime.recovery.memory.pod import get_pod_memory
 from disttrain_runtime.recovery.memory.snapshots import Snapshots
 from disttrain_runtime.recovery.repeats.check import MEMORY_ROWS, VOLUME_ROWS, RepeatCheck
-from disttrain_runtime.recovery.repeats.history import BackgroundHistory, StepHistory
+from disttrain_runtime.recovery.repeats.history import StepHistory, VolumeHistory
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft
 from disttrain_runtime.recovery.script_group import has_replaced_frozen_weights
 from disttrain_runtime.recovery.snapshot.records import CheckedState
@@ -120,8 +119,7 @@ def _create_repeat_check(runtime: RankRuntime, group: Group, call: TrainingCall,
         memory = StepHistory(Path(get_pod_memory(runtime).history_path), MEMORY_ROWS)
     if call.compares_steps and config.job_dir is not None:
         job_dir = Path(str(config.job_dir).removesuffix(config.run.stage))
-        name = Path(paths.LOGS, paths.SAVE_RECORDS, f"steps-rank-{group.rank}")
-        volume = BackgroundHistory(job_dir, name, VOLUME_ROWS)
+        volume = VolumeHistory(job_dir, group.rank, VOLUME_ROWS)
     # A later job may run another version of the script.
     scope = f"{config.identity.job_uid} {group.rank}/{group.world_size}"
     return RepeatCheck(runtime.checks, memory, volume, attempt, scope)
@@ -327,7 +325,7 @@ class TrainingSession:
 
     def _wait_for_writes(self) -> None:
         with suppress(Exception):
-            self._checkpoints.wait()
+            self._checkpoints.wait_unless_hanging()
 
     def _list_replicated(self) -> Sequence[Tensor]:
         return [] if self._call.is_sharded else self._points.client.list_weights()

@@ -124,6 +124,12 @@ def _write_all(fd: int, chunk: memoryview) -> None:
         chunk = chunk[os.write(fd, chunk[:CHUNK]) :]
 
 
+def ensure_directory(path: Path) -> None:
+    """Create a directory with its parents unless it exists. On a frozen file system, `mkdir` blocks even if it does."""
+    if not path.is_dir():
+        path.mkdir(parents=True, exist_ok=True)
+
+
 def create_parents(path: Path, root: Path) -> None:
     """Create the directories between `root` and a file, but never `root`, which is missing if its volume is gone."""
     for parent in reversed(path.relative_to(root).parents[:-1]):

@@ -120,6 +120,27 @@ def read_wait_channel(pid: int) -> str:
         return ""
 
 
+def list_blocked_threads(pid: int) -> list[Path]:
+    """Return the /proc directories of a process's threads in uninterruptible sleep, or none if it no longer exists."""
+    threads = []
+    with suppress(OSError):
+        for task in Path(f"/proc/{pid}/task").iterdir():
+            with suppress(OSError, IndexError):  # The thread has exited.
+                if read_stat_fields(task / "stat")[_STATE] == "D":
+                    threads.append(task)
+    return threads
+
+
+def list_awaited_files(pid: int) -> list[Path]:
+    """Return the open files on which the blocked threads of a process have made a call such as `write` or `fsync`."""
+    files = []
+    for task in list_blocked_threads(pid):
+        with suppress(OSError, IndexError, ValueError):  # The first argument need not be a descriptor.
+            descriptor = int((task / "syscall").read_text().split()[1], 16)
+            files.append((task / "fd" / str(descriptor)).readlink())
+    return files
+
+
 def has_signal_handler(pid: int, number: int) -> bool:
     """Return whether a process exists and catches a signal."""
     return _is_in_signal_mask(pid, number, "SigCgt:")

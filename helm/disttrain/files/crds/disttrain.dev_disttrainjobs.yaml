@@ -1947,8 +1947,8 @@ spec:
                   type: object
                   properties:
                     type:
-                      description: 'What it is about: Learning, Stuck, Files, Image, Restart, Restore, Checkpoint, Snapshot,
-                        RemoteCopy, Node, Preflight, Straggler, Standby or Queue.'
+                      description: 'What it is about: Learning, Volume, Stuck, Files, Image, Restart, Restore, Checkpoint,
+                        Snapshot, RemoteCopy, Node, Preflight, Straggler, Standby or Queue.'
                       maxLength: 316
                       type: string
                     reason:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -17,39 +16,17 @@ pytest.importorskip("torch")
 
 from disttrain_contract.env import CheckpointConfig
 from support.harness.gloo_ranks import DEADLINE, Ranks, StepGate, wait_for_checkpoint
+from support.harness.hanging_disk import HangingDisk
 from support.scenarios.jobs import list_restores
 from support.scenarios.recovery import VOLUME_TASK
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
-class HangingDisk:
-    """An ext4 file system in a file. While it is frozen, writes block in state D, as with an unreachable server."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        image = path.with_suffix(".img")
-        image.touch()
-        os.truncate(image, 16 << 20)
-        path.mkdir()
-        for command in (["mkfs.ext4", "-q", "-F", str(image)], ["mount", "-o", "loop", str(image), str(path)]):
-            result = subprocess.run(command, capture_output=True, text=True, check=False)
-            if result.returncode:
-                pytest.skip(f"a file system of its own needs more rights: {result.stderr.strip()}")
-
-    def freeze(self) -> None:
-        subprocess.run(["fsfreeze", "--freeze", str(self.path)], check=True)
-
-    def thaw(self) -> None:
-        subprocess.run(["fsfreeze", "--unfreeze", str(self.path)], check=False, capture_output=True)
-
-
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[HangingDisk]:
-    result = HangingDisk(tmp_path / "disk")
-    yield result
-    result.thaw()  # Otherwise blocked processes would outlive the test.
-    subprocess.run(["umount", "--lazy", str(result.path)], check=True)
+    with HangingDisk(tmp_path / "disk") as result:
+        yield result
 
 
 def states(pid: int | None) -> set[str]:
@@ -101,17 +78,14 @@ def test_saving_resumes_after_volume_hung(tmp_path: Path, disk: HangingDisk) -> 
     assert list(ranks.reports.training_metrics) == list(range(1, 25))
 
 
-@pytest.mark.more
 def test_recovery_does_not_wait_for_hanging_volume(tmp_path: Path, disk: HangingDisk) -> None:
     """The next rank 0 trains while its claim is blocked, and then dies only when the volume returns."""
     second = StepGate(tmp_path, step=9)
     with freeze_during_training(tmp_path, disk, 9) as ranks:
         with second:
-            disk.thaw()  # The ranks cannot exit while the records of their losses wait for the disk.
             ranks.kill(1)
             ranks.processes[0].kill()
             ranks.processes[0].join()
-            disk.freeze()
         second.remove()
         ranks.restart(incarnation=2)
         with (gate := StepGate(tmp_path, step=7)):

@@ -10,7 +10,7 @@ import pytest
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Instrumentation, RecoveryMode, RecoveryReport, Restore
-from disttrain_operator.core.actions import DeletePod
+from disttrain_operator.core.actions import Assign, DeletePod
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import ClaimSpec, Pod, Rule, RuleAction, SnapshotUse
 from support.snapshots import (
@@ -169,6 +169,36 @@ def test_transfer_with_progress_extends_timeout() -> None:
     assert job.status.incarnation == 2
     job.plan(1161, *pods)
     assert_fallback(job, "the state was not restored")
+
+
+def test_no_timeout_while_volume_hangs() -> None:
+    job = start_restoring(claim=ClaimSpec(name="results"))
+    job.plan(9000, training(0, 2, is_volume_hanging=True, transfer_seconds=8990), replacement(1))
+    (warning,) = job.status.warnings
+    assert warning.reason == "VolumeNotResponding" and "claim results" in warning.message
+    assert "in pod mnist-0." in warning.message
+    job.plan(9001, training(0, 2, transfer_seconds=8990), replacement(1))
+    assert (job.status.incarnation, job.status.warnings) == (2, ())
+
+
+@pytest.mark.parametrize("kind", [FailureClass.NETWORK, FailureClass.HANG, FailureClass.SIGNAL, FailureClass.CODE])
+def test_timeouts_of_peers_are_free_while_volume_hangs(kind: FailureClass) -> None:
+    job = start_restoring(max_failures=1)
+    before = job.status
+    for number in range(2, 12):
+        timed_out = crashed(1, number, failed("timed out", kind, 134, rank=1, ago=2.0))
+        job.plan(100 * number, training(0, number, is_volume_hanging=True), timed_out)
+        status = job.status
+        assert (status.incarnation, status.snapshot_use, status.replacing) == (number + 1, SnapshotUse.EXPECTED, ())
+        assert (status.charges, status.node_failures) == (before.charges, before.node_failures)
+
+
+@pytest.mark.parametrize("has_old_ranks", [True, False])
+def test_group_waits_for_ranks_that_the_volume_blocks(has_old_ranks: bool) -> None:
+    job = fail_rank_one()
+    state = (1, AgentState.RUNNING) if has_old_ranks else (2, AgentState.IDLE)
+    actions = job.plan(21, training(0, *state, is_volume_hanging=True), idle(1, 2)).actions
+    assert [a.assignment.membership is None for a in actions if isinstance(a, Assign)] == [has_old_ranks] * 2
 
 
 def test_downloads_of_one_pod_after_another_extend_timeout() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -244,6 +245,19 @@ def test_unkillable_rank_makes_pod_exit() -> None:
     assert pod.send(Tick(), after=ABANDON_SECONDS) == (KillRanks(),)
     assert pod.send(Tick(), after=UNKILLABLE_SECONDS - 1) == ()
     assert pod.send(Tick(), after=1) == (ExitAgent(1),)
+
+
+@pytest.mark.parametrize("is_terminating", [False, True])
+def test_pod_waits_for_rank_only_while_volume_blocks(is_terminating: bool) -> None:
+    pod = running()
+    for event in (RankFailed(0, failure()), RankExited(1, None), assign(2)):
+        pod.send(event)
+    assert pod.send(Tick(is_volume_blocking=True), after=ABANDON_SECONDS) == (KillRanks(),)
+    for _ in range(1000):
+        assert pod.send(Tick(is_volume_blocking=True), after=UNKILLABLE_SECONDS) == ()
+    if is_terminating:
+        pod.send(SigtermReceived())
+    assert pod.send(Tick(is_volume_blocking=is_terminating), after=UNKILLABLE_SECONDS) == (ExitAgent(1),)
 
 
 def test_new_standby_stops_ranks() -> None:

@@ -31,6 +31,7 @@ from disttrain_runtime.agent.termination import build_failed_report
 from disttrain_runtime.agent.working_directory import find_working_directory
 from disttrain_runtime.checkpoint.fence import file_lock
 from disttrain_runtime.run_record import RunRecord, build_record, describe_ways_forward
+from disttrain_runtime.system.durable import ensure_directory
 
 logger = logging.getLogger(__name__)
 
@@ -181,7 +182,7 @@ def _identify_run(worker: WorkerEnv, environment: Mapping[str, str]) -> RunRecor
 
 @contextmanager
 def _lock(directory: Path) -> Iterator[None]:
-    directory.mkdir(parents=True, exist_ok=True)
+    ensure_directory(directory)
     with ExitStack() as stack:
         while True:
             try:

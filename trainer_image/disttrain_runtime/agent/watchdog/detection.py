@@ -48,6 +48,8 @@ WARMUP_SECONDS, WARMUP_FACTOR = 30.0, 10.0
 FIRST_STEP_SECONDS = 300.0
 """The limit for the first step, which compiles and opens connections."""
 
+PROBE_FRACTION = 0.5
+"""The fraction of the limit at which the volume is probed."""
 EARLY_DUMP_FRACTION = 0.6
 """The fraction of the limit at which the stacks are dumped if all local ranks are waiting.
 
@@ -107,6 +109,8 @@ class RankSample:
     """See `procfs.read_io_bytes`. It is measured only if `uses_storage`."""
     has_traffic: bool = False
     """One of its connections has just completed another piece of a transfer."""
+    is_volume_blocking: bool = False
+    """See `VolumeMonitor.may_be_blocking`."""
     paused: bool = False
     """The agent is not reading its output, so it may be blocked on a write."""
     output_bytes: int = 0
@@ -122,6 +126,8 @@ class StallTimer:
     sample: RankSample
     stalled_seconds: float = 0.0
     """The time for which it could have made progress but did not."""
+    volume_seconds: float = 0.0
+    """The part of the stall that the volume may have caused, which counts toward no limit."""
     cpu_before: float = 0.0
     """Its CPU time when the stall began."""
     paused_seconds: float = 0.0
@@ -166,6 +172,7 @@ def update_timer(before: StallTimer | None, sample: RankSample, elapsed: float) 
         cpu_when_active=sample.cpu_seconds if is_active else before.cpu_when_active,
         sample=sample,
         stalled_seconds=before.stalled_seconds + counted,
+        volume_seconds=before.volume_seconds + (counted if sample.is_volume_blocking and sample.state != "T" else 0.0),
         paused_seconds=paused_seconds,
     )
 
@@ -207,6 +214,7 @@ def waits_for_gpu_collective(heartbeat: HeartbeatRecord | None) -> bool:
 
 def detect_stall(policy: HangPolicy, timer: StallTimer, fraction: float = 1.0) -> Stall | None:
     """Return the stall of a rank that has made no progress within `fraction` of its limit, or else None."""
+    timer = replace(timer, stalled_seconds=timer.stalled_seconds - timer.volume_seconds)
     connect_limit = compute_connect_limit(policy, timer.sample.heartbeat)
     if timer.sample.state != "T" and timer.stalled_seconds < fraction * connect_limit:
         return None

@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from disttrain_contract.messages import Failure
 from disttrain_contract.stall import Stall, blame_key
 from disttrain_runtime.agent.rank_process import RankProcess
+from disttrain_runtime.agent.volume_monitor import VolumeMonitor
 from disttrain_runtime.agent.watchdog import detection, report, scripts, stacks, traffic
 from disttrain_runtime.agent.watchdog.detection import POLL_SECONDS, HangPolicy, RankSample, StallTimer
 from disttrain_runtime.system import procfs, sockets
@@ -43,8 +44,14 @@ class Watchdog:
     """Detects hung ranks. Runs on the event loop. `ranks` returns the ranks that should be making progress."""
 
     def __init__(
-        self, policy: HangPolicy, ranks: Callable[[], Iterable[RankProcess]], callbacks: WatchdogCallbacks
+        self,
+        policy: HangPolicy,
+        ranks: Callable[[], Iterable[RankProcess]],
+        callbacks: WatchdogCallbacks,
+        volume: VolumeMonitor | None = None,
     ) -> None:
+        self._volume = volume
+        self._is_near_limit = False
         self._policy = policy
         self._ranks = ranks
         self._callbacks = callbacks
@@ -113,6 +120,7 @@ class Watchdog:
         for rank in ranks.values():
             rank.watch_for_kill(self._callbacks.on_killed)
         self._update_timers(ranks, elapsed)
+        self._probe_before_limit()
         candidates = {pid: detection.detect_stall(self._policy, timer) for pid, timer in self._timers.items()}
         stalls = {pid: stall for pid, stall in candidates.items() if stall is not None}
         hung = {
@@ -131,6 +139,13 @@ class Watchdog:
         find_stall = self._find_script_stall if self._script_timers else self._find_pod_stall
         self._publish(find_stall(ranks, stalls), self._are_all_waiting())
 
+    def _probe_before_limit(self) -> None:
+        """Ask whether the volume responds, because the limit of a step may end before the next periodic probe."""
+        stalls = (detection.detect_stall(self._policy, t, detection.PROBE_FRACTION) for t in self._timers.values())
+        was_near_limit, self._is_near_limit = self._is_near_limit, any(stalls)
+        if self._volume is not None and self._is_near_limit and not was_near_limit:
+            self._volume.request_probe()
+
     def _update_timers(self, ranks: Mapping[int, RankProcess], elapsed: float) -> None:
         work = {}
         is_due = self._sampled_at - self._measured_at >= TREE_CPU_SECONDS
@@ -139,6 +154,8 @@ class Watchdog:
             self._measured_at = self._sampled_at
         samples = {pid: _read_sample(rank, work.get(pid)) for pid, rank in ranks.items()}
         samples |= {pid: replace(samples[pid], has_traffic=True) for pid in self._measure_traffic(samples)}
+        if self._volume is not None and self._volume.may_be_blocking():
+            samples = {pid: replace(sample, is_volume_blocking=True) for pid, sample in samples.items()}
         self._count_transfer(samples, elapsed)
         if any(_has_stepped(self._timers.get(pid), sample) for pid, sample in samples.items()):
             self.stepped_at = self._sampled_at

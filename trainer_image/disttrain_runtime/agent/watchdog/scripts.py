@@ -38,6 +38,8 @@ class ScriptTimer:
     """The time since its last step."""
     still_seconds: float = 0.0
     """The time since its last step or the last movement of its stack."""
+    volume_seconds: float = 0.0
+    """The part of `still_seconds` that the volume may have caused."""
     idle_seconds: float = 0.0
     """The time since its last step, computation, output or wait for a disk."""
     cpu_before: float | None = None
@@ -57,22 +59,27 @@ def update_timer(before: ScriptTimer | None, sample: RankSample, elapsed: float)
     if before is None:
         return ScriptTimer(sample=sample)
     last = before.sample
-    longest_pause = max(before.longest_pause, before.still_seconds if before.has_stepped else 0.0)
+    longest_pause = max(
+        before.longest_pause, before.still_seconds - before.volume_seconds if before.has_stepped else 0.0
+    )
     if sample.heartbeat != last.heartbeat or has_moved_data(last, sample):
         return ScriptTimer(sample=sample, longest_pause=longest_pause)
     starved = max(0.0, sample.starved_seconds - last.starved_seconds)
     is_excused = sample.paused or sample.state == "t"  # State t means a debugger.
     counted = 0.0 if is_excused else max(0.0, min(elapsed, MAX_GAP_SECONDS) - starved)
+    in_collective = sample.heartbeat is not None and sample.heartbeat.in_collective
+    blocked = counted if sample.is_volume_blocking else 0.0
     timer = replace(
         before,
+        volume_seconds=before.volume_seconds + blocked,
         sample=sample,
         stalled_seconds=before.stalled_seconds + min(elapsed, MAX_GAP_SECONDS),
         still_seconds=before.still_seconds + counted,
-        idle_seconds=before.idle_seconds + counted,
+        idle_seconds=before.idle_seconds + counted - (0.0 if in_collective else blocked),
         cpu_before=sample.tree_cpu_seconds if before.cpu_before is None else before.cpu_before,
     )
     if _has_moved(last.heartbeat, sample.heartbeat):
-        timer = replace(timer, still_seconds=0.0, longest_pause=longest_pause)
+        timer = replace(timer, still_seconds=0.0, volume_seconds=0.0, longest_pause=longest_pause)
     if _is_active(before, sample):
         timer = replace(timer, idle_seconds=0.0, cpu_before=sample.tree_cpu_seconds)
     return timer
@@ -96,7 +103,7 @@ def detect_stall(policy: HangPolicy, timer: ScriptTimer) -> Stall | None:
         step=heartbeat.step if heartbeat is not None else 0,
         phase=Phase.BETWEEN_STEPS if timer.has_stepped else Phase.STARTING,
         seconds=timer.stalled_seconds,
-        busy=is_working and timer.still_seconds < BUSY_FACTOR * limit,
+        busy=is_working and timer.still_seconds - timer.volume_seconds < BUSY_FACTOR * limit,
         observed=True,
         in_collective=in_collective,
     )

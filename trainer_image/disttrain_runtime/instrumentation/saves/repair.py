@@ -30,6 +30,7 @@ from disttrain_runtime.rank import spare
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.system.patching import replace_in_modules
+from disttrain_runtime.system.volume_state import run_or_defer
 
 _OTHER_CAUSE = re.compile(
     r"gloo|nccl|connection|out of memory|DistNetworkError|DistStoreError|Interrupt", re.IGNORECASE
@@ -56,7 +57,7 @@ def settle(*, has_started_over: bool) -> None:
     """Record that the script trains, so that the last saves stay as they are."""
     for guard in _guards:
         with suppress(OSError):
-            _get_note(guard.save.name, "settled").touch()
+            run_or_defer(_get_note(guard.save.name, "settled").touch)
             for path, backup in _list_backups(guard.save).items() if has_started_over else ():
                 backups.put_back(backup, backups.locate(backups.get_archive("replaced", guard.save.group), path))
 
@@ -93,7 +94,8 @@ def _check_read(path: str) -> None:
 def _inspect(last: Save, earlier: list[Save]) -> LoadGuard:
     # Without common records, the pods could resume from different steps.
     is_shared = env.JOB_DIR in os.environ or os.environ.get("GROUP_WORLD_SIZE", "1") == "1"
-    if not _get_note(last.name, "settled").exists() and (is_shared or _is_undone(last)):
+    is_open = not _get_note(last.name, "settled").exists() and (is_shared or _is_undone(last))
+    if is_open and _may_need_repair(last, earlier):
         with suppress(OSError), _get_note(last.name, "lock").open("a") as lock:
             with suppress(OSError):  # Some file systems have no locks.
                 fcntl.lockf(lock, fcntl.LOCK_EX)
@@ -102,6 +104,14 @@ def _inspect(last: Save, earlier: list[Save]) -> LoadGuard:
     if env.has_private_job_dir(os.environ):
         guard.assume_reads_of_other_pods([*earlier, last])
     return guard
+
+
+def _may_need_repair(save: Save, earlier: Sequence[Save]) -> bool:
+    """Only read, so that an intact save does not make a recovery wait for a frozen volume."""
+    if journal.find_incomplete_folder(save, earlier) or journal.find_damage(save, earlier, read_version):
+        return True
+    # The lock is checked last. A rank whose repair has hidden the damage has created it before.
+    return any(_get_note(save.name, note).exists() for note in ("undo", f"unusable-{records.get_job_uid()}", "lock"))
 
 
 def _undo_what_is_needed(save: Save, earlier: Sequence[Save]) -> None:

@@ -11,10 +11,12 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from pathlib import Path
 
 from disttrain_contract import env, paths
 from disttrain_runtime.instrumentation import records
+from disttrain_runtime.system.volume_state import run_or_defer
 
 FEATURE = "repeating the script's set-up"
 
@@ -90,10 +92,10 @@ class ProgramStart:
     def save_draft(self) -> None:
         """Write the record during the first set-up, which may be killed after it has created a folder."""
         self.record.job_uid = records.get_job_uid()
+        write = partial(records.replace_record, self._path, json.dumps(asdict(self.record)))
         with suppress(OSError):
-            self._path.parent.mkdir(parents=True, exist_ok=True)
-            self._path.with_suffix(".tmp").write_text(json.dumps(asdict(self.record)))
-            self._path.with_suffix(".tmp").replace(self._path)
+            # Training must not begin with a seed that the next start would lack.
+            run_or_defer(write) if self.is_repeated else write()
 
     @property
     def _path(self) -> Path:

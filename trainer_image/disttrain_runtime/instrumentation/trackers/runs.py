@@ -13,6 +13,7 @@ import sys
 import threading
 from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from pathlib import Path
 
 from disttrain_contract import env
@@ -20,6 +21,7 @@ from disttrain_runtime.instrumentation import records
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.rank.spare import wait_for_promotion
+from disttrain_runtime.system.volume_state import run_or_defer
 
 FEATURE = "continuation of tracker runs"
 
@@ -66,6 +68,7 @@ class RunHistory:
         self._used: set[int] = set()
         self._position = 0
         self._updates = 0
+        self._unwritten: list[TrackerRun] | None = None
 
     @guarded(FEATURE)
     def find_run(self, name: object) -> str | None:
@@ -101,10 +104,14 @@ class RunHistory:
             self._used.add(index)
             self._position = index + 1
             self._updates = _count_updates()
-            path = self._get_path()
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.with_suffix(".tmp").write_text(json.dumps([asdict(run) for run in runs]))
-            path.with_suffix(".tmp").replace(path)
+            self._unwritten = runs
+            run_or_defer(partial(self._write_runs, self._get_path(), runs))
+
+    @guarded(FEATURE)
+    def _write_runs(self, path: Path, runs: list[TrackerRun]) -> None:
+        records.replace_record(path, json.dumps([asdict(run) for run in runs]))
+        if self._unwritten is runs:
+            self._unwritten = None
 
     @guarded(FEATURE)
     def has_earlier_run(self) -> bool:
@@ -116,6 +123,8 @@ class RunHistory:
         return [index for index, run in enumerate(runs) if run.incarnation < incarnation and index not in self._used]
 
     def _read_runs(self) -> list[TrackerRun]:
+        if (runs := self._unwritten) is not None:
+            return list(runs)
         try:
             return [TrackerRun(**fields) for fields in json.loads(self._get_path().read_text())]
         except (FileNotFoundError, ValueError):

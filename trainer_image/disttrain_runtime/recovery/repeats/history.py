@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import os
 import struct
-import threading
-from collections import deque
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -17,8 +15,10 @@ from pathlib import Path
 import xxhash
 from typing_extensions import override
 
+from disttrain_contract import env
 from disttrain_contract.losses import Precision, Sample, StepOutcome
-from disttrain_runtime.system.durable import create_parents
+from disttrain_runtime.checkpoint.step_rows import get_history_path, send_row
+from disttrain_runtime.system.volume_state import run_or_defer
 
 _ROW_BYTES = 1536
 _CHECKSUM_BYTES = 8
@@ -43,17 +43,23 @@ class StepHistory:
     def write(self, attempt: str, outcome: StepOutcome) -> None:
         """Store one step."""
         body = _encode_outcome(outcome).ljust(_ROW_BYTES - _CHECKSUM_BYTES, b"\0")
+        self._write_row(_compute_checksum(attempt, outcome.step, body) + body, self._find_offset(outcome.step))
+
+    def _write_row(self, row: bytes, offset: int) -> None:
         with suppress(OSError):
             fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666)
             try:
-                os.pwrite(fd, _compute_checksum(attempt, outcome.step, body) + body, self._find_offset(outcome.step))
+                os.pwrite(fd, row, offset)
             finally:
                 os.close(fd)
+
+    def _read_rows(self) -> bytes:
+        return self._path.read_bytes()
 
     def read(self, attempt: str, after_step: int) -> list[StepOutcome]:
         """Return the steps that an attempt has made after this one."""
         try:
-            data = self._path.read_bytes()
+            data = self._read_rows()
         except OSError:
             return []
         outcomes = []
@@ -72,35 +78,26 @@ class StepHistory:
             os.truncate(self._path, 0)
 
 
-class BackgroundHistory(StepHistory):
-    """A history on a volume, for which no step may wait."""
+class VolumeHistory(StepHistory):
+    """A rank's history on the volume, for which neither a step nor a recovery may wait. The agent writes it."""
 
-    def __init__(self, job_dir: Path, name: Path, num_rows: int) -> None:
-        super().__init__(job_dir / name, num_rows)
-        self._job_dir = job_dir
-        self._queue: deque[tuple[str, StepOutcome]] = deque(maxlen=num_rows)
-        self._lock = threading.Lock()
-        self._is_writing = False
+    def __init__(self, job_dir: Path, rank: int, num_rows: int) -> None:
+        super().__init__(get_history_path(job_dir, rank), num_rows)
+        self._rank = rank
 
     @override
-    def write(self, attempt: str, outcome: StepOutcome) -> None:
-        """Store one step soon."""
-        with self._lock:
-            self._queue.append((attempt, outcome))
-            if not self._is_writing:
-                self._is_writing = True
-                threading.Thread(target=self._write_queue, name="step-history", daemon=True).start()
+    def _write_row(self, row: bytes, offset: int) -> None:
+        send_row(os.environ.get(env.STEP_ROW_PIPE, ""), self._rank, offset, row)
 
-    def _write_queue(self) -> None:
-        with suppress(OSError):
-            create_parents(self._path, self._job_dir)
-        while True:
-            with self._lock:
-                self._is_writing = bool(self._queue)
-                if not self._is_writing:
-                    return
-                row = self._queue.popleft()
-            super().write(*row)
+    @override
+    def _read_rows(self) -> bytes:
+        found: list[bytes] = []
+        run_or_defer(lambda: found.append(self._path.read_bytes()))
+        return b"".join(found)
+
+    @override
+    def clear(self) -> None:
+        self._write_row(b"", 0)
 
 
 def _encode_outcome(outcome: StepOutcome) -> bytes:

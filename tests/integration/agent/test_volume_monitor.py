@@ -1,0 +1,48 @@
+"""Tests a real agent on a frozen volume."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import AgentState
+from tests.support.harness.agent_process import AgentProcess, make_assignment, members, python, until
+from tests.support.harness.agent_server import Rig
+from tests.support.harness.hanging_disk import HangingDisk
+
+UID = "uid-of-a"
+WRITING_RANK = """
+import itertools, os, pathlib, time
+from disttrain_runtime.rank.heartbeat import Heartbeat, Phase
+heartbeat = Heartbeat.from_env(os.environ)
+for step in itertools.count():
+    heartbeat.enter(Phase.LOADING, step)
+    heartbeat.enter(Phase.FORWARD)
+    pathlib.Path(os.environ["DISTTRAIN_JOB_DIR"], "step").write_text(str(step))
+    print("step", step)
+    time.sleep(3600 if pathlib.Path(os.environ["FOLDER"], "hang").exists() else 0.02)
+"""
+
+
+@pytest.mark.more
+@pytest.mark.timeout(180)
+async def test_wait_for_volume_is_no_hang(
+    tmp_path: Path, connected_agent: Callable[..., AgentProcess], rig: Rig
+) -> None:
+    """The limit of a step is shorter than the interval of the probes."""
+    with HangingDisk(tmp_path / "volume") as disk:
+        agent = connected_agent(python(WRITING_RANK)).start()
+        await rig.until(lambda: rig.hub.assign(UID, replace(make_assignment(1), membership=members(1, workers=2))))
+        await until(lambda: "step 30" in agent.output, seconds=90)
+        with disk.frozen():
+            await until(lambda: rig.hub.report_of(UID).report.is_volume_hanging, seconds=60)
+        await until(lambda: not rig.hub.report_of(UID).report.is_volume_hanging)
+        report = rig.hub.report_of(UID).report
+        assert report.state is AgentState.RUNNING and report.transfer_seconds > 0
+        (tmp_path / "hang").touch()
+        await until(lambda: rig.hub.report_of(UID).report.failure, seconds=90)
+        assert rig.hub.report_of(UID).report.failure.failure_class is FailureClass.HANG

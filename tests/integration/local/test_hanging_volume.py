@@ -1,0 +1,85 @@
+"""Tests whole jobs that fail while their volume is frozen."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from disttrain.local.directory import STATE
+from disttrain_runtime.agent.state_machine import ABANDON_SECONDS, UNKILLABLE_SECONDS
+from disttrain_runtime.system.procfs import list_blocked_threads
+from support.cases import more
+from support.harness.hanging_disk import HangingDisk
+from support.harness.local_run import LocalRun, Raw, assert_restored, find_warning, reference_digests, with_fault
+
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(600)]
+
+NO_PERIODIC_SAVE = {"everySteps": 1000}
+"""A save that began just before the warning would make the restart wait."""
+
+
+@pytest.fixture
+def disk(tmp_path: Path) -> Iterator[HangingDisk]:
+    """Mount the job's directory. The status stays outside it, as in a cluster."""
+    with HangingDisk(tmp_path / "job") as result:
+        (tmp_path / "state").mkdir()
+        (result.path / STATE).symlink_to(tmp_path / "state")
+        yield result
+
+
+def assert_only_restart(job: Raw, step: int) -> None:
+    status = job["status"]
+    last = status["recovery"]["last"]
+    assert (status["state"], last["source"], last["restoredStep"]) == ("Succeeded", "memory", step), status
+    assert last["incarnation"] == 1 and not last.get("fallback") and not find_warning(job, "Volume")
+
+
+@pytest.mark.parametrize(
+    ("script", "step"), [("ddp_loop.py", 12), *more(("hf_trainer.py", 4), ("lightning_fit.py", 4))]
+)
+def test_script_recovers_while_volume_is_frozen(tmp_path: Path, disk: HangingDisk, script: str, step: int) -> None:
+    """The loop has saved a file of its own by then. The save of a framework would be committed in the background."""
+    arguments = ("--devices", "2") if "lightning" in script else ()
+    command = with_fault("kill", 1, step + 4, script, *arguments, "--output-dir", str(tmp_path / "out"))
+    gate = tmp_path / "gate"
+    with LocalRun(
+        tmp_path, command, env={"FAULT_GATE": str(gate)}, snapshot_steps=4, workers=1, processesPerWorker=2,
+        checkpoint=NO_PERIODIC_SAVE, recovery={"resumeLoops": script == "ddp_loop.py"},
+    ) as run:  # fmt: skip
+        run.wait_for_log("fault: kill")
+        with disk.frozen():
+            assert run.wait_until(lambda: run.warning("Volume"))["reason"] == "VolumeNotResponding"
+            gate.touch()
+            run.wait_until(lambda: run.status.get("recovery", {}).get("checks", {}).get("repeatedSteps"), 70)
+        job = run.wait()
+    assert_only_restart(job, step)
+    # Only in the loop does rank 0 complete the last step without its peer.
+    assert_restored(job, repeated_steps=4 if script == "ddp_loop.py" else 3)
+    assert run.digests == reference_digests(script, *arguments)
+
+
+@pytest.mark.more
+def test_pods_keep_snapshot_while_script_is_blocked(tmp_path: Path, disk: HangingDisk) -> None:
+    """Rank 0 cannot be killed in its save after step 20."""
+    gate = tmp_path / "gate"
+    with LocalRun(
+        tmp_path, with_fault("pause", 1, 18, "ddp_loop.py"), env={"FAULT_GATE": str(gate)}, snapshot_steps=8,
+        workers=2, checkpoint=NO_PERIODIC_SAVE, recovery={"resumeLoops": True},
+    ) as run:  # fmt: skip
+        run.wait_for_log("fault: pause")
+        agents = [run.find_agent(0), run.find_agent(1)]
+        with disk.frozen():
+            gate.touch()
+            run.wait_until(lambda: list_blocked_threads(run.find_rank(0)) and run.warning("Volume"))
+            run.kill_rank(1)
+            run.wait_until(lambda: "The restart waits" in run.warning("Volume").get("message", ""))
+            time.sleep(ABANDON_SECONDS + UNKILLABLE_SECONDS + 5)
+            assert [run.find_agent(0), run.find_agent(1)] == agents and "exiting" not in run.log
+        job = run.wait()
+    assert_only_restart(job, 16)
+    assert_restored(job, repeated_steps=4)
+    assert "NodeAvoided" not in [event["reason"] for event in run.events]
+    assert run.digests == reference_digests("ddp_loop.py")
