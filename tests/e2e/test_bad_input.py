@@ -102,3 +102,10 @@ def test_same_name_in_two_namespaces(cluster: Cluster, other_cluster: Cluster) -
 def claim(name: str, mode: str) -> dict:
     spec = {"accessModes": [mode], "resources": {"requests": {"storage": "64Mi"}}}
     return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": spec}
+
+
+@pytest.mark.more
+def test_from_memory_cannot_be_changed(cluster: Cluster) -> None:
+    cluster.apply(job("plain", command=["python", "train.py"], suspend=True))
+    changed = job("plain", command=["python", "train.py"], suspend=True, recovery={"fromMemory": False})
+    assert "fromMemory" in cluster.refused(changed)

@@ -13,16 +13,12 @@ from dev.access import environment, image
 from dev.cluster.node import ctr
 from dev.cluster.paths import Paths
 from disttrain.sdk.log_lines import find_errors, parse
-from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, Job, Wire, job, python
+from support.harness.cluster import CODE_VOLUME, SLOW_HANG_DETECTION, Cluster, Job, job, python, run_torchrun
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 
 SUPPORT = Path(__file__).parents[1] / "support"
 VOLUME = {"volume": {"size": "256Mi"}}
-CODE_VOLUME = {
-    "volumes": [{"name": "code", "configMap": {"name": "code"}}],
-    "volumeMounts": [{"name": "code", "mountPath": "/code"}],
-}
 OUT = ["--output-dir", "$(DISTTRAIN_JOB_DIR)/out"]
 WHEEL = """
 import sys, zipfile
@@ -61,9 +57,6 @@ def submit(cluster: Cluster, name: str, target: str, **spec: Any) -> Job:
     """Apply a job that has the test scripts in /code."""
     files = {path.name: path.read_text() for path in (SUPPORT / "scripts").glob("*.py")}
     files |= {"make_wheel.py": WHEEL, "small_task.py": TASK, "use_extra.py": "import extra; extra.main()"}
-    before, activation, after = files["lightning_fit.py"].partition("nn.ReLU(), ")
-    assert activation, "the model has changed"
-    files["lightning_fit.py"] = f"{before}{activation}nn.Dropout(0.2), {after}"  # The Trainer's GPT-2 has dropout too.
     if cluster.kubectl("get", "configmap", "code", check=False).returncode:
         cluster.apply({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "code"}, "data": files})
     cluster.apply(job(name, image=find_image(target), **CODE_VOLUME, **spec))
@@ -77,76 +70,9 @@ def wait_for_single_failure(train: Job, reason: str) -> str:
     return failed["message"]
 
 
-def run_torchrun(cluster: Cluster, target: str, *command: str, path: str = "") -> str:
-    """Return the digest of an undisturbed run with two ranks in a plain pod."""
-    security = {"runAsNonRoot": True, "runAsUser": 1000, "seccompProfile": {"type": "RuntimeDefault"}}
-    container: Wire = {
-        "name": "torchrun",
-        "image": find_image(target),
-        "command": [f"{path}torchrun", "--nproc-per-node=2", *command, "--output-dir=/tmp/out"],
-        "env": [{"name": "USER", "value": "user"}, {"name": "HOME", "value": "/tmp"}],
-        "volumeMounts": [{"name": "code", "mountPath": "/code"}],
-        "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
-    }
-    volumes = [{"name": "code", "configMap": {"name": "code"}}]
-    spec = {"restartPolicy": "Never", "securityContext": security, "containers": [container], "volumes": volumes}
-    cluster.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "reference"}, "spec": spec})
-    cluster.until(
-        "torchrun ends", lambda: cluster.get("pod", "reference")["status"]["phase"] in ("Succeeded", "Failed"), 300
-    )
-    log = cluster.kubectl("logs", "reference").stdout
-    digests = set(re.findall(r"digest=(\w+)", log))
-    assert len(digests) == 1, log
-    return digests.pop()
-
-
 def read_digests(train: Job) -> set[str]:
     train.wait("Succeeded")
     return {digest for worker in (0, 1) for digest in re.findall(r"digest=(\w+)", train.wait_logs(worker, "digest="))}
-
-
-def wait_for_recovery(train: Job, count: int) -> Wire:
-    """Wait until training has continued after this many failures, and return the last recovery."""
-
-    def check() -> Wire | None:
-        recovery = train.status.get("recovery", {})
-        assert train.condition("Failed").get("status") != "True", train.condition("Failed")
-        return recovery["last"] if recovery.get("count", 0) >= count and "recoverSeconds" in recovery["last"] else None
-
-    return train.cluster.until(f"recovery {count}", check)
-
-
-@pytest.mark.more
-@pytest.mark.parametrize(
-    ("script", "job_options", "torchrun_options"),
-    [
-        pytest.param(["/code/hf_trainer.py", "--steps=80"], [], [], id="trainer"),
-        pytest.param(["/code/lightning_fit.py", "--epochs=8"], ["--num-nodes=2"], ["--devices=2"], id="lightning"),
-    ],
-)
-def test_unchanged_script_survives_lost_rank_pod_and_all_pods(cluster, script, job_options, torchrun_options):
-    train = submit(
-        cluster,
-        "train",
-        "stock",
-        command=["python", "/code/with_fault.py", "kill", "1", "13", *script, *job_options, *OUT],
-        workers=2,
-        env=[{"name": "STEP_SECONDS", "value": "0.25"}],
-        checkpoint=VOLUME | {"everySteps": 7},
-        recovery=SLOW_HANG_DETECTION | {"snapshotEverySteps": 11},
-    )
-    killed = wait_for_recovery(train, 1)
-    assert (killed["rank"], killed["source"], killed["restoredStep"]) == (1, "memory", 11)
-
-    cluster.kubectl("delete", "pod", "train-0", "--wait=false")
-    deleted = wait_for_recovery(train, 2)
-    assert (deleted["class"], deleted["lostSteps"]) == ("PodLost", 0)
-
-    cluster.kubectl("delete", "pod", "train-0", "train-1", "--force", "--grace-period=0")
-    lost = wait_for_recovery(train, 3)
-    assert lost["source"] != "memory" and lost["restoredStep"] >= 7
-
-    assert read_digests(train) == {run_torchrun(cluster, "stock", *script, *torchrun_options)}
 
 
 @pytest.mark.more
@@ -240,7 +166,9 @@ def test_oldest_versions_are_observed_and_restarted(cluster: Cluster, script: st
     assert status["recovery"]["count"] == 1 and status["progress"]["step"] == 40
     last = status["recovery"]["last"]
     assert script == "ddp_loop.py" or (last["method"], last["restoredStep"]) == ("Memory", 24)
-    assert digests == {run_torchrun(cluster, "stock-oldest", f"/code/{script}", path="/opt/conda/envs/train/bin/")}
+    assert digests == {
+        run_torchrun(cluster, find_image("stock-oldest"), f"/code/{script}", path="/opt/conda/envs/train/bin/")
+    }
 
 
 @pytest.mark.more

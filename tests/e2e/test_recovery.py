@@ -55,17 +55,6 @@ def test_pod_deletion(cluster: Cluster) -> None:
 
 
 @pytest.mark.more
-def test_rank_kill_keeps_pod(cluster: Cluster) -> None:
-    train = create_digits_job(cluster, "rankkill")
-    before = wait_for_pod_uids(train)
-    train.kill_rank(1, worker=1)
-    train.wait("Succeeded")
-    last = train.status["recovery"]["last"]
-    assert last["class"] == "Signal" and last["rank"] == 1 and "SIGKILL" in last["cause"]
-    assert train.status["attempts"] == 1 and train.uids() == before
-
-
-@pytest.mark.more
 @pytest.mark.disruptive
 def test_operator_restart_during_recovery(cluster: Cluster, system: Cluster) -> None:
     train = create_digits_job(cluster, "opkill")

@@ -6,6 +6,7 @@ import re
 
 import pytest
 
+from tests.support.cases import more
 from tests.support.gpu.jobs import build_gpu_environment
 from tests.support.harness.local_run import SCRIPTS, LocalRun, assert_restored, run_reference
 
@@ -32,9 +33,15 @@ def read_last_steps(log):
     return dict(re.findall(r"counts rank=(\d) (.*)", log))
 
 
-@pytest.mark.parametrize("loop", [pytest.param("trainer", marks=pytest.mark.quick), "lightning", "loop", "task"])
-@pytest.mark.parametrize("device", ["cpu", pytest.param("gpu", marks=pytest.mark.more)])
+@pytest.mark.parametrize(
+    ("device", "loop"),
+    [
+        pytest.param("cpu", "trainer", marks=pytest.mark.quick),
+        *more(("gpu", "trainer"), ("gpu", "lightning"), ("gpu", "loop"), ("gpu", "task")),
+    ],
+)
 def test_every_kind_of_state_is_restored(tmp_path, loop, device):
+    """`e2e/test_clients.py` has the same kinds of state on CPUs, for every client."""
     env = {} if device == "cpu" else build_gpu_environment()
     job, log = run_job(tmp_path / "faults", loop, {"FAULTS": str(tmp_path)} | env)
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import subprocess
 import time
@@ -52,6 +53,11 @@ SLOW_HANG_DETECTION = {"hangTimeoutSeconds": 30}
 Jobs of parallel tests can starve each other for longer than the default limit of 1.8 s, which would add a recovery. A
 real deadlock is still detected and still fails the test.
 """
+CODE_VOLUME = {
+    "volumes": [{"name": "code", "configMap": {"name": "code"}}],
+    "volumeMounts": [{"name": "code", "mountPath": "/code"}],
+}
+"""The fields of a spec that mount the ConfigMap `code` at /code."""
 DUMP_RANKS = """
 import os, time
 from pathlib import Path
@@ -356,6 +362,29 @@ def create_endless_job(cluster: Cluster, name: str, pod_spec: Wire | None = None
     }
     cluster.apply(code, job(name, entrypoint="paced.task:build", template={"spec": mounts | (pod_spec or {})}, **spec))
     return cluster.job(name)
+
+
+def run_torchrun(cluster: Cluster, image_name: str, *command: str, path: str = "") -> str:
+    """Return the digest of an undisturbed run with two ranks in a plain pod that has `CODE_VOLUME`."""
+    security = {"runAsNonRoot": True, "runAsUser": 1000, "seccompProfile": {"type": "RuntimeDefault"}}
+    container: Wire = {
+        "name": "torchrun",
+        "image": image_name,
+        "command": [f"{path}torchrun", "--nproc-per-node=2", *command, "--output-dir=/tmp/out"],
+        "env": [{"name": "USER", "value": "user"}, {"name": "HOME", "value": "/tmp"}],
+        "volumeMounts": [{"name": "code", "mountPath": "/code"}],
+        "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+    }
+    volumes = [{"name": "code", "configMap": {"name": "code"}}]
+    spec = {"restartPolicy": "Never", "securityContext": security, "containers": [container], "volumes": volumes}
+    cluster.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "reference"}, "spec": spec})
+    cluster.until(
+        "torchrun ends", lambda: cluster.get("pod", "reference")["status"]["phase"] in ("Succeeded", "Failed"), 300
+    )
+    log = cluster.kubectl("logs", "reference").stdout
+    digests = set(re.findall(r"digest=(\w+)", log))
+    assert len(digests) == 1, log
+    return digests.pop()
 
 
 def python(code: str) -> list[str]:

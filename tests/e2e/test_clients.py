@@ -1,0 +1,179 @@
+"""Tests each client of `TrainingSession` against a drain, a killed rank and the loss of all pods.
+
+One job for each entry of `JOBS` goes through all `EVENTS`. Its ranks wait for each fault at a fixed step, so the
+expected steps do not depend on the speed of the machine. This needs two nodes of the local cluster.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import pytest
+
+from dev.access import REPOSITORY, environment, image
+from dev.cluster.node import ctr
+from dev.cluster.paths import Paths
+from support.harness.cluster import CODE_VOLUME, PYTHON, SIGNAL_RANK, Cluster, Job, Wire, job, run_torchrun
+
+pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(1200)]
+
+STEPS = 48
+SNAPSHOT_STEPS = 7
+CHECKPOINT_STEPS = 32
+
+
+@dataclass(frozen=True)
+class Event:
+    """A fault, and the state of the job after the recovery.
+
+    Attributes:
+        inject: Causes the fault.
+        after_step: The step after which the ranks wait for it.
+        cause: The failure's class in the status.
+        source: Where the restored state comes from.
+        resumed_step: The restored step. None is the last step that the program has logged before it stopped.
+        repeated_steps: How many steps this recovery repeats and compares.
+        kept_pods: How many of the two pods remain.
+        verdict: The status and the reason of the condition RecoveryExact.
+    """
+
+    inject: Callable[[Job], None]
+    after_step: int
+    cause: str
+    source: str
+    resumed_step: int | None
+    repeated_steps: int
+    kept_pods: int
+    verdict: tuple[str, str]
+
+
+def list_members(train: Job) -> list[int]:
+    return train.status.get("members", [0, 1])
+
+
+def drain(train: Job) -> None:
+    train.drain(1)
+
+
+def kill_rank(train: Job) -> None:
+    train.cluster.kubectl("exec", f"train-{list_members(train)[1]}", "--", PYTHON, "-c", SIGNAL_RANK, "SIGKILL")
+
+
+def lose_all_pods(train: Job) -> None:
+    """Remove the pods as a power failure would. Even a forced deletion alone lets an agent store its snapshot."""
+    find = f"find /checkpoints/train/checkpoints -path '*/step-{CHECKPOINT_STEPS:08d}/manifest.json' || true"
+    train.cluster.until("the checkpoint is committed", lambda: train.sh(0, find))
+    paths, pods = Paths.from_env(environment()), train.pods()
+
+    def send_signal(name: str, *, check: bool) -> None:
+        for pod in pods.values():
+            container = pod["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")
+            command = [*ctr(paths, pod["spec"]["nodeName"]), "tasks", "kill", f"--signal={name}", container]
+            subprocess.run(command, check=check)
+
+    try:
+        send_signal("SIGSTOP", check=True)
+        train.cluster.kubectl("delete", "pod", *pods, "--force", "--grace-period=0", "--wait=false")
+    finally:
+        send_signal("SIGKILL", check=False)  # The kubelet may have been faster.
+
+
+JOBS = {
+    "Trainer": {"command": ["python", "/code/with_trainer.py"]},
+    "Lightning": {"command": ["python", "/code/with_lightning.py"]},
+    "Loop": {"command": ["python", "/code/with_loop.py"], "recovery": {"resumeLoops": True}},
+    "Task": {"entrypoint": "with_task:build", "workingDir": "/code"},
+}
+CONFIRMED = ("True", "ChecksPassed")
+UNCONFIRMED = ("Unknown", "NoRepeatedSteps")
+EVENTS = [
+    Event(drain, 9, "Node", "memory", resumed_step=None, repeated_steps=0, kept_pods=1, verdict=UNCONFIRMED),
+    Event(kill_rank, 25, "Signal", "memory", resumed_step=21, repeated_steps=4, kept_pods=2, verdict=CONFIRMED),
+    # The snapshot of step 35 is lost with the pods.
+    Event(lose_all_pods, 38, "PodLost", "volume", resumed_step=32, repeated_steps=6, kept_pods=0, verdict=CONFIRMED),
+]
+
+
+def submit(cluster: Cluster, spec: Wire) -> Job:
+    files = {path.name: path.read_text() for path in (REPOSITORY / "tests/support/scripts/clients").glob("*.py")}
+    pauses = " ".join(f"{event.after_step}:{'SIGTERM' if event.inject is drain else 'SIGKILL'}" for event in EVENTS)
+    settings = {
+        "workers": 2,
+        "env": [{"name": "PAUSES", "value": pauses}],
+        # A pause must not count as a hang.
+        "recovery": {"snapshotEverySteps": SNAPSHOT_STEPS, "hangTimeoutSeconds": 1200, **spec.get("recovery", {})},
+        "checkpoint": {"volume": {"size": "256Mi"}, "everySteps": CHECKPOINT_STEPS},
+        "template": {"spec": {"terminationGracePeriodSeconds": 120}},
+    }
+    code = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "code"}, "data": files}
+    cluster.apply(code, job("train", **spec | settings))
+    return cluster.job("train")
+
+
+def wait_for_step(train: Job, step: int) -> None:
+    """Wait until both ranks have logged a step. The status may not show it while they pause."""
+    train.wait_logs(0, f"completed step {step} ")
+    train.wait_logs(list_members(train)[1], f"completed step {step} ")
+
+
+def read_logged_steps(train: Job) -> list[list[int]]:
+    """Return the steps of each incarnation in the first pod."""
+    steps: dict[str, list[int]] = {}
+    for step, incarnation in re.findall(r"completed step (\d+) in incarnation (\d+)", train.wait_logs(0)):
+        steps.setdefault(incarnation, []).append(int(step))
+    return list(steps.values())
+
+
+def read_state(train: Job) -> tuple[object, ...]:
+    recovery, exact = train.status["recovery"], train.condition("RecoveryExact")
+    last, repeated = recovery.get("last", {}), recovery.get("checks", {}).get("lastRepeatedSteps", 0)
+    return *map(last.get, ("class", "source", "restoredStep")), repeated, (exact.get("status"), exact.get("reason"))
+
+
+def assert_recovered(train: Job, event: Event, next_pause: int) -> None:
+    """Assert that both the program's own log and the status show the expected recovery."""
+    incarnations = read_logged_steps(train)
+    resumed = incarnations[-2][-1] if event.resumed_step is None else event.resumed_step
+    assert incarnations[-1] == list(range(resumed + 1, next_pause + 1))
+    expected = (event.cause, event.source, resumed, event.repeated_steps, event.verdict)
+    train.cluster.until(f"the status shows {expected}", lambda: read_state(train) == expected, 120)
+
+
+def read_digests(train: Job) -> set[str]:
+    train.wait("Succeeded")
+    return set(re.findall(r"digest=(\w+)", "".join(train.wait_logs(each, "digest=") for each in list_members(train))))
+
+
+def run_undisturbed(cluster: Cluster, spec: Wire) -> str:
+    """Return the digest of a script under plain torchrun, or of a task in a job without faults and snapshots."""
+    if "command" in spec:
+        return run_torchrun(cluster, spec["image"], *spec["command"][1:])
+    cluster.apply(job("reference", workers=1, processesPerWorker=2, recovery={"fromMemory": False}, **spec))
+    return re.findall(r"digest=(\w+)", cluster.job("reference").wait_logs(0, "digest="))[0]
+
+
+@pytest.mark.parametrize("client", JOBS)
+def test_client_survives_drain_kill_and_loss_of_all_pods(cluster: Cluster, client: str) -> None:
+    env = environment()
+    nodes = [node["metadata"]["name"] for node in cluster.list("node")]
+    if sum(Paths.from_env(env).socket(node).exists() for node in nodes) < 2:
+        pytest.skip("two nodes of the local cluster are needed: make cluster-up NODES=2")
+    spec = {"image": image("stock", env), **CODE_VOLUME, **JOBS[client]}
+    train = submit(cluster, spec)
+
+    pauses = [*(event.after_step for event in EVENTS), STEPS]
+    wait_for_step(train, pauses[0])
+    for event, next_pause in zip(EVENTS, pauses[1:], strict=True):
+        before = set(train.uids().values())
+        event.inject(train)
+        wait_for_step(train, next_pause)
+        assert_recovered(train, event, next_pause)
+        assert len(before & set(train.uids().values())) == event.kept_pods
+
+    assert read_digests(train) == {run_undisturbed(cluster, spec)}
+    status = train.status
+    assert (status["instrumentation"]["integration"], status["progress"]["step"]) == (client, STEPS)
+    assert status["attempts"] <= 1, "only the killed rank counts against the budget"
