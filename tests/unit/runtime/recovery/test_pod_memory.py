@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -13,7 +14,7 @@ pytest.importorskip("torch")
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, read_label
+from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, Label, read_label
 from disttrain_runtime.recovery.memory import placement
 from disttrain_runtime.recovery.memory.snapshots import SavedSnapshot
 from support.harness.linked_ranks import link_threads
@@ -57,6 +58,16 @@ def test_all_ranks_die_at_each_point(layout: Layout, lost: list[int], generation
 def test_complete_snapshot_survives_any_faults(seed: int) -> None:
     schedule = draw_schedule(random.Random(seed))
     assert not find_lost_snapshot(schedule), schedule
+
+
+@pytest.mark.parametrize(("has_lost_pod", "step"), [(False, 2), (True, 3)])
+def test_choice_after_an_interrupted_first_turn(has_lost_pod: bool, step: int) -> None:
+    """Only the first pod has the new shared part. A lost pod may have had it too."""
+    old, new = (Label(sequence=step, step=step, world_size=4, num_slices=1) for step in (2, 3))
+    own = [replace(version, part=part) for version in (old, new) for part in range(4)]
+    late = [*own, replace(old, part=-1)]
+    labels = [[*own, replace(new, part=-1)], [] if has_lost_pod else own, late, late]
+    assert placement.plan_fetch(labels, 1).version.step == step
 
 
 def test_pod_is_lost_after_a_restart_from_an_incomplete_snapshot() -> None:

@@ -98,9 +98,11 @@ def plan_fetch(labels: Sequence[Collection[Label]], local_world_size: int) -> Fe
     plan = _plan_transfers(placement, newest, holders[newest], largest[newest])
     if complete is None or complete == newest:
         return plan
-    if plan.needed:  # A pod that overwrites its shared parts has no memory to fetch them beside the complete ones.
-        return _plan_transfers(placement, complete, holders[complete], largest[complete])
-    return replace(plan, previous=complete)
+    if not plan.needed:
+        return replace(plan, previous=complete)
+    # Pods that overwrite their shared parts have no memory to fetch the newest beside the complete ones. If a pod has
+    # been lost, the newest snapshot may have been complete until then.
+    return _plan_transfers(placement, complete, holders[complete], largest[complete]) if all(labels) else plan
 
 
 def _plan_transfers(

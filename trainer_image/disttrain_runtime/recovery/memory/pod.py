@@ -126,9 +126,10 @@ class PodMemory:
         self.is_inherited = plan is not None
         self._slots = {x.part: [file] for file in self._files if (x := file.label) and x.version == self.version}
         self.keep_only(self._slots)
-        if plan is not None:
+        if plan is not None and plan.needed:
+            group.barrier()  # The next group must not find a dropped snapshot once the new pods have parts.
             fetch = self._prepare_transfers(plan.needed, group.open_channel())
-            self._transfer = BackgroundTransfer([partial(fetch, self._signal_chunk)]) if plan.needed else None
+            self._transfer = BackgroundTransfer([partial(fetch, self._signal_chunk)])
 
     def _prepare_transfers(self, transfers: Sequence[Transfer], channel: Group) -> TransferCall:
         calls = []
