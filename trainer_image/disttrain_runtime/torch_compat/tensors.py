@@ -11,6 +11,8 @@ from torch import Tensor, _utils
 
 get_version: Callable[[Tensor], int] = attrgetter("_version")
 """Returns the counter of in-place writes. Inference tensors have none."""
+get_base: Callable[[Tensor], Tensor | None] = attrgetter("_base")
+"""Returns the tensor of which autograd knows this one to be a view."""
 get_shard: Callable[[Tensor], Tensor] = attrgetter("_local_tensor")
 """Returns the shard of a DTensor without involving autograd."""
 LOCAL_TENSOR = "_local_tensor"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import gc
 import io
 import itertools
 import random
@@ -34,6 +35,14 @@ CPU = torch.device("cpu")
 ALONE = SoloGroup(0, 1, CPU)
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _freeze_objects():
+    """Each rank lists all objects of the process. As in the fork server, those of the imports are left out."""
+    gc.freeze()
+    yield
+    gc.unfreeze()
+
+
 class Callback:
     """Holds the state under test in `value`."""
 
@@ -51,7 +60,7 @@ class Rank:
         self.model = nn.Linear(4, 4)
         self.optimizer = torch.optim.Adam(self.model.parameters(), 0.1)
         self.callback = Callback()
-        vars(self.callback).update(model=self.model, rank=rank, value=create(self.model))
+        vars(self.callback).update(model=self.model, optimizer=self.optimizer, rank=rank, value=create(self.model))
         self.advance = advance
         self.checks = RecoveryChecks(self, require_exact=False)
         self.state = CheckedState(CPU, "uid", self.checks)
@@ -206,6 +215,75 @@ KINDS = {
 }
 
 
+def share(make, create=lambda _: torch.zeros(4, 4)):
+    """Return a kind whose first step calls `make`. Each step writes to its first result, and reads the others."""
+
+    @torch.no_grad()
+    def advance(c):
+        if not hasattr(c, "written"):
+            c.written, *c.read = make(c)
+        c.written += 1
+        return sum(value.sum().item() for value in (*c.read, c.value, c.model.weight))
+
+    return create, advance
+
+
+def flatten_weights(model):
+    flat = torch.cat([nn.utils.parameters_to_vector(model.parameters()).detach(), torch.zeros(4)])
+    nn.utils.vector_to_parameters(flat, model.parameters())
+    return flat
+
+
+def flatten_moments(c):
+    flat = torch.zeros(2, 4)
+    c.optimizer.state[c.model.bias] = {"step": torch.zeros(()), "exp_avg": flat[0], "exp_avg_sq": flat[1]}
+    return [flat]
+
+
+def view_moment(c):
+    if not hasattr(c, "moment") and c.optimizer.state:
+        c.moment = c.value(c.optimizer.state[c.model.weight]["exp_avg"])
+    return getattr(c, "moment", torch.zeros(())).mul_(0.5).sum()
+
+
+def keep_gradient(c):
+    if not hasattr(c, "flat"):
+        c.flat = torch.zeros(5)
+        c.value.grad, c.value.main_grad = c.flat[1:3], c.flat[3:]
+    c.value.sum().backward()
+    c.value.main_grad += 2
+    return c.flat.sum()
+
+
+def differentiate_view(c):
+    if c.value is None:
+        c.value = c.model.weight.t()[1:]
+    return torch.autograd.grad(c.value.square().sum(), c.model.weight)[0].sum()
+
+
+KINDS |= {
+    "view of a weight": share(lambda c: [c.model.weight.data[1:, ::2]]),
+    "view of a weight without gradients": share(lambda c: [c.value, c.model.weight.t()]),
+    "view of a weight with gradients": (lambda _: None, differentiate_view),
+    "view of another type": share(lambda c: [c.value.view(torch.int16)[1:, 1::2]], lambda _: torch.ones(4, 4)),
+    "view of a replaced tensor": share(lambda c: [torch.ones(()), assign(c, "value", c.value[1:])]),
+    "views of flat weights": share(lambda c: c.value.chunk(2), flatten_weights),
+    "view beside flat weights": share(lambda c: [c.value[18:]], flatten_weights),
+    "view across weights": share(
+        lambda c: [c.model.weight.data.as_strided((18,), (1,))], lambda model: flatten_weights(model).clone()
+    ),
+    "weights flattened in training": share(lambda c: [flatten_weights(c.model)]),
+    "moments flattened in training": share(flatten_moments),
+    "gradients flattened in training": (lambda _: nn.Parameter(torch.ones(2)), keep_gradient),
+    "view of a moment": (lambda _: lambda moment: moment.t()[1], view_moment),
+    "moment itself": (lambda _: lambda moment: moment, view_moment),
+    "new tensor and its views": share(lambda _: [(x := torch.ones(4, 4)).t(), x[1].expand(2, 4), x.view(torch.uint8)]),
+    "overlapping new views": share(lambda _: [(x := torch.arange(999.0))[900:950], x[940::3]]),
+    "array in a weight": share(lambda c: [c.model.weight.detach().numpy()[1]]),
+    "tensor in an array": share(lambda c: [torch.from_numpy(c.value)[1:], c.value[2:]], lambda _: np.zeros(4)),
+}
+
+
 @pytest.mark.parametrize("method", ["memory", "checkpoint"])
 @pytest.mark.parametrize("kind", KINDS)
 def test_recovery_is_exact(kind, method, tmp_path):
@@ -312,6 +390,32 @@ def test_metrics_that_share_their_state_count_once(tmp_path):
 
     rank = restart(lambda _: MetricCollection([Precision("binary"), Recall("binary")]), advance, tmp_path)
     assert train([rank], 1) == [[8]]
+
+
+def test_view_of_a_tensor_of_the_set_up_is_not_copied():
+    rank = Rank(*KINDS["views of flat weights"])
+    train([rank], 2)
+    assert [key for key, entry in rank.state.carried.export().entries.items() if entry.tensors] == []
+
+
+def test_view_of_an_unreachable_tensor_is_named(tmp_path):
+    hidden = torch.zeros(4)
+    rank = restart(*share(lambda _: [hidden[1:]]), tmp_path)
+    assert rank.publish().not_restored == ("callback.written (it is a view of a tensor that cannot be found)",)
+
+
+def test_view_of_unreachable_data_is_copied(tmp_path):
+    data = torch.zeros(4).add_(1)
+    assert restart(*share(lambda c: [c.value, data[1:]]), tmp_path).publish().not_restored == ()
+
+
+def test_storage_that_cannot_be_shared_is_named(tmp_path):
+    def separate_weights(rank):
+        for parameter in rank.model.parameters():
+            parameter.data = parameter.data.clone()
+
+    rank = restart(*KINDS["view across weights"], tmp_path, separate_weights)
+    assert rank.publish().not_restored == ("the memory that callback.written shared",)
 
 
 def test_small_constant_is_carried(tmp_path):

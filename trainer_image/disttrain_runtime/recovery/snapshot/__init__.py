@@ -9,6 +9,8 @@ the weights, a teacher, a queue of negatives, a counter. Read from the top down:
 - `tracker`: finds the entries that change.
 - `watchers`: notice changes without copying what stays the same.
 - `encoding`: an entry as JSON and tensors, without pickle.
+- `storage`: lets tensors that shared memory share it again.
+- `library_generators`: random number generators in the global variables of imported modules.
 - `graph`: walks the objects, and names each by a path that is the same in every process.
 - `kinds`: which objects hold training state, and how their contents are read and written.
 - `classes`: what a library's class says about its instances, such as that they are clients.

@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import json
 import logging
+import os
+import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, fields, replace
+from functools import partial
 from typing import Any
 
 import torch
 import xxhash
+from torch import Tensor
 
 from disttrain_runtime.errors import PeerGoneError, RecoveryError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts
 from disttrain_runtime.recovery.snapshot.encoding import Encoded
+from disttrain_runtime.recovery.snapshot.library_generators import LibraryGenerators
+from disttrain_runtime.recovery.snapshot.optimizers import OptimizerState
+from disttrain_runtime.recovery.snapshot.storage import SharedStorage
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots, StateTracker
 from disttrain_runtime.recovery.snapshot.watchers import compute_checksums
 from disttrain_runtime.serialization.digests import digest_tensor, flatten_to_bytes, summarize_names
@@ -41,6 +48,9 @@ class Export:
         constants: The values of the smaller constants.
         not_restored: Descriptions of what no checkpoint can hold.
         clock: See `StateTracker.clock`.
+        storages: The result of `SharedStorage.describe`, as JSON.
+        generators: The result of `LibraryGenerators.read` by the rank, as JSON. A rank that a resize adds keeps its own
+            generators, because it must not draw the same numbers as another rank.
     """
 
     entries: dict[str, Encoded] = field(default_factory=dict)
@@ -49,6 +59,8 @@ class Export:
     not_restored: list[str] = field(default_factory=list)
     unchecked: list[str] = field(default_factory=list)
     clock: str = ""
+    storages: str = "[]"
+    generators: str = "{}"
 
     @property
     def values(self) -> dict[str, Encoded]:
@@ -129,10 +141,24 @@ class CarriedState:
             self._problem = f"tracking it failed with {type(error).__name__}: {str(error)[:200]}"
             logger.warning("state outside the model and the optimizer is no longer tracked", exc_info=error)
 
-    def track(self, roots: StateRoots, optimizer_ids: Collection[int] = ()) -> None:
+    def track(self, roots: StateRoots, optimizers: OptimizerState | None = None) -> None:
         """Start tracking. The current state of the objects must be what any process has before it trains."""
         with self._guard():
-            self.tracker = StateTracker(roots, self._device, optimizer_ids)
+            tracker = self.tracker = StateTracker(roots, self._device, optimizers.list_ids() if optimizers else ())
+            self._optimizers = None if roots.is_opaque else optimizers
+            self._storage = SharedStorage(partial(_list_initial_tensors, tracker, self._optimizers))
+            self._generators = LibraryGenerators(tracker.object_ids)
+
+    def _list_optimizer_tensors(self) -> dict[str, Tensor]:
+        tensors = self._optimizers.list_created_tensors() if self._optimizers else {}
+        return {f"{name}#created": tensor for name, tensor in tensors.items()}
+
+    def _find_stray_views(self, tracker: StateTracker, entries: Mapping[str, Encoded]) -> list[str]:
+        owned = _list_sources(entry for key, entry in entries.items() if tracker.is_loaded_by_owner(key))
+        labels = self._storage.find_stray_views(
+            _list_sources(entries.values()), lambda: owned | self._list_optimizer_tensors()
+        )
+        return [f"{name} (it is a view of a tensor that cannot be found)" for name in _name_tensors(tracker, labels)]
 
     def export(self) -> Export:
         """Return this rank's present state. Tensors are not copied."""
@@ -140,7 +166,8 @@ class CarriedState:
             with self._guard():
                 tracker.find_changes(is_full=True)
                 entries, failures = tracker.encode()
-                failures += tracker.list_untracked()
+                failures += tracker.list_untracked() + self._find_stray_views(tracker, entries)
+                sources = _list_sources(entries.values())
                 checksums = self._list_constants()
                 constants, _ = tracker.encode(keys=self._select_constants(tracker, checksums))
                 model = "a sharded model" if tracker.roots.is_sharded else "the model under this strategy"
@@ -149,6 +176,8 @@ class CarriedState:
                     checksums=checksums,
                     constants=constants,
                     clock=tracker.clock,
+                    storages=json.dumps(self._storage.describe(sources | self._list_optimizer_tensors(), sources)),
+                    generators=json.dumps({os.environ.get("RANK", "0"): self._generators.read()}),
                     not_restored=list(dict.fromkeys([*self._inherited, *failures])),
                     unchecked=[f"the attributes of {model}"] if tracker.roots.is_opaque else [],
                 )
@@ -160,6 +189,7 @@ class CarriedState:
             with self._guard():
                 tracker.begin_review(step)
                 entries, failures = tracker.encode(abridge=True)
+                failures += self._find_stray_views(tracker, entries)
                 return [*failures, *tracker.find_undecodable(entries), *tracker.list_untracked()]
         return [f"{Check.OTHER_STATE.value} ({self._problem})"]
 
@@ -185,6 +215,8 @@ class CarriedState:
             with self._guard():
                 if names := self._load_and_compare(tracker, export):
                     problems.append(summarize_names(names))
+                if names := self._generators.write(json.loads(export.generators).get(os.environ.get("RANK", "0"), [])):
+                    problems.append(f"the generator {summarize_names(names)}, whose owner training has created")
                 if names := tracker.convert_clocks(export.entries, export.clock):
                     checks.add_unchecked(
                         f"{summarize_names(names)}, which may have been read from another node's clock"
@@ -224,15 +256,39 @@ class CarriedState:
             own = self._list_constants()
             return [path for path, checksum in export.checksums.items() if own.get(path, checksum) != checksum]
 
+        def list_created(decoded: Mapping[str, Tensor]) -> dict[str, Tensor]:
+            owned, _ = tracker.encode(keys=filter(tracker.is_loaded_by_owner, export.entries.keys() & tracker.keys))
+            # A label names the same tensor only in a value of the same structure.
+            kept = _list_sources(entry for key, entry in owned.items() if entry.text == export.entries[key].text)
+            return {**decoded, **kept, **self._list_optimizer_tensors()}
+
+        def share_storage(decoded: Mapping[str, Tensor]) -> None:
+            labels = self._storage.restore(json.loads(export.storages), partial(list_created, decoded))
+            separate.extend(f"the memory that {name} shared" for name in _name_tensors(tracker, labels))
+
+        separate: list[str] = []
         constants = {path: export.constants[path] for path in list_other_constants() if path in export.constants}
-        names = tracker.load(export.entries, constants)
+        names = tracker.load(export.entries, constants, share_storage)
         live, _ = tracker.encode(keys=export.entries.keys() & tracker.keys)
         differing = [
             key
             for key, entry in live.items()
             if tracker.is_comparable(key) and not _has_same_tensors(entry, export.entries[key])
         ]
-        return [*names, *map(tracker.describe, [*differing, *list_other_constants()])]
+        return [*names, *map(tracker.describe, [*differing, *list_other_constants()]), *separate]
+
+
+def _list_initial_tensors(tracker: StateTracker, optimizers: OptimizerState | None) -> dict[str, Tensor]:
+    return tracker.list_initial_tensors() | (optimizers.list_initial_tensors() if optimizers else {})
+
+
+def _list_sources(entries: Iterable[Encoded]) -> dict[str, Tensor]:
+    return {label: tensor for entry in entries for label, tensor in entry.sources.items()}
+
+
+def _name_tensors(tracker: StateTracker, labels: Iterable[str]) -> list[str]:
+    """Return the names of the variables or objects that hold some tensors, for a message."""
+    return list(dict.fromkeys(tracker.describe(re.sub(r"#\w+$", "", label)) for label in labels))
 
 
 def _is_tiny(entry: Encoded) -> bool:

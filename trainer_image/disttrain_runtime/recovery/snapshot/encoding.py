@@ -51,15 +51,15 @@ from disttrain_runtime.recovery.snapshot.kinds import (
     read_generator,
     replace_items,
 )
+from disttrain_runtime.recovery.snapshot.storage import Anchors, find_dtype, list_live_parts, make_view
 from disttrain_runtime.recovery.snapshot.watchers import list_parts
 from disttrain_runtime.serialization.digests import flatten_to_bytes, list_dense_parts
-from disttrain_runtime.serialization.frozen import identify_view
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.torch_compat.optimizers import enable_step_hooks
 from disttrain_runtime.torch_compat.tensors import (
     DisableTorchFunctionSubclass,
+    get_base,
     get_sparse_parts,
-    is_view,
     make_subclass,
     wrap_shard,
 )
@@ -91,6 +91,8 @@ class Encoded:
     tensors: list[Tensor] = field(default_factory=list)
     is_abridged: bool = False
     """Whether parts are left out, so that the value can be compared but not decoded."""
+    sources: dict[str, Tensor] = field(default_factory=dict)
+    """The live tensors that decoding would create, by their labels. They are not saved."""
 
     @property
     def nbytes(self) -> int:
@@ -103,7 +105,7 @@ class Encoder:
     Args:
         graph: The objects that the other process has too.
         read: Returns the contents of a mutable object, either now or at the last sync point.
-        get_weight_views: Returns the path of each parameter by `identify_view`, to recognize `parameter.data`.
+        get_anchors: Returns the tensors of the graph whose views are encoded as references.
         abridge: Whether to shorten long containers.
         live: Newer objects that the other process has too, by name. Their contents are encoded if they have any.
     """
@@ -112,7 +114,7 @@ class Encoder:
         self,
         graph: ObjectGraph,
         read: Callable[[Any], Any],
-        get_weight_views: Callable[[], Mapping[Hashable, str]],
+        get_anchors: Callable[[], Anchors] | None = None,
         *,
         abridge: bool = False,
         live: Mapping[str, object] | None = None,
@@ -120,7 +122,7 @@ class Encoder:
         self._live = {id(value): name for name, value in (live or {}).items()}
         self._graph = graph
         self._read = read
-        self._get_weight_views = get_weight_views
+        self._get_anchors = get_anchors
         self._abridge = abridge
         self._labels: dict[int, tuple[str, object]] = {}
         """The label of each new object. The reference keeps its ID from being used again."""
@@ -146,6 +148,14 @@ class Encoder:
             raise (error if isinstance(error, EncodingError) else EncodingError(value)) from None
         return self._result
 
+    def encode_copy(self, name: str, value: Any) -> Encoded:
+        """Encode a value with the bytes of its tensors, even if they are views of those in the graph."""
+        get_anchors, self._get_anchors = self._get_anchors, None
+        try:
+            return self.encode(name, value)
+        finally:
+            self._get_anchors = get_anchors
+
     def _encode(self, value: Any) -> Any:
         if type(value) in SCALAR_TYPES:
             return value
@@ -170,8 +180,11 @@ class Encoder:
 
     def _encode_new(self, value: Any, kind: Kind) -> list[Any]:
         if kind is Kind.TENSOR:
+            self._result.sources[self._labels[id(value)][0]] = value
             return self._encode_tensor(value)
         if kind is Kind.ARRAY and value.dtype.kind not in "OVT":
+            if value.base is not None and (parts := list_live_parts(value)) and (view := self._encode_anchored(*parts)):
+                return ["array alias", view]
             return ["array", self._add_tensors(list_parts(self._read(value))), value.dtype.str, list(value.shape)]
         if kind is Kind.GENERATOR:
             is_on_device = isinstance(value, torch.Generator) and value.device.type != "cpu"
@@ -205,17 +218,33 @@ class Encoder:
         local = get_local_tensor(value)
         if type(local) not in (Tensor, nn.Parameter) or local.layout != torch.strided:
             raise EncodingError(value)
-        if (path := self._get_weight_views().get(identify_view(local))) is not None:
-            return ["weight" if local is value else "sharded weight", path]
+        flags = [isinstance(value, nn.Parameter), _is_trained_leaf(value)]
+        template = None if local is value else self._templates.get(_identify_sharding(value))
+        if local is not value and template is None:
+            raise EncodingError(value)
+        if (view := self._encode_anchored(local)) is not None:
+            return ["alias", view, local.is_conj(), template, self._find_differentiated_base(value), *flags]
         index = self._add_tensors(self._read(value))
         if index is None and local.numel() and not local.is_meta:  # FSDP has freed its memory.
             raise EncodingError(value)
-        flags = [not local.is_cpu, isinstance(value, nn.Parameter), value.is_leaf and value.requires_grad]
         if local is value:
-            return ["tensor", index, str(value.dtype), list(value.shape), *flags]
-        if (template := self._templates.get(_identify_sharding(value))) is None:
-            raise EncodingError(value)
-        return ["shard", index, str(value.dtype), template, describe_shard(value), *flags]
+            return ["tensor", index, str(value.dtype), list(value.shape), not local.is_cpu, *flags]
+        return ["shard", index, str(value.dtype), template, describe_shard(value), not local.is_cpu, *flags]
+
+    def _encode_anchored(self, view: Tensor) -> list[Any] | None:
+        """Refer to the memory of a view if a tensor of the set-up has all of its values."""
+        if self._get_anchors is None or (anchor := self._get_anchors().find(view)) is None:
+            return None
+        layout = [anchor.stride, anchor.offset, str(view.dtype), view.shape, view.stride()]
+        return ["storage of", anchor.path, anchor.part, *([] if anchor.is_whole else [layout])]
+
+    def _find_differentiated_base(self, view: Tensor) -> str | None:
+        """Return the path of the parameter that gets the gradients of a view, such as of a cached `weight.t()`."""
+        base = get_base(view)
+        with suppress(RuntimeError):  # `is_leaf` raises for a view of a weight that was made without gradients.
+            if type(base) is nn.Parameter and base.dtype == view.dtype and not view.is_leaf:
+                return self._graph.paths.get(id(base))
+        return None
 
     @cached_property
     def _templates(self) -> dict[Hashable, str]:
@@ -287,31 +316,19 @@ class ExactEncoder(Encoder):
     """
 
     def __init__(self, graph: ObjectGraph, modules: Collection[str]) -> None:
-        super().__init__(graph, read_live, dict)
+        anchors = Anchors(graph.objects, graph.by_kind[Kind.TENSOR])
+        super().__init__(graph, read_live, lambda: anchors)
         self._modules = modules
         self._addresses = Addresses(graph)
-        self._anchors: dict[Hashable, tuple[str, int, Tensor]] = {}
-        """The path and the dense part of a tensor in the graph, by its view and by the ID of its storage."""
         self._meshes: dict[Hashable, str] = {}
         for path, tensor in graph.by_kind[Kind.TENSOR].items():
             if is_dtensor(tensor):
                 self._meshes.setdefault(tensor.device_mesh, path)
                 self._meshes.setdefault((tensor.device_mesh, tensor.placements), path)
-            for index, part in enumerate(list_dense_parts(tensor)):
-                for key in (identify_view(part), id(part.untyped_storage())) if type(part) is Tensor else ():
-                    self._anchors.setdefault(key, (path, index, part))
 
     def forget_shared(self) -> None:
         """Let the next value be decoded without the earlier ones."""
         self._labels.clear()
-
-    def encode_copy(self, name: str, value: Any) -> Encoded:
-        """Encode a value with the bytes of its tensors, even if they are views of those in the graph."""
-        anchors, self._anchors = self._anchors, {}
-        try:
-            return self.encode(name, value)
-        finally:
-            self._anchors = anchors
 
     @override
     def _encode(self, value: Any) -> Any:
@@ -362,15 +379,13 @@ class ExactEncoder(Encoder):
             storage = value.untyped_storage()
             if value.numel() and not storage.nbytes():  # FSDP has freed its memory.
                 raise EncodingError(value)
-            offset = value.storage_offset() * value.element_size()
-            if anchor := self._anchors.get(identify_view(value)) or self._anchors.get(id(storage)):
-                path, index, part = anchor
-                memory, offset = ["storage of", path, index], offset - part.storage_offset() * part.element_size()
+            view = self._encode_anchored(value if cls in (Tensor, nn.Parameter) else value.as_subclass(Tensor))
+            if view is not None:
+                memory, offset = view, 0
             else:
-                memory = self._encode(storage)
+                memory, offset = self._encode(storage), value.storage_offset() * value.element_size()
             layout = [offset, str(value.dtype), list(value.shape), list(value.stride()), value.is_conj()]
-            # `is_leaf` raises for a view of a weight that was made without gradients.
-            is_trained = value.requires_grad and not is_view(value) and value.is_leaf
+            is_trained = _is_trained_leaf(value)
         if is_managed(value):
             return ["managed", ["view", memory, layout, self._encode(cls), is_trained, []]]
         return ["view", memory, layout, self._encode(cls), is_trained, self._encode_items(vars(value))]
@@ -423,6 +438,11 @@ def read_live(value: Any) -> Any:
     if kind is Kind.GENERATOR:
         return read_generator(value)
     return copy_items(value) if kind is Kind.CONTAINER else read_attributes(value)
+
+
+def _is_trained_leaf(tensor: Tensor) -> bool:
+    # A view of a weight that was made without gradients claims to require them, and its `is_leaf` may raise.
+    return tensor.requires_grad and not getattr(get_base(tensor), "requires_grad", False) and tensor.is_leaf
 
 
 def _identify_sharding(tensor: Any) -> Hashable:
@@ -489,8 +509,9 @@ class Decoder:
             "missing": lambda: MISSING,
             "path": graph.objects.__getitem__,
             "id": lambda path: id(graph.objects[path]),
-            "weight": lambda path: get_local_tensor(graph.objects[path]).detach(),
-            "sharded weight": lambda path: graph.objects[path].detach(),
+            "storage of": self._decode_anchored,
+            "alias": self._decode_alias,
+            "array alias": lambda view: self._decode(view).numpy(),
             "label": self._labeled.__getitem__,
             "class": self._find_class,
             "enum": lambda name, member: self._find_class(name).__members__[member],
@@ -502,7 +523,7 @@ class Decoder:
             "duration": datetime.timedelta,
             "device": lambda name: device if name == device.type != "cpu" else torch.device(name),
             "bytes": bytes.fromhex,
-            "dtype": _find_dtype,
+            "dtype": find_dtype,
             "file": Path,
             "tuple": self._decode_tuple,
             "new": self._decode_new,
@@ -528,6 +549,10 @@ class Decoder:
             return self._decode(json.loads(encoded.text))
         finally:
             del self._decoders  # They refer to this object, so the decoded tensors would wait for a collection.
+
+    def list_tensors(self) -> dict[str, Tensor]:
+        """Return the tensors that decoding has created, by their labels."""
+        return {label: value for label, value in self._labeled.items() if issubclass(type(value), Tensor)}
 
     def _decode(self, node: Any) -> Any:
         return self._decoders[node[0]](*node[1:]) if isinstance(node, list) else node
@@ -596,8 +621,30 @@ class Decoder:
     def _decode_tensor(
         self, index: int | None, dtype: str, shape: list[int], is_on_device: bool, *flags: bool
     ) -> Tensor:
-        tensor = torch.empty(shape, dtype=_find_dtype(dtype), device=self._device if is_on_device else "cpu")
+        tensor = torch.empty(shape, dtype=find_dtype(dtype), device=self._device if is_on_device else "cpu")
         return self._fill_tensor(tensor, index, *flags)
+
+    def _decode_anchored(self, path: str, index: int, layout: list[Any] | None = None) -> Tensor:
+        part = list_live_parts(self._graph.objects[path])[index]
+        if layout is None:
+            return part.detach()
+        part_stride, offset, dtype, shape, stride = layout
+        if list(part.stride()) != part_stride:
+            raise LookupError(path)
+        return make_view(part, offset, find_dtype(dtype), shape, stride)
+
+    def _decode_alias(
+        self, memory: Any, is_conjugate: bool, template: str | None, base: str | None, *flags: bool
+    ) -> Tensor:
+        view: Tensor = self._decode(memory)
+        if base is not None and (parameter := self._graph.objects[base]).untyped_storage() is view.untyped_storage():
+            with torch.enable_grad():  # type: ignore[no-untyped-call]
+                view = parameter.as_strided(view.shape, view.stride(), view.storage_offset())
+                return view.conj() if is_conjugate else view
+        view = view.conj() if is_conjugate else view
+        if template is not None:
+            view = wrap_shard(view, self._graph.objects[template])
+        return self._fill_tensor(view, None, *flags)
 
     def _decode_shard(
         self, index: int | None, dtype: str, path: str, shard: str, is_on_device: bool, *flags: bool
@@ -607,7 +654,7 @@ class Decoder:
             raise LookupError(shard)
         device = self._device if is_on_device else "cpu"
         tensor = torch.empty_like(
-            template, dtype=_find_dtype(dtype), device=device, memory_format=torch.contiguous_format
+            template, dtype=find_dtype(dtype), device=device, memory_format=torch.contiguous_format
         )
         return self._fill_tensor(tensor, index, *flags)
 
@@ -648,7 +695,6 @@ class ExactDecoder(Decoder):
             "storage": lambda index, is_on_device: self._tensors[index].to(
                 device if is_on_device else "cpu", copy=True
             ),
-            "storage of": lambda path, index: list_dense_parts(graph.objects[path])[index],
             "address": lambda path, index, offset: list_dense_parts(graph.objects[path])[index].data_ptr() + offset,
             "view": self._decode_view,
             "managed": lambda view: self._decode(view).to(self._managed_device),
@@ -662,9 +708,7 @@ class ExactDecoder(Decoder):
     def _decode_view(self, memory: Any, layout: list[Any], name: Any, is_trained: bool, attributes: Any) -> Tensor:
         base, cls = self._decode(memory), self._decode(name)
         offset, dtype, shape, stride, is_conjugate = layout
-        tensor = torch.empty(0, dtype=_find_dtype(dtype), device=base.device)
-        offset = (offset + base.storage_offset() * base.element_size()) // tensor.element_size()
-        tensor.set_(base.untyped_storage(), offset, shape, stride)
+        tensor = make_view(base, offset, find_dtype(dtype), shape, stride)
         tensor = tensor.conj() if is_conjugate else tensor
         tensor = tensor.requires_grad_(is_trained) if cls is Tensor else make_subclass(cls, tensor, is_trained)
         vars(tensor).update(self._decode_items(attributes))
@@ -688,13 +732,6 @@ class ExactDecoder(Decoder):
         if describe_shard(like) != shard:
             raise LookupError(shard)
         return wrap_shard(local, like)
-
-
-def _find_dtype(name: str) -> torch.dtype:
-    dtype = vars(torch)[name.removeprefix("torch.")]
-    if not isinstance(dtype, torch.dtype):
-        raise LookupError(name)
-    return dtype
 
 
 def write_attributes(value: object, attributes: Mapping[str, Any]) -> None:

@@ -35,7 +35,7 @@ from disttrain_runtime.recovery.snapshot import classes
 from disttrain_runtime.recovery.snapshot.classes import get_package, read_attributes
 
 SCALAR_TYPES = frozenset({bool, int, float, str, type(None)})
-_OWN_PACKAGES = frozenset({"disttrain_runtime", "disttrain_contract"})
+OWN_PACKAGES = frozenset({"disttrain_runtime", "disttrain_contract"})
 FRAMEWORKS = frozenset({"torch", "transformers", "accelerate", "lightning", "pytorch_lightning", "lightning_fabric"})
 _SERVICES = frozenset({
     "tqdm", "rich", "loguru", "psutil", "matplotlib", "fsspec", "huggingface_hub", "tokenizers", "datasets", "evaluate",
@@ -225,7 +225,7 @@ def _classify_by_origin(cls: type) -> Kind:
     if package in FRAMEWORKS:
         is_state = cls.__name__.endswith("Config") or (package == "torch" and hasattr(cls, "state_dict"))
         return Kind.OBJECT if is_state else Kind.RESOURCE
-    if package in _OWN_PACKAGES or package in sys.stdlib_module_names or "logging" in packages:
+    if package in OWN_PACKAGES or package in sys.stdlib_module_names or "logging" in packages:
         return Kind.RESOURCE
     return Kind.OBJECT if is_dataclass(cls) or hasattr(cls, "state_dict") else Kind.FOREIGN
 
@@ -236,7 +236,7 @@ def is_script_module(name: str | None) -> bool:
     package = str(name).partition(".")[0]
     if package == "__main__":
         return True
-    if name is None or package in sys.stdlib_module_names or package in _OWN_PACKAGES | FRAMEWORKS:
+    if name is None or package in sys.stdlib_module_names or package in OWN_PACKAGES | FRAMEWORKS:
         return False
     file = getattr(sys.modules.get(name), "__file__", None)
     if not file:

@@ -221,6 +221,28 @@ class OptimizerState:
         """Return the IDs of the optimizers, including the inner ones."""
         return set(map(id, self._optimizers.values()))
 
+    def list_initial_tensors(self) -> dict[str, Tensor]:
+        """Return the optimizers' own tensors that are loaded in place, by their paths."""
+        return {path: value for path, value in self._mutable.items() if isinstance(value, Tensor)}
+
+    def list_created_tensors(self) -> dict[str, Tensor]:
+        """Return the tensors that a load replaces, by names that are the same in every process."""
+        self._refresh()
+        keyed = [piece for piece in self._list_attributes() if piece.section == _ATTRIBUTE]
+        keyed += [*self._list_groups(), *self._list_state()]
+        values = [(piece.name, value) for piece in keyed for value in piece.value.values()]
+        values += [item for path, value in self._mutable.items() for item in _list_items(f"{path}[...]", value)]
+        tensors, seen = {}, set(self._graph.paths)
+        for name, value in values:
+            if type(value) in SCALAR_TYPES or id(value) in seen:
+                continue
+            seen.add(id(value))
+            if isinstance(value, Tensor):
+                tensors[name] = value
+            else:
+                values += _list_items(name, read_attributes(value) if is_plain_object(value) else value)
+        return tensors
+
     def list_learning_rates(self) -> list[float | Tensor]:
         """Return the learning rate of each group that has one."""
         groups = (group for optimizer in self._roots.get_optimizers() for group in _get_groups(optimizer))

@@ -143,7 +143,7 @@ class CheckedState:
         self._roots = roots
         self._placement = f"{self._device.type}/{world_size}" if roots.is_sharded else self._device.type
         self.optimizers = OptimizerState(roots, self._device)
-        self.carried.track(roots, self.optimizers.list_ids())
+        self.carried.track(roots, self.optimizers)
 
     def release(self) -> None:
         """Stop tracking, and drop all references to the objects and all copies of them."""

@@ -10,7 +10,9 @@ import functools
 import json
 import operator
 import sys
-from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from bisect import insort
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
@@ -21,8 +23,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from disttrain_runtime.recovery.dtensors import describe_shard
-from disttrain_runtime.recovery.snapshot import kinds
+from disttrain_runtime.recovery.dtensors import describe_shard, get_local_tensor
+from disttrain_runtime.recovery.snapshot import kinds, storage
 from disttrain_runtime.recovery.snapshot.adapters import (
     ExternalParameters,
     Modes,
@@ -65,7 +67,6 @@ from disttrain_runtime.recovery.snapshot.watchers import (
     list_addresses,
 )
 from disttrain_runtime.serialization.digests import flatten_to_bytes, list_dense_parts, summarize_names
-from disttrain_runtime.serialization.frozen import identify_view
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 from disttrain_runtime.torch_compat.modules import get_buffer_table, get_non_persistent_names, get_parameter_table
 from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED, list_hook_tables
@@ -142,15 +143,6 @@ class StateRoots:
                     if buffer is not None and key not in get_non_persistent_names(module):
                         weights[f"{prefix}.{key}"] = buffer
         return weights
-
-
-@dataclass(frozen=True, slots=True)
-class _WeightMemory:
-    """Where the parameters are, which changes when the script assigns to `.data`."""
-
-    addresses: list[int] | None = None
-    views: dict[Hashable, str] = field(default_factory=dict)
-    storages: set[int] = field(default_factory=set)
 
 
 def build_graph(roots: StateRoots) -> ObjectGraph:
@@ -232,8 +224,9 @@ class StateTracker:
         parameters = [] if roots.is_opaque else _list_parameters(roots.models.values())
         weights = {graph.paths[id(parameter)]: parameter for parameter in parameters}
         self._parameters = weights
-        self._memory = _WeightMemory()
-        self._locate_weights()
+        self._anchors: tuple[list[int], storage.Anchors] | None = None
+        self._movable: list[Tensor] = []
+        """The tensors whose addresses show whether `_anchors` is out of date."""
         restored = _list_parameters(value for value in roots.excluded.values() if isinstance(value, nn.Module))
         restored += [part for model in roots.models.values() for part in (roots.get_partitions(model) or {}).values()]
         known = {*map(id, parameters), *map(id, restored)}
@@ -256,10 +249,11 @@ class StateTracker:
             for module in modules
             for t in (*get_parameter_table(module).values(), *get_buffer_table(module).values())
         }
+        overlapping = self._watch_gaps()
         values = {
             path: value
             for path, value in (graph.by_kind[Kind.TENSOR] | graph.by_kind[Kind.ARRAY]).items()
-            if path not in weights and path not in self._entries and self._has_own_values(value)
+            if path not in weights and path not in self._entries and path not in overlapping and _has_own_values(value)
             if isinstance(value, Tensor) or _count_bytes(value) <= _MAX_ARRAY_BYTES
         }
         large = {path for path, v in values.items() if id(v) not in members and _count_bytes(v) > _MAX_ARRAY_BYTES}
@@ -267,18 +261,37 @@ class StateTracker:
         self.constants = ConstantWatcher(values, sampled={path for path in large if values[path].shape not in shapes})
         self._initial = {path: _copy_values(v) for path, v in values.items() if _count_bytes(v) <= SMALL_BYTES}
 
-    def _locate_weights(self) -> _WeightMemory:
-        addresses = list_addresses(self._parameters.values())
-        if addresses != self._memory.addresses:
-            parts = [(part, path) for path, p in self._parameters.items() for part in list_dense_parts(p)]
-            views: dict[Hashable, str] = {identify_view(part): path for part, path in parts}
-            self._memory = _WeightMemory(addresses, views, {part.untyped_storage().data_ptr() for part, _ in parts})
-        return self._memory
+    def _watch_gaps(self) -> set[str]:
+        """Return the paths of the tensors that overlap the weights, and watch the bytes that they have besides."""
+        extents = defaultdict(list)
+        for part in (part for weight in self._parameters.values() for part in list_dense_parts(weight)):
+            if extent := storage.locate_memory(part):
+                insort(extents[part.untyped_storage().data_ptr()], extent)
+        overlapping, watched = set(), {}
+        for path, tensor in self._graph.by_kind[Kind.TENSOR].items():
+            if path in self._parameters:
+                continue
+            for part in filter(storage.is_ordinary, list_dense_parts(tensor)):
+                covered = extents.get(part.untyped_storage().data_ptr())
+                if covered and (gaps := storage.list_gaps(part, covered)) is not None:
+                    overlapping.add(path)
+                    watched |= {f"{path}#{index}": gap for index, gap in enumerate(gaps)}
+        self._gaps = ConstantWatcher(watched)
+        return overlapping
 
-    def _has_own_values(self, value: Any) -> bool:
-        if isinstance(value, Tensor):
-            return get_partition(value) is None and self._memory.storages.isdisjoint(_list_storages(value))
-        return bool(value.dtype.kind not in "OT")
+    def _find_anchors(self) -> storage.Anchors:
+        """Return the tensors and arrays whose values a load restores. The script may have assigned to their `.data`."""
+        addresses = list_addresses(self._movable)
+        if self._anchors is None or addresses != self._anchors[0]:
+            tensors = self._parameters | self.list_initial_tensors()
+            arrays = [path for path, v in self._graph.by_kind[Kind.ARRAY].items() if v.nbytes <= _MAX_ARRAY_BYTES]
+            self._movable = [tensor for tensor in tensors.values() if storage.is_ordinary(get_local_tensor(tensor))]
+            self._anchors = list_addresses(self._movable), storage.Anchors(self._graph.objects, [*tensors, *arrays])
+        return self._anchors[1]
+
+    def list_initial_tensors(self) -> dict[str, Tensor]:
+        """Return the tensors of the set-up by their paths, without the parameters that ZeRO-3 gathers and frees."""
+        return {path: v for path, v in self._graph.by_kind[Kind.TENSOR].items() if get_partition(v) is None}
 
     def _watch_containers(self) -> None:
         graph = self._graph
@@ -308,7 +321,7 @@ class StateTracker:
 
     def _checksum_native(self, value: object) -> str:
         with suppress(EncodingError):
-            encoded = Encoder(self._graph, _read_contents, dict).encode("", read_native_state(value))
+            encoded = Encoder(self._graph, _read_contents).encode("", read_native_state(value))
             if encoded.nbytes <= _MAX_NATIVE_BYTES:
                 return f"{hash(encoded.text)} {compute_checksums([encoded.tensors])}"
         return ""
@@ -319,6 +332,11 @@ class StateTracker:
     def keys(self) -> Collection[str]:
         """The keys of the entries so far."""
         return self._entries.keys()
+
+    @property
+    def object_ids(self) -> Collection[int]:
+        """The IDs of the objects of the set-up that are tracked or excluded."""
+        return self._graph.paths.keys()
 
     def begin_review(self, step: int) -> None:
         """Find the changes up to a sync point. Nothing can be loaded afterward."""
@@ -343,6 +361,8 @@ class StateTracker:
             now, before = graph.objects[path], self._initial[path]
             if len(now) != len(before) or (is_full and not have_same_items(now, before)):
                 changed.append(path)
+        if is_full:  # A flat buffer may hold other state beside the weights.
+            changed += [name.rpartition("#")[0] for name in self._gaps.find_changed(is_full=True)]
         for path in (*changed, *self.constants.find_changed(is_full=is_full)):
             self._entries[path] = None
             if (initial := self._initial.pop(path, None)) is not None and not self._num_reviews:
@@ -413,6 +433,14 @@ class StateTracker:
         if not self._num_reviews:  # `load_state_dict` may have made copies, and a later load refers to the originals.
             owners = self._list_state_dict_owners()
             replaced = [path for path in replaced if not is_inside(path, owners)]
+        if not replaced:
+            return
+        # An anchor is needed as long as its views are, and they hold its memory anyway.
+        anchors = storage.Anchors(self._graph.objects, replaced)
+        values = (reachable.by_kind[Kind.TENSOR] | reachable.by_kind[Kind.ARRAY]).values()
+        used = {found.path for v in values for part in storage.list_live_parts(v) if (found := anchors.find(part))}
+        replaced = [path for path in replaced if path not in used]
+        self._anchors, self._movable = None, []
         self.constants.remove(replaced)
         for path in replaced:
             self._graph.remove(path)
@@ -440,12 +468,10 @@ class StateTracker:
         self, *, abridge: bool = False, keys: Iterable[str] | None = None
     ) -> tuple[dict[str, Encoded], list[str]]:
         """Return the entries without copying their tensors, and a description of each that cannot be encoded."""
-        locate = functools.cache(self._locate_weights)
+        get_anchors = functools.cache(self._find_anchors)
         incomplete = {scope for scope, _ in self._opened_resources}
         flags: dict[str, Scope] = {}
-        encoder = Encoder(
-            self._graph, _read_contents, lambda: locate().views, abridge=abridge, live=self.roots.get_live()
-        )
+        encoder = Encoder(self._graph, _read_contents, get_anchors, abridge=abridge, live=self.roots.get_live())
         encoded: dict[str, Encoded] = {}
         failures = {}
         for key in self._sort(keys if keys is not None else self._list_carried_keys()):
@@ -463,7 +489,8 @@ class StateTracker:
             if scope is not None and self._may_be_flag(scope, name, value):
                 flags[key] = scope
             try:
-                encoded[key] = encoder.encode(key, value)
+                is_anchor = key in self._graph.by_kind[Kind.ARRAY]
+                encoded[key] = (encoder.encode_copy if is_anchor else encoder.encode)(key, value)
             except EncodingError as error:
                 is_dispensable = error.is_resource or _is_exhausted(value)
                 if not is_dispensable or (scope.is_script if scope else key not in self._graph.library_paths):
@@ -517,6 +544,10 @@ class StateTracker:
         tensors, arrays = self._graph.by_kind[Kind.TENSOR], self._graph.by_kind[Kind.ARRAY]
         return sorted(keys, key=lambda k: (k not in tensors and k not in arrays, not k.endswith(_STATE_DICT), k))
 
+    def is_loaded_by_owner(self, key: str) -> bool:
+        """Return whether an entry is given to a method, which may copy its tensors into other ones."""
+        return key.endswith(_STATE_DICT) or key in self._graph.by_kind[Kind.ADAPTER]
+
     def is_comparable(self, key: str) -> bool:
         """Return whether an entry has the same tensors after a load. `load_state_dict` may copy or share them."""
         return key != MODES and not is_inside(key, self._list_state_dict_owners())
@@ -537,8 +568,16 @@ class StateTracker:
                 failures.append(f"{self.describe(key)} (it cannot be built in another process)")
         return failures
 
-    def load(self, entries: Mapping[str, Encoded], constants: Mapping[str, Encoded]) -> list[str]:
-        """Put the entries and constants of another process in place, and return the names of those that do not fit."""
+    def load(
+        self,
+        entries: Mapping[str, Encoded],
+        constants: Mapping[str, Encoded],
+        on_loaded: Callable[[Mapping[str, Tensor]], None] = lambda _: None,
+    ) -> list[str]:
+        """Put the entries and constants of another process in place, and return the names of those that do not fit.
+
+        `on_loaded` gets the tensors that were created, by their labels.
+        """
         self.constants.accept(self.list_paths(self.roots.list_weights().values()))  # The client has loaded them.
         # Whatever has changed in this process, such as in a batch that the client has repeated, is not state.
         self.find_changes(is_full=True)
@@ -556,6 +595,7 @@ class StateTracker:
         tracked = {id(new): old for o, groups in loaded for new, old in zip(groups, o.param_groups, strict=False)}
         for optimizer in filter(_has_groups, self.roots.get_optimizers()):
             optimizer.param_groups[:] = [tracked.get(id(group), group) for group in optimizer.param_groups]
+        on_loaded(decoder.list_tensors())
         self.constants.remove(self._entries)
         self.constants.accept(constants)
         for path in self._initial.keys() & self.constants.checksums.keys():
@@ -662,6 +702,10 @@ class StateTracker:
         return id(optimizer) in self._new_optimizers or id(optimizer) in held
 
 
+def _has_own_values(value: Any) -> bool:
+    return get_partition(value) is None if isinstance(value, Tensor) else value.dtype.kind not in "OT"
+
+
 def _is_exhausted(value: object) -> bool:
     """Return whether a value is a built-in iterator with no items left, which its owner must replace before any use."""
     return type(value).__module__ == "builtins" and hasattr(value, "__next__") and not operator.length_hint(value, 1)
@@ -730,10 +774,6 @@ def _write_tensor(tensor: Tensor, parts: list[Tensor]) -> None:
             tensor.data = parts[0].to(tensor.device, copy=True) if parts else tensor.new_empty(0)
         else:
             raise ValueError("the tensor has another layout")
-
-
-def _list_storages(tensor: Tensor) -> list[int]:
-    return [part.untyped_storage().data_ptr() for part in list_dense_parts(tensor)]
 
 
 def _count_bytes(value: Any) -> int:
