@@ -29,6 +29,8 @@ FSDP_SHARDS = "pytorch_model_fsdp_0"
 TRAINER_RANK_WEIGHTS = "disttrain_weights_{}"
 """One rank's part of a model that `from_pretrained` has sharded."""
 TRAINER_WEIGHTS = re.compile(r"(.*/)?(adapter_|pytorch_)?model(-\d+-of-\d+)?\.(safetensors|bin)")
+WRAPPED_MODULES = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
+"""The attributes in which torch.compile, activation checkpointing or offloading, and FSDP1 keep their module."""
 _SHARD_FILE = re.compile(rf"({FSDP_SHARDS}|global_step\d+)/.+")
 _EMPTY_SAFETENSORS_BYTES = 48
 _INDEX = "plan.json"
@@ -76,6 +78,11 @@ class ExportPlan:
             )
         except (zipfile.BadZipFile, ValueError, KeyError, TypeError, AttributeError, RuntimeError) as error:
             raise ValueError(f"{PLAN_FILE} cannot be read ({error})") from error
+
+
+def remove_wrapper_names(name: str) -> str:
+    """Return the name that a tensor has without torch.compile, activation checkpointing and FSDP1."""
+    return ".".join(part for part in name.split(".") if part not in WRAPPED_MODULES)
 
 
 def find_shards(sizes: Mapping[str, int]) -> str | None:

@@ -19,16 +19,16 @@ import torch
 from torch import Tensor
 
 from disttrain_contract.checkpoint_files import DTYPES, StoredTensor
-from disttrain_contract.export import FSDP_SHARDS, TRAINER_PLAN_FILE, ExportPlan, encode_safetensors
-from disttrain_runtime.torch_compat.modules import WRAPPED_MODULES
+from disttrain_contract.export import (
+    FSDP_SHARDS,
+    TRAINER_PLAN_FILE,
+    ExportPlan,
+    encode_safetensors,
+    remove_wrapper_names,
+)
 
 _Shards = tuple[dict[str, StoredTensor], Callable[[str], Tensor]]
 """The type and shape of each tensor, and a function that reads one by name."""
-
-
-def remove_wrapper_names(name: str) -> str:
-    """Return the name that a tensor has without torch.compile, activation checkpointing and FSDP1."""
-    return ".".join(part for part in name.split(".") if part not in WRAPPED_MODULES)
 
 
 def join_shards(shards: Path, target: Path) -> None:

@@ -23,7 +23,7 @@ RESET_PARAMETERS = "_reset_parameters"
 # The attributes in which wrappers keep their module.
 COMPILED_MODULE = "_orig_mod"
 FSDP1_MODULE = "_fsdp_wrapped_module"
-WRAPPED_MODULES = (COMPILED_MODULE, "_checkpoint_wrapped_module", FSDP1_MODULE)
+CHECKPOINTED_MODULE = "_checkpoint_wrapped_module"
 
 # The endings of keys in a state dict.
 EXTRA_STATE_SUFFIX = "_extra_state"

@@ -30,7 +30,7 @@ from disttrain_runtime.serialization.hub_files import (
 )
 from disttrain_runtime.strategies.parallel.shard import unwrap_compiled
 from disttrain_runtime.task import Task
-from disttrain_runtime.torch_compat.modules import COMPILED_MODULE
+from disttrain_runtime.torch_compat.modules import CHECKPOINTED_MODULE, COMPILED_MODULE
 
 logger = logging.getLogger(__name__)
 
@@ -104,13 +104,13 @@ def _plan_model(model: nn.Module) -> ExportPlan:
         return ExportPlan()
     names = list(model.state_dict())
     for path, module in model.named_modules():
-        prefix = f"{path}." if path else ""
+        prefix = _format_prefix(path)
         is_peft = is_instance(module, "peft", "PeftModel") or getattr(module, "_hf_peft_config_loaded", False)
         is_hub_model = is_instance(module, MODELING, "PreTrainedModel")
-        # torch.compile forwards attributes to the model that it wraps.
+        # A wrapper forwards attributes to the model that it wraps.
         if (
             (is_peft or is_hub_model)
-            and not hasattr(module, COMPILED_MODULE)
+            and not (hasattr(module, COMPILED_MODULE) or hasattr(module, CHECKPOINTED_MODULE))
             and all(n.startswith(prefix) for n in names)
         ):
             own = {name.removeprefix(prefix): name.removeprefix(prefix) for name in names}
@@ -118,6 +118,11 @@ def _plan_model(model: nn.Module) -> ExportPlan:
             plan.weights = {file: {k: prefix + v for k, v in keys.items()} for file, keys in plan.weights.items()}
             return plan
     return ExportPlan()
+
+
+def _format_prefix(path: str) -> str:
+    """Return the start of a module's keys in the state dict, from which activation checkpointing hides itself."""
+    return "".join(f"{part}." for part in path.split(".") if part not in ("", CHECKPOINTED_MODULE))
 
 
 def _plan_pretrained(model: Any, names: Mapping[str, str]) -> ExportPlan:
@@ -142,7 +147,7 @@ def _plan_adapters(model: Any) -> ExportPlan:
     """Describe the adapters of a `PeftModel`, or of a transformers model after `add_adapter`, and their base model."""
     is_wrapped = is_instance(model, "peft", "PeftModel")
     base = model.get_base_model() if is_wrapped else model
-    prefix = next(f"{path}." if path else "" for path, module in model.named_modules() if module is base)
+    prefix = next(_format_prefix(path) for path, module in model.named_modules() if module is base)
     base_names = _list_base_names(base)
     changing = {prefix + name: prefix + name for name in base_names.values() if _is_changed_by_training(base, name)}
     origin = getattr(base, "name_or_path", None) or None

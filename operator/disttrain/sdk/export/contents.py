@@ -12,7 +12,7 @@ from pathlib import Path
 from disttrain.sdk.export.conversion import Conversion
 from disttrain.sdk.export.loop_shards import JoinedModel, NoModelError
 from disttrain.sdk.volume.destination import check_name
-from disttrain_contract.checkpoint_files import StoredCheckpoint, StoredTensor
+from disttrain_contract.checkpoint_files import MAX_HEADER_BYTES, StoredCheckpoint, StoredTensor
 from disttrain_contract.export import (
     BASE_FOLDER,
     JOINED_WEIGHTS,
@@ -21,9 +21,11 @@ from disttrain_contract.export import (
     TRAINER_PLAN_FILE,
     TRAINER_RANK_WEIGHTS,
     TRAINER_WEIGHTS,
+    WRAPPED_MODULES,
     ExportPlan,
     encode_safetensors,
     find_shards,
+    remove_wrapper_names,
 )
 from disttrain_contract.loop_shards import SHARD_INDEX
 
@@ -33,6 +35,7 @@ _TRAINER_STATE = re.compile(
     r"|global_step|pytorch_model_fsdp|latest$|zero_to_).*"
 )
 """What the Trainer, DeepSpeed, FSDP and the runtime save besides the files of `save_pretrained`."""
+_WRAPPER_NAME = re.compile(rf'(?<=[".])({"|".join(WRAPPED_MODULES)})\.'.encode())
 
 Chunks = Callable[[], Iterator[bytes | bytearray]]
 
@@ -90,7 +93,7 @@ def _list_converted(checkpoint: StoredCheckpoint, *, with_base: bool) -> Content
     for path in filter(is_wanted, weights):
         if missing := sorted(set(weights[path].values()) - stored.keys()):
             raise ValueError(f"it has no tensor {missing[0]}")
-        tensors = {name: stored[source] for name, source in weights[path].items()}
+        tensors = {remove_wrapper_names(name): stored[source] for name, source in weights[path].items()}
         files[path] = partial(_encode_safetensors, checkpoint, tensors)
         needed.update(*(tensor.files for tensor in tensors.values()))
     files |= {path: partial(_yield_bytes, plan.files[path]) for path in filter(is_wanted, plan.files)}
@@ -121,6 +124,11 @@ def _list_copied(folder: Path, checkpoint: StoredCheckpoint, *, with_base: bool)
     files |= {
         path: partial(_read_verified, folder, name, checkpoint.files[name].sha256) for path, name in copied.items()
     }
+    for path in copied:
+        if path.endswith(".safetensors"):
+            files[path] = partial(_unwrap_header, files[path])
+        elif path.endswith(".safetensors.index.json"):
+            files[path] = partial(_unwrap_index, files[path])
     warning = (
         "this is a checkpoint of the Trainer. A model that the script saves after training may differ from it, as with "
         "load_best_model_at_end. Use disttrain cp for that one"
@@ -183,6 +191,23 @@ def _encode_safetensors(
     checkpoint: StoredCheckpoint, tensors: Mapping[str, StoredTensor]
 ) -> Iterator[bytes | bytearray]:
     return encode_safetensors(tensors, lambda name: checkpoint.read_tensor(tensors[name]))
+
+
+def _unwrap_header(read: Chunks) -> Iterator[bytes | bytearray]:
+    """Yield a safetensors file without the names of wrappers, which `save_pretrained` keeps for compiled layers."""
+    chunks = read()
+    start = bytearray(next(chunks, b""))
+    end = 8 + min(int.from_bytes(start[:8], "little"), MAX_HEADER_BYTES)
+    while len(start) < end and (chunk := next(chunks, b"")):
+        start += chunk
+    header = bytes(start[8:end])
+    start[8:end] = _WRAPPER_NAME.sub(b"", header).ljust(len(header))  # The format allows trailing spaces.
+    yield start
+    yield from chunks
+
+
+def _unwrap_index(read: Chunks) -> Iterator[bytes]:
+    yield _WRAPPER_NAME.sub(b"", b"".join(read()))
 
 
 def _yield_bytes(data: bytes) -> Iterator[bytes]:

@@ -17,13 +17,14 @@ import torch
 import transformers
 from safetensors.torch import load_file, save
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 from disttrain.sdk.export import Exported, FolderSource, export_model
 from disttrain_runtime.checkpoint.manifest import ParameterShape
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.serialization.structure import flatten_state
 from disttrain_runtime.trainer.export_plan import make_export_files, make_export_plan
-from support.job_files import write_checkpoint
+from support.job_files import read_files, write_checkpoint
 from support.tasks.hub_models import MODELS, WORDS, make_model, make_samples, make_task
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
@@ -68,6 +69,23 @@ def test_folder_equals_that_of_save_pretrained(name: str, tmp_path: Path) -> Non
     actual, expected = (load_file(path / "model.safetensors") for path in (folder, tmp_path / "expected"))
     torch.testing.assert_close(actual, expected, rtol=0, atol=0)
     assert_same_outputs(type(model).from_pretrained(folder), model, name)
+
+
+@pytest.mark.parametrize("client", ["Task", "Task with LoRA", "Trainer"])
+def test_model_with_wrapped_layers_loads(client: str, tmp_path: Path) -> None:
+    model = base = load_from_disk("llama", tmp_path)
+    if client == "Task with LoRA":
+        model = peft.get_peft_model(base, peft.LoraConfig(**LORA))
+    layer = base.model.layers[0]
+    base.model.layers[0] = torch.compile(checkpoint_wrapper(layer), backend="eager")
+    if client == "Trainer":
+        model.save_pretrained(tmp_path / "saved", max_shard_size="4KB")
+        write_checkpoint(tmp_path / "job", 1, read_files(tmp_path / "saved"), "Trainer")
+        folder = export_model(FolderSource(tmp_path / "job"), tmp_path / "out").path
+    else:
+        folder = train_and_export(checkpoint_wrapper(model), tmp_path).path
+    base.model.layers[0] = layer
+    assert_same_outputs(type(base).from_pretrained(folder), model, "llama")
 
 
 def test_fused_experts_and_bfloat16(tmp_path: Path) -> None:

@@ -61,7 +61,12 @@ from disttrain_runtime.integrations.loops.entry import (
 )
 from disttrain_runtime.integrations.loops.holders import Holders, list_named_layers
 from disttrain_runtime.integrations.loops.layers import keep_own_state, list_layers, needs_variables
-from disttrain_runtime.integrations.loops.partition import describe_shard, find_partition, list_named_weights
+from disttrain_runtime.integrations.loops.partition import (
+    describe_shard,
+    find_partition,
+    list_named_weights,
+    list_prefixes,
+)
 from disttrain_runtime.integrations.loops.pipelines import ShapeInference
 from disttrain_runtime.integrations.loops.roots import LoopObjects, list_parameters
 from disttrain_runtime.integrations.loops.variables import (
@@ -318,8 +323,8 @@ class LoopCall(SessionClient):
     def _list_zero(self) -> dict[str, ZeroState]:
         """Return the engines that have master weights, by the prefix of their model's names."""
         models = self._objects.models
-        found = {path: zero for path, model in models.items() if (zero := self._objects.find_zero(model))}
-        return {f"{path}." if len(models) > 1 else "": zero for path, zero in found.items()}
+        named = zip(list_prefixes(models), models.values(), strict=True)
+        return {prefix: zero for prefix, model in named if (zero := self._objects.find_zero(model))}
 
     # The call
 

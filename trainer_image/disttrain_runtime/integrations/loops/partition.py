@@ -7,8 +7,10 @@ initial values differ between the ranks, as those of experts or of hand-written 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+import re
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from itertools import pairwise
 from math import prod
 from typing import Any
 
@@ -16,15 +18,19 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from disttrain_contract.export import remove_wrapper_names
 from disttrain_contract.loop_shards import ShardIndex, ShardTensor
 from disttrain_runtime.checkpoint.framework import hash_description
 from disttrain_runtime.checkpoint.task.slices import DimSplit, compute_slice_bounds
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.integrations.loops.roots import LoopObjects, unwrap_stage
+from disttrain_runtime.integrations.loops.roots import LoopObjects, list_master_weights, unwrap_stage
 from disttrain_runtime.recovery.dtensors import get_local_tensor, is_dtensor
 from disttrain_runtime.recovery.rank_state import export_weights
 from disttrain_runtime.recovery.weights import digest_tensors
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
+
+_MODULE_WRAPPERS = ("DistributedDataParallel", "DataParallel", "Float16Module")
+"""The classes of torch and Megatron that keep a model in `module`. Elsewhere, that name is part of the model."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,13 +97,43 @@ def _describe_layout(parameter: Any) -> object:
 
 
 def list_named_weights(models: Mapping[str, nn.Module], *, is_sharded: bool) -> dict[str, Tensor]:
-    """Return the weights by the names of their state dicts, with the name of the model if there are several."""
+    """Return the weights by the names that they have without wrappers, after the prefixes of `list_prefixes`."""
     weights: dict[str, Tensor] = {}
-    for path, model in models.items():
+    for prefix, model in zip(list_prefixes(models), models.values(), strict=True):
         own = export_weights(model) | (list_sharded_parameters(model) if is_sharded else {})
-        prefix = f"{path}." if len(models) > 1 else ""
-        weights |= {prefix + name.replace(":", ".").lstrip("."): tensor for name, tensor in own.items()}
+        own = {name.replace(":", ".").lstrip("."): tensor for name, tensor in own.items()}
+        weights |= {prefix + name: tensor for name, tensor in _unwrap_names(model, own).items()}
     return weights
+
+
+def list_prefixes(paths: Collection[str]) -> list[str]:
+    """Return the start of each model's names, which is its variable if there are several models."""
+    if len(paths) == 1:
+        return [""]
+    short = [f"{_unwrap_path(path)}." for path in paths]
+    is_ambiguous = any(second.startswith(first) for first, second in pairwise(sorted(short)))
+    return [f"{path}." for path in paths] if is_ambiguous else short
+
+
+def _unwrap_path(path: str) -> str:
+    return re.sub(r"(\.(_forward_|_original_)?module)+$", "", remove_wrapper_names(path))
+
+
+def _unwrap_names(model: nn.Module, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Remove the wrappers from the names of a model's tensors."""
+    prefixes = [
+        f"{path}.module.".lstrip(".")
+        for path, module in model.named_modules()
+        if any(cls.__name__ in _MODULE_WRAPPERS for cls in type(module).__mro__)
+    ]
+    renamed = {}
+    for name, tensor in tensors.items():
+        for prefix in reversed(prefixes):  # Inner wrappers come first.
+            if name.startswith(prefix):
+                name = prefix.removesuffix("module.") + name.removeprefix(prefix)
+        renamed[remove_wrapper_names(name)] = tensor
+    # A wrapper may have a tensor of its own with the name of one inside it.
+    return renamed if len(renamed) == len(tensors) else dict(tensors)
 
 
 def describe_shard(objects: LoopObjects) -> bytes:
@@ -105,7 +141,8 @@ def describe_shard(objects: LoopObjects) -> bytes:
     if any(each.has_master_weights for each in objects.engines):
         return ShardIndex(obstacle="they hold the flat weights of DeepSpeed").encode()
     members = [(path, *item) for path, model in objects.models.items() for item in _list_members(model).items()]
-    live = {f"{path}.{name}" if len(objects.models) > 1 else name: tensor for path, name, tensor in members}
+    prefixes = dict(zip(objects.models, list_prefixes(objects.models), strict=True))
+    live = {prefixes[path] + name: tensor for path, name, tensor in members}
     keys = {id(tensor): key for key, tensor in live.items()}
     stages = {stage.stage_index: _list_members(unwrap_stage(stage)) for stage in objects.stages}
     if len({(stage.stage_index, id(unwrap_stage(stage))) for stage in objects.stages}) > len(stages):
@@ -115,7 +152,8 @@ def describe_shard(objects: LoopObjects) -> bytes:
     if stages:
         rest = {key: live[key] for identity, key in keys.items() if identity not in staged}
         used = staged | _add_buffers(objects, _find_updated_ids(objects))
-    if objects.external_parameters:
+    external = objects.external_parameters
+    if len(list_master_weights(objects.parameters, external)) < len(external):
         return ShardIndex(obstacle="the loop trains parameters that belong to no module").encode()
     tensors = []
     for stage, own in [*stages.items(), (None, rest)]:
@@ -135,7 +173,12 @@ def describe_shard(objects: LoopObjects) -> bytes:
                 )
             )
     # Another rank may have another number of models, and so keys with or without their names.
-    staged_keys = tuple(key for path, name, t in members if id(t) in staged for key in (name, f"{path}.{name}"))
+    staged_keys = tuple(
+        key
+        for path, name, t in members
+        if id(t) in staged
+        for key in (name, (prefixes[path] or f"{_unwrap_path(path)}.") + name)
+    )
     return ShardIndex(tensors=tuple(tensors), staged_keys=staged_keys).encode()
 
 
@@ -157,9 +200,9 @@ def _find_updated_ids(objects: LoopObjects) -> set[int]:
 
 def _list_members(model: nn.Module) -> dict[str, Tensor]:
     """Return the parameters and the persistent buffers themselves, not views of them."""
-    saved = list_named_weights({"": model}, is_sharded=True)
+    saved = {name.replace(":", ".").lstrip(".") for name in export_weights(model)}
     buffers = {name: buffer for name, buffer in model.named_buffers(remove_duplicate=False) if name in saved}
-    return list_sharded_parameters(model) | buffers
+    return _unwrap_names(model, list_sharded_parameters(model) | buffers)
 
 
 def _find_offsets(tensor: Any) -> tuple[int, ...] | None:

@@ -9,7 +9,7 @@ import ast
 import linecache
 import types
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from types import FrameType, SimpleNamespace
@@ -38,6 +38,7 @@ from disttrain_runtime.recovery.snapshot.kinds import (
     get_first_item,
     is_script_module,
 )
+from disttrain_runtime.recovery.snapshot.storage import is_ordinary
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.torch_compat import pipelining
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
@@ -228,6 +229,15 @@ def list_parameters(optimizer: Optimizer) -> Iterator[Tensor]:
     return (parameter for group in getattr(optimizer, "param_groups", ()) for parameter in group["params"])
 
 
+def list_master_weights(parameters: Collection[Tensor], updated: Collection[Tensor]) -> list[Tensor]:
+    """Return the updated tensors that stand for parameters: views of their memory, and copies that they refer to."""
+    if not updated:
+        return []
+    held = [value for parameter in parameters for value in (parameter, *vars(parameter).values())]
+    storages = {value.untyped_storage() for value in filter(is_ordinary, held)}
+    return [tensor for tensor in filter(is_ordinary, updated) if tensor.untyped_storage() in storages]
+
+
 def unwrap_stage(stage: Any) -> nn.Module:
     """Return the module of a pipeline stage, without the wrappers of DDP and `torch.compile`."""
     module: nn.Module = next((each for each in stage.submod.modules() if not _is_wrapper(each)), stage.submod)
@@ -262,19 +272,45 @@ def _divide_modules(found: LoopObjects, modules: Mapping[str, nn.Module]) -> Non
     plain = {path: own for path, own in members.items() if not any(map(_is_wrapper, own))}
     if staged:  # A rank may have built the whole model on the meta device, and given memory only to its stages.
         plain = {path: own for path, own in plain.items() if not any(p.is_meta for p in own[0].parameters())}
-    children = {id(child) for own in plain.values() for child in own[1:]}
-    for path, (module, *_) in plain.items():
-        if id(module) not in children:
-            is_trained = not trained.isdisjoint(map(id, list_sharded_parameters(module).values()))
+    whole = {path: own for path, own in members.items() if not staged and _has_wrapped_layers(own, trained)}
+    children = {id(child) for own in (plain | whole).values() for child in own[1:]}
+    # The tracker stops at wrappers, so the layers behind them are roots too.
+    wrapped = {id(child) for own in whole.values() for each in filter(_is_wrapper, own) for child in each.children()}
+    updated = [parameter for optimizer in found.plain_optimizers for parameter in list_parameters(optimizer)]
+    owned = {id(p) for module in modules.values() for p in list_sharded_parameters(module).values()}
+    external = [parameter for parameter in updated if id(parameter) not in owned]
+    for path, module in modules.items():
+        if id(module) in wrapped and not _is_wrapper(module):
+            found.others[path] = module
+        elif id(module) not in children and (path in plain or path in whole):
+            parameters = list_sharded_parameters(module).values()
+            is_trained = not trained.isdisjoint(map(id, parameters)) or list_master_weights(parameters, external)
             (found.models if is_trained else found.others)[path] = module
+
+
+def _has_wrapped_layers(members: list[nn.Module], trained: set[int]) -> bool:
+    """Return whether the first module is one model with compiled or DDP layers, and not a trainer that holds models."""
+    module, wrappers = members[0], list(filter(_is_wrapper, members))
+    if not wrappers or _is_wrapper(module) or type(module).forward is nn.Module.forward:
+        return False
+    own = trained.intersection(map(id, list_sharded_parameters(module).values()))
+    if not own or any(issubclass(type(value), Optimizer) for value in vars(module).values()):
+        return False
+    return all(
+        _is_compiled(each) or (isinstance(each, DistributedDataParallel) and own - set(map(id, each.parameters())))
+        for each in wrappers
+    )
+
+
+def _is_compiled(value: object) -> bool:
+    return type(value).__name__ == "OptimizedModule"
 
 
 def _is_wrapper(value: object) -> bool:
     kind = type(value)
-    is_compiled = kind.__name__ == "OptimizedModule"
     is_framework = kind.__module__.partition(".")[0] in _WRAPPER_PACKAGES and kind.__name__ != "LightningModule"
     is_framework = is_framework or is_engine(value) or kind.__module__ == "deepspeed.runtime.dataloader"
-    return is_compiled or is_framework or issubclass(kind, DistributedDataParallel | DataLoader | Sampler)
+    return _is_compiled(value) or is_framework or issubclass(kind, DistributedDataParallel | DataLoader | Sampler)
 
 
 def _walk(starts: Mapping[str, Any], max_depth: int = _MAX_DEPTH) -> Iterator[tuple[str, Any]]:

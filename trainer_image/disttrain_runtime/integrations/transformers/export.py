@@ -18,8 +18,9 @@ from disttrain_contract.export import (
     TRAINER_PLAN_FILE,
     ExportPlan,
     find_shards,
+    remove_wrapper_names,
 )
-from disttrain_runtime.checkpoint.join_shards import join_shards, remove_wrapper_names
+from disttrain_runtime.checkpoint.join_shards import join_shards
 from disttrain_runtime.serialization import hub_files
 from disttrain_runtime.system.memory import find_memory_cgroup, read_memory_limits
 from disttrain_runtime.torch_compat.modules import FLAT_PARAMETER_SUFFIX, FSDP1_MODULE, get_non_persistent_names
