@@ -96,6 +96,16 @@ RECIPES = (
     Recipe("whisper_best_model", ("transformers",)),
     Recipe("trainer_pruning", ("transformers",)),
     Recipe("loop_lstm", (), options=("--resume-loops",)),
+    *(
+        Recipe(
+            f"megatron_{layout}",
+            ("megatron-core",),
+            variables=("TORCHDYNAMO_DISABLE=1",),
+            overlay="megatron",
+            options=("--resume-loops",),
+        )
+        for layout in ("data", "tensor", "pipeline")
+    ),
 )
 
 

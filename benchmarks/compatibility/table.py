@@ -32,6 +32,9 @@ Each cell also names the method of the recovery, and fails if the condition
 `Recoverable` is False. Your script may keep other state than these, so verify it too.
 
 `verify` places each kill so that about three steps are lost and repeated.
+
+Megatron Core requires CUDA, so its rows use [a copy with other device names](../dev/overlays.py). They do not cover
+Transformer Engine, fused kernels or overlapped communication.
 """
 _TOOLS = """
 ## Training tools

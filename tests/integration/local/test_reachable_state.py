@@ -43,6 +43,7 @@ def assert_exact(run, expected):
     [
         "optimizer_in_backward",
         "periodic_averaging",
+        "library_state",
         *more("pipeline_counter"),
         *more("simulator", "prioritized_replay", "only_in_backward", "optimizer_with_a_method", "second_optimizer"),
     ],

@@ -17,6 +17,7 @@ from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
 from megatron.core.pipeline_parallel import get_forward_backward_func
 from megatron.core.tensor_parallel import model_parallel_cuda_manual_seed
 from megatron.core.transformer import TransformerConfig
+from safetensors.torch import load_file
 from torch.utils.data import DataLoader
 
 STEPS = 24
@@ -44,6 +45,10 @@ def main(options):
         config, get_gpt_layer_local_spec(), vocab_size=64, max_sequence_length=8,
         pre_process=parallel_state.is_pipeline_first_stage(), post_process=parallel_state.is_pipeline_last_stage(),
     ).to(dtype)  # fmt: skip
+    if options.load:
+        gpt.load_state_dict(load_file(f"{options.load}/model.safetensors"))
+        finish(gpt)
+        return
     sharding = {"use_distributed_optimizer": not options.whole_optimizer}
     model = DistributedDataParallel(config, DistributedDataParallelConfig(**sharding), gpt)
     optimizer = get_megatron_optimizer(OptimizerConfig(lr=3e-3, min_lr=0.0, **precision, **sharding), [model])
@@ -61,8 +66,12 @@ def main(options):
         optimizer.step()
         schedule.step(1)
         print(f"rank={dist.get_rank()} trained step={step}\n", end="", flush=True)
+    finish(gpt)
+
+
+def finish(gpt):
     digest = hashlib.sha256(repr([p.tolist() for p in gpt.parameters()]).encode()).hexdigest()[:16]
-    print(f"final rank={dist.get_rank()} world={dist.get_world_size()} step={step} digest={digest}\n", end="")
+    print(f"final rank={dist.get_rank()} world={dist.get_world_size()} step={STEPS} digest={digest}\n", end="")
     dist.barrier()
     dist.destroy_process_group()
 
@@ -72,4 +81,5 @@ parser.add_argument("layout", choices=["data", "tensor", "pipeline"])
 parser.add_argument("--bf16", action="store_true")
 parser.add_argument("--whole-optimizer", action="store_true")
 parser.add_argument("--output-dir")
+parser.add_argument("--load", help="print the digest of an export instead of training")
 main(parser.parse_args())

@@ -5,6 +5,7 @@ import hashlib
 
 import torch
 import torch.distributed as dist
+from flat_library import NoisyShift
 from planned_faults import reach
 from torch import nn
 from torch.utils.data import DataLoader
@@ -128,6 +129,9 @@ dist.init_process_group("gloo")
 rank = dist.get_rank()
 torch.manual_seed(0)
 model = layers = nn.Sequential(nn.Linear(3, 8), nn.Tanh(), nn.Linear(8, 3))
+if case == "library_state":
+    torch.compiler.set_stance("force_eager")  # Only the wrapper matters.
+    layers.append(torch.compile(NoisyShift(), backend="eager"))
 if not case.endswith(("in_backward", "periodic_averaging", "pipeline_counter")):
     model = nn.parallel.DistributedDataParallel(layers)
 torch.manual_seed(0 if case.endswith("in_backward") else rank)

@@ -5,6 +5,7 @@ import hashlib
 
 import gymnasium
 import torch
+from flat_library import NoisyShift
 from planned_faults import reach
 from torch import nn
 from torch.distributed.optim import _apply_optimizer_in_backward
@@ -27,6 +28,7 @@ class Model(nn.Module):
         self._ddp_params_and_buffers_to_ignore = ["first.weight", "first.bias"]  # DDP would need a GPU to step them.
         self.engine = torch.quasirandom.SobolEngine(3, scramble=True, seed=0)
         self.environment = gymnasium.make("Pendulum-v1")
+        self.noise = NoisyShift()
         self.calls = 0
 
     def forward(self, inputs):
@@ -34,7 +36,7 @@ class Model(nn.Module):
             self.environment.reset(seed=0)
         self.calls += 1
         reach(self.calls)
-        inputs = inputs + self.engine.draw(4) + torch.tensor(self.environment.step([0.5])[0])
+        inputs = self.noise(inputs) + self.engine.draw(4) + torch.tensor(self.environment.step([0.5])[0])
         return {"loss": (self.last(self.first(inputs).tanh()) - inputs).square().mean()}
 
 
@@ -44,7 +46,7 @@ parser.add_argument("framework")
 args = parser.parse_args()
 torch.manual_seed(0)
 model = Model()
-optimizer = torch.optim.AdamW(model.last.parameters(), 0.02)
+optimizer = torch.optim.AdamW([*model.last.parameters(), model.noise.shift], 0.02)
 rows = [{"inputs": row} for row in torch.randn(88, 3)]
 if args.framework == "trainer":
     from transformers import Trainer, TrainingArguments

@@ -1,0 +1,5 @@
+"""Megatron Core with data parallelism."""
+
+from common_megatron import train
+
+train("data")

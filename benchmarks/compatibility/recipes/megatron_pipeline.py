@@ -1,0 +1,5 @@
+"""Megatron Core with pipeline parallelism."""
+
+from common_megatron import train
+
+train("pipeline")
