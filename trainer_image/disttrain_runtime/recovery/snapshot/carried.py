@@ -202,7 +202,8 @@ class CarriedState:
     @staticmethod
     def _select_constants(tracker: StateTracker, paths: Mapping[str, str]) -> Iterator[str]:
         # The masks and tables of a model follow from its configuration.
-        derived = tracker.list_paths(buffer for model in tracker.roots.models.values() for buffer in model.buffers())
+        models = tracker.roots.models.values()  # In Megatron's DDP, a list hides the method `buffers`.
+        derived = tracker.list_paths(buffer for model in models for _, buffer in model.named_buffers())
         room = _MAX_CONSTANT_BYTES
         for size, path in sorted((tracker.count_bytes(path), path) for path in paths.keys() - derived):
             if (room := room - size) >= 0:
