@@ -40,7 +40,7 @@ def test_killed_rank_resumes_from_memory(case, env, tmp_path):
         job = run.wait()
     assert re.findall(r"resuming at step (\d+)", run.log) == ["10"]
     assert run.digests == expected
-    assert_restored(job, repeated_steps=3)
+    assert_restored(job, repeated_steps=4)  # The fault follows the update of step 14.
     if case.startswith("data"):
         folder = export_model(FolderSource(run.job_dir), tmp_path / "model").path
         assert reference_digests(SCRIPT, *case.split(), f"--load={folder}", env=env) == expected
