@@ -48,9 +48,10 @@ def test_two_ranks_per_pod_recover_exactly(gpus, program):
 @pytest.mark.more
 def test_sharded_loop_restarts_from_memory(gpus):
     options = {"workers": 1, "processesPerWorker": 2}
-    run = gpus.run("own_loop", "fsdp kill:1:27", snapshot_steps=5, **options)
+    run = gpus.run("own_loop", "fsdp kill:1:28", snapshot_steps=5, **options)
+    # The outcome of the last step before the fault had not left the device.
     assert_exact_recovery(run, gpus.run_undisturbed("own_loop", "fsdp", **options), repeated_steps=2)
-    assert run.status["recovery"]["last"]["lostSteps"] == 2
+    assert run.status["recovery"]["last"]["lostSteps"] == 3
 
 
 @pytest.mark.more

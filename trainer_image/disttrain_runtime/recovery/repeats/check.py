@@ -20,7 +20,7 @@ MEMORY_ROWS = 4096
 VOLUME_ROWS = 251
 """A prime, so that the steps after a checkpoint rarely replace those after the previous one."""
 _STEPS_AFTER_CHECKPOINT = 32
-SAMPLED_STEPS = 8
+SAMPLED_STEPS = 1 + ROUNDED_STEPS
 """In how many steps after a snapshot the gradients and the weights are sampled. Later steps do not have that cost."""
 
 
