@@ -53,7 +53,7 @@ def test_script_recovers_while_volume_is_frozen(tmp_path: Path, disk: HangingDis
         with disk.frozen():
             assert run.wait_until(lambda: run.warning("Volume"))["reason"] == "VolumeNotResponding"
             gate.touch()
-            run.wait_until(lambda: run.status.get("recovery", {}).get("checks", {}).get("repeatedSteps"), 70)
+            run.wait_until(lambda: run.status.get("recovery", {}).get("checks", {}).get("repeatedSteps"))
         job = run.wait()
     assert_only_restart(job, step)
     # Only in the loop does rank 0 complete the last step without its peer.

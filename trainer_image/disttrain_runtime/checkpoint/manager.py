@@ -49,7 +49,7 @@ from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.system import procfs
 from disttrain_runtime.system.schedule import StepTime
-from disttrain_runtime.system.volume_state import is_volume_hanging
+from disttrain_runtime.system.volume_state import is_volume_hanging, run_or_defer
 from disttrain_runtime.system.wording import name_storage
 
 logger = logging.getLogger(__name__)
@@ -606,7 +606,7 @@ class CheckpointManager(ABC):
         """Wait as `wait` does, and also for the copy to remote storage. See `CheckpointStore.wait_for_uploads`."""
         is_saved = self.wait()
         if self._update_history(is_training=False):
-            self._write_history()
+            run_or_defer(self._write_history)
         # After a failed save the result is only in memory, and an error would keep the script from saving it.
         self._store.wait_for_uploads(is_result=is_result and is_saved)
         return is_saved

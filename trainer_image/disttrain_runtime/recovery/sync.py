@@ -34,6 +34,7 @@ from disttrain_runtime.recovery.save import CheckpointSaver, Draft, TakenSnapsho
 from disttrain_runtime.recovery.snapshot.watchers import reuse_hashes
 from disttrain_runtime.recovery.status import CallStatus
 from disttrain_runtime.recovery.stop import StopPlan, plan_stop
+from disttrain_runtime.system.volume_state import is_volume_hanging
 
 logger = logging.getLogger(__name__)
 
@@ -380,10 +381,12 @@ class SyncPoints:
         checkpoints.poll()
         save_seconds = max(checkpoints.save_seconds, saver.write_seconds)
         own = [self._runtime.heartbeat.read_seconds_left(), save_seconds, saver.is_reading, checkpoints.is_saving_best]
-        own.append(self._snapshots.read_transfer_seconds())
+        own += [self._snapshots.read_transfer_seconds(), is_volume_hanging()]
         rows = map(json.loads, group.all_gather_bytes(json.dumps(own).encode()))
-        left, saves, is_reading, is_best, links = zip(*rows, strict=True)
+        left, saves, is_reading, is_best, links, hangs = zip(*rows, strict=True)
         plan = plan_stop(left[:: group.local_world_size], max(saves), max(links), has_volume=self._has_volume)
+        if plan.is_drain and any(hangs):  # A blocked checkpoint would keep the ranks of the other pods from restarting.
+            return plan_stop(left[:: group.local_world_size], math.inf, max(links), has_volume=self._has_volume), False
         return plan, any(is_reading) and (any(is_best) or (plan.is_too_slow and not plan.is_drain))
 
     def _save_for_stop(self) -> None:

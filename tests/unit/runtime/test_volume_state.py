@@ -1,0 +1,35 @@
+"""Tests how a rank avoids a volume that hangs."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import pytest
+
+from disttrain_contract import env
+from disttrain_contract.stall import VOLUME_HANG_SECONDS
+from disttrain_runtime.checkpoint.step_rows import StepRowWriter, get_history_path, send_row
+from disttrain_runtime.system.volume_state import PROBE_START, run_or_defer
+
+
+def test_deferred_actions_run_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    probe = tmp_path / "probe"
+    monkeypatch.setenv(env.VOLUME_PROBE_FILE, str(probe))
+    probe.write_bytes(PROBE_START.pack(time.monotonic() - VOLUME_HANG_SECONDS))
+    done: list[int] = []
+    run_or_defer(lambda: done.append(1))
+    run_or_defer(lambda: done.append(2))
+    assert not done
+    probe.write_bytes(PROBE_START.pack(0.0))
+    run_or_defer(lambda: done.append(3))
+    assert done == [1, 2, 3]
+
+
+def test_agent_writes_and_clears_rows(tmp_path: Path) -> None:
+    writer = StepRowWriter(tmp_path)
+    for rank, offset, row in ((0, 2, b"cd"), (1, 0, b"old"), (0, 0, b"ab"), (1, 0, b"")):
+        send_row(writer.environment[env.STEP_ROW_PIPE], rank, offset, row)
+    writer.drain(60)
+    writer.close()
+    assert [get_history_path(tmp_path, rank).read_bytes() for rank in (0, 1)] == [b"abcd", b""]
