@@ -142,6 +142,7 @@ nav:
       - reference/failures.md
       - reference/recovery-limits.md
       - reference/set-up.md
+      - reference/repeated-files.md
       - reference/library-objects.md
       - reference/replaced-functions.md
       - reference/public-programs.md

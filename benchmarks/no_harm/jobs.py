@@ -92,7 +92,7 @@ def _run_job(folder: Path, program: str, script: str, shape: Shape, spec: Mappin
 def _read_outcome(folder: Path, problems: list[str]) -> Outcome:
     ranks: list[dict[str, list[Any]]] = [{} for _ in range(RANKS)]
     for rank, samples in enumerate(ranks):
-        for series, values in map(json.loads, (folder / f"rank-{rank}.jsonl").read_text().splitlines()):
+        for series, values in map(json.loads, (folder / f"rank-{rank}.samples").read_text().splitlines()):
             samples.setdefault(series, []).append(values)
     output_dir = folder / "job/out"
     files = {str(path.relative_to(output_dir)): digest_file(path, folder) for path in sorted(output_dir.rglob("*"))}

@@ -23,7 +23,7 @@ _clocks: list[tuple[float, float]] = []
 
 def record(series: str, values: object) -> None:
     """Append a sample to this rank's file."""
-    with Path(os.environ["BENCH_FOLDER"], f"rank-{os.environ['RANK']}.jsonl").open("a") as file:
+    with Path(os.environ["BENCH_FOLDER"], f"rank-{os.environ['RANK']}.samples").open("a") as file:
         file.write(json.dumps([series, values]) + "\n")
 
 

@@ -19,6 +19,7 @@ import torch
 from disttrain_contract import env as contract
 from disttrain_contract.exits import ExitCode, from_signal
 from disttrain_contract.verification import PLAN_VARIABLE
+from disttrain_runtime import instrumentation
 from disttrain_runtime.config import from_command_line, from_env
 from disttrain_runtime.distributed.rendezvous import select_device
 from disttrain_runtime.distributed.reverse_lookups import disable_reverse_lookups
@@ -68,6 +69,8 @@ def _run(runtime: RankRuntime) -> int:
     """Build the task before the rendezvous, so that a mistake in it is reported without waiting for other ranks."""
     make_deterministic()
     disable_reverse_lookups()
+    if runtime.config.report_fd is not None:  # Without an agent, nothing restarts.
+        instrumentation.install_for_task()
     trainer = None
     if runtime.config.spare:
         # A spare learns which GPU to use only with its rank.

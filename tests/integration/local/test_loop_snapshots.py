@@ -108,11 +108,11 @@ def test_checkpoint_follows_save_and_wins_over_next_one(tmp_path):
 
 
 @pytest.mark.more
-def test_save_that_cannot_be_repeated_falls_back_to_script(tmp_path):
+def test_save_into_new_folder_is_repeated(tmp_path):
     run = run_loop(tmp_path, "new_folders", "kill@saved12", 5, **ONE_POD)
-    last = run.status["recovery"]["last"]
-    assert (last["source"], last["restoredStep"]) == ("script", 12)
-    assert run.condition("RecoveryExact")["status"] == "False" and "FileExistsError" in run.log
+    ((source, step),) = list_restores(run)
+    assert source == "memory" and 10 <= step < 12
+    assert run.digests == reference_digests(SCRIPT, "new_folders") and "FileExistsError" not in run.log
 
 
 FAILS_IN_SYNC = """

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from disttrain_contract.paths import CACHES, CALL_PREFIX, MANIFEST
+from disttrain_contract.paths import CALL_PREFIX, MANIFEST
 from disttrain_runtime.checkpoint.drafts import hash_file
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, file_lock
 from disttrain_runtime.checkpoint.manifest import (
@@ -39,7 +39,7 @@ from disttrain_runtime.checkpoint.memory_file import LABEL_BYTES, TASK_CALL, Lab
 from disttrain_runtime.checkpoint.space import FULL_ERRNOS
 from disttrain_runtime.checkpoint.volume import WRITING, CheckpointReader, Volume
 from disttrain_runtime.errors import FencedError
-from disttrain_runtime.system.cache_copies import delete_cache_copies
+from disttrain_runtime.system.cache_copies import delete_cache_copies, has_copies
 from disttrain_runtime.system.durable import CHUNK, sync_directory, write_file
 
 logger = logging.getLogger(__name__)
@@ -104,7 +104,7 @@ class SnapshotStore:
         try:
             return write()
         except OSError as error:
-            if error.errno not in FULL_ERRNOS or not (self.job_dir / CACHES).exists():
+            if error.errno not in FULL_ERRNOS or not has_copies(self.job_dir):
                 raise
         delete_cache_copies(self.job_dir)  # Another pod may just have done so.
         return write()

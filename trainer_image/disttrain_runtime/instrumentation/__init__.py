@@ -8,6 +8,7 @@ runs the script. Nothing else happens until the program imports one of the modul
 - `loops`: training loops report their iterations, if the job or the program asks for that.
 - `zero`: a job with DeepSpeed ZeRO keeps its size.
 - `atomic_save`, `saves`: saves that a kill cannot tear, and that a restart does not destroy.
+- `rollback`: repeated steps find the files that they found the first time, and logs keep their rows.
 - `set_up`: a restarted script gets its first seeds and its output folder again.
 - `trackers`: a restarted rank continues its runs in MLflow, Weights & Biases and TensorBoard.
 
@@ -56,6 +57,7 @@ ATTACHMENTS = (
     Attachment("step counting", "torch", f"{__name__}.observer"),
     Attachment("atomic saving", "torch", f"{__name__}.atomic_save"),
     Attachment("protection of the script's saves", "torch", f"{__name__}.saves.repair"),
+    Attachment("rollback of the script's files", "torch", f"{__name__}.rollback.calls", True),
     Attachment("continuation of MLflow runs", "mlflow.tracking.client", f"{__name__}.trackers.mlflow", True),
     Attachment("continuation of Weights & Biases runs", "wandb", f"{__name__}.trackers.wandb", True),
     Attachment("continuation of TensorBoard runs", "torch", f"{__name__}.trackers.tensorboard", True),
@@ -101,6 +103,13 @@ def install(*, takes_over_script: bool = False, command: Sequence[str] = ()) -> 
             loading.on_rewrite()
         if takes_over_script:
             loading.take_over_script()
+
+
+def install_for_task() -> None:
+    """Attach the features for the files and the trackers of a task's callbacks."""
+    for attachment in ATTACHMENTS:
+        if attachment.module.startswith((f"{__name__}.rollback.", f"{__name__}.trackers.")):
+            when_imported(attachment.trigger, partial(_attach, attachment))
 
 
 def list_modules(is_imported: Callable[[str], bool] = sys.modules.__contains__) -> list[str]:

@@ -37,7 +37,7 @@ from disttrain_runtime.errors import (
     is_peer_failure,
     unwrap_checkpoint_error,
 )
-from disttrain_runtime.rank import training_start
+from disttrain_runtime.rank import script_files, training_start
 from disttrain_runtime.rank.connection import AgentConnection, Connection, connect
 from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.reporting import configure_logging
@@ -233,7 +233,7 @@ class TrainingSession:
                 client = weakref.proxy(client)
                 self._restorer = StateRestorer(runtime, self.group, self._state, self._snapshots, client, found)
                 self._points.begin(client, found.step)
-                with self._train(self._restorer.start):
+                with _end_file_tracking(), self._train(self._restorer.start):
                     yield self._restorer.start
             except (TrainingStopped, KeyboardInterrupt):
                 raise
@@ -346,6 +346,7 @@ class TrainingSession:
         checkpoint = self._restorer.start.checkpoint
         is_restored = checkpoint is None or checkpoint.is_verified
         training_start.announce(StartKind.RESTORED if is_restored else StartKind.NOT_RESTORED)
+        script_files.current.begin(self._state.attempt, self.step, self.status.add_note, is_restored=is_restored)
         self._state.track(roots, world_size)
         if call.is_sharded:
             num_shards = call.num_shards or self._points.client.count_shards(world_size)
@@ -361,6 +362,7 @@ class TrainingSession:
             StateMismatchError: The load has not reached the live objects.
         """
         self._restorer.restore()
+        script_files.current.roll_back(self._state.restored_file_mark, self.group)
         is_plain = self._runtime.config.identity.uses_plain_resume  # The next steps then have other batches.
         attempt = "" if is_plain else self._state.restored_attempt
         self._repeats.start_comparison(attempt, self.step, self._points.client.list_weights)
@@ -400,6 +402,7 @@ class TrainingSession:
     def end_step(self, step: int) -> None:
         """Count `step` steps as completed, after the optimizer's update. This does not communicate."""
         self._points.step = step
+        script_files.current.end_step(step)
         optimizers = self._state.optimizers
         rates = optimizers.list_learning_rates() if optimizers is not None else ()
         self._repeats.end_step(step, rates, self._points.client.list_weights)
@@ -464,6 +467,16 @@ class TrainingSession:
         self._reviewer.publish_checks()
         self._is_finished = True
         self._heartbeat.enter(Phase.BETWEEN_STEPS)
+
+
+@contextmanager
+def _end_file_tracking() -> Iterator[None]:
+    try:
+        yield
+    except BaseException as error:
+        script_files.current.end(error)
+        raise
+    script_files.current.end(None)
 
 
 @contextmanager

@@ -1,4 +1,7 @@
-"""Deletes the volume's copies of the pods' caches. Any process that lacks room for a save may do so at any time."""
+"""Deletes the volume's copies of the pods' caches, and of files that the script has removed.
+
+Any process that lacks room for a save may do so at any time.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +11,11 @@ from pathlib import Path
 
 from disttrain_contract import env, paths
 
+_BACKUPS = Path(paths.LOGS, paths.SAVE_RECORDS, paths.UNDO)
+
 
 def delete_cache_copies(job_dir: Path) -> bool:
-    """Delete the archives of `agent.caches`, including unfinished ones, and return whether there were any."""
+    """Delete the archives of `agent.caches` and the backups of `rollback`, and return whether there were any."""
     has_deleted = False
     with suppress(OSError):
         for path in list((job_dir / paths.CACHES).glob("*.zip")):
@@ -18,14 +23,24 @@ def delete_cache_copies(job_dir: Path) -> bool:
                 path.unlink()
                 has_deleted = True
                 file.truncate()  # A pod that has the file open would keep its blocks.
+        for path in list((job_dir / _BACKUPS).glob("backup-*")):
+            with suppress(OSError):
+                if path.lstat().st_nlink == 1:  # Otherwise it takes no room.
+                    path.unlink()
+                    has_deleted = True
     return has_deleted
+
+
+def has_copies(job_dir: Path) -> bool:
+    """Return whether a job's directory has, or has had, anything for `delete_cache_copies`."""
+    return (job_dir / paths.CACHES).exists() or (job_dir / _BACKUPS).exists()
 
 
 def find_job_dir_with_copies(path: Path) -> Path | None:
     """Return this process's job directory if it has, or has had, copies on the same volume as a file."""
     with suppress(OSError, KeyError):
         job_dir = Path(os.environ[env.JOB_DIR])
-        if (job_dir / paths.CACHES).stat().st_dev == path.resolve().parent.stat().st_dev:
+        if has_copies(job_dir) and job_dir.stat().st_dev == path.resolve().parent.stat().st_dev:
             return job_dir
     return None
 

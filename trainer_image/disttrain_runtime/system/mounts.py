@@ -23,6 +23,9 @@ class Mount:
     options: tuple[str, ...] = ()
     driver: str = ""
     """The type of the file system, or the name of its FUSE driver."""
+    point: Path = Path("/")
+    is_temporary: bool = False
+    """Whether it is known to be lost with the pod."""
 
     @property
     def bucket_scheme(self) -> str | None:
@@ -40,6 +43,8 @@ def find_mount(path: Path, mounts: Path = MOUNTS) -> Mount:
         if len(point.parts) >= deepest and path.is_relative_to(point):  # A later mount hides an earlier one.
             kind, source, *_ = fields[fields.index("-") + 1 :]
             # A FUSE driver without a subtype puts its name in the source.
-            found = Mount(tuple(fields[5].split(",")), source if kind == "fuse" else kind.removeprefix("fuse."))
+            driver = source if kind == "fuse" else kind.removeprefix("fuse.")
+            is_temporary = kind in ("overlay", "tmpfs") or "kubernetes.io~empty-dir" in fields[3]
+            found = Mount(tuple(fields[5].split(",")), driver, point, is_temporary)
             deepest = len(point.parts)
     return found

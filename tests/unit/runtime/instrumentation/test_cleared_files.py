@@ -40,7 +40,7 @@ def test_half_written_file_of_other_set_up_is_not_put_back(path, start):
     path.write_text("he")
     files = start()
     path.write_text("header")
-    files.put_back([str(path)], {})
+    files.put_back([str(path)])
     assert path.read_text() == "header"
 
 
@@ -49,7 +49,7 @@ def test_result_is_put_back_and_replaced_file_is_kept(path, start):
     path.write_text("header row")
     files = start()
     path.write_text("other")
-    files.put_back([str(path)], {})
+    files.put_back([str(path)])
     assert path.read_text() == "header row"
     assert [file.read_text() for file in path.parent.glob("**/replaced-*/**/table.csv")] == ["other"]
 
@@ -60,7 +60,7 @@ def test_open_log_has_each_row_once(path, start, mode, text, end):
     files = start()
     with path.open(mode) as log:
         log.write(text)
-        files.put_back([str(path)], {})
+        files.put_back([str(path)])
     assert path.read_text() == "header row" + end
 
 

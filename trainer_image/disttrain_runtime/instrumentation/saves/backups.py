@@ -46,7 +46,7 @@ def keep(path: Path, backup: Path, *, is_overwritten: bool, reserve: int, is_per
                     return True
             if not (can_copy or is_permanent):
                 return False
-        _copy(path, backup)
+        copy_file(path, backup)
     except OSError:
         return False
     return True
@@ -58,7 +58,7 @@ def put_back(backup: Path, path: Path) -> None:
     try:
         backup.replace(path)
     except OSError:  # It is on another file system.
-        _copy(backup, path)
+        copy_file(backup, path)
 
 
 def get_archive(label: str, group: str) -> Path:
@@ -87,7 +87,8 @@ def _link(path: Path, backup: Path, replaced: os.stat_result | None) -> None:
         raise
 
 
-def _copy(source: Path, target: Path) -> None:
+def copy_file(source: Path, target: Path) -> None:
+    """Copy a file with its times, so that the target is never incomplete."""
     temporary = target.with_name(f".disttrain-{uuid.uuid4().hex}.tmp")
     try:
         shutil.copy2(source, temporary, follow_symlinks=False)

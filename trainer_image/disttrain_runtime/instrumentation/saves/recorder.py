@@ -42,8 +42,11 @@ _EVENTS = frozenset({"open", "os.rename", "os.remove", "os.mkdir", "os.link", "o
 _NO_FILE = re.compile(r"/(dev/|proc/|sys/|tmp/tmp\w{8}\b)")
 _WRITERS = frozenset({*sys.stdlib_module_names, "torch", "safetensors"})
 """The packages that write files for their callers."""
-_REPLACED_WRITER = "disttrain_runtime.integrations.lightning.files"
-"""The module that writes in place of a function of Lightning, also for `Fabric.save`."""
+_REPLACED_WRITERS = frozenset(
+    f"disttrain_runtime.{name}"
+    for name in ("integrations.lightning.files", "instrumentation.rollback.calls", "system.patching")
+)
+"""The modules that write in place of a function of Lightning, also for `Fabric.save`, or of the standard library."""
 
 
 @dataclass(slots=True)
@@ -338,7 +341,7 @@ def _is_script(frame: FrameType | None) -> bool:
     """Return whether a call is made for the script, and not for the runtime."""
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
-        if (package := module.partition(".")[0]) not in _WRITERS and module != _REPLACED_WRITER:
+        if (package := module.partition(".")[0]) not in _WRITERS and module not in _REPLACED_WRITERS:
             return package != "disttrain_runtime"
         frame = frame.f_back
     return True

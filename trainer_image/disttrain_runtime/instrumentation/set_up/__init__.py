@@ -5,5 +5,4 @@
 - `probes`, `refusals`: a check that refuses the job's own output folder does not see it.
 - `cleared`: what the set-up removes or empties is kept, and put back if training continues.
 - `folders`: a folder with a new date or number becomes a link to the first one.
-- `patches`: wraps functions for the duration of the set-up.
 """

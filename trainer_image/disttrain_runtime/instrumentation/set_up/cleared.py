@@ -15,8 +15,7 @@ import os
 import re
 import shutil
 import time
-import zlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -27,9 +26,6 @@ from disttrain_runtime.instrumentation.saves.recorder import MAX_FILES, RECORDER
 from disttrain_runtime.instrumentation.set_up.record import FEATURE, SetUpRecord
 from disttrain_runtime.rank import audit, spare
 from disttrain_runtime.rank.features import guarded
-
-_MAX_TABLES = 16
-_TAIL_BYTES = 256
 
 
 class ClearedFiles:
@@ -50,7 +46,6 @@ class ClearedFiles:
         self.written: set[str] = set()
         self.exclusive: set[str] = set()
         self.lost: list[str] = []
-        self._tables: list[str] = []
         spare.call_when_promoted(self._begin)
 
     def _begin(self) -> None:
@@ -131,13 +126,13 @@ class ClearedFiles:
         """Return the files that this process has open."""
         return set(map(os.path.realpath, list(Path("/proc/self/fd").iterdir())))
 
-    def put_back(self, paths: Collection[str], lengths: Mapping[str, Sequence[int]]) -> None:
-        """Put those of these files back that are in the archive, with the `lengths` of an earlier `measure_tables`."""
+    def put_back(self, paths: Collection[str]) -> None:
+        """Put those of these files back that are in the archive."""
         for path in [path for path in paths if os.path.lexists(_locate(path))]:
             try:
                 with lock_archive():
                     if os.path.lexists(_locate(path)):
-                        _put_back(_locate(path), Path(path), lengths.get(path))
+                        _put_back(_locate(path), Path(path))
             except OSError:
                 self.lost.append(path)
 
@@ -147,19 +142,6 @@ class ClearedFiles:
             with suppress(OSError):
                 return _get_archive().rename(backups.get_archive("cleared", journal.get_group()))
         return None
-
-    def find_tables(self) -> None:
-        """Choose the files for `measure_tables`: the text files that the set-up has started."""
-        paths = [p for p in sorted(self.written) if not journal.is_state(p) and journal.read_version(p)]
-        self._tables = [path for path in paths[:_MAX_TABLES] if not _list_descriptors(Path(path))]
-
-    def measure_tables(self) -> dict[str, list[int]]:
-        """Return the length of each table, and a checksum of its end. Repeated steps append their rows again."""
-        lengths = {}
-        for path in self._tables:
-            with suppress(OSError):
-                lengths[path] = _measure(Path(path), Path(path).stat().st_size)
-        return lengths
 
 
 def list_files(folder: Path) -> Iterator[Path]:
@@ -195,12 +177,6 @@ def _locate_mark(path: str) -> Path:
     return _get_marks() / hashlib.sha256(os.fsencode(path)).hexdigest()
 
 
-def _measure(path: Path, length: int) -> list[int]:
-    with path.open("rb") as file:
-        file.seek(max(0, length - _TAIL_BYTES))
-        return [length, zlib.crc32(file.read(min(length, _TAIL_BYTES)))]
-
-
 def _list_descriptors(path: Path) -> list[int]:
     """Return the descriptors with which this process writes to a file."""
     found = []
@@ -212,7 +188,7 @@ def _list_descriptors(path: Path) -> list[int]:
     return found
 
 
-def _put_back(kept: Path, path: Path, length: Sequence[int] | None) -> None:
+def _put_back(kept: Path, path: Path) -> None:
     if descriptors := _list_descriptors(path):
         if not path.samefile(kept):
             _prepend(kept, path, descriptors)
@@ -220,10 +196,6 @@ def _put_back(kept: Path, path: Path, length: Sequence[int] | None) -> None:
         if path.is_file() and path.stat().st_size and not (kept.is_file() and filecmp.cmp(kept, path)):
             newer = backups.locate(backups.get_archive("replaced", journal.get_group()), str(path))
             backups.keep(path, newer, is_overwritten=False, reserve=0, is_permanent=True)
-        if length and kept.stat().st_size > length[0] and _measure(kept, length[0]) == list(length):
-            whole = backups.locate(backups.get_archive("repeated", journal.get_group()), str(path))
-            if backups.keep(kept, whole, is_overwritten=True, reserve=0, is_permanent=True):
-                os.truncate(kept, length[0])
         backups.put_back(kept, path)
     kept.unlink(missing_ok=True)
 

@@ -17,8 +17,8 @@ from typing import Any
 
 from disttrain_runtime.instrumentation.saves import journal
 from disttrain_runtime.instrumentation.set_up.cleared import ClearedFiles, list_files, lock_archive
-from disttrain_runtime.instrumentation.set_up.patches import Patches
 from disttrain_runtime.rank.identity import remove_times
+from disttrain_runtime.system.patching import Patches
 
 _MAX_LENGTH = 512
 _MAX_FILES = 4096

@@ -16,10 +16,10 @@ from itertools import islice
 from types import FrameType
 from typing import Any
 
-from disttrain_runtime.instrumentation.set_up.patches import Patches
 from disttrain_runtime.instrumentation.set_up.record import FEATURE, SetUpRecord
 from disttrain_runtime.instrumentation.set_up.refusals import is_refusal
 from disttrain_runtime.rank.features import guarded
+from disttrain_runtime.system.patching import Patches
 
 MAX_PATHS = 1024
 _MAX_PATHS_PER_LINE = 16

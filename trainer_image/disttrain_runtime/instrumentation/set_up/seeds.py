@@ -18,11 +18,11 @@ from typing import Any
 
 from disttrain_contract import env
 from disttrain_runtime.instrumentation.set_up import record
-from disttrain_runtime.instrumentation.set_up.patches import Patches
 from disttrain_runtime.rank import training_start
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.rank.training_start import StartKind
+from disttrain_runtime.system.patching import Patches
 
 _MAX_GENERATORS = 1024
 """Further generators of the script are seeded by the system, because each one is held until training begins."""

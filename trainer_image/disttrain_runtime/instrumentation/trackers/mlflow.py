@@ -9,12 +9,15 @@ from __future__ import annotations
 import functools
 import inspect
 import sys
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
 from disttrain_runtime.instrumentation.trackers.runs import FEATURE, get_history
+from disttrain_runtime.rank.exit_state import flush_at_restart
 from disttrain_runtime.rank.features import guarded
+from disttrain_runtime.system.patching import Patches
 
 CHANGED_PREFIX = "disttrain.changed."
 Method = Callable[..., Any]
@@ -29,6 +32,29 @@ def install() -> None:
     client.log_param = _wrap_log_param(client.log_param)
     client.log_batch = _wrap_log_batch(client.log_batch)
     client.create_run = _wrap_create_run(client.create_run)
+    pending, patches = _PendingWrites(), Patches()
+    for name in ("log_batch", "log_metric"):
+        patches.wrap(client, name, pending.add)
+    flush_at_restart(pending)
+
+
+class _PendingWrites:
+    """The latest asynchronous writes to a local store. Waiting for a server would delay each snapshot."""
+
+    def __init__(self) -> None:
+        self._operations: deque[Any] = deque(maxlen=1024)
+
+    def add(self, log: Method, client: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Call a method that logs."""
+        result = log(client, *args, **kwargs)
+        if hasattr(result, "wait") and not str(client.tracking_uri).startswith(("http", "databricks")):
+            self._operations.append(result)
+        return result
+
+    def flush(self) -> None:
+        """Wait for the writes so far."""
+        for _ in range(len(self._operations)):
+            self._operations.popleft().wait()
 
 
 def _wrap_create_run(original: Method) -> Method:

@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import functools
 import os
+import time
+from collections.abc import Callable
 from typing import Any
 
 from disttrain_runtime.instrumentation.trackers.runs import get_history
 from disttrain_runtime.rank.exit_state import flush_at_restart
 from disttrain_runtime.rank.import_hooks import when_imported
+from disttrain_runtime.system.patching import Patches
 
 
 def install() -> None:
@@ -20,6 +23,7 @@ def install() -> None:
     when_imported("torch.utils.tensorboard.writer", _wrap_writer)
     for name in ("torch.utils.tensorboard.writer", "tensorboardX.writer"):
         when_imported(name, _register_writers)
+    when_imported("tensorboardX.event_file_writer", _wrap_flush)
     for name in ("transformers.training_args", "transformers.integrations.integration_utils"):  # Versions 4 and 5.
         when_imported(name, _wrap_default_logdir)
     for package in ("lightning.pytorch", "lightning.fabric", "pytorch_lightning"):
@@ -61,6 +65,20 @@ def _register_writers(module: Any) -> None:
         flush_at_restart(self)
 
     module.SummaryWriter.__init__ = initialize
+
+
+def _wrap_flush(module: Any) -> None:
+    """Make tensorboardX's `flush` wait for the events in its queue, as torch's does."""
+
+    def flush(original: Callable[[Any], None], writer: Any) -> None:
+        if not writer._closed and writer._worker.is_alive():
+            # When the thread has taken this empty event, it has written the earlier ones.
+            writer.add_event(module.event_pb2.Event(wall_time=time.time()))  # noqa: TID251 - every event has the time
+            while (events := writer._event_queue) is not None and events.qsize() and writer._worker.is_alive():
+                time.sleep(0.001)
+        original(writer)
+
+    Patches().wrap(module.EventFileWriter, "flush", flush)
 
 
 def _wrap_default_logdir(module: Any) -> None:

@@ -6,16 +6,54 @@ import functools
 import inspect
 import os
 import sys
+import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
+from disttrain_runtime.instrumentation.rollback.tracker import TRACKER
 from disttrain_runtime.instrumentation.trackers.runs import get_history
+from disttrain_runtime.rank.exit_state import flush_at_restart
+from disttrain_runtime.system.patching import Patches
 
 _RUN_SETTINGS = ("id", "run_id", "resume_from", "fork_from", "sweep_id")
 """The arguments, settings and `WANDB_` variables that select a run."""
+_FLUSH_VARIABLE = "WANDB_X_TRANSACTION_LOG_FLUSH_INTERVAL"
+_FLUSH_SECONDS = 0.02
 
 _continued_configs: list[Any] = []
+
+
+class _OfflineRuns:
+    """Keeps the rows of offline runs, which no server has, and their step, which would start at 0 again."""
+
+    def __init__(self) -> None:
+        self._runs: list[Any] = []
+
+    def start(self, init: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call `wandb.init`."""
+        run = init(*args, **kwargs)
+        if getattr(run, "offline", False) is True and not run.disabled and run not in self._runs:
+            self._runs.append(run)
+            self.restore_steps()
+        return run
+
+    def _list_active(self) -> list[Any]:
+        self._runs = [run for run in self._runs if not getattr(run, "_is_finished", False)]
+        return self._runs
+
+    def flush(self) -> None:
+        """Wait until the service has received the rows so far, and has had time to write them."""
+        steps = {run.id: run.step for run in self._list_active()}
+        if steps and steps != TRACKER.mark.tracker_steps:
+            TRACKER.mark.tracker_steps = steps
+            time.sleep(2 * _FLUSH_SECONDS)
+
+    def restore_steps(self) -> None:
+        """Continue each run at its step in the restored state."""
+        for run in self._list_active():
+            if (step := TRACKER.mark.tracker_steps.get(run.id, 0)) and step > run.step:
+                run.log({}, step=step, commit=False)
 
 
 def install() -> None:
@@ -49,6 +87,12 @@ def install() -> None:
 
     _allow_config_changes(wandb.Config)
     wandb.init = init
+    # The service has no request for a flush. It reads the variables once, before the mode of a run is known.
+    os.environ.setdefault(_FLUSH_VARIABLE, str(_FLUSH_SECONDS))
+    offline = _OfflineRuns()
+    Patches().wrap(wandb, "init", offline.start)
+    flush_at_restart(offline)
+    TRACKER.on_rollback.append(offline.restore_steps)
 
 
 def _read_setting(given: Mapping[str, Any], name: str) -> Any:

@@ -50,7 +50,6 @@ from disttrain_runtime.integrations.deepspeed.state import ZeroState
 from disttrain_runtime.integrations.deepspeed.support import describe_overridden_settings
 from disttrain_runtime.integrations.frames import find_iteration, write_frame
 from disttrain_runtime.integrations.loops import cursor, fallback, files, initial_values, outputs, pacing
-from disttrain_runtime.integrations.loops.conflicts import is_save_conflict
 from disttrain_runtime.integrations.loops.cursor import Cursor
 from disttrain_runtime.integrations.loops.engines import report_updates
 from disttrain_runtime.integrations.loops.entry import (
@@ -200,7 +199,7 @@ class LoopCall(SessionClient):
         """Set on the way back from the script's own, later state. See `initial_values.restore_values`."""
         self._follower = pacing.SaveFollower()
         self._num_written = RECORDER.num_written
-        self._has_own_resume = self._has_captured = self._has_saved = False
+        self._has_captured = self._has_saved = False
         self._gap = 1
         self._intervals: Sequence[int] = ()
         """Only the multiples of these and of `_gap` are sync points of the session. All ranks have the same."""
@@ -341,7 +340,6 @@ class LoopCall(SessionClient):
                 report_fixed_workers(session.group.world_size // session.group.local_world_size)
             known = [max(own_step, RECORDER.loaded_step), self._entry.has_optimizer_state, *_read_intervals()]
             script_step, has_resumed, *self._intervals = session.group.all_reduce_max(known)
-            self._has_own_resume = bool(script_step or has_resumed)
             # With the same step, the script's state may still be the later one, as after the end of an epoch.
             if script_step >= start.step > 0 or (has_resumed and not script_step):
                 self._read_start(start, own_step)
@@ -495,12 +493,6 @@ class LoopCall(SessionClient):
                 self._raise_if_failed(current)
             return
         self.is_open = False
-        if self._may_be_repeated_save(error):
-            with self._exit:
-                raise PositionError(
-                    f"the script fails with {error!r} after step {self._session.step}, which it has saved before. "
-                    "Let it overwrite its checkpoints"
-                ) from error
         is_seeking = self._step_part is _StepPart.SEEKING and self._restart is None and not self._is_finished
         if is_seeking and fallback.is_script_error(error):
             with self._exit:
@@ -519,12 +511,6 @@ class LoopCall(SessionClient):
             is_saved = self._is_finished or (self._target.get("is_result") and not self._updates)
             if loop.can_skip and self._session.step and not is_saved:
                 self._save_result(self._loops[0])
-
-    def _may_be_repeated_save(self, error: BaseException | None) -> bool:
-        """Return whether an error may come from the files of an earlier attempt, so that it would recur each time."""
-        saved = RECORDER.earlier_steps
-        is_repeated = bool(self._target) and self._session.step in saved.values()
-        return is_repeated and self._has_own_resume and is_save_conflict(error, saved)
 
     def _save_result(self, outermost: _OpenLoop) -> None:
         frames = [outermost.loop.frame]

@@ -90,7 +90,7 @@ class OutputFiles:
 
     def capture(self) -> dict[str, Any]:
         """Return the part of the loop's position that `restore` needs."""
-        return {"rank": self._rank, "names": self._names, "links": self._links, "tables": self._files.measure_tables()}
+        return {"rank": self._rank, "names": self._names, "links": self._links}
 
     def restore(
         self,
@@ -129,16 +129,15 @@ class OutputFiles:
         files.written = set(map(os.path.realpath, files.written))
         written = {path: version for path in files.written if (version := journal.read_version(path))}
         if is_continued:  # A file that is open must be put back by the rank that writes it.
-            files.put_back(files.written | files.list_open(), position.get("tables", {}))
+            files.put_back(files.written | files.list_open())
             group.barrier()
-            files.put_back(() if loaded_step else files.list_kept(), {})
+            files.put_back(() if loaded_step else files.list_kept())
             group.barrier()
             if files.lost:
                 session.checks.add_not_restored(f"the earlier contents of {summarize_names(files.lost)}")
         if archive := files.set_aside():
             logger.warning("the files of training that the script's set-up has removed are kept in %s", archive)
         files.remove_marks()
-        files.find_tables()
         self._save_record(frame, written)
 
     def finish(self) -> None:

@@ -25,7 +25,6 @@ from disttrain_runtime.checkpoint.stored_snapshots import get_part_path
 from disttrain_runtime.distributed.background import BackgroundTransfer
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import is_device_failure, is_peer_failure
-from disttrain_runtime.rank.exit_state import flush_writers
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import SessionClient, TrainingCall
 from disttrain_runtime.recovery.dtensors import clone_state
@@ -297,7 +296,6 @@ class Snapshots:
         self._wait_for_allocation()
         self._memory.wait(self._signal_transfer)
         self._record_transfer()
-        flush_writers()  # A failure ends the process at once, and only the later steps are logged again.
         state, omitted, problem = FlatState({}), dict[Name, str](), ""
         try:
             captured = client.capture()

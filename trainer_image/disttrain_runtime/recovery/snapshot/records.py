@@ -25,6 +25,7 @@ from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS, TensorSourc
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import split_state, unpack_state
 from disttrain_runtime.errors import RecoveryError, StateMismatchError
+from disttrain_runtime.rank import script_files
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.memory.state_file import StateFile, build_state_file
 from disttrain_runtime.recovery.rank_state import from_bytes
@@ -59,6 +60,7 @@ class StateRecord:
         frozen: The weights that are still as the set-up has built them, and that a snapshot leaves out.
         attempt: See `CheckedState`.
         is_optimizer_complete: Whether all of the optimizers' state could be saved.
+        file_mark: The result of `ScriptFiles.take_mark`.
     """
 
     export: Export
@@ -73,6 +75,7 @@ class StateRecord:
     frozen: list[str] = field(default_factory=list)
     attempt: str = ""
     is_optimizer_complete: bool = True
+    file_mark: str = ""
 
     def state_dict(self, shared: Collection[str] = ()) -> dict[str, Any]:
         """Return the record as nested strings and tensors."""
@@ -99,6 +102,7 @@ class CheckedState:
         optimizers: The state of the optimizers, after `track`.
         attempt: Identifies this call of this process in the records that it writes.
         restored_attempt: That of the record that it has loaded, or an empty string.
+        restored_file_mark: The `file_mark` of that record.
     """
 
     def __init__(
@@ -129,7 +133,7 @@ class CheckedState:
         self.are_replicas_equal = self.are_optimizers_equal = True
         self.is_restored = False
         self.attempt = secrets.token_hex(8)
-        self.restored_attempt = ""
+        self.restored_attempt = self.restored_file_mark = ""
         self.optimizers: OptimizerState | None = None
         self._roots = StateRoots(models={})
         self._placement = device.type
@@ -201,6 +205,7 @@ class CheckedState:
             frozen=[name for name, checksum in self._frozen.items() if checksums.get(name) == checksum],
             attempt=self.attempt,
             is_optimizer_complete=not lost,
+            file_mark=script_files.current.take_mark(),
         )
 
     def _checksum_optimizers(self) -> dict[str, str]:
@@ -276,6 +281,7 @@ class CheckedState:
     def _load_record(self, record: StateRecord, export: Export) -> None:
         self.carried.load(export, self._checks)
         self.restored_attempt = record.attempt
+        self.restored_file_mark = record.file_mark
         if not record.is_optimizer_complete:
             self._checks.add_failed(Check.OPTIMIZER)
         self.are_replicas_equal = record.are_replicas_equal
@@ -298,6 +304,7 @@ class CheckedState:
         with_client = group.rank < self._num_shards
         record = StateRecord.from_state_dict(packed["record"]) if packed else self._take_record(with_client=with_client)
         record = record if with_client else replace(record, client={}, is_client_plain=True)
+        script_files.current.note_checkpoint()
         checksums = checksum_entries(record.export.values)
         first = json.loads(group.broadcast_bytes(json.dumps(checksums).encode()))
         shared = [key for key in checksums if not group.is_rank_zero and checksums[key] == first.get(key)]

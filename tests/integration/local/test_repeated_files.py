@@ -1,0 +1,115 @@
+"""A job that repeats steps ends with the files and the logs of one that does not."""
+
+from __future__ import annotations
+
+import os
+import re
+import struct
+import subprocess
+import sys
+
+import pytest
+
+from dev.overlays import ensure_overlay
+from tests.support.cases import more
+from tests.support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, build_environment
+from tests.support.scripts.file_habits import read_tree, save
+
+pytestmark = pytest.mark.torch
+STEPS = list(range(1, 17))
+READ_WANDB = """
+import pathlib, struct, sys
+from wandb.proto.wandb_internal_pb2 import Record
+
+for path in pathlib.Path(sys.argv[1]).glob("offline-*/*.wandb"):
+    data = path.read_bytes()[7:]
+    while data:
+        end = 7 + struct.unpack_from("<H", data, 4)[0]
+        record, data = Record.FromString(data[7:end]), data[end:]
+        row = {item.key or item.nested_key[0]: item.value_json for item in record.history.item}
+        if "row" in row:
+            print(record.history.step.num, row["row"])
+"""
+
+
+def start(folder, client, faults, env=None, **spec):
+    command = ["python", SCRIPTS / "file_writers.py", client]
+    if client == "task":
+        command, spec["entrypoint"] = [], "support.scripts.file_writers:build"
+    elif client == "loop":
+        spec["recovery"] = {"resumeLoops": True}
+    spec = {"workers": 1, "checkpoint": {"async": False}, **spec}
+    return LocalRun(folder, command, env={"FAULTS": faults, **(env or {})}, snapshot_steps=5, **spec)
+
+
+def read_events(folder):
+    from tensorboardX.proto.event_pb2 import Event
+
+    for path in sorted(folder.iterdir()):
+        data = path.read_bytes()
+        while data:
+            end = 12 + struct.unpack_from("<Q", data)[0]
+            yield from (value.simple_value for value in Event.FromString(data[12:end]).summary.value)
+            data = data[end + 4 :]
+
+
+def assert_files(run, restores):
+    import torch
+
+    assert run.wait()["status"]["state"] == "Succeeded"
+    found = re.findall(r"resuming at step (\d+)|restored from step (\d+)", run.log)
+    assert [f"memory@{memory}" if memory else f"volume@{saved}" for memory, saved in found] == restores.split()
+    out, expected = run.job_dir / "out", run.job_dir.parent / "expected"
+    expected.mkdir()
+    for step in STEPS:
+        save(expected, step)
+    assert read_tree(out / "files") == read_tree(expected)
+    assert torch.load(out / "steps.pt") == STEPS
+    assert list(map(int, (out / "open.csv").read_text().split())) == STEPS
+    assert sorted(set(map(int, (out / "train.log").read_text().split()))) == STEPS
+    assert list(read_events(out / "events-x")) == STEPS
+    assert not [*run.job_dir.glob("logs/saves/undo/backup-*"), *run.job_dir.glob("logs/saves/undone-*/**/*.pt")]
+
+
+@pytest.mark.parametrize("client", ["loop", *more("trainer", "lightning", "task")])
+def test_recoveries_from_memory(tmp_path, client):
+    with start(tmp_path, client, "kill@9 kill@14", **(ONE_POD if client == "loop" else {})) as run:
+        assert_files(run, "memory@5 memory@10")
+
+
+@pytest.mark.more
+def test_new_pod(tmp_path):
+    with start(tmp_path, "task", "pod@9", workers=2) as run:
+        assert_files(run, "memory@5")
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(("client", "step"), [("task", 8), ("lightning", 8), ("trainer", 10)])
+def test_new_job_from_checkpoint(tmp_path, client, step):
+    checkpoint = {"everySteps": 8, "async": False}
+    with start(tmp_path, client, "wait@14", checkpoint=checkpoint) as run:
+        run.wait_for_log("reached the fault")
+        for process in [run.process, *run.list_processes()]:
+            process.kill()
+    with start(tmp_path, client, "", checkpoint=checkpoint) as run:
+        assert_files(run, f"volume@{step}")
+
+
+@pytest.mark.more
+def test_offline_trackers_keep_their_rows(tmp_path):
+    env = {
+        "TRACKERS": "1",
+        "PYTHONPATH": f"{ensure_overlay('trackers')}{os.pathsep}{build_environment()['PYTHONPATH']}",
+        "MLFLOW_ALLOW_FILE_STORE": "true",
+        "MLFLOW_DISABLE_TELEMETRY": "true",
+        "MLFLOW_TRACKING_URI": (tmp_path / "mlruns").as_uri(),
+        "WANDB_ERROR_REPORTING": "false",
+    }
+    with start(tmp_path, "loop", "kill@11", env) as run:
+        assert_files(run, "memory@10")
+    assert list(read_events(run.job_dir / "out/events")) == STEPS
+    (metric,) = tmp_path.glob("mlruns/*/*/metrics/row")
+    assert {int(line.split()[2]) for line in metric.read_text().splitlines()} == set(STEPS)
+    command = [sys.executable, "-c", READ_WANDB, run.job_dir / "out/wandb"]
+    rows = subprocess.check_output(command, env=build_environment(env), text=True)
+    assert set(rows.splitlines()) == {f"{step - 1} {step}" for step in STEPS}
