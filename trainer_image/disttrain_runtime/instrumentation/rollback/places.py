@@ -17,6 +17,7 @@ from disttrain_runtime.instrumentation import records
 from disttrain_runtime.instrumentation.rollback.undo_log import UndoLog
 from disttrain_runtime.instrumentation.saves import journal
 from disttrain_runtime.system.mounts import find_mount
+from disttrain_runtime.system.volume_state import is_volume_hanging
 
 _READ_SECONDS = 2.0
 _MAX_FOLDERS = 1024
@@ -97,7 +98,7 @@ class Places:
             found = self._folders[folder] = self._classify(folder)
         is_on_volume, backups = found
         if is_on_volume and backups is not None:  # The path is on another volume.
-            is_on_volume = self._calls.run(self._probe_volume)
+            is_on_volume = not is_volume_hanging() and self._calls.run(self._probe_volume)
         log = self.open_log(records.get_rank(), is_on_volume=is_on_volume)
         self.backup_directories.add(backups or log.directory)
         return Place(log, backups or log.directory)

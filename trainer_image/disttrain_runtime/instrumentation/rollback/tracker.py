@@ -28,6 +28,7 @@ from disttrain_runtime.instrumentation.saves import backups, journal
 from disttrain_runtime.rank.exit_state import flush_writers
 from disttrain_runtime.rank.features import guard, guarded
 from disttrain_runtime.rank.script_files import ScriptFiles
+from disttrain_runtime.system.volume_state import is_volume_hanging
 
 if TYPE_CHECKING:
     from disttrain_runtime.distributed.group import Group
@@ -283,8 +284,8 @@ class FileTracker(ScriptFiles):
             flush_writers()
             for stream, path in self._list_streams().items():
                 try:
-                    space = os.fstatvfs(stream.fileno())
-                    if space.f_blocks and not space.f_bavail:  # A text file may drop its buffer if a flush fails.
+                    # A blocked write would keep the process from being killed.
+                    if (path.startswith(self._places.root) and is_volume_hanging()) or _is_disk_full(stream):
                         failed.append(path)
                     else:
                         stream.flush()
@@ -307,9 +308,12 @@ class FileTracker(ScriptFiles):
         @guarded(FEATURE)
         def measure() -> None:
             for path in set(self._list_streams().values()):
+                if path.startswith(self._places.root) and is_volume_hanging():
+                    continue
                 if self._claim_log(path) and restore.is_table(path) and not is_late:
                     self._record_length(path, "flushed")
-            then()
+            if not is_volume_hanging():
+                then()
 
         self._flushes.run(measure)
         is_late = True
@@ -460,6 +464,12 @@ class FileTracker(ScriptFiles):
                     shutil.move(entry.backup, restore.find_free_name(Path(entry.path)))
                 os.removedirs(Path(entry.backup).parent)
         return [entry for entry in entries if entry not in due] if due else entries
+
+
+def _is_disk_full(stream: IO[Any]) -> bool:
+    """Return whether a flush would fail, in which a text file may drop its buffer."""
+    space = os.fstatvfs(stream.fileno())
+    return bool(space.f_blocks) and not space.f_bavail
 
 
 def _make_lenient(entries: Iterable[Entry]) -> list[Entry]:
