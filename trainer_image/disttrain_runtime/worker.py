@@ -69,7 +69,7 @@ def _run(runtime: RankRuntime) -> int:
     """Build the task before the rendezvous, so that a mistake in it is reported without waiting for other ranks."""
     make_deterministic()
     disable_reverse_lookups()
-    if runtime.config.report_fd is not None:  # Without an agent, nothing restarts.
+    if contract.RUN in os.environ:  # These features read the variables that an agent sets.
         instrumentation.install_for_task()
     trainer = None
     if runtime.config.spare:

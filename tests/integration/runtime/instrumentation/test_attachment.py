@@ -98,4 +98,4 @@ def test_observe_leaves_out_frameworks_and_trackers(tmp_path: Path) -> None:
     full, observed = (
         set(run(code, tmp_path, {env.INSTRUMENTATION: "", "LEVEL": level})[0].split()) for level in ("Full", "Observe")
     )
-    assert full - observed == {"transformers", "lightning", "mlflow", "wandb", "tensorboard"}
+    assert full - observed == {"calls", "transformers", "lightning", "mlflow", "wandb", "tensorboard"}
