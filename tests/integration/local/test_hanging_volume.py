@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from disttrain.local.directory import STATE
 from disttrain_runtime.agent.state_machine import ABANDON_SECONDS, UNKILLABLE_SECONDS
-from disttrain_runtime.system.procfs import list_blocked_threads
+from disttrain_runtime.checkpoint.manager import NICENESS
+from disttrain_runtime.system.procfs import list_blocked_threads, read_stat_fields
 from support.cases import more
 from support.harness.hanging_disk import HangingDisk
 from support.harness.local_run import LocalRun, Raw, assert_restored, find_warning, reference_digests, with_fault
@@ -30,6 +33,18 @@ def disk(tmp_path: Path) -> Iterator[HangingDisk]:
         yield result
 
 
+def is_checkpoint_thread_idle(pid: int) -> bool:
+    """Return whether a rank's threads with a low priority sleep in each of several samples."""
+    for _ in range(20):
+        for task in Path(f"/proc/{pid}/task").iterdir():
+            with suppress(OSError):  # The thread has exited.
+                is_background = os.getpriority(os.PRIO_PROCESS, int(task.name)) == NICENESS
+                if is_background and read_stat_fields(task / "stat")[0] != "S":
+                    return False
+        time.sleep(0.05)
+    return True
+
+
 def assert_only_restart(job: Raw, step: int) -> None:
     status = job["status"]
     last = status["recovery"]["last"]
@@ -41,7 +56,7 @@ def assert_only_restart(job: Raw, step: int) -> None:
     ("script", "step"), [("ddp_loop.py", 12), *more(("hf_trainer.py", 4), ("lightning_fit.py", 4))]
 )
 def test_script_recovers_while_volume_is_frozen(tmp_path: Path, disk: HangingDisk, script: str, step: int) -> None:
-    """The loop has saved a file of its own by then. The save of a framework would be committed in the background."""
+    """The loop has saved a file of its own by then, which a checkpoint follows."""
     arguments = ("--devices", "2") if "lightning" in script else ()
     command = with_fault("kill", 1, step + 4, script, *arguments, "--output-dir", str(tmp_path / "out"))
     gate = tmp_path / "gate"
@@ -50,6 +65,7 @@ def test_script_recovers_while_volume_is_frozen(tmp_path: Path, disk: HangingDis
         checkpoint=NO_PERIODIC_SAVE, recovery={"resumeLoops": script == "ddp_loop.py"},
     ) as run:  # fmt: skip
         run.wait_for_log("fault: kill")
+        run.wait_until(lambda: is_checkpoint_thread_idle(run.find_rank(0)))
         with disk.frozen():
             assert run.wait_until(lambda: run.warning("Volume"))["reason"] == "VolumeNotResponding"
             gate.touch()
