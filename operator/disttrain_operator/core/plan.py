@@ -214,7 +214,7 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
     if not observe_only:
         # Agents start their ranks when an assignment contains a membership. Until then they wait.
         mismatch = group.describe_process_mismatch(snapshot) or versions.describe_mismatch(snapshot)
-        must_wait = backing_off or saving or preflight.is_due(snapshot) or mismatch
+        must_wait = bool(backing_off or saving or preflight.is_due(snapshot) or mismatch)
         must_wait = must_wait or volume_hang.is_blocking_restart(snapshot)
         actions += _create_service_and_claim(snapshot)
         actions += expansion.expand_claim(snapshot)
