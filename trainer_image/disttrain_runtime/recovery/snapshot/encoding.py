@@ -638,8 +638,8 @@ class Decoder:
     ) -> Tensor:
         view: Tensor = self._decode(memory)
         if base is not None and (parameter := self._graph.objects[base]).untyped_storage() is view.untyped_storage():
-            with torch.enable_grad():  # type: ignore[no-untyped-call]
-                view = parameter.as_strided(view.shape, view.stride(), view.storage_offset())
+            with torch.enable_grad():
+                view = torch.as_strided(parameter, view.shape, view.stride(), view.storage_offset())
                 return view.conj() if is_conjugate else view
         view = view.conj() if is_conjugate else view
         if template is not None:

@@ -204,7 +204,7 @@ def _is_state_tensor(value: object, place: Place) -> bool:
 
 
 def _resolve(place: Place) -> Any:
-    value = sys.modules.get(place[0])
+    value: Any = sys.modules.get(place[0])
     for key in place[1:]:
         value = dict.get(value, key) if issubclass(type(value), dict) else _read_members(value).get(key)
     return value

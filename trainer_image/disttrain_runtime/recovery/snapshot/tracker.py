@@ -263,11 +263,12 @@ class StateTracker:
 
     def _watch_gaps(self) -> set[str]:
         """Return the paths of the tensors that overlap the weights, and watch the bytes that they have besides."""
-        extents = defaultdict(list)
+        extents: dict[int, list[storage.Extent]] = defaultdict(list)
         for part in (part for weight in self._parameters.values() for part in list_dense_parts(weight)):
             if extent := storage.locate_memory(part):
                 insort(extents[part.untyped_storage().data_ptr()], extent)
-        overlapping, watched = set(), {}
+        overlapping = set()
+        watched: dict[str, Tensor] = {}
         for path, tensor in self._graph.by_kind[Kind.TENSOR].items():
             if path in self._parameters:
                 continue
