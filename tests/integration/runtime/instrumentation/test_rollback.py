@@ -175,6 +175,20 @@ def test_flag_and_foreign_table_stay(job, tmp_path_factory):
     assert not job.run(save, 3, 4)
 
 
+def test_script_remembers_a_bad_batch(job):
+    def save(out, step):
+        if step == 4:
+            (out / "best-4.pt").write_text("weights")
+            (out / "latest.txt").write_text("best-4.pt")
+        if step == 5 and not (out / "skipped.txt").exists():
+            (out / "skipped.txt").write_text("5")
+            raise ValueError("bad batch")
+
+    assert "bad batch" in job.run(save, 0, 6)
+    assert not job.run(save, 3, 3) and list(read_tree(job.out)) == ["skipped.txt"]
+    assert not job.run(save, 3, 6)
+
+
 def test_saves_of_thread_can_be_repeated(job):
     def save(out, step):
         with ThreadPoolExecutor() as pool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import uuid
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -12,6 +13,8 @@ from pathlib import Path
 
 from disttrain_runtime.instrumentation.rollback.undo_log import LENGTHS, NEW, Entry, measure
 from disttrain_runtime.instrumentation.saves import backups, journal
+
+_MAX_FLAG_BYTES = 1024
 
 
 def select_first(entries: Iterable[Entry]) -> list[Entry]:
@@ -34,6 +37,18 @@ def is_missing(entry: Entry) -> bool:
     if entry.kind != "file" or entry.is_lenient:
         return entry.kind == "gap"
     return not entry.has_backup() and journal.read_version(entry.path) != entry.version
+
+
+def find_flags(entries: Sequence[Entry]) -> set[str]:
+    """Return the small new files with which a script may remember a failure, such as the number of a batch to skip.
+
+    A file that belongs to a save or to a series is no flag, because it may name files that the rollback takes away.
+    """
+    changes = [e for e in entries if e.kind not in LENGTHS and not is_table(e.path) and not is_folder(e.path)]
+    steps, kinds = Counter(e.step for e in changes), Counter(journal.get_kind(e.path) for e in changes)
+    single = (e.path for e in changes if e.kind == "absent" and steps[e.step] == kinds[journal.get_kind(e.path)] == 1)
+    sizes = {path: journal.read_version(path).partition("-")[0] for path in single}
+    return {path for path, size in sizes.items() if size and int(size) <= _MAX_FLAG_BYTES}
 
 
 class Rollback:
@@ -72,11 +87,14 @@ class Rollback:
             if entry.kind not in (*LENGTHS, "gap"):
                 is_undone = not entry.is_lenient and (is_complete or is_moved or is_log or not entry.call)
                 (self._entries if is_undone else self.lenient).append(entry)
+        self._flags = find_flags(entries)
         # Decided now, because the files leave these folders first.
-        self._filled = {e.path for e in self._entries if e.kind in NEW and any(map(_has_data, list_files(e.path)))}
+        self._filled = {
+            e.path for e in self._entries if e.kind in NEW and any(map(self._is_output, list_files(e.path)))
+        }
 
     def remove_new_files(self) -> None:
-        """Move the files away that did not exist. An empty one stays, as it may be a flag about the failure."""
+        """Move the files away that did not exist. Empty ones and the results of `find_flags` stay."""
         self._apply(NEW, self._remove_file)
 
     def remove_new_folders(self) -> None:
@@ -107,8 +125,11 @@ class Rollback:
             except OSError:
                 self.lenient.append(replace(entry, backup=""))
 
+    def _is_output(self, path: str) -> bool:
+        return _has_data(path) and path not in self._flags
+
     def _remove_file(self, entry: Entry) -> None:
-        is_flag = entry.kind == "absent" and not _has_data(entry.path)
+        is_flag = entry.kind == "absent" and not self._is_output(entry.path)
         if journal.read_version(entry.path) and not is_flag and entry.path not in self._open:
             move_away(entry.path, self._locate_undone)
 
