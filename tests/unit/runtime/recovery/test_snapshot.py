@@ -409,6 +409,23 @@ def test_view_of_unreachable_data_is_copied(tmp_path):
     assert restart(*share(lambda c: [c.value, data[1:]]), tmp_path).publish().not_restored == ()
 
 
+def test_views_of_large_data_get_a_small_storage(tmp_path):
+    data = torch.arange(100_000.0)
+    inputs, targets = restart(*share(lambda c: [c.value, data[:8], data[1:9]]), tmp_path).callback.read
+    assert targets.tolist() == data[1:9].tolist() and targets.data_ptr() == inputs[1:].data_ptr()
+    assert inputs.untyped_storage().nbytes() < 1024
+
+
+def test_conjugate_view_does_not_overwrite_its_base(tmp_path):
+    def advance(c):
+        c.value = [number := torch.tensor([1 + 2j]), number.conj()]
+        return 0
+
+    rank = restart(lambda _: None, advance, tmp_path)
+    assert [each.item() for each in rank.callback.value] == [1 + 2j, 1 - 2j]
+    assert rank.publish().not_restored == ()
+
+
 def test_storage_that_cannot_be_shared_is_named(tmp_path):
     def separate_weights(rank):
         for parameter in rank.model.parameters():

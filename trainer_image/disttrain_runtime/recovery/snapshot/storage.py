@@ -163,6 +163,12 @@ class _Member(NamedTuple):
     stride: list[int]
     is_fixed: bool
 
+    @property
+    def end(self) -> int:
+        """The position after its last byte."""
+        last = sum((n - 1) * s for n, s in zip(self.shape, self.stride, strict=True))
+        return self.offset + (last + 1) * find_dtype(self.dtype).itemsize
+
 
 class SharedStorage:
     """Records which tensors training has put into the same storage, and repeats that in another process.
@@ -197,7 +203,8 @@ class SharedStorage:
     def _group(self, created: Mapping[str, Tensor]) -> dict[Any, dict[tuple[str, str], Tensor]]:
         groups: dict[Any, dict[tuple[str, str], Tensor]] = defaultdict(dict)
         for key, tensor in self._list_tensors(created).items():
-            groups[tensor.untyped_storage()][key] = tensor
+            if not (tensor.is_conj() or tensor.is_neg()):  # The copy of such a view has other bytes than its storage.
+                groups[tensor.untyped_storage()][key] = tensor
         return groups
 
     def describe(self, created: Mapping[str, Tensor], tracked: Collection[str]) -> list[Any]:
@@ -289,7 +296,9 @@ class SharedStorage:
             if (member.is_fixed or is_alike) and list(tensor.stride()) == member.stride:
                 return tensor, member.offset
         start = min(member.offset for member in members) // _ALIGNMENT * _ALIGNMENT
-        return torch.zeros(size - start, dtype=torch.uint8, device=present[0][1].device), start
+        # The members may be a few rows of a dataset that is mapped from a file and does not fit into memory.
+        end = min(size, max(member.end for member in members) + _ALIGNMENT)
+        return torch.zeros(end - start, dtype=torch.uint8, device=present[0][1].device), start
 
 
 def _has_overlap(extents: Iterable[Extent]) -> bool:
