@@ -17,7 +17,7 @@ import pytest
 from disttrain_runtime.checkpoint.remote.store import Store, connect
 from disttrain_runtime.checkpoint.remote.view import list_job_files
 from support.harness.gloo_ranks import StepGate
-from support.harness.local_run import OUT, SCRIPTS, LocalRun, assert_restored, reference_digests, with_fault
+from support.harness.local_run import OUT, SCRIPTS, LocalRun, reference_digests, with_fault
 from support.harness.s3_server import BUCKET, S3Server
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
@@ -107,6 +107,12 @@ def bucket(tmp_path: Path, server: S3Server, monkeypatch: pytest.MonkeyPatch) ->
     return Bucket(tmp_path)
 
 
+def assert_no_state_is_lost(run: LocalRun) -> None:
+    """Accept any number of compared steps, because the pods train on until the test sees an upload and kills them."""
+    exact = run.condition("RecoveryExact")
+    assert (exact["status"], exact["reason"]) in (("True", "ChecksPassed"), ("Unknown", "NoRepeatedSteps")), exact
+
+
 @pytest.mark.parametrize("script", ["hf_trainer.py", "lightning_fit.py"])
 def test_framework_survives_the_loss_of_all_pods(bucket: Bucket, script: str) -> None:
     is_trainer = script == "hf_trainer.py"
@@ -117,7 +123,7 @@ def test_framework_survives_the_loss_of_all_pods(bucket: Bucket, script: str) ->
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
     assert status["recovery"]["last"]["restoredStep"] > 0
-    assert_restored(run.job, repeated_steps=0)
+    assert_no_state_is_lost(run)
     assert "SharedFolder" not in str(status)
     assert run.digests == reference_digests(script, *([] if is_trainer else ["--devices", "2"]))
     assert bucket.find("out/checkpoint-40/rng_state_1.pth" if is_trainer else r"out/.*\.ckpt")
@@ -144,7 +150,7 @@ def test_pods_upload_their_own_shards(bucket: Bucket) -> None:
         assert committed & {"__0_0.distcp", "__1_0.distcp"} == {"__0_0.distcp"}
         run.kill_worker(0, 1)
         assert run.wait()["status"]["recovery"]["last"]["restoredStep"] > 0
-    assert_restored(run.job, repeated_steps=0)
+    assert_no_state_is_lost(run)
     assert run.digests == reference_digests(script, "fsdp-sharded")
     assert bucket.find("out/.*/optimizer_0/__1_0.distcp") == [
         f"out/checkpoint-{step}/optimizer_0/__1_0.distcp" for step in (15, 20)
@@ -161,7 +167,7 @@ def test_loop_survives_the_loss_of_all_pods(bucket: Bucket, kind: str) -> None:
         run.wait_until(lambda: bucket.find("checkpoints/.*/manifest.json"))
         run.kill_worker(0, 1)
         assert run.wait()["status"]["recovery"]["last"]["restoredStep"] in (8, 16, 24)
-    assert_restored(run.job, repeated_steps=0)
+    assert_no_state_is_lost(run)
     assert run.digests == reference_digests("large_loop.py", kind)
 
 
