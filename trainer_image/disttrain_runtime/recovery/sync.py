@@ -2,7 +2,7 @@
 
 At most sync points, a rank only compares counters and reads the clock. The ranks have a barrier at their first ones,
 at fixed intervals of steps, and where a `StepCoordinator` has chosen one. There they review their state, take a
-snapshot, write a checkpoint and stop, as far as any rank asks for that. Each checkpoint follows a snapshot.
+snapshot, write a checkpoint and stop, as far as any rank asks for that. A periodic checkpoint follows a snapshot.
 
 While a checkpoint is written from the snapshot, the next one is put off. That of a stop cancels the checkpoint instead.
 """
@@ -407,12 +407,12 @@ class SyncPoints:
             snapshots.wait(transfer_deadline - runtime.clock())
             timer = runtime.exit_after(deadline - runtime.clock())
         self._write_stop_checkpoint(plan, taken)
-        is_handed_over = False
+        is_late = False  # A rank whose wait fails has missed a collective, and must not join another one.
         with suppress(RuntimeError, WorkerError):  # The volume gets this step too.
-            is_handed_over = snapshots.wait(transfer_deadline - runtime.clock()) and taken is not None
+            is_late = not snapshots.wait(transfer_deadline - runtime.clock()) or taken is None
         runtime.heartbeat.enter(Phase.SAVING)
         self._checkpoints.finish(is_result=False)
-        if plan.keeps_pods and snapshots.latest is not None and not is_handed_over:
+        if plan.keeps_pods and snapshots.latest is not None and is_late:
             with suppress(RuntimeError, WorkerError):
                 self._finish_late_handover(plan, deadline)
         if timer is not None:

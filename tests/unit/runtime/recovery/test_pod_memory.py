@@ -15,8 +15,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, Label, read_label
+from disttrain_runtime.errors import TransferError
 from disttrain_runtime.recovery.memory import placement
 from disttrain_runtime.recovery.memory.snapshots import SavedSnapshot
+from disttrain_runtime.recovery.sync import SyncPoints
 from support.harness.linked_ranks import link_threads
 from support.scenarios.snapshot_faults import LARGE, Fault, Layout, draw_schedule, find_lost_snapshot, open_job
 
@@ -89,6 +91,19 @@ def test_drain_on_a_slow_link(volume: str, step: int, generations: int) -> None:
         job.run(1, Fault("drain", point=0, pod=1, seconds=1))
         job.link_seconds = 0
         assert job.run() == step
+
+
+def test_transfer_fails_on_one_rank_during_the_checkpoint_of_a_drain(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail_transfer(points: SyncPoints, *_: object) -> None:
+        if points._group.is_rank_zero and (transfer := points._snapshots._transfer) is not None:
+            transfer._error = TransferError("a part arrived damaged")
+
+    monkeypatch.setattr(SyncPoints, "_write_stop_checkpoint", fail_transfer)
+    with open_job(SHARDED) as job:
+        job.link_seconds = 60
+        job.run(1, Fault("drain", point=0, pod=1, seconds=1))
+        job.link_seconds = 0
+        assert job.run() == 2
 
 
 @pytest.mark.parametrize("generations", [1, 2])
