@@ -144,11 +144,12 @@ def _recover(snapshot: JobSnapshot, now: datetime) -> Plan | None:
         return _handle_failures(snapshot, failures, now)
     if (message := launch.describe_incomplete_group(snapshot)) is not None:
         return finish.fail(snapshot, progress.apply_reports(snapshot, now), now, FailureClass.LAUNCH, message)
-    if volume_hang.list_affected_members(snapshot):
-        return None  # The findings below are acted on when the volume responds, if they still hold.
+    finding = script_health.find_failure(snapshot)
+    if volume_hang.list_affected_members(snapshot) and (finding is None or finding.failure_class is FailureClass.HANG):
+        return None  # Stalls and timeouts are acted on when the volume responds, if they still hold.
     if (deadlock := failure.find_deadlock(snapshot)) is not None:
         return restart.restart_or_fail(snapshot, deadlock, (), now)
-    if (finding := script_health.find_failure(snapshot)) is not None:
+    if finding is not None:
         return restart.restart_or_fail(snapshot, finding, _find_pods_to_replace(snapshot, ()), now)
     if snapshot.job.status.snapshot_use is None and program.has_resumed(snapshot.job.spec, snapshot.job.status):
         return None

@@ -170,6 +170,12 @@ def test_rule_fails_a_job_that_finished_with_nan_weights() -> None:
     assert condition(job.plan(10, finished(0), finished(1, non_finite=NAN)), ConditionType.FAILED).reason == "NonFinite"
 
 
+def test_rule_for_nan_weights_applies_while_volume_hangs() -> None:
+    job = CommandJob(rules=(Rule(action=RuleAction.FAIL, reason=FailureClass.NON_FINITE),))
+    plan = job.plan(10, script(0, is_volume_hanging=True), finished(1, non_finite=NAN))
+    assert condition(plan, ConditionType.FAILED).reason == "NonFinite"
+
+
 def test_exit_code_zero_after_a_stop_is_not_success() -> None:
     job = CommandJob()
     stopped = make_report(1, AgentState.STOPPED, terminating=True)
