@@ -161,6 +161,59 @@ def test_file_that_is_not_written_again_comes_back(job):
     assert notes.read_text() == "by hand"
 
 
+def test_checkpoint_can_be_restored_twice(job, monkeypatch):
+    assert not job.run(file_habits.create_folders, 0, 10)
+    monkeypatch.setattr(TRACKER, "note_checkpoint", lambda: None)
+    assert not job.run(file_habits.create_folders, 9, 30)
+    assert not job.run(file_habits.create_folders, 9, 30)
+    job.assert_undisturbed(file_habits.create_folders, 30)
+
+
+def test_newer_checkpoint_gets_undone_files_back(job):
+    def save(out, step):
+        (out / f"{step}.pt").write_text(str(step))
+
+    assert not job.run(save, 0, 9) and not job.run(save, 6, 6) and not job.run(save, 9, 12, ends=True)
+    job.assert_undisturbed(save, 12)
+    assert "may be outdated" in job.notes[0]
+
+
+def test_results_of_other_job_are_not_deleted(job, tmp_path_factory):
+    shared = tmp_path_factory.mktemp("shared")
+
+    def save(out, step):
+        file_habits.append_row(shared, step)
+        if step == 4:
+            (shared / "models").mkdir(exist_ok=True)
+            (shared / "models/seed-1.pt").write_text("own")
+
+    assert not job.run(save, 0, 5)
+    (other := shared / "models/seed-2.pt").write_text("other")
+    file_habits.append_row(shared, 777)
+    assert not job.run(save, 3, 6, ends=True)
+    assert other.read_text() == "other"
+    assert "777" in next(job.folder.rglob("appended.csv")).read_text()
+
+
+def test_link_to_folder_stays_before_restored_step(job):
+    (link := job.folder / "link").symlink_to(job.out)
+
+    def save(out, step):
+        TRACKER.begin("next", step, job.notes.append, is_restored=True)
+        link.mkdir(exist_ok=True)
+
+    assert not job.run(save, 0, 1) and link.is_symlink()
+
+
+def test_backups_are_not_listed_for_each_removed_file(job, monkeypatch):
+    for index in range(20):
+        (job.out / f"{index}.png").write_bytes(bytes(200_000))
+    monkeypatch.setattr(undo_log, "MAX_SHARE", 190e6 / shutil.disk_usage(job.out).free)
+    monkeypatch.setattr(undo_log, "limit_backups", job.notes.append)
+    assert not job.run(lambda out, step: shutil.rmtree(out), 0, 1)
+    assert 1 <= len(job.notes) <= 3
+
+
 def test_flag_and_foreign_table_stay(job, tmp_path_factory):
     (table := tmp_path_factory.mktemp("shared") / "appended.csv").write_text("other\n")
 

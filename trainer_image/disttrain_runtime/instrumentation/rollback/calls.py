@@ -193,7 +193,7 @@ def _write_natively(is_in_place: bool, original: Function, /, *args: Any, **kwar
 
 def _create_folder(original: Function, /, path: Any, *args: Any, **kwargs: Any) -> None:
     name = _resolve_in_call(path, kwargs.get("dir_fd"))
-    if name and not is_folder(name):
+    if name and not os.path.isdir(name):  # noqa: PTH112 - `exist_ok` also accepts a link to a folder
         _prepare_write(name, is_exclusive=True)
     if not (is_folder(name) and (name in TRACKER.mark.surplus or TRACKER.phase is TrackerPhase.SEEKING)):
         original(path, *args, **kwargs)

@@ -9,7 +9,7 @@ import os
 import re
 import shutil
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from enum import Enum, auto
@@ -44,6 +44,8 @@ _RECENT_CHECKPOINTS = 2
 """The newest one may not be committed."""
 _MAX_CHECKPOINTS = 16
 _MAX_NAMES = 256
+_UNCHECKED_SHARE = 0.01
+"""A rank lists the backups again when it has added this share of their room. Listing for each file is quadratic."""
 
 
 class TrackerPhase(Enum):
@@ -61,6 +63,7 @@ class Mark:
 
     Attributes:
         checkpoints: The numbers of the marks of earlier checkpoints.
+        restored: The numbers of the marks to which the job has returned on its way to this mark.
         names: The paths that training has created last, and not removed. They may be lost with the pod.
         open_paths: The logs that are open.
         missing: Paths that should exist and do not. Removing or renaming one succeeds.
@@ -73,6 +76,7 @@ class Mark:
     world_size: int = 1
     uses_volume: bool = False
     checkpoints: list[int] = field(default_factory=list)
+    restored: list[int] = field(default_factory=list)
     names: dict[str, bool] = field(default_factory=dict)
     open_paths: list[str] = field(default_factory=list)
     missing: dict[str, bool] = field(default_factory=dict)
@@ -107,6 +111,7 @@ class FileTracker(ScriptFiles):
         self._started: set[str] = set()
         """The logs that were empty when this process opened them."""
         self._is_own: dict[str, bool] = {}
+        self._unchecked_bytes: dict[Path, int] = {}
         self._awaited: set[str] = set()
         """The kinds of the undone files that the script has not written again."""
 
@@ -183,7 +188,12 @@ class FileTracker(ScriptFiles):
     def free_room(self, path: str, size: int) -> None:
         """Limit the backups, after the script has removed or replaced a file of `size` bytes."""
         if size > backups.SMALL_BYTES:
-            undo_log.limit_backups(self._places.find(path).backups)
+            directory = self._places.find(path).backups
+            added = self._unchecked_bytes[directory] = self._unchecked_bytes.get(directory, 0) + size
+            with suppress(OSError):
+                if added > _UNCHECKED_SHARE * undo_log.measure_room(directory):
+                    self._unchecked_bytes[directory] = 0
+                    undo_log.limit_backups(directory)
 
     @guarded(FEATURE)
     def clear_path(self, path: str) -> None:
@@ -320,9 +330,13 @@ class FileTracker(ScriptFiles):
 
     def _prune(self) -> None:
         mark = self.mark
-        recent = {mark.number - age for age in range(_RECENT_MARKS)} | {*mark.checkpoints[-_RECENT_CHECKPOINTS:]}
+        checkpoints = [0, *mark.checkpoints][-_RECENT_CHECKPOINTS:]
+        # A mark is taken before it goes into a checkpoint, so any restored mark may belong to a checkpoint.
+        restored = [number for number in mark.restored[-_RECENT_CHECKPOINTS:] if number > checkpoints[0]]
+        recent = {mark.number - age for age in range(_RECENT_MARKS)} | {*checkpoints, *restored}
+        older = {*mark.checkpoints, *mark.restored}
         for log in list(self._places.logs.values()):
-            log.rewrite(partial(undo_log.select_needed, call=mark.call, recent=recent - {0}, older=mark.checkpoints))
+            log.rewrite(partial(undo_log.select_needed, call=mark.call, recent=recent - {0}, older=older))
             log.rewrite(partial(self._settle_undone, is_last=False))
         for directory in list(self._places.backup_directories):
             undo_log.limit_backups(directory)
@@ -359,6 +373,7 @@ class FileTracker(ScriptFiles):
         self._flush_in_time()
         if mark:
             self.mark = Mark(**json.loads(mark))
+            self.mark.restored = [*self.mark.restored, self.mark.number][-_MAX_CHECKPOINTS:]
         own = self._read_entries(group) or {}
         lenient = self._apply(own, group) if group.all_reduce_max([bool(own)])[0] else []
         self._enter(TrackerPhase.TRAINING)
@@ -401,13 +416,14 @@ class FileTracker(ScriptFiles):
                 "files. That matters only if they read them. A volume with more free space may prevent it"
             )
         open_paths = {path for _, paths in rows for path in paths}
-        rollback = restore.Rollback(entries, open_paths, self._locate_undone, is_complete=not lacks_backups)
+        changed = {entry.path for entry in visible}
+        locate = partial(self._locate_undone, recorded=changed)
+        rollback = restore.Rollback(entries, open_paths, locate, is_complete=not lacks_backups)
         for action in (rollback.remove_new_files, rollback.remove_new_folders, rollback.put_back, rollback.cut_tables):
             group.barrier()
             with guard(FEATURE):
                 action()
         group.barrier()
-        changed = {entry.path for entry in visible}
         for stream, path in self._list_streams().items():
             if path in changed:
                 with suppress(OSError, ValueError):
@@ -425,6 +441,7 @@ class FileTracker(ScriptFiles):
         }
         for log in list(self._places.logs.values()):
             log.rewrite(lambda entries: [again.get(e, e) for e in entries if e in again or e not in done])
+            log.rewrite(self._keep_skipped_files)
             self._awaited.update(_get_kind(entry.path) for entry in log.entries if entry.kind == "undone")
         expected = [*mark.names, *mark.missing, *(entry.path for entry in lenient if entry.kind not in NEW)]
         unexpected = [*mark.surplus, *(entry.path for entry in lenient if entry.kind in NEW)]
@@ -443,13 +460,32 @@ class FileTracker(ScriptFiles):
         for listener in self.on_rollback:
             listener()
 
-    def _locate_undone(self, path: str) -> Path:
+    def _keep_skipped_files(self, entries: list[Entry]) -> list[Entry]:
+        """Keep the files that a return to an older mark has undone, if the job now skips their steps."""
+        mark = self.mark
+        undone = [e for e in entries if e.kind == "undone" and e.call == mark.call]
+        skipped = [e for e in undone if 0 < e.mark < mark.number and e.mark not in mark.restored]
+        for entry in skipped:
+            if entry.is_lenient or entry.path in mark.names:
+                with suppress(OSError):
+                    _return_undone(entry)
+        if skipped:
+            self._add_note(
+                "the job continues from a later step than its previous recovery did, so some of the script's files "
+                "may be outdated. Their newer versions are in the folders undone-* in logs/saves or .disttrain-*"
+            )
+        forgotten = set(skipped)
+        return [entry for entry in entries if entry not in forgotten]
+
+    def _locate_undone(self, path: str, recorded: Collection[str] | None = None) -> Path:
         log, directory = self._places.find(path)
         archive = directory.with_name(backups.get_archive("undone", journal.get_group()).name)
         target = restore.find_free_name(archive / path.removeprefix(self._places.root).lstrip(os.sep))
         step = max(self._undone_step, self._step)
         self._awaited.add(_get_kind(path))
-        log.add(Entry(call=self.mark.call, mark=0, step=step, path=path, kind="undone", backup=str(target)))
+        number = max(self.mark.restored, default=0)
+        entry = Entry(call=self.mark.call, mark=number, step=step, path=path, kind="undone", backup=str(target))
+        log.add(replace(entry, is_lenient=recorded is not None and path not in recorded))
         return target
 
     def _settle_undone(self, entries: list[Entry], *, is_last: bool) -> list[Entry]:
@@ -458,12 +494,17 @@ class FileTracker(ScriptFiles):
         due = {entry for entry in due if is_last or entry.step + 1 < self._step}
         for entry in due:
             with suppress(OSError):
-                if _get_kind(entry.path) not in self._awaited and entry.step <= self._step:
-                    Path(entry.backup).unlink()
-                elif not os.path.lexists(entry.path) and os.path.lexists(entry.backup):
-                    shutil.move(entry.backup, restore.find_free_name(Path(entry.path)))
+                if entry.is_lenient or _get_kind(entry.path) in self._awaited or entry.step > self._step:
+                    _return_undone(entry)
+                elif entry.path.startswith(self._places.root) or not restore.is_table(entry.path):
+                    Path(entry.backup).unlink()  # A table elsewhere may have the rows of other jobs.
                 os.removedirs(Path(entry.backup).parent)
         return [entry for entry in entries if entry not in due] if due else entries
+
+
+def _return_undone(entry: Entry) -> None:
+    if not os.path.lexists(entry.path) and os.path.lexists(entry.backup):
+        shutil.move(entry.backup, restore.find_free_name(Path(entry.path)))
 
 
 def _is_disk_full(stream: IO[Any]) -> bool:

@@ -35,9 +35,10 @@ class Entry:
 
     Attributes:
         call: Identifies the training call in all its attempts. It is empty for a change before the state is restored.
-        mark: The number of the last mark.
+        mark: The number of the last mark, or for an undone file, of the restored mark.
         version: The result of `journal.read_version` for a file, and of `measure` for a length.
         is_lenient: Whether the path stays as it is, and only the error of the repeated operation is prevented.
+            For an undone file, whether another program may have written it, so that it must not be deleted.
     """
 
     call: str
@@ -148,7 +149,7 @@ def back_up(path: str, directory: Path, *, is_in_place: bool, is_log: bool = Fal
                 os.link(path, backup, follow_symlinks=False)
                 return str(backup)
         size = Path(path).lstat().st_size
-        if is_log or size <= min(backups.MAX_COPIED_BYTES, _measure_room(directory)):
+        if is_log or size <= min(backups.MAX_COPIED_BYTES, measure_room(directory)):
             backups.copy_file(Path(path), backup)
             return str(backup)
     return ""
@@ -162,7 +163,7 @@ def limit_backups(directory: Path) -> None:
             with suppress(FileNotFoundError):  # Another rank may do the same.
                 if (status := path.lstat()).st_nlink == 1:
                     held.append((status.st_mtime, status.st_size, path))
-        room = _measure_room(directory) if held else 0
+        room = measure_room(directory) if held else 0
         for _, size, path in sorted(held, reverse=True):
             if size > room:
                 path.unlink(missing_ok=True)
@@ -170,6 +171,7 @@ def limit_backups(directory: Path) -> None:
                 room -= size
 
 
-def _measure_room(directory: Path) -> float:
+def measure_room(directory: Path) -> float:
+    """Return how many bytes the backups in a directory may take. Raises OSError."""
     space = shutil.disk_usage(directory)
     return MAX_SHARE * space.free if space.total else float("inf")
