@@ -146,7 +146,9 @@ def _recover(snapshot: JobSnapshot, now: datetime) -> Plan | None:
         return finish.fail(snapshot, progress.apply_reports(snapshot, now), now, FailureClass.LAUNCH, message)
     finding = script_health.find_failure(snapshot)
     if volume_hang.list_affected_members(snapshot) and (finding is None or finding.failure_class is FailureClass.HANG):
-        return None  # Stalls and timeouts are acted on when the volume responds, if they still hold.
+        # Stalls and timeouts are acted on when the volume responds, if they still hold.
+        mount = volume_hang.find_hung_mount(snapshot, now)
+        return _handle_failures(snapshot, (mount,), now) if mount is not None else None
     if (deadlock := failure.find_deadlock(snapshot)) is not None:
         return restart.restart_or_fail(snapshot, deadlock, (), now)
     if finding is not None:
@@ -237,6 +239,7 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
         standby.next_requeue(snapshot, status, now),
         failure.next_silence_timeout(snapshot, now),
         fallback.next_timeout_check(snapshot, status, now),
+        None if observe_only else volume_hang.compute_mount_deadline(status),
         first_step.next_warning(snapshot, status, now),
         next_connect_warning(snapshot, now),
         next_claim_warning(snapshot, status, now),

@@ -201,6 +201,19 @@ def test_group_waits_for_ranks_that_the_volume_blocks(has_old_ranks: bool) -> No
     assert [a.assignment.membership is None for a in actions if isinstance(a, Assign)] == [has_old_ranks] * 2
 
 
+@pytest.mark.parametrize(("other_node", "replaced"), [("second", ("uid-0",)), ("first", ())])
+def test_pod_is_replaced_if_only_its_node_hangs(other_node: str, replaced: tuple[str, ...]) -> None:
+    def report(at: float, *, is_outage: bool = False) -> tuple[str, ...]:
+        first = training(0, 1, step=20, is_volume_hanging=True, has_snapshot=True)
+        second = training(1, 1, is_volume_hanging=is_outage, has_snapshot=True)
+        job.plan(at, replace(first, node="first"), replace(second, node=other_node))
+        return job.status.replacing
+
+    job = CommandJob(workers=2)
+    assert report(10, is_outage=True) == report(5000, is_outage=True) == report(5001) == report(5600) == ()
+    assert report(5602) == replaced and not job.status.charges
+
+
 def test_downloads_of_one_pod_after_another_extend_timeout() -> None:
     job = start_restoring()
     second = replacement(1)
