@@ -242,6 +242,19 @@ def test_script_remembers_a_bad_batch(job):
     assert not job.run(save, 3, 6)
 
 
+@pytest.mark.parametrize(("name", "steps"), [("best.json", (3, 5)), ("best.txt", (2, 3, 5))])
+def test_unclosed_result_is_not_continued_as_a_log(job, name, steps):
+    held = {}
+
+    def save(out, step):
+        if step in steps:
+            held["file"] = (out / name).open("w")
+            print(step, file=held["file"], flush=True)
+
+    assert not job.run(save, 0, 4) and not job.run(save, 3, 6)
+    assert (job.out / name).read_text() == "5\n"
+
+
 def test_saves_of_thread_can_be_repeated(job):
     def save(out, step):
         with ThreadPoolExecutor() as pool:

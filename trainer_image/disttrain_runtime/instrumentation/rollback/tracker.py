@@ -44,6 +44,8 @@ _RECENT_CHECKPOINTS = 2
 """The newest one may not be committed."""
 _MAX_CHECKPOINTS = 16
 _MAX_NAMES = 256
+_DOCUMENTS = (".json", ".yaml", ".yml", ".toml", ".xml", ".html", ".svg")
+"""A file with two such documents is invalid."""
 _UNCHECKED_SHARE = 0.01
 """A rank lists the backups again when it has added this share of their room. Listing for each file is quadratic."""
 
@@ -110,6 +112,8 @@ class FileTracker(ScriptFiles):
         self._recorded: set[tuple[str, str]] = set()
         self._started: set[str] = set()
         """The logs that were empty when this process opened them."""
+        self._rewritten: set[str] = set()
+        """The files that this process has started more than once, which are therefore not continued as logs."""
         self._is_own: dict[str, bool] = {}
         self._unchecked_bytes: dict[Path, int] = {}
         self._awaited: set[str] = set()
@@ -161,6 +165,8 @@ class FileTracker(ScriptFiles):
     def prepare_log(self, path: str, *, is_emptied: bool) -> None:
         """Handle the opening of a file that may be a log. If the set-up empties a log of training, keep its rows."""
         is_set_up = self.phase is TrackerPhase.OUTSIDE and not self._has_stepped
+        if is_emptied and path in self._started and self.phase is TrackerPhase.TRAINING:
+            self._rewritten.add(path)
         if (path, "contents") in self._recorded or (path in self._is_own and not is_set_up):
             return
         version = journal.read_version(path)
@@ -265,8 +271,9 @@ class FileTracker(ScriptFiles):
         mark.number += 1
         self._recorded = set()
         with guard(FEATURE):
-            mark.open_paths = sorted({*self._list_streams().values(), *self.closed_logs})
-            if self.phase is TrackerPhase.TRAINING and (mark.open_paths or self._has_entries()):
+            open_paths = {*self._list_streams().values(), *self.closed_logs}
+            mark.open_paths = sorted(path for path in open_paths - self._rewritten if not path.endswith(_DOCUMENTS))
+            if self.phase is TrackerPhase.TRAINING and (open_paths or self._has_entries()):
                 self._measure_in_time(then=self._prune)
             mark.world_size = int(os.environ.get("WORLD_SIZE", "1"))
             mark.uses_volume = any(path.startswith(self._places.root) for path in (*mark.names, *self._is_own))
