@@ -11,14 +11,14 @@ from unittest.mock import Mock
 import pytest
 import torch
 from torch import nn
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 from typing_extensions import override
 
 from disttrain_contract.verification import VerificationPlan
 from disttrain_runtime.serialization.digests import digest_tensor
-from disttrain_runtime.torch_compat import autograd
+from disttrain_runtime.torch_compat import autograd, optimizers
 from disttrain_runtime.verification import recorder
 from disttrain_runtime.verification.files import RecordFiles
 
@@ -41,14 +41,11 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RecordFil
     monkeypatch.setattr(nn.Module, "__call__", nn.Module.__call__)
     monkeypatch.setattr(DataLoader, "__iter__", DataLoader.__iter__)
     monkeypatch.setattr(autograd, "_listeners", [])
-    monkeypatch.setattr(recorder, "register_optimizer_step_pre_hook", register := Mock())
+    monkeypatch.setattr(optimizers, "_listeners", [])
     monkeypatch.setattr(recorder, "STEP_LISTENERS", listeners)
     monkeypatch.setattr(recorder, "FaultTrigger", Mock())
     recorder.StepRecorder(VerificationPlan(steps=8), RecordFiles(tmp_path)).attach()
-    with (
-        register_optimizer_step_pre_hook(*register.call_args.args),
-        register_optimizer_step_post_hook(lambda *_: listeners[0](next(steps), Mock())),
-    ):
+    with register_optimizer_step_post_hook(lambda *_: listeners[0](next(steps), Mock())):
         yield RecordFiles(tmp_path)
 
 

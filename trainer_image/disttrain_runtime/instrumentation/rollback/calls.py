@@ -26,6 +26,7 @@ from disttrain_runtime.instrumentation.saves import journal
 from disttrain_runtime.rank import script_files, spare
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.system.patching import Patches, replace_in_modules
+from disttrain_runtime.torch_compat.lazy import COMPILER_PREFIXES
 
 Function = Callable[..., Any]
 
@@ -33,7 +34,7 @@ _IGNORED_PATH = re.compile(
     rf"^/(dev/(?!shm/)|proc/|sys/)|/\.disttrain-|/__pycache__|/{paths.CHECKPOINTS}/{paths.CALL_PREFIX}\d+/"
 )
 _IGNORED_CALLERS = (
-    "torch._inductor.", "torch._dynamo.", "torch.hub.", "torch.utils.cpp_extension.", "triton.", "filelock.",
+    *COMPILER_PREFIXES, "torch.hub.", "torch.utils.cpp_extension.", "triton.", "filelock.",
     "huggingface_hub.file_download.", "datasets.", "evaluate.module.", "wandb.", "mlflow.", "multiprocessing.util.",
 )  # fmt: skip
 """They keep caches or records of their own, which do not go back with the state of training."""
