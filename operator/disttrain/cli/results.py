@@ -240,7 +240,7 @@ def _print_export(result: Exported) -> None:
     elif "config.json" in result.files:
         advice = "load it with from_pretrained"
     else:
-        advice = "it has no configuration; load it with model.load_state_dict(safetensors.torch.load_file(...))"
+        advice = "it has no configuration; load it with safetensors.torch.load_model(model, ...)"
     for line in (f"exported step {result.step} from {result.source} to {result.path} ({amount})", f"  → {advice}"):
         session.out().print(escape_control_chars(line), soft_wrap=True)
 

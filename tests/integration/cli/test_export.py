@@ -110,7 +110,7 @@ def test_local_runs_and_folders(cli: Cli, job_dir: Path) -> None:
     sources = (["--local", "train"], [run.name], [str(run)], [f"{run}/checkpoints"], ["copy"])
     for number, source in enumerate(sources):
         done = cli("export", *source, f"out{number}")
-        assert done.code == 0 and "load_state_dict" in done.out, done.err
+        assert done.code == 0 and "load_model" in done.out, done.err
         assert load(Path(f"out{number}/model.safetensors")) == {"w": [10.0] * 3, "frozen": [1.0, 1.0]}
     assert "it has step 10" in cli("export", str(run), "other", "--step", "5").err
     assert "is not empty" in cli("export", str(run), "out0").err

@@ -140,3 +140,17 @@ def test_caught_error_of_sync_point_ends_the_rank(tmp_path):
         run.wait()
     assert "skipping an epoch after ArithmeticError" in run.log and list_restores(run) == [("memory", 5)]
     assert_exact(run, "short_epochs", repeated_steps=5)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(
+    ("source", "use"),
+    [("tensor", "method"), ("tensor", "next"), ("tensor", "for"), ("loader", "method"), ("loader", "for")],
+)
+def test_own_iterator_in_a_local_variable(tmp_path, source, use):
+    command = ["python", SCRIPTS / "own_iterator.py", source, use]
+    with LocalRun(tmp_path, command, recovery={"resumeLoops": True}, snapshot_steps=5, workers=1) as run:
+        job = run.wait()
+    assert list_restores(run) == [("memory", 10)]
+    assert run.digests == reference_digests("own_iterator.py", source, use, ranks=1)
+    assert_restored(job, repeated_steps=3)

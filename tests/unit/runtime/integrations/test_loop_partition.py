@@ -111,6 +111,14 @@ def test_several_models_are_named_after_their_variables() -> None:
     assert list_named_weights(objects.models, is_sharded=False).keys() == {"model.weight", "other.weight"}
 
 
+@pytest.mark.parametrize("keeps_original", [True, False])
+def test_traced_model_is_exported_once(keeps_original: bool) -> None:
+    model = nn.Sequential(nn.Linear(2, 2))
+    traced = torch.jit.trace(model, torch.ones(1, 2))
+    objects = find_loop_objects(traced, torch.optim.SGD(model.parameters()), model if keeps_original else None)
+    assert list_named_weights(objects.models, is_sharded=False).keys() == model.state_dict().keys()
+
+
 def test_model_with_master_weights_is_exported() -> None:
     model = nn.Linear(2, 2)
     model.weight.main_param = model.weight.detach().double()

@@ -376,8 +376,9 @@ class LoopCall(SessionClient):
         with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
             self._initial_values = initial_values.record_values(frame, self._objects)
         holders, namespace = self._holders, self._variables.namespace
+        assigned = self._loops[0].loop.assigned
         self._session.track_state(
-            self._objects.build_roots(frame, namespace, self._is_positioned, lambda: holders.live)
+            self._objects.build_roots(frame, namespace, self._is_positioned, lambda: holders.live, assigned)
         )
 
     def _rename_models(self) -> None:

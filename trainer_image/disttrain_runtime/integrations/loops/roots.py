@@ -153,10 +153,16 @@ class LoopObjects:
         namespace: object,
         is_restored: Callable[[object], bool],
         get_live: Callable[[], Mapping[str, object]] = dict,
+        assigned: Collection[str] = (),
     ) -> StateRoots:
-        """Return the roots, given the loop's frame and the object that holds the variables of all frames."""
-        # An iterator has a cursor instead, and its workers must end when the program replaces it.
-        variables = {name: value for name, value in self.variables.items() if not isinstance(value, Iterator)}
+        """Return the roots, given the loop's frame, the variables of all frames, and the names that it assigns."""
+        # An iterator has a cursor instead, and its workers must end when the program replaces it. But the script can
+        # advance an iterator of its own through any method, which no cursor sees.
+        variables = {
+            name: value
+            for name, value in self.variables.items()
+            if not isinstance(value, Iterator) or (classify_type(type(value)) is Kind.OBJECT and name not in assigned)
+        }
         self.variables = variables
         objects: dict[str, object] = {"variables": namespace}
         if "self" in self.variables:  # A root is entered whichever library it belongs to.
@@ -211,6 +217,7 @@ def find_objects(frame: FrameType) -> LoopObjects:
     found.optimizers = [optimizer for optimizer in found.optimizers if id(optimizer) not in inner]
     _add_engines(found)
     _divide_modules(found, modules)
+    _remove_torchscript_aliases(found)
     if any(each.engine.module not in found.models.values() for each in found.engines):
         found.obstacle = "the module of the DeepSpeed engine contains a wrapper or is part of another model"
     if found.optimizers and _uses_join(frame.f_code.co_filename):
@@ -286,6 +293,15 @@ def _divide_modules(found: LoopObjects, modules: Mapping[str, nn.Module]) -> Non
             parameters = list_sharded_parameters(module).values()
             is_trained = not trained.isdisjoint(map(id, parameters)) or list_master_weights(parameters, external)
             (found.models if is_trained else found.others)[path] = module
+
+
+def _remove_torchscript_aliases(found: LoopObjects) -> None:
+    """Count a model once, although its traced or scripted form is another module with the same parameters."""
+    for path, model in reversed(list(found.models.items())):
+        if isinstance(model, torch.jit.ScriptModule):
+            elsewhere = {id(p) for other in found.models.values() if other is not model for p in other.parameters()}
+            if elsewhere.issuperset(map(id, model.parameters())):
+                found.others[path] = found.models.pop(path)
 
 
 def _has_wrapped_layers(members: list[nn.Module], trained: set[int]) -> bool:
