@@ -26,7 +26,7 @@ def test_in_process():
     exec(RAISES)
 
 def test_local_job(tmp_path):
-    with LocalRun(tmp_path, ["python", "-c", RAISES], workers=1) as run:
+    with LocalRun(tmp_path, ["python", "-c", RAISES], workers=1, snapshot_steps=None) as run:
         run.wait()
 
 def test_pod():

@@ -24,7 +24,8 @@ GROWTH_STEP, GATE_STEP = 3, 6
 def build_under_limit(cgroup: str, peak: int = 0, gate_dir: Path | None = None, fails_saves: bool = False) -> Task:
     """Enter a cgroup, use `peak` MiB for a moment, and build a task with 64 MiB of state.
 
-    With `gate_dir`, the first rank 1 fills the memory in `GROWTH_STEP`, and pauses before that and in `GATE_STEP`.
+    With `gate_dir`, the first rank 1 fills the memory in `GROWTH_STEP` and in the step before it. It pauses before
+    each, and in `GATE_STEP`.
     """
     Cgroup(cgroup).enter(os.getpid())
     Path("/proc/self/clear_refs").write_text("5")  # This resets the peak.
@@ -38,13 +39,13 @@ def build_under_limit(cgroup: str, peak: int = 0, gate_dir: Path | None = None, 
 
     def grow(step: int) -> None:
         basic.wait_at_gate(gate_dir, step)
-        if step == GROWTH_STEP:
+        if step <= GROWTH_STEP:
             group = find_memory_cgroup()
             os.posix_fallocate(
                 os.memfd_create("data"), 0, int(0.96 * group.limit_bytes()) - group.unreclaimable_bytes()
             )
 
-    return replace(task, loss=basic.StepHook(task.loss, 1, [GROWTH_STEP, GATE_STEP], grow))
+    return replace(task, loss=basic.StepHook(task.loss, 1, [GROWTH_STEP - 1, GROWTH_STEP, GATE_STEP], grow))
 
 
 def build_after_oom_kill() -> Task:

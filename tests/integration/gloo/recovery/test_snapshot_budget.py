@@ -63,12 +63,14 @@ def test_earlier_peak_counts(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("storage", ["failing saves", *more("volume", "none")])
 def test_last_snapshot_is_stored_and_freed_when_use_grows(tmp_path: Path, storage: str) -> None:
-    growth, gate = StepGate(tmp_path, GROWTH_STEP), StepGate(tmp_path, GATE_STEP)
+    first_growth, growth, gate = (StepGate(tmp_path, step) for step in (GROWTH_STEP - 1, GROWTH_STEP, GATE_STEP))
     job_dir = tmp_path / "job" if storage != "none" else None
     args = (f"--gate_dir={tmp_path}", f"--fails_saves={storage == 'failing saves'}".lower())
     with start_under_limit(tmp_path, 1000, *args, job_dir=job_dir) as ranks:
+        with first_growth:
+            assert ranks.snapshot_bytes > 256 * MEBIBYTE
         with growth:
-            assert ranks.snapshot_bytes > 128 * MEBIBYTE
+            assert 128 * MEBIBYTE < ranks.snapshot_bytes < 130 * MEBIBYTE, "the second generation goes first"
         gate.wait_for_rank()
         assert ranks.snapshot_bytes < MEBIBYTE
         ranks.restart(incarnation=2)
