@@ -13,7 +13,7 @@ from __future__ import annotations
 import random
 import re
 import sys
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import astuple, dataclass
 from enum import Enum
@@ -129,7 +129,8 @@ def find_generators(ignored: Collection[int]) -> list[Place]:
     tables = {name: _read_members(module) for name, module in modules if issubclass(type(module), ModuleType)}
     sources = _list_source_ids()
     users = {name for name, table in tables.items() if not sources.isdisjoint(map(id, table.values()))}
-    found, seen = [], set(ignored)
+    found: list[Place] = []
+    seen = set(ignored)
 
     @cache_by_class
     def is_holder(cls: type) -> bool:
@@ -137,24 +138,27 @@ def find_generators(ignored: Collection[int]) -> list[Place]:
             return True
         return _is_searched(cls) and cls.__module__ in users
 
-    def search(place: Place, members: Mapping[Any, Any], accepts: Callable[[type], bool]) -> None:
-        for key, value in compress(members.items(), map(accepts, map(type, members.values()))):
-            if id(value) in seen or type(key) not in (str, int) or str(key).endswith("__"):
-                continue
-            if issubclass(type(value), type) and vars(value).get("__module__") != place[0]:
-                continue
-            if _is_generator(value) or _is_state_tensor(value, (*place, key)):
-                found.append((*place, key))
-            elif len(place) < _MAX_DEPTH:
-                seen.add(id(value))
-                with suppress(Exception):  # A proxy can raise anything when it is read.
-                    search((*place, key), _read_members(value), _is_searched)
-
     for name in sorted(tables):
         with suppress(Exception):
             # Most modules cannot create a generator, and their classes and tables would take most of the time.
-            search((name,), tables[name], _is_searched if name in users else is_holder)
+            found.extend(_search_members((name,), tables[name], _is_searched if name in users else is_holder, seen))
     return found
+
+
+def _search_members(
+    place: Place, members: Mapping[Any, Any], accepts: Callable[[type], bool], seen: set[int]
+) -> Iterator[Place]:
+    for key, value in compress(members.items(), map(accepts, map(type, members.values()))):
+        if id(value) in seen or type(key) not in (str, int) or str(key).endswith("__"):
+            continue
+        if issubclass(type(value), type) and vars(value).get("__module__") != place[0]:
+            continue
+        if _is_generator(value) or _is_state_tensor(value, (*place, key)):
+            yield (*place, key)
+        elif len(place) < _MAX_DEPTH:
+            seen.add(id(value))
+            with suppress(Exception):  # A proxy can raise anything when it is read.
+                yield from _search_members((*place, key), _read_members(value), _is_searched, seen)
 
 
 def _list_source_ids() -> set[int]:
