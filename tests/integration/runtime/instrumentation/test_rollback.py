@@ -255,6 +255,17 @@ def test_unclosed_result_is_not_continued_as_a_log(job, name, steps):
     assert (job.out / name).read_text() == "5\n"
 
 
+def test_empty_folder_stays_and_can_be_created_again(job):
+    def save(out, step):
+        (out / f"samples-{step}").mkdir()
+        if step == 5 and not (out / "failed").exists():
+            (out / "failed").mkdir()
+            raise ValueError("bad batch")
+
+    assert "bad batch" in job.run(save, 0, 6)
+    assert not job.run(save, 3, 5) and not job.run(save, 3, 6)
+
+
 def test_saves_of_thread_can_be_repeated(job):
     def save(out, step):
         with ThreadPoolExecutor() as pool:

@@ -98,7 +98,7 @@ class Rollback:
         self._apply(NEW, self._remove_file)
 
     def remove_new_folders(self) -> None:
-        """Likewise move the folders, with whatever else has written into them."""
+        """Likewise move the folders, with whatever else has written into them. One without output may be a flag."""
         self._apply(NEW, self._remove_folder)
 
     def put_back(self) -> None:
@@ -136,7 +136,7 @@ class Rollback:
     def _remove_folder(self, entry: Entry) -> None:
         if is_folder(entry.path):
             files = list_files(entry.path)
-            if any(path in self._open for path in files) or (files and entry.path not in self._filled):
+            if any(path in self._open for path in files) or entry.path not in self._filled:
                 self.lenient.append(entry)
             else:
                 move_away(entry.path, self._locate_undone)
