@@ -30,6 +30,8 @@ class FailureClass(StrEnum):
     """The loss or the parameters became NaN or infinite."""
     DIVERGENCE = "Divergence"
     """The parameters of one replica differed from those of the others."""
+    STRAGGLER = "Straggler"
+    """A rank kept slowing the others down, and its worker was moved."""
     HARDWARE = "Hardware"
     """A GPU or one of its links is faulty. The pod is replaced, on another node if there is one."""
     DEVICE = "DeviceError"
@@ -71,6 +73,10 @@ NEVER_RETRIED = frozenset({
 """Failures that only a change to the job can fix. They fail the job unless a recovery rule says otherwise."""
 NEVER_CHARGED = frozenset({FailureClass.NODE, FailureClass.POD, FailureClass.REMOTE_OUTAGE})
 """Failures that the job did not cause, and that therefore do not count against its failure budget."""
+FINDING_CLASSES = frozenset(
+    {FailureClass.HANG, FailureClass.NON_FINITE, FailureClass.DIVERGENCE, FailureClass.STRAGGLER}
+)
+"""What the health checks find in a program that has raised no error, and that torchrun would let continue."""
 SECONDARY_CLASSES = frozenset({FailureClass.NETWORK, FailureClass.RECOVERY, FailureClass.DEVICE})
 """Failures that often follow from the failure of another rank."""
 

@@ -44,6 +44,8 @@ MAX_LOSSES = 8
 """Limit on the entries of `Instrumentation.not_recoverable`. All of them fit into the message of a condition."""
 MAX_LOSS = 500
 """Length limit for such an entry, which ends with a fix."""
+MAX_SUSPECTS = 16
+"""Limit on the ranks of a `Finding`."""
 MAX_STALLS = 4
 """Limit on the stalls of an `Activity`, which keeps the newest."""
 _OLD_SOURCES = {"survivor": "memory", "buddy": "memory"}
@@ -93,6 +95,8 @@ class Straggler:
     rank: int
     factor: float
     """The rank's compute time per step divided by that of the median rank, at the time of detection."""
+    is_lasting: bool = False
+    """Whether it has lasted for so long that a move costs less than further waiting."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,6 +147,10 @@ class Progress:
     samples_per_second: float | None = None
     metrics: Mapping[str, float] = field(default_factory=dict)
     straggler: Straggler | None = None
+    is_balanced: bool = False
+    """Whether these processes have been compared for long enough to say that none of them is a straggler."""
+    verified_step: int = 0
+    """The last step after which these processes have checked their state without a `Finding`."""
     unchanged_since: int | None = None
     """The step since which the parameters are bitwise unchanged. Set after UNCHANGED_STEPS_THRESHOLD steps."""
     parameters_changed: bool = False
@@ -350,6 +358,25 @@ def merge_not_recoverable(reported: Iterable[Instrumentation]) -> tuple[str, ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Finding:
+    """Damage that the ranks have found in their training state. The planner decides what follows from it."""
+
+    failure_class: FailureClass
+    """NON_FINITE or DIVERGENCE."""
+    step: int
+    """The number of completed steps. The state is not checked after every step."""
+    verified_step: int = 0
+    """The last step after which the state was known to be intact, which may be the restored one."""
+    ranks: tuple[int, ...] = ()
+    """Up to `MAX_SUSPECTS` ranks on which it began. Empty if that is unknown, or if it began on most ranks."""
+    is_ambiguous: bool = False
+    """Whether only one of `ranks` is the cause, as when two replicas differ."""
+    message: str
+    is_waiting: bool = False
+    """Whether the ranks have an intact state to return to, and wait for a restart or for `Assignment.tolerated`."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NonFinite:
     """A rank's finding that the weights of a script are NaN or infinite."""
 
@@ -498,6 +525,7 @@ class Report:
     has_snapshot: bool = False
     """Whether the agent's memory holds a part of a snapshot. Only the next ranks can tell whether that is complete."""
     non_finite: NonFinite | None = None
+    finding: Finding | None = None
     launch: LaunchState | None = None
     """None for a task, and for a command without instrumentation."""
     fork_server_error: str | None = None
@@ -561,6 +589,8 @@ class Assignment:
     """The number of launchers whose ranks have finished in all pods, and which may therefore return."""
     transfer_minutes: int = 0
     """The sum of the pods' `Report.transfer_seconds`. While it changes, a rank may wait for others without limit."""
+    tolerated: tuple[FailureClass, ...] = ()
+    """The classes of `Finding` with which the ranks continue. They add up within an incarnation."""
     preflight: PreflightRequest | None = None
     """A round of `spec.preflight` to run while the pod waits for its group."""
     version: int = VERSION

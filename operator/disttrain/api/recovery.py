@@ -17,6 +17,7 @@ FailureReason = Literal[
     "Hang",
     "NonFinite",
     "Divergence",
+    "Straggler",
     "Hardware",
     "DeviceError",
     "Network",
@@ -42,7 +43,13 @@ class RecoveryRule(ApiModel):
             Rule(
                 "has(self.onExitCodes) != has(self.onReason)",
                 "set exactly one of onExitCodes and onReason",
-            )
+            ),
+            Rule(
+                "self.action != 'Warn' || (has(self.onReason) && "
+                "self.onReason in ['Hang', 'NonFinite', 'Divergence', 'Straggler'])",
+                "the action Warn needs onReason Hang, NonFinite, Divergence or Straggler, because the ranks cannot "
+                "continue after other failures. Use Ignore to restart them without counting the failure.",
+            ),
         )
     )
     on_exit_codes: list[Annotated[int, Field(ge=1, le=255)]] | None = Field(
@@ -51,9 +58,10 @@ class RecoveryRule(ApiModel):
     on_reason: FailureReason | None = Field(
         None, description="Matches failures of this class, as shown in status.recovery.last.class."
     )
-    action: Literal["Fail", "RestartGroup", "Ignore"] = Field(
+    action: Literal["Fail", "RestartGroup", "Ignore", "Warn"] = Field(
         description="Fail ends the job immediately. RestartGroup restarts all workers and counts the failure against "
-        "the budget. Ignore restarts them without counting it."
+        "the budget. Ignore restarts them without counting it, and keeps their pods. Warn lets the program continue "
+        "with a warning, and applies only to Hang, NonFinite, Divergence and Straggler."
     )
 
 
@@ -136,9 +144,15 @@ class Recovery(ApiModel):
     rules: list[RecoveryRule] | None = Field(
         None,
         max_length=32,
-        description="Rules that are tried in order; the first match applies. Without a match, the action is Fail for "
-        "EntrypointError and RestartGroup otherwise. Hangs and NaN weights in an unchanged script are only reported, "
-        "unless a rule has onReason Hang or NonFinite.",
+        description="Rules that are tried in order; the first match applies. Without a match, the ranks restart. If "
+        "the fault returns without progress, the suspect pods are replaced, and then their node is left. After that, "
+        "an error fails the job, and anything else continues with a warning. Errors that only a change to the job can "
+        "fix, such as EntrypointError, fail it at once.",
+    )
+    warn_only: bool | None = Field(
+        None,
+        description="If true, hangs, NaN, differing replicas and stragglers only cause warnings, unless a rule matches "
+        "them. The job still recovers from errors and lost pods. The default is false. Can be changed at any time.",
     )
     budget: Budget = Field(
         default_factory=lambda: Budget.model_validate({}),

@@ -258,6 +258,40 @@ class RecoveryEvent(ApiModel):
     )
     oom_kill: bool | None = Field(None, description="Whether the kernel killed a process for lack of memory.")
     inconclusive: bool | None = Field(None, description="Whether the cause says too little to tell if an error recurs.")
+    response: Annotated[str, Field(max_length=64)] | None = Field(
+        None, description="The stage of the escalation: RestartRanks, ReplacePods or LeaveNode."
+    )
+    obstacle: Annotated[str, Field(max_length=1024)] | None = Field(
+        None, description="Why the pods were not replaced although the response asked for it."
+    )
+    verdict: Annotated[str, Field(max_length=64)] | None = Field(
+        None, description="Where the fault was, once that is known: Transient, Pod, Node or Program."
+    )
+
+
+class Replacement(ApiModel):
+    """A replacement of pods that is in progress."""
+
+    pods: list[Annotated[str, Field(max_length=64)]] = Field(max_length=4096, description="UIDs of the pods.")
+    failure_class: Annotated[str, Field(max_length=64)] = Field(alias="class", description="Class of the failure.")
+    reason: Annotated[str, Field(max_length=1024)] = Field(description="Why the pods are replaced.")
+    requested_at: Time = Field(description="When the replacement was requested.")
+    excluded_nodes: list[Annotated[str, Field(max_length=253)]] | None = Field(
+        None, max_length=64, description="Nodes that the new pods must not use."
+    )
+    working: bool | None = Field(None, description="Whether the pods are kept unless their successors have room.")
+    rank: int | None = Field(None, description="The rank that is moved because it is slow.")
+
+
+class Tolerance(ApiModel):
+    """A finding that restarts and new pods have not healed, and with which the program continues."""
+
+    failure_class: Annotated[str, Field(max_length=64)] = Field(
+        alias="class", description="Hang, NonFinite, Divergence or Straggler."
+    )
+    message: Annotated[str, Field(max_length=1024)] = Field(description="What was tried, and what follows from it.")
+    location: Annotated[str, Field(max_length=1024)] | None = Field(None, description="The code that pauses.")
+    factor: float | None = Field(None, description="How many times slower the rank was than the others.")
 
 
 class NodeFailure(ApiModel):
@@ -269,6 +303,9 @@ class NodeFailure(ApiModel):
         description="Class of the failure. Node, Hardware, DeviceError, Signal, Hang, Storage and Divergence affect "
         "the scheduling of all jobs. "
         "Other classes affect only this job.",
+    )
+    evidence: Annotated[str, Field(max_length=64)] | None = Field(
+        None, description="Left if the job has left the node, and Confirmed if that has helped or the node was lost."
     )
     at: Time = Field(description="When the failure happened.")
 
@@ -359,6 +396,10 @@ class RecoveryStatus(ApiModel):
     without_progress: int | None = Field(
         None,
         description="Number of consecutive counted failures without progress. It determines the restart backoff.",
+    )
+    replacement: Replacement | None = Field(None, description="The replacement of pods that is in progress.")
+    tolerances: list[Tolerance] | None = Field(
+        None, max_length=32, description="Findings on which the operator does not act again."
     )
     node_failures: list[NodeFailure] | None = Field(
         None,

@@ -86,6 +86,8 @@ class MemberFailure:
     is_volume_full: bool = False
     has_peer_ended: bool = False
     """The program had already ended on another rank, so this member is not at fault."""
+    pause_location: str | None = None
+    """Identifies the code in which a hung rank waits, if the wait may end by itself. It is equal on all ranks."""
 
     @property
     def is_secondary(self) -> bool:

@@ -48,6 +48,36 @@ class RuleAction(StrEnum):
     FAIL = "Fail"
     RESTART_GROUP = "RestartGroup"
     IGNORE = "Ignore"
+    WARN = "Warn"
+    """Applies only to `FINDING_CLASSES`."""
+
+
+class Response(StrEnum):
+    """The stages of the escalation, in their order."""
+
+    RESTART_RANKS = "RestartRanks"
+    REPLACE_PODS = "ReplacePods"
+    LEAVE_NODE = "LeaveNode"
+
+
+class Verdict(StrEnum):
+    """Where the escalation has located a fault."""
+
+    TRANSIENT = "Transient"
+    POD = "Pod"
+    NODE = "Node"
+    PROGRAM = "Program"
+
+
+class Evidence(StrEnum):
+    """What a job knows about a node's part in a failure."""
+
+    SUSPECTED = "Suspected"
+    """The fault began on the node, and has passed without proof that the node caused it."""
+    LEFT = "Left"
+    """The job has left the node, and it is not known whether that has helped. Only this job avoids the node."""
+    CONFIRMED = "Confirmed"
+    """The node was lost, or the fault has stayed on it and has ended elsewhere."""
 
 
 class CleanPodPolicy(StrEnum):
@@ -171,6 +201,8 @@ class Spec:
     ttl: timedelta | None = None
     clean_pod_policy: CleanPodPolicy = CleanPodPolicy.RUNNING
     rules: tuple[Rule, ...] = ()
+    warn_only: bool = False
+    """Whether `FINDING_CLASSES` without a rule only cause warnings."""
     max_failures: int = 5
     budget_window: timedelta | None = None
     refill_on_progress: bool = True
@@ -257,6 +289,12 @@ class Recovery:
     """See `Failure.is_oom_kill`."""
     inconclusive: bool = False
     """See `Failure.is_inconclusive`."""
+    response: Response | None = None
+    """None if no fault had to be located, as after an eviction."""
+    obstacle: str | None = None
+    """Why the pods of `response` were not replaced, such as a lack of room on other nodes."""
+    verdict: Verdict | None = None
+    """None until the fault has ended or has been attributed to the program."""
 
     @property
     def uses_plain_resume(self) -> bool:
@@ -295,6 +333,37 @@ class NodeFailure:
     node: str
     failure_class: FailureClass
     at: datetime
+    evidence: Evidence = Evidence.SUSPECTED
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Replacement:
+    """The request to replace members that are still alive. `replacement` carries it out, and then clears it."""
+
+    pods: tuple[str, ...]
+    """Their UIDs."""
+    failure_class: FailureClass
+    reason: str
+    """A clause that can follow "because"."""
+    requested_at: datetime
+    excluded_nodes: tuple[str, ...] = ()
+    """The nodes to leave. Without any, each new pod prefers the node of the old one, so that only the pod changes."""
+    is_working: bool = False
+    """Whether the pods can train, so that they are kept unless their successors have room."""
+    rank: int | None = None
+    """The straggler."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Tolerance:
+    """A finding that the escalation could not heal, and on which it does not act again."""
+
+    failure_class: FailureClass
+    message: str
+    location: str | None = None
+    """For a pause, see `MemberFailure.pause_location`."""
+    factor: float | None = None
+    """For a straggler, see `Straggler.factor`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -430,6 +499,8 @@ class Status:
     """The end of the restart back-off."""
     replacing: tuple[str, ...] = ()
     """The UIDs of pods whose failure is recorded and that the next reconciles delete."""
+    replacement: Replacement | None = None
+    tolerances: tuple[Tolerance, ...] = ()
     members: tuple[int, ...] = ()
     """The worker index for each group rank. An older operator leaves it empty, which means 0, 1, 2 and so on."""
     finished: tuple[int, ...] = ()

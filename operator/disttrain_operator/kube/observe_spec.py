@@ -93,6 +93,7 @@ def convert_spec(spec: DistTrainJobSpec, raw_spec: Raw, template: PodTemplate, j
         ttl=_convert_seconds(spec.ttl_seconds_after_finished),
         clean_pod_policy=CleanPodPolicy(policy) if policy in set(CleanPodPolicy) else CleanPodPolicy.RUNNING,
         rules=tuple(_convert_rule(rule) for rule in recovery.rules or () if rule.action in set(RuleAction)),
+        warn_only=bool(recovery.warn_only),
         max_failures=recovery.budget.failures,
         budget_window=_convert_seconds(recovery.budget.window_seconds),
         refill_on_progress=recovery.budget.refill_on_progress,

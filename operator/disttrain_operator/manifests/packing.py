@@ -49,6 +49,7 @@ PACKED_FIELDS: Mapping[str, tuple[str, ...]] = {
         "charged",
         "chargedStep",
         "withoutProgress",
+        "replacement",
     ),
     "status.recovery.last": (
         "incarnation",

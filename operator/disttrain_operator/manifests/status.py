@@ -20,9 +20,11 @@ from disttrain_operator.core.model import (
     ImageVersion,
     NodeFailure,
     Recovery,
+    Replacement,
     StandbyFailures,
     Status,
     TimeBucket,
+    Tolerance,
     WorkerCounts,
 )
 from disttrain_operator.manifests import raw, runtime
@@ -132,6 +134,8 @@ _LAYOUTS: Layouts = {
         "startup_seconds": _IN_RECOVERY,
         "without_progress": _IN_RECOVERY,
         "node_failures": _IN_RECOVERY,
+        "replacement": _IN_RECOVERY,
+        "tolerances": _IN_RECOVERY,
     },
     Condition: {
         "status": Field(read=lambda v: v if v in ("True", "False", "Unknown") else None),
@@ -148,6 +152,7 @@ _LAYOUTS: Layouts = {
     Progress: {
         "metrics": Field(read=_read_metrics, write=_write_metrics),
         **dict.fromkeys(("straggler", "unchanged_since", "parameters_changed", "evaluated", "snapshot"), None),
+        **dict.fromkeys(("is_balanced", "verified_step"), None),
     },
     Instrumentation: {"not_recoverable": None},
     Training: {"script": _MAY_BE_EMPTY, "key": _MAY_BE_EMPTY},
@@ -164,6 +169,8 @@ _LAYOUTS: Layouts = {
         "traceback": Field(write=lambda v: v[-MAX_TEXT:] or None),
     },
     NodeFailure: {"failure_class": Field("class")},
+    Replacement: {"failure_class": Field("class"), "is_working": Field("working")},
+    Tolerance: {"failure_class": Field("class")},
     GoodputLedger: {"seconds": None, "timeline": None, "last_step_at": Field("lastStepTime")},
 }
 _STATUS = derive_codec(Status, _LAYOUTS)

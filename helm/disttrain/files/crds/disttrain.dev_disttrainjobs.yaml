@@ -1676,9 +1676,10 @@ spec:
                   rules:
                     maxItems: 32
                     type: array
-                    description: Rules that are tried in order; the first match applies. Without a match, the action is Fail
-                      for EntrypointError and RestartGroup otherwise. Hangs and NaN weights in an unchanged script are only
-                      reported, unless a rule has onReason Hang or NonFinite.
+                    description: Rules that are tried in order; the first match applies. Without a match, the ranks restart.
+                      If the fault returns without progress, the suspect pods are replaced, and then their node is left. After
+                      that, an error fails the job, and anything else continues with a warning. Errors that only a change
+                      to the job can fix, such as EntrypointError, fail it at once.
                     items:
                       description: The action to take for failures that match a condition.
                       required:
@@ -1687,6 +1688,10 @@ spec:
                       x-kubernetes-validations:
                       - message: set exactly one of onExitCodes and onReason
                         rule: has(self.onExitCodes) != has(self.onReason)
+                      - message: the action Warn needs onReason Hang, NonFinite, Divergence or Straggler, because the ranks
+                          cannot continue after other failures. Use Ignore to restart them without counting the failure.
+                        rule: self.action != 'Warn' || (has(self.onReason) && self.onReason in ['Hang', 'NonFinite', 'Divergence',
+                          'Straggler'])
                       properties:
                         onExitCodes:
                           maxItems: 64
@@ -1707,6 +1712,7 @@ spec:
                           - Hang
                           - NonFinite
                           - Divergence
+                          - Straggler
                           - Hardware
                           - DeviceError
                           - Network
@@ -1725,12 +1731,19 @@ spec:
                           description: Matches failures of this class, as shown in status.recovery.last.class.
                         action:
                           description: Fail ends the job immediately. RestartGroup restarts all workers and counts the failure
-                            against the budget. Ignore restarts them without counting it.
+                            against the budget. Ignore restarts them without counting it, and keeps their pods. Warn lets
+                            the program continue with a warning, and applies only to Hang, NonFinite, Divergence and Straggler.
                           enum:
                           - Fail
                           - RestartGroup
                           - Ignore
+                          - Warn
                           type: string
+                  warnOnly:
+                    type: boolean
+                    description: If true, hangs, NaN, differing replicas and stragglers only cause warnings, unless a rule
+                      matches them. The job still recovers from errors and lost pods. The default is false. Can be changed
+                      at any time.
                   budget:
                     description: Limits the number of failures from which the job recovers.
                     type: object
@@ -2389,6 +2402,18 @@ spec:
                       inconclusive:
                         type: boolean
                         description: Whether the cause says too little to tell if an error recurs. Stored in status.controller.
+                      response:
+                        maxLength: 64
+                        type: string
+                        description: 'The stage of the escalation: RestartRanks, ReplacePods or LeaveNode.'
+                      obstacle:
+                        maxLength: 1024
+                        type: string
+                        description: Why the pods were not replaced although the response asked for it.
+                      verdict:
+                        maxLength: 64
+                        type: string
+                        description: 'Where the fault was, once that is known: Transient, Pod, Node or Program.'
                   history:
                     maxItems: 64
                     type: array
@@ -2472,6 +2497,18 @@ spec:
                         inconclusive:
                           type: boolean
                           description: Whether the cause says too little to tell if an error recurs.
+                        response:
+                          maxLength: 64
+                          type: string
+                          description: 'The stage of the escalation: RestartRanks, ReplacePods or LeaveNode.'
+                        obstacle:
+                          maxLength: 1024
+                          type: string
+                          description: Why the pods were not replaced although the response asked for it.
+                        verdict:
+                          maxLength: 64
+                          type: string
+                          description: 'Where the fault was, once that is known: Transient, Pod, Node or Program.'
                   checks:
                     description: What was verified after recoveries and resumes. Stored in status.controller.
                     type: object
@@ -2587,6 +2624,73 @@ spec:
                     type: integer
                     description: Number of consecutive counted failures without progress. It determines the restart backoff.
                       Stored in status.controller.
+                  replacement:
+                    description: The replacement of pods that is in progress. Stored in status.controller.
+                    required:
+                    - pods
+                    - class
+                    - reason
+                    - requestedAt
+                    type: object
+                    properties:
+                      pods:
+                        description: UIDs of the pods.
+                        maxItems: 4096
+                        type: array
+                        items:
+                          maxLength: 64
+                          type: string
+                      class:
+                        description: Class of the failure.
+                        maxLength: 64
+                        type: string
+                      reason:
+                        description: Why the pods are replaced.
+                        maxLength: 1024
+                        type: string
+                      requestedAt:
+                        description: When the replacement was requested.
+                        format: date-time
+                        type: string
+                      excludedNodes:
+                        maxItems: 64
+                        type: array
+                        description: Nodes that the new pods must not use.
+                        items:
+                          maxLength: 253
+                          type: string
+                      working:
+                        type: boolean
+                        description: Whether the pods are kept unless their successors have room.
+                      rank:
+                        type: integer
+                        description: The rank that is moved because it is slow.
+                  tolerances:
+                    maxItems: 32
+                    type: array
+                    description: Findings on which the operator does not act again.
+                    items:
+                      description: A finding that restarts and new pods have not healed, and with which the program continues.
+                      required:
+                      - class
+                      - message
+                      type: object
+                      properties:
+                        class:
+                          description: Hang, NonFinite, Divergence or Straggler.
+                          maxLength: 64
+                          type: string
+                        message:
+                          description: What was tried, and what follows from it.
+                          maxLength: 1024
+                          type: string
+                        location:
+                          maxLength: 1024
+                          type: string
+                          description: The code that pauses.
+                        factor:
+                          type: number
+                          description: How many times slower the rank was than the others.
                   nodeFailures:
                     maxItems: 64
                     type: array
@@ -2609,6 +2713,11 @@ spec:
                             affect the scheduling of all jobs. Other classes affect only this job.
                           maxLength: 64
                           type: string
+                        evidence:
+                          maxLength: 64
+                          type: string
+                          description: Left if the job has left the node, and Confirmed if that has helped or the node was
+                            lost.
                         at:
                           description: When the failure happened.
                           format: date-time
