@@ -103,7 +103,7 @@ stream:
   annotations: {}  # For the Service.
 
 metrics:
-  maxJobs: 500  # Jobs with their own series, at most 22 each. 0 turns per-job metrics off.
+  maxJobs: 500  # Jobs with their own series, at most 24 each. 0 turns per-job metrics off.
   annotations: {}  # For the Service.
   podMonitor:
     enabled: false  # Requires the Prometheus Operator's CRDs.

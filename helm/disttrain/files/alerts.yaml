@@ -1,4 +1,4 @@
-# Alerts about the operator, not about individual jobs. docs/guides/monitoring.md, "Alerts", explains how to respond.
+# Alerts about the operator and about wrong results. docs/guides/monitoring.md, "Alerts", explains how to respond.
 groups:
   - name: disttrain
     rules:
@@ -56,3 +56,11 @@ groups:
         annotations:
           summary: Some unfinished jobs have no metrics.
           description: "{{ $value }} jobs exceed the chart value metrics.maxJobs. Dashboards and alerts do not see them."
+      - alert: DisttrainResultProblem
+        # The delay leaves time for a recovery to repair NaN weights.
+        expr: max by (job_namespace, job_name, reason) (disttrain_training_result_problem) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The model of a job may be wrong, even if the job has succeeded.
+          description: "Job {{ $labels.job_namespace }}/{{ $labels.job_name }} has the problem {{ $labels.reason }}."

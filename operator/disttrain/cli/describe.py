@@ -54,6 +54,7 @@ def describe(
     printed: list[str] = []
     _print_wait(console, job, now, printed)
     _print_last_failure(console, job, now, printed)
+    print_escalation(console, job, now)
     _print_warnings(console, job, now, printed)
     _print_conditions(console, job, now, printed)
     workers = _if_allowed(lambda: client.workers(job)) or ()
@@ -72,15 +73,16 @@ def print_local_summary(
     """Print the result of `disttrain run --local`, without cluster details or a traceback that it `has_shown`."""
     from rich.text import Text
 
-    from disttrain.cli.render import advice
-    from disttrain.cli.render.palette import state_style
+    from disttrain.cli.render import advice, formatting
+    from disttrain.cli.render.palette import TONES, state_style
 
     now = session.now()
     outcome = job.condition("Failed" if job.failed else "Succeeded")
     detail = f": {outcome.message}" if job.finished and outcome is not None else ""
     state = "Stopped" if job.suspended and not job.finished else job.state
     console.print()
-    console.print(Text.assemble((f"{job.name} {state}", f"bold {state_style(job.state)}"), detail), soft_wrap=True)
+    style = TONES["bad"] if job.status.result_problems else state_style(job.state)
+    console.print(Text.assemble((formatting.format_outcome(job, state), f"bold {style}"), detail), soft_wrap=True)
     rows = _build_overview(job, now, None)
     has_checkpoint = job.status.checkpoint is not None
     _print_rows(
@@ -89,6 +91,7 @@ def print_local_summary(
     )
     if outcome is None or outcome.reason != FailureClass.RUN_CHANGED:  # No rank is at fault.
         _print_last_failure(console, job, now, [], lambda text: text in detail or has_shown(text))
+    print_escalation(console, job, now)
     console.print()
     for suggestion in advice.for_local_run(job, output_dir):
         console.print(Text(f"→ {suggestion}"), soft_wrap=True)
@@ -165,6 +168,7 @@ def _build_overview(job: Job, now: datetime, claim: Mapping[str, Any] | None) ->
     standbys = formatting.pluralize(job.standby, "standby")
     standby = f"; {counts.standby or 0} of {standbys} ready" if counts is not None and job.standby else ""
     return {
+        "problems": job.status.result_problems or "",
         "image": escape_control_chars(job.image),
         "runtime": _format_runtime(job),
         "source": escape_control_chars(_format_source(job)),
@@ -329,6 +333,32 @@ def _print_last_failure(
         console.print(Text("\n".join(f"  │ {line}" for line in lines), style="dim"), soft_wrap=True)
     if len(cause) >= LONG_MESSAGE:
         printed.append(cause)
+
+
+def print_escalation(console: Console, job: Job, now: datetime) -> None:
+    """Print the response to each failure and where its fault was, and the findings with which the job continues."""
+    from rich.text import Text
+
+    from disttrain.cli.render import formatting
+    from disttrain.sdk.job import parse_time
+
+    if (recovery := job.status.recovery) is None:
+        return
+    failures = [*(recovery.history or ()), *([recovery.last] if recovery.last is not None else ())]
+    if any(failure.response or failure.verdict for failure in failures):
+        _print_title(console, "Responses to failures")
+        grid = _make_table("AGE", "CLASS", "STEP", "RANK", "NODE", "RESPONSE", "VERDICT")
+        for failure in failures:
+            age = formatting.format_age(parse_time(failure.failed_at), now)
+            response = f"{failure.response} (not done: {failure.obstacle})" if failure.obstacle else failure.response
+            cells = age, failure.failure_class, failure.step, failure.rank, failure.node, response, failure.verdict
+            grid.add_row(*(Text(formatting.NONE if cell is None else str(cell)) for cell in cells))
+        _print_table(console, grid)
+    if recovery.tolerances:
+        _print_title(console, "Tolerated findings")
+        for tolerance in recovery.tolerances:
+            location = f" (at {tolerance.location})" if tolerance.location else ""
+            console.print(Text(f"{tolerance.failure_class}{location}: {tolerance.message}"), soft_wrap=True)
 
 
 def _describe_recovery(last: RecoveryEvent) -> tuple[str, str]:

@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from disttrain.cli import session
+from disttrain.cli.describe import print_escalation
 from disttrain.cli.render import advice, formatting
 from disttrain.cli.render.palette import TONES, state_style
 from disttrain.cli.render.progress_log import LogEntry, ProgressLog
@@ -181,9 +182,9 @@ def summary(
     if job is None:
         return
     ended = job.condition("Failed" if job.failed else "Succeeded")
-    style = TONES["bad" if job.failed or job.has_non_finite_weights else "good"] if job.finished else ""
+    style = TONES["bad" if job.failed or job.status.result_problems else "good"] if job.finished else ""
     detail = f": {ended.message}" if ended is not None else ""
-    console.print(Text.assemble((f"{job.name} {job.state}", f"bold {style}"), detail), soft_wrap=True)
+    console.print(Text.assemble((formatting.format_outcome(job, job.state), f"bold {style}"), detail), soft_wrap=True)
     if pace := formatting.format_progress(job):
         console.print(Text(f"  step {formatting.format_steps(job)}  {pace}"))
     if job.is_recoverable is False:
@@ -192,6 +193,7 @@ def summary(
         console.print(Text(f"  recoveries {formatting.format_recoveries(job)}"), soft_wrap=True)
         style = TONES["bad"] if job.is_recovery_exact is False else ""
         console.print(Text(f"  exact: {exactness}", style=style), soft_wrap=True)
+    print_escalation(console, job, session.now())
     last = job.status.recovery.last if job.status.recovery is not None else None
     if job.failed and last is not None and last.traceback and not has_shown(last.traceback):
         console.print(Text("\n".join(f"  │ {line}" for line in last.traceback.rstrip().splitlines()), style="dim"))

@@ -155,6 +155,7 @@ def table(jobs: Iterable[Job], now: datetime, wide: bool, namespaces: bool, note
         "LOSS",
         "RECOVERIES",
         "AGE",
+        "PROBLEMS",
         *(WIDE_ONLY if wide else ()),
     )
     grid = Table(box=None, padding=(0, 3, 0, 0), pad_edge=False, header_style="dim")
@@ -177,15 +178,13 @@ def _cells(job: Job, now: datetime, wide: bool, namespaces: bool, note: str) -> 
     if namespaces:
         yield job.namespace
     yield job.name
-    if job.succeeded and job.has_non_finite_weights:
-        yield Text(f"{job.state} (NaN weights){note}", style=TONES["bad"])
-    else:
-        yield Text(job.state + note, style=state_style(job.state))
+    yield Text(job.state + note, style=state_style(job.state))
     yield formatting.format_workers(job)
     yield formatting.format_steps(job)
     yield formatting.format_number(progress.loss if progress is not None else None)
     yield str(recovery.count if recovery is not None else 0)
     yield formatting.format_age(job.created, now)
+    yield Text(job.status.result_problems or "", style=TONES["bad"])
     if wide:
         eta = progress.eta_seconds if progress is not None and not job.finished else None
         yield formatting.format_checkpoint(job)

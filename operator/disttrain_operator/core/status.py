@@ -210,6 +210,13 @@ def has_non_finite_weights(status: Status) -> bool:
     return learning is not None and learning.reason == NON_FINITE_WEIGHTS
 
 
+def list_result_problems(status: Status) -> list[str]:
+    """Return why the job's model may be wrong even if it succeeds. This needs no pod and no report."""
+    exact = find(status.conditions, ConditionType.RECOVERY_EXACT)
+    problems = [NON_FINITE_WEIGHTS] if has_non_finite_weights(status) else []
+    return [*problems, "InexactRecovery"] if exact is not None and exact.status == "False" else problems
+
+
 def has_started_over(status: Status) -> bool:
     """Return whether the program lost all its steps when it was last restarted."""
     return find_warning(status, WarningType.RESTART) is not None

@@ -20,6 +20,7 @@ from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.finish import is_finished
 from disttrain_operator.core.goodput import switch_bucket
 from disttrain_operator.core.model import Job, Status, TimeBucket
+from disttrain_operator.core.status import list_result_problems
 from disttrain_operator.kube.metrics import PREFIX
 from disttrain_operator.manifests.meta import parse_time
 
@@ -31,6 +32,7 @@ Family = type[GaugeMetricFamily] | type[CounterMetricFamily]
 
 JOB_METRICS: tuple[tuple[str, Family, str, tuple[str, ...]], ...] = (
     ("state", GaugeMetricFamily, "1 for the job's current state.", ("state",)),
+    ("result_problem", GaugeMetricFamily, "1 for each reason why the job's model may be wrong.", ("reason",)),
     ("step", GaugeMetricFamily, "Last finished step.", ()),
     ("total_steps", GaugeMetricFamily, "Step at which training ends.", ()),
     ("loss", GaugeMetricFamily, "Last reported training loss.", ()),
@@ -102,6 +104,8 @@ def sort_by_priority(jobs: Iterable[Job]) -> list[Job]:
 def list_samples(status: Status, now: datetime) -> Iterator[JobSample]:
     """Yield the samples of one job. Metrics that the program has named are left out, because they are unbounded."""
     yield JobSample("state", 1, (status.state or "New",))
+    for reason in list_result_problems(status):
+        yield JobSample("result_problem", 1, (reason,))
     yield JobSample("recoveries", status.recoveries)
     if status.state is not None:
         yield JobSample("ready_workers", status.workers.ready)

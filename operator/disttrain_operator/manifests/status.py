@@ -27,6 +27,7 @@ from disttrain_operator.core.model import (
     Tolerance,
     WorkerCounts,
 )
+from disttrain_operator.core.status import list_result_problems
 from disttrain_operator.manifests import raw, runtime
 from disttrain_operator.manifests.codec import MAX_TEXT, Field, Layouts, derive_codec, round_measurement
 from disttrain_operator.manifests.meta import rfc3339
@@ -40,6 +41,8 @@ def to_wire(status: Status, *, eta_seconds: int | None = None) -> Wire:
     """Return the JSON of a status, including the values that are computed for display and never read back."""
     wire: Wire = _STATUS.write(status)
     wire["workers"]["summary"] = f"{status.workers.ready + status.workers.succeeded}/{status.workers.desired}"
+    if problems := list_result_problems(status):
+        wire["resultProblems"] = ",".join(problems)
     if "progress" in wire:
         if eta_seconds is not None:
             wire["progress"]["etaSeconds"] = eta_seconds

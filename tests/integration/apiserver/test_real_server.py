@@ -107,7 +107,7 @@ async def test_printer_columns(harness: OperatorHarness) -> None:
     harness.start_operator()
     await harness.run_job("mnist")
     table = harness.server.kubectl("get", "dtj", "-n", "team").splitlines()
-    assert table[0].split() == ["NAME", "STATE", "WORKERS", "STEP", "LOSS", "RECOVERIES", "AGE"]
+    assert table[0].split() == ["NAME", "STATE", "WORKERS", "STEP", "LOSS", "RECOVERIES", "AGE", "PROBLEMS"]
     assert table[1].split()[:3] == ["mnist", "Running", "2/2"]
 
 

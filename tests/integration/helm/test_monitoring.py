@@ -22,15 +22,16 @@ GUIDE = (DOCS / "guides" / "monitoring.md").read_text() + (DOCS / "reference" / 
 
 def test_alerts_use_existing_metrics_and_labels(render: Render) -> None:
     (group,) = get_one(render(**{"metrics.prometheusRule.enabled": True}), "PrometheusRule")["spec"]["groups"]
-    assert len(group["rules"]) == 7
+    assert len(group["rules"]) == 8
     assert 'disttrain_leader{namespace="disttrain-system"}' in group["rules"][0]["expr"]
+    known = {**METRICS, **{JOB_PREFIX + name: labels for name, _, _, labels in JOB_METRICS}}
     for rule in group["rules"]:
         used = re.findall(r"(disttrain_\w+)(?:\{(\w+))?", rule["expr"])
         assert used
         for metric, label in used:
-            assert metric in METRICS, rule["alert"]
+            assert metric in known, rule["alert"]
             scraped = "", "namespace"
-            assert label in (*scraped, *METRICS[metric]), rule["alert"]
+            assert label in (*scraped, *known[metric]), rule["alert"]
         assert rule["labels"]["severity"] in ("critical", "warning")
         assert rule["annotations"]["summary"].endswith(".")
 

@@ -219,7 +219,7 @@ async def list_variable_values(prometheus: Prometheus) -> dict[str, list[str]]:
     return values
 
 
-async def test_each_alert_responds_to_its_fault(
+async def test_each_alert_responds_to_its_fault(  # noqa: PLR0915 - one block per alert
     replicas: Replicas, prometheus: Prometheus, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     simulator, leader, active = replicas.simulator, replicas.first, set()
@@ -256,6 +256,14 @@ async def test_each_alert_responds_to_its_fault(
 
     await wait_until_equal(counts_all_pods, True)  # `increase` extrapolates, so the tenth pod may start the alert.
 
+    inexact = {"type": "RecoveryExact", "status": "False", "reason": "StepsDiffer", "lastTransitionTime": rfc3339(NOW)}
+    conditions = [inexact, inexact | {"type": "Succeeded", "status": "True"}]
+    simulator.kube.put(JOBS, make_raw_job("done", uid="done", status={"state": "Succeeded", "conditions": conditions}))
+    replicas.sync_caches()
+    assert await expect_alert("DisttrainResultProblem") == "Job team/done has the problem InexactRecovery."
+    simulator.kube.remove(JOBS, "team", "done")
+    active.remove("DisttrainResultProblem")
+
     for number in range(30):
         simulator.kube.put(JOBS, make_raw_job(f"job-{number}", uid=f"uid-{number}"))
     replicas.sync_caches()
@@ -290,4 +298,5 @@ async def test_each_alert_responds_to_its_fault(
     await wait_for_scrapes()
     assert await prometheus.query(missed) == {}
     assert (await prometheus.query(missed, time=later))[""] >= 3
-    assert active | {"DisttrainWatchMissedEvents", "DisttrainQueueStuck", "DisttrainJobMetricsOmitted"} == set(RULES)
+    resolved = {"DisttrainQueueStuck", "DisttrainJobMetricsOmitted", "DisttrainResultProblem"}
+    assert active | resolved | {"DisttrainWatchMissedEvents"} == set(RULES)

@@ -322,6 +322,7 @@ def test_printer_columns() -> None:
         "Loss",
         "Recoveries",
         "Age",
+        "Problems",
     ]
 
 

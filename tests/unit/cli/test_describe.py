@@ -221,3 +221,17 @@ def test_snapshot_is_shown(recovered: FakeApi, cli: Cli, interval: dict[str, flo
     recovered.status("mnist", recovery={"snapshot": {"step": 40, "pauseSeconds": 0.025, "bytes": 2**30, **interval}})
     output = " ".join(cli("describe", "mnist").out.split())
     assert "snapshot 1" in output and f"taken every {text}, and each pauses training for 0.025 s" in output
+
+
+def test_responses_and_tolerances(recovered: FakeApi, cli: Cli) -> None:
+    recovery = {
+        "history": [LAST | {"rank": 0, "response": "RestartRanks", "verdict": "Transient"}],
+        "last": LAST | {"response": "LeaveNode", "obstacle": "no room"},
+        "tolerances": [{"class": "Hang", "message": "the pause has returned", "location": "train.py:7"}],
+    }
+    recovered.status("mnist", recovery=recovery, conditions=[condition("Succeeded", "True")])
+    for command in ("describe", "follow"):
+        text = " ".join(cli(command, "mnist").out.split())
+        assert "CodeError 14 0 node-1 RestartRanks Transient" in text
+        assert "node-1 LeaveNode (not done: no room) -" in text
+        assert "Hang (at train.py:7): the pause has returned" in text

@@ -41,7 +41,7 @@ def rows(text: str) -> list[list[str]]:
 
 def test_table_columns(two_jobs: FakeApi, cli: Cli) -> None:
     header, row = rows(cli("list").out)
-    assert header == ["NAME", "STATE", "WORKERS", "STEP", "LOSS", "RECOVERIES", "AGE"]
+    assert header == ["NAME", "STATE", "WORKERS", "STEP", "LOSS", "RECOVERIES", "AGE", "PROBLEMS"]
     assert row[:6] == ["mnist", "Running", "2/3", "5/10", "0.1235", "1"]
 
 
@@ -59,9 +59,11 @@ def test_table_is_flushed() -> None:
 
 
 def test_success_with_nan_weights_is_marked(two_jobs: FakeApi, cli: Cli) -> None:
-    warnings = [{"type": "Learning", "reason": "NonFiniteWeights", "message": "", "since": "2030-01-01T00:00:00Z"}]
-    two_jobs.status("mnist", state="Succeeded", conditions=[condition("Succeeded", "True")], warnings=warnings)
-    assert "Succeeded (NaN weights)" in cli("list").out
+    two_jobs.status(
+        "mnist", state="Succeeded", conditions=[condition("Succeeded", "True")], resultProblems="NonFiniteWeights"
+    )
+    assert rows(cli("list").out)[1][-1] == "NonFiniteWeights"
+    assert "mnist Succeeded (NonFiniteWeights)" in cli("follow", "mnist").out
 
 
 def test_wide_and_all_namespaces(two_jobs: FakeApi, cli: Cli) -> None:
@@ -75,6 +77,7 @@ def test_wide_and_all_namespaces(two_jobs: FakeApi, cli: Cli) -> None:
         "LOSS",
         "RECOVERIES",
         "AGE",
+        "PROBLEMS",
         "CHECKPOINT",
         "ETA",
         "STEPS/S",

@@ -43,6 +43,9 @@ spec:
     - name: Age
       type: date
       jsonPath: .metadata.creationTimestamp
+    - name: Problems
+      type: string
+      jsonPath: .status.resultProblems
     - name: Checkpoint
       type: integer
       jsonPath: .status.checkpoint.lastCommitted.step
@@ -1897,6 +1900,11 @@ spec:
                 type: string
                 description: A one-word summary. A finished job has Succeeded or Failed, which never changes again. All other
                   values are for display.
+              resultProblems:
+                maxLength: 256
+                type: string
+                description: 'Why the model may be wrong even if the job succeeds: NonFiniteWeights, InexactRecovery, or both
+                  with a comma. The warning Learning and the condition RecoveryExact have the details.'
               conditions:
                 maxItems: 32
                 type: array

@@ -184,3 +184,9 @@ def format_checkpoint(job: Job) -> str:
     if committed is None and checkpoints is not None and checkpoints.inherited_step is not None:
         return f"step {checkpoints.inherited_step}"
     return f"step {committed.step}" if committed is not None else NONE
+
+
+def format_outcome(job: Job, state: str) -> str:
+    """Format a job's name and state with the problems of its result, as in `mnist Succeeded (InexactRecovery)`."""
+    problems = job.status.result_problems
+    return f"{job.name} {state}" + (f" ({problems})" if problems else "")

@@ -10,6 +10,13 @@ const SOURCES = {
   remote: "a checkpoint in remote storage",
   script: "the script's own checkpoint",
 };
+const RESPONSES = { RestartRanks: "Restart the ranks", ReplacePods: "Replace the pods", LeaveNode: "Leave the node" };
+const VERDICTS = {
+  Transient: "The fault was transient",
+  Pod: "The fault was in the pod",
+  Node: "The fault was in the node",
+  Program: "The fault is in the program",
+};
 
 /** Return the job's failures, each with the `number` that marks it in the charts and the timeline. */
 export function numberFailures(job) {
@@ -50,6 +57,10 @@ function describeRecovery(failure) {
   return { tone: "good", text: `Recovered in ${seconds} from ${SOURCES[failure.source] ?? failure.source}${lost}` };
 }
 
+function describeTolerance({ class: kind, location, message }) {
+  return el("p.tolerance", el("strong", `${kind} is tolerated`), `${location ? ` at ${location}` : ""}: ${message}`);
+}
+
 export class FailureList {
   element = el("div.failures");
   #onShowLog;
@@ -61,11 +72,15 @@ export class FailureList {
   }
 
   setJob(job) {
-    render(this.element, [job.failures, job.omittedFailures], () => {
+    render(this.element, [job.failures, job.omittedFailures, job.tolerances], () => {
       const failures = numberFailures(job).reverse();
-      if (!failures.length) return el("p.empty", "No failures.");
+      if (!failures.length && !job.tolerances.length) return el("p.empty", "No failures.");
       const omitted = `The status no longer lists ${formatCount(job.omittedFailures, "earlier failure")}.`;
-      return [failures.map((failure) => this.#build(failure, job)), job.omittedFailures > 0 && el("p.empty", omitted)];
+      return [
+        job.tolerances.map(describeTolerance),
+        failures.map((failure) => this.#build(failure, job)),
+        job.omittedFailures > 0 && el("p.empty", omitted),
+      ];
     });
   }
 
@@ -80,6 +95,8 @@ export class FailureList {
     const details = [
       ["Pod", failure.pod],
       ["Node", failure.node],
+      ["Response", RESPONSES[failure.response] ?? failure.response],
+      ["Verdict", VERDICTS[failure.verdict] ?? failure.verdict],
       ["Exit code", failure.exitCode],
       ["Start", failure.incarnation],
       ["Detected after", failure.detectSeconds != null ? formatDuration(failure.detectSeconds) : null],
@@ -106,6 +123,7 @@ export class FailureList {
           "dl.details",
           details.map(([name, value]) => el("div", el("dt", name), el("dd", String(value)))),
         ),
+        failure.obstacle && el("p", `The pods were not replaced: ${failure.obstacle}`),
         failure.fallback &&
           el("p", `Methods that were given up: ${failure.fallback}`),
         failure.traceback && el("pre.traceback", { tabIndex: 0 }, failure.traceback.trimEnd()),

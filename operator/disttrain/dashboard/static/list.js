@@ -73,7 +73,7 @@ function buildRow(source, job) {
       el("a", { href: `#/${source}/${job.id}` }, job.name),
       el("div.muted.location", { title: job.location }, job.location),
     ],
-    statePill(job.state),
+    statePill(job.problems && job.problems !== job.state ? `${job.state} (${job.problems})` : job.state),
     [formatSteps(job.progress), progressBar(job.progress)],
     formatNumber(job.progress?.loss),
     String(job.workers),

@@ -13,7 +13,9 @@ from disttrain_operator.core.model import Job, TimeBucket
 from disttrain_operator.kube.job_metrics import JOB_PREFIX, JobCollector, sort_by_priority
 from disttrain_operator.kube.metrics import Metrics
 from disttrain_operator.manifests.meta import rfc3339
+from disttrain_operator.manifests.status import to_wire
 from support.raw_objects import CREATED, NOW, make_parsed_job
+from support.snapshots import run_plan
 
 LATER = NOW + timedelta(seconds=60)
 
@@ -41,7 +43,7 @@ def scrape(*jobs: Job, max_jobs: int = 10) -> dict[str, float]:
     metrics = Metrics()
     metrics.add_collector(JobCollector(lambda: jobs, lambda: LATER, max_jobs))
     samples = (s for family in text_string_to_metric_families(metrics.text().decode()) for s in family.samples)
-    labels = "job_name", "state", "activity", "finished"
+    labels = "job_name", "state", "activity", "finished", "reason"
     return {
         " ".join((s.name.removeprefix(JOB_PREFIX), *(s.labels[key] for key in labels if key in s.labels))): s.value
         for s in samples
@@ -130,3 +132,19 @@ def test_limit_prefers_jobs_that_train() -> None:
         "disttrain_job_metrics_omitted_jobs false": 4,
         "disttrain_job_metrics_omitted_jobs true": 2,
     }
+
+
+def test_result_problems_outlast_pods_and_operator() -> None:
+    job = make_job(
+        condition="Succeeded",
+        incarnation=2,
+        completionTime=CREATED,
+        warnings=[{"type": "Learning", "reason": "NonFiniteWeights", "since": CREATED}],
+        recovery={"checks": {"incarnation": 2, "notRestored": ["the average"]}},
+    )
+    for _ in range(2):
+        stored = to_wire(run_plan(job).status)
+        assert stored["resultProblems"] == "NonFiniteWeights,InexactRecovery"
+        job = make_parsed_job("mnist", status=stored)
+    assert scrape_job(job).keys() >= {"result_problem NonFiniteWeights", "result_problem InexactRecovery"}
+    assert "resultProblems" not in to_wire(make_job().status)
