@@ -155,7 +155,7 @@ def _build_tool(paths: Paths, tool: Tool, target: Path) -> None:
     ):
         work = Path(scratch)
         built = _build(go, tool, work, paths.go_work, current)
-        module = paths.go_work / "pkg" / "mod" / f"{tool.module}@v{tool.version}"
+        module = _locate_module(tool, paths.go_work)
         for folder in tool.files:
             shutil.copytree(module / folder, target.parent / folder, dirs_exist_ok=True, copy_function=shutil.copyfile)
         # The checksum is written last, and a binary without one is never used.
@@ -167,13 +167,23 @@ def _build_tool(paths: Paths, tool: Tool, target: Path) -> None:
         current.note = f"{target.stat().st_size // 1_000_000} MB"
 
 
+def _locate_module(tool: Tool, cache_dir: Path) -> Path:
+    """Return the folder of the tool's module in Go's cache, where a capital letter such as K is written as !k."""
+    escaped = "".join(f"!{letter.lower()}" if letter.isupper() else letter for letter in tool.module)
+    return cache_dir / "pkg" / "mod" / f"{escaped}@v{tool.version}"
+
+
 def _build(go: Path, tool: Tool, work: Path, cache_dir: Path, current: Step) -> Path:
     """Compile the tool in `work`. Go's caches are in `cache_dir`, so an interrupted build can continue."""
     env = {"CGO_ENABLED": "0", "GOFLAGS": "-mod=mod -buildvcs=false -modcacherw", "GOBIN": str(work),
            "GOPATH": str(cache_dir), "GOCACHE": str(cache_dir / "compiled")}  # fmt: skip
     build = ["-v", "-trimpath", "-ldflags", tool.ldflags, *tool.flags]
     progress = BuildProgress(current)
-    if tool.command:
+    if tool.command.startswith("./"):
+        run([str(go), "mod", "download", f"{tool.module}@v{tool.version}"], env=env)
+        module = _locate_module(tool, cache_dir)
+        argv = [str(go), "build", "-C", str(module), *build, "-o", str(work / tool.name), tool.command]
+    elif tool.command:
         env["GOFLAGS"] = "-buildvcs=false -modcacherw"
         argv = [str(go), "install", *build, f"{tool.command}@v{tool.version}"]
     else:

@@ -6,7 +6,7 @@ its APIs.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from dev.cluster.paths import LOCKS
@@ -37,7 +37,8 @@ class Tool:
     name: str
     version: str
     module: str
-    command: str = ""  # The package to install. If empty, go/<name>.go is built.
+    # The package to install. A relative path is built inside the module. If empty, go/<name>.go is built.
+    command: str = ""
     links: tuple[str, ...] = ()  # Additional names for the binary.
     ldflags: str = "-s -w"
     flags: tuple[str, ...] = ()  # Additional arguments of the Go compiler.
@@ -76,6 +77,16 @@ JOBSET = Tool(
     files=("config/components/crd/bases", "config/components/webhook"),
     megabytes=1500,
 )
+KAI_SCHEDULER = Tool(
+    "kai-scheduler",
+    "0.19.0",
+    "github.com/kai-scheduler/KAI-scheduler",
+    command="./cmd/scheduler",  # `go install` refuses a module that has replace directives.
+    flags=("-gcflags=all=-N -l -dwarf=false",),
+    files=("deployments/kai-scheduler/crds",),
+    megabytes=3000,
+)
+KAI_BINDER = replace(KAI_SCHEDULER, name="kai-binder", command="./cmd/binder", files=(), megabytes=300)
 
 CLUSTER_TOOLS = (KUBE, ETCD, COREDNS)
 USER_TOOLS = (KUBECTL, HELM)
