@@ -31,6 +31,7 @@ from disttrain_operator.kube.kinds import DISRUPTION_BUDGETS, NETWORK_POLICIES, 
 from disttrain_operator.kube.leader import Leader
 from disttrain_operator.kube.lookups import Lookups
 from disttrain_operator.kube.metrics import Metrics
+from disttrain_operator.kube.node_records import NodeRecordStore
 from disttrain_operator.kube.nodes import NodeWatch
 from disttrain_operator.kube.owned import OwnedKind, OwnedObjects
 from disttrain_operator.kube.pod_events import read_pod_events
@@ -39,7 +40,7 @@ from disttrain_operator.kube.resync import Resync
 from disttrain_operator.kube.tls import Certificates
 from disttrain_operator.kube.tokens import build_authenticator
 from disttrain_operator.kube.workloads import Workloads
-from disttrain_operator.manifests import disruption_budget, pod_group
+from disttrain_operator.manifests import disruption_budget, node_history, pod_group
 from disttrain_operator.manifests.network_policy import build_network_policy_spec
 from disttrain_operator.manifests.permissions import check_permissions
 from disttrain_operator.manifests.pod import AgentEndpoint
@@ -94,6 +95,13 @@ class Operator:
         self._now = now
         self.workloads = Workloads(cluster, self.discovery, self._add_job, self._get_agent_endpoint, self._check_pod)
         self.nodes = NodeWatch(cluster, settings, self._on_node_change)
+        self.node_store = NodeRecordStore(
+            api=cluster,
+            namespace=settings.namespace,
+            name=node_history.name_config_map(settings.lease_name),
+            not_ready=self.nodes.not_ready,
+            now=now,
+        )
         self.reconciler = self._build_reconciler(priority_api, now)
         self.queue: WorkQueue[Key] = WorkQueue(
             self.reconciler.reconcile,
@@ -136,6 +144,7 @@ class Operator:
             gang=self.settings.gang,
             read_scale_ups=partial(read_scale_ups, self.cluster),
             read_pod_events=partial(read_pod_events, self.cluster.list_objects),
+            node_records=self.node_store.records,
             trusted_nodes=self.settings.trusted_nodes,
             unhealthy_nodes=self.nodes.problems,
             node_sizes=self.nodes.sizes,
@@ -225,6 +234,7 @@ class Operator:
         leading = {
             asyncio.create_task(self.leader.keep_renewing(), name="lease"),
             asyncio.create_task(self._process_queue(), name="queue"),
+            asyncio.create_task(self.node_store.run(), name="node records"),
             asyncio.create_task(
                 self.workloads.watch(self.cluster.watch_metadata, self.resync.namespaces, self._now), name="workloads"
             ),
@@ -239,6 +249,7 @@ class Operator:
     async def _process_queue(self) -> None:
         """Process the queue once the cache is current. The previous leader may have handled missed events."""
         await self.resync.wait_until_current()
+        await self.node_store.sync()
         self._add_all_jobs()
         await self.queue.run()
 
@@ -303,9 +314,8 @@ class Operator:
         self.metrics.set("leader", self.leader())
         self.metrics.set("agents_connected", self.hub.connected)
         self.metrics.set_all("jobs", Counter(job.status.state or "New" for job in self._list_reported_jobs()))
-        failures = self.cache.node_failures() if is_leader else ()
-        scores = node_health.score_nodes(failures, self._now(), self.settings.trusted_nodes)
-        self.metrics.set_all("node_failure_score", {s.node: round(s.score, 3) for s in scores})
+        scores = node_health.score_nodes(self.node_store.records.history, self._now(), self.settings.trusted_nodes)
+        self.metrics.set_all("node_failure_score", {s.node: round(s.score, 3) for s in reversed(scores)})
 
     def _get_liveness_checks(self) -> dict[str, Callable[[], str | None]]:
         return {"watches": self.resync.check_health, "queue": self._check_queue, "lease": self.leader.check_health}

@@ -16,7 +16,7 @@ from http import HTTPStatus
 from disttrain_contract import labels
 from disttrain_contract.messages import Assignment
 from disttrain_operator.agent_server.hub import AgentStatus
-from disttrain_operator.core import runtime
+from disttrain_operator.core import avoidance, runtime
 from disttrain_operator.core.actions import (
     Action,
     Assign,
@@ -47,6 +47,7 @@ from disttrain_operator.kube.errors import ClusterError, Conflict, NotFound, Rej
 from disttrain_operator.kube.kinds import JOBS, POD_GROUPS, Api, Raw
 from disttrain_operator.kube.lookups import Children, Lookups
 from disttrain_operator.kube.metrics import Metrics
+from disttrain_operator.kube.node_records import NodeRecords
 from disttrain_operator.kube.owned import OwnedObjects, OwnedRecord
 from disttrain_operator.kube.pod_events import ReadEvents, SandboxWatch
 from disttrain_operator.kube.pod_retries import PodRetries
@@ -150,6 +151,7 @@ class Reconciler:
     gang: GangPolicy = field(default_factory=GangPolicy)
     read_scale_ups: Callable[[str], Awaitable[dict[str, datetime]]] | None = None
     read_pod_events: ReadEvents | None = None
+    node_records: NodeRecords = field(default_factory=NodeRecords)
     trusted_nodes: frozenset[str] = frozenset()
     unhealthy_nodes: dict[str, NodeProblem] = field(default_factory=dict)
     node_sizes: dict[str, Amounts] = field(default_factory=dict)
@@ -176,6 +178,7 @@ class Reconciler:
             self._forget(key)
             return None
         job = cached.job
+        self.node_records.add_job(job, self.now())
         if job.deleting or job.spec.managed_by not in (None, CONTROLLER_NAME):
             return None
         if not cached.is_complete:
@@ -303,7 +306,8 @@ class Reconciler:
     async def _plan(self, snapshot: JobSnapshot, now: datetime) -> Plan:
         """Plan a job, after reading its runtime and the autoscalers' events if they are needed."""
         release_at = snapshot.job.status.gang.release_at
-        if self.read_scale_ups is not None and release_at is not None and release_at <= now:
+        is_overdue = (release_at is not None and release_at <= now) or avoidance.has_overdue_member(snapshot, now)
+        if self.read_scale_ups is not None and is_overdue:
             snapshot = replace(snapshot, scale_ups=await self.read_scale_ups(snapshot.job.namespace))
         ref = snapshot.job.spec.runtime
         if ref is None or not runtime.is_needed(snapshot):
@@ -350,7 +354,7 @@ class Reconciler:
             pod_create_error=memory.pod_create_error,
             pod_refusal=memory.pod_refusal,
             claim_create_error=memory.claim_create_error,
-            other_node_failures=self.cache.node_failures(exclude_uid=job.uid),
+            node_history=self.node_records.history,
             gang=self.gang,
             ignored_queue=None if self.is_local else queue_names.describe_ignored_queue(job, self.gang),
             trusted_nodes=self.trusted_nodes,
@@ -388,7 +392,8 @@ class Reconciler:
         except Rejected as error:  # For example by an admission policy. Only an event can report that.
             await self.recorder.record_warning(job, "StatusRefused", str(error), now)
             raise
-        self.cache.update_job(written)
+        if (stored := self.cache.job(self.cache.update_job(written))) is not None:
+            self.node_records.add_job(stored.job, now)  # The job may be deleted before its next reconcile.
         memory.last_write = now
         if job.status.incarnation == 0 < decision.status.incarnation:
             self._burst.record_start(job.uid, now)

@@ -24,6 +24,8 @@ SPEC_GENERATION = f"{GROUP}/generation"
 """Annotation with the generation of the job spec from which a pod was built."""
 OPERATOR_CA = f"{GROUP}/operator-ca"
 """Pod annotation with the operator's current CA in PEM format, which the kubelet passes to the agent as a file."""
+BARRED_NODES = f"{GROUP}/barred-nodes"
+"""Annotation with the nodes that a pod may not use because of recent failures, separated by spaces."""
 EXCLUDED_NODES = f"{GROUP}/excluded-nodes"
 """Annotation with the unhealthy nodes that a pod may not use, separated by spaces."""
 

@@ -174,7 +174,7 @@ roleRef:
 subjects:
   - {{- toYaml $account | nindent 4 }}
 ---
-# Leader election, in the operator's own namespace only. `create` cannot be restricted to a name.
+# Leader election and node records, in the operator's own namespace only. `create` cannot be restricted to a name.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
@@ -189,6 +189,10 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     resourceNames: [{{ include "disttrain.leaseName" . }}]
+    verbs: [get, update]
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [{{ include "disttrain.leaseName" . }}-nodes]
     verbs: [get, update]
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -160,8 +160,7 @@ class Recovery(ApiModel):
     )
     avoid_unhealthy_nodes: bool = Field(
         True,
-        description="If true, new pods prefer nodes without recent failures, in any job, "
-        "that the node may have caused. "
+        description="If true, new pods avoid the nodes that have a record of recent failures, if others have room. "
         "Can be changed at any time.",
     )
     hang_timeout_seconds: int | None = Field(

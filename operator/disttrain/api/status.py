@@ -298,12 +298,7 @@ class NodeFailure(ApiModel):
     """A failure that counts against the node on which it happened."""
 
     node: Annotated[str, Field(max_length=253)] = Field(description="Name of the node.")
-    failure_class: Annotated[str, Field(max_length=64)] = Field(
-        alias="class",
-        description="Class of the failure. Node, Hardware, DeviceError, Signal, Hang, Storage and Divergence affect "
-        "the scheduling of all jobs. "
-        "Other classes affect only this job.",
-    )
+    failure_class: Annotated[str, Field(max_length=64)] = Field(alias="class", description="Class of the failure.")
     evidence: Annotated[str, Field(max_length=64)] | None = Field(
         None, description="Left if the job has left the node, and Confirmed if that has helped or the node was lost."
     )
@@ -401,11 +396,16 @@ class RecoveryStatus(ApiModel):
     tolerances: list[Tolerance] | None = Field(
         None, max_length=32, description="Findings on which the operator does not act again."
     )
+    waiver: Annotated[str, Field(max_length=64)] | None = Field(
+        None,
+        description="The avoided nodes that new pods may use for lack of room: Records for the nodes that this job has "
+        "not left itself, or All.",
+    )
     node_failures: list[NodeFailure] | None = Field(
         None,
         max_length=64,
-        description="Recent failures that count against a node. The operator combines them across jobs to decide which "
-        "nodes new pods should avoid.",
+        description="Recent failures that count against a node. The operator copies them into its node records, which "
+        "decide which nodes new pods avoid.",
     )
 
 

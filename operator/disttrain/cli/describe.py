@@ -380,11 +380,12 @@ def _describe_recovery(last: RecoveryEvent) -> tuple[str, str]:
 def _format_node_failures(job: Job) -> str:
     """Describe the failures that count against nodes, such as `node-1 (2 failures: Hang, Signal)`."""
     from disttrain.cli.render import formatting
-    from disttrain_operator.core.node_health import SHARED_FAILURE_CLASSES
+    from disttrain_operator.core.model import Evidence
 
     by_node: dict[str, list[str]] = {}
     recovery = job.status.recovery
-    for failure in (recovery.node_failures if recovery is not None else None) or ():
+    failures = (recovery.node_failures if recovery is not None else None) or ()
+    for failure in failures:
         by_node.setdefault(failure.node, []).append(failure.failure_class)
     if not by_node:
         return ""
@@ -392,7 +393,7 @@ def _format_node_failures(job: Job) -> str:
         f"{node} ({formatting.pluralize(len(kinds), 'failure')}: {', '.join(sorted(set(kinds)))})"
         for node, kinds in by_node.items()
     )
-    shared = any(kind in SHARED_FAILURE_CLASSES for kinds in by_node.values() for kind in kinds)
+    shared = any(failure.evidence != Evidence.LEFT for failure in failures)
     return listed if shared else f"{listed}, only for this job's pods"
 
 

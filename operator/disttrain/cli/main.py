@@ -17,6 +17,7 @@ from disttrain.cli import (
     explain,
     listing,
     logs,
+    nodes,
     results,
     session,
     submit,
@@ -34,11 +35,6 @@ DEBUG = "DISTTRAIN_DEBUG"
 
 REMOVED_COMMANDS = {
     "drill": "use `disttrain verify` to test a program's recovery, or `kubectl delete pod` to disturb a running job",
-    "nodes": (
-        "to list the nodes that jobs have started to avoid: kubectl get events -A --field-selector reason=NodeAvoided; "
-        "to list each job's failures by node: kubectl get dtj -A -o "
-        "'custom-columns=JOB:.metadata.name,FAILURES:.status.recovery.nodeFailures'"
-    ),
 }
 """What replaces each removed command."""
 
@@ -69,6 +65,7 @@ app.command("delete")(control.delete)
 app.command("wait")(control.wait)
 app.command("verify", context_settings=run_command.CONTEXT_SETTINGS)(verify.verify)
 app.command("doctor")(doctor.doctor)
+app.command("nodes")(nodes.nodes)
 app.command("tune")(tune.tune)
 
 

@@ -44,6 +44,8 @@ class CreatePod:
     avoid: tuple[str, ...] = ()
     gang: GangPolicy | None = None
     """Set by the reconciler if the pod joins the job's PodGroup."""
+    barred: tuple[str, ...] = ()
+    """The nodes of `avoid` that the pod may not use. `avoidance` replaces the pod if it fits on no other node."""
     placement: Placement | None = None
     excluded: tuple[str, ...] = ()
 

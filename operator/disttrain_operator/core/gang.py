@@ -67,7 +67,7 @@ def update_timeout(snapshot: JobSnapshot, status: Status, now: datetime) -> Stat
     timeout = policy.recovery_timeout if group.is_reforming(status) else policy.timeout
     if not timeout or job.spec.queue is not None or not _is_partial(snapshot):
         release_at = None
-    elif release_at is None or release_at > now + timing.CLOCK_SKEW_FACTOR * timeout or _expects_node(snapshot, now):
+    elif release_at is None or release_at > now + timing.CLOCK_SKEW_FACTOR * timeout or expects_node(snapshot, now):
         release_at = now + timeout * (1 + TIMEOUT_JITTER * _compute_jitter(job, "timeout"))
     startup_deadline = None if progress.has_run(status) else timing.startup_deadline(job)
     deadline = timing.earliest(startup_deadline, timing.active_deadline(job))
@@ -112,11 +112,11 @@ def _is_partial(snapshot: JobSnapshot) -> bool:
     spare = len(desired) - count_required_pods(job)
     if refused > spare:
         return bool(pods)
-    unscheduled = sum(_is_unscheduled(job, pod) for pod in pods)
+    unscheduled = sum(is_unscheduled(job, pod) for pod in pods)
     return refused + unscheduled > spare and any(pod.node is not None for pod in pods)
 
 
-def _expects_node(snapshot: JobSnapshot, now: datetime) -> bool:
+def expects_node(snapshot: JobSnapshot, now: datetime) -> bool:
     """Return whether an autoscaler is adding a node for one of the pods."""
     announced = (snapshot.scale_ups.get(pod.uid) for pod in snapshot.pods if _is_alive(pod) and pod.node is None)
     return any(at is not None and now < at + SCALE_UP_TIME for at in announced)
@@ -126,7 +126,8 @@ def _is_alive(pod: Pod) -> bool:
     return not pod.foreign and not pod.deleting and pod.exit is None and pod.lost is None
 
 
-def _is_unscheduled(job: Job, pod: Pod) -> bool:
+def is_unscheduled(job: Job, pod: Pod) -> bool:
+    """Return whether the pod waits for a node, and not only for its volume."""
     if pod.node is not None:
         return False
     if pod.waiting is None:  # A gang scheduler may say nothing about a pod whose group is too small.

@@ -80,6 +80,14 @@ class Evidence(StrEnum):
     """The node was lost, or the fault has stayed on it and has ended elsewhere."""
 
 
+class Waiver(StrEnum):
+    """The avoided nodes that a job's new pods may use, because no other node has had room. See `avoidance`."""
+
+    RECORDS = "Records"
+    """All except the nodes that this job has left."""
+    ALL = "All"
+
+
 class CleanPodPolicy(StrEnum):
     """Which pods are deleted when the job finishes."""
 
@@ -336,6 +344,25 @@ class NodeFailure:
     evidence: Evidence = Evidence.SUSPECTED
 
 
+@dataclass(frozen=True, slots=True)
+class NodeRecord:
+    """A node failure that outlives its job."""
+
+    namespace: str
+    failure: NodeFailure
+    was_not_ready: bool = False
+    """Whether Kubernetes has reported the loss of the node too."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeHistory:
+    """The node records of all namespaces."""
+
+    records: tuple[NodeRecord, ...] = ()
+    cleared: Mapping[str, datetime] = field(default_factory=dict)
+    """When an administrator has cleared each node. Failures up to that time do not count."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replacement:
     """The request to replace members that are still alive. `replacement` carries it out, and then clears it."""
@@ -543,7 +570,8 @@ class Status:
     """Those before `last_recovery`, oldest first and with shortened texts."""
     checks: CheckResults = CheckResults()
     node_failures: tuple[NodeFailure, ...] = ()
-    """Recent failures, oldest first. `node_health` combines those of all jobs into node scores."""
+    """Recent failures, oldest first. `node_health` turns them into node records."""
+    waiver: Waiver | None = None
     goodput: GoodputLedger = field(default_factory=GoodputLedger)
 
 
@@ -623,6 +651,8 @@ class Pod:
     excluded_nodes: tuple[str, ...] = ()
     """The nodes that the pod may not use, because they were unhealthy when it was created."""
     created: datetime | None = None
+    barred_nodes: tuple[str, ...] = ()
+    """See `CreatePod.barred`."""
     runtime_image: str = ""
     """The name of the image from which the pod has copied the runtime."""
     gang: str | None = None
@@ -720,11 +750,10 @@ class JobSnapshot:
     """What `pod_create_error` means, unless a later attempt may simply succeed."""
     claim_create_error: str | None = None
     """Why the API server last rejected the claim."""
-    other_node_failures: tuple[tuple[NodeFailure, ...], ...] = ()
-    """The node failures recorded by the other jobs, one tuple per job."""
+    node_history: NodeHistory = field(default_factory=NodeHistory)
     gang: GangPolicy = GangPolicy()
     scale_ups: Mapping[str, datetime] = field(default_factory=dict)
-    """When an autoscaler first announced a node, by pod UID. It is read only when the job would release its pods."""
+    """When an autoscaler first announced a node, by pod UID. It is read only when the job would stop waiting."""
     trusted_nodes: frozenset[str] = frozenset()
     """Nodes that the administrator has exempted from being avoided."""
     unhealthy_nodes: Mapping[str, NodeProblem] = field(default_factory=dict)

@@ -1,21 +1,21 @@
-"""Scores nodes by recent failures, so that new pods can prefer healthy nodes.
+"""Decides from recent failures which nodes new pods avoid. `avoidance` applies that to the pods.
 
-Scores are not stored. Each job records failures in `status.recovery.nodeFailures`, and the planner and the metrics add
-up those of all jobs when needed. A failure's weight halves every hour. A failure that the program may have caused has a
-lower weight, and the same job's worst score on another node is subtracted, so that a program that fails everywhere
-counts against no node.
+Each job writes its evidence to `status.recovery.nodeFailures`. The operator copies it into the `NodeHistory`, which
+outlives the job. A program can fake any failure, even the silence of a lost node. A record therefore counts only for
+its own namespace, unless Kubernetes or another namespace agrees.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Set
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
 from disttrain_contract.failures import FailureClass
-from disttrain_operator.core.model import JobSnapshot, NodeFailure
+from disttrain_operator.core.actions import Event
+from disttrain_operator.core.model import Evidence, JobSnapshot, NodeFailure, NodeHistory, NodeRecord, Status
 
 HALF_LIFE = timedelta(hours=1)
 """Bad hardware fails another job within the hour, while a rebooted node is used again the same day without any help.
@@ -26,33 +26,33 @@ SUSPICIOUS_CLASSES = frozenset(
     {FailureClass.SIGNAL, FailureClass.HANG, FailureClass.STORAGE, FailureClass.DIVERGENCE, FailureClass.DEVICE}
 )
 """How bad hardware, a bad driver or a bad mount appears from inside a pod."""
-SHARED_FAILURE_CLASSES = SUSPICIOUS_CLASSES | {FailureClass.NODE, FailureClass.HARDWARE}
-"""The classes that also affect the pods of other jobs."""
-CERTAIN_WEIGHT = 1.0
-"""The weight of a failure that only the node can have caused: it was lost, rejected a pod or has a faulty GPU."""
-MAX_HARDWARE_NODES = 3
-"""Other jobs avoid this many of a job's faulty nodes, the latest ones, because a program can cause or fake faults."""
-SUSPICIOUS_WEIGHT = 0.4
-"""The weight of any other failure. One stays below `AVOID_THRESHOLD`; two within two hours reach it."""
+SUSPECTED_WEIGHT = 0.4
+"""One suspicion stays below `AVOID_THRESHOLD`, and two within two hours reach it. Other evidence weighs 1."""
 AVOID_THRESHOLD = 0.5
-"""The score from which new pods avoid a node. A node that was lost once is avoided for an hour."""
 MAX_AGE = 8 * HALF_LIFE
 """Older failures are dropped. Their weight is below 1 % of the original."""
+NOT_READY_DELAY = timedelta(minutes=5)
+"""How much later than a job Kubernetes may notice a lost node. It usually takes 50 s."""
+MAX_AGREED_NODES = 3
+"""The number of nodes that all jobs avoid only because namespaces agree. One tenant may own several namespaces."""
 MAX_RECORDED = 32
 """The number of failures that a job records. More in eight hours point to the program or an already avoided node."""
+MAX_RECORDS = 512
+"""The number of records of all namespaces, which take about 80 KB."""
 MAX_AVOIDED = 32
 """The number of nodes that a pod's affinity names. A preference against half of the cluster would be useless."""
 ALL_NODES = "*"
-"""The entry of `trustedNodes` that turns avoidance off."""
+"""Stands for every node in `trustedNodes` and in `NodeHistory.cleared`."""
+ALL_NAMESPACES = "*"
 
 
 @dataclass(frozen=True, slots=True)
 class NodeScore:
-    """A node's current score and its number of recent failures."""
+    """The weight of a node's recent failures for the jobs of one namespace, or of `ALL_NAMESPACES`."""
 
     node: str
+    namespace: str
     score: float
-    failures: int
 
     @property
     def is_avoided(self) -> bool:
@@ -62,80 +62,154 @@ class NodeScore:
     @property
     def avoided_for(self) -> timedelta:
         """How long the node remains avoided if it has no further failures."""
-        return HALF_LIFE * max(0.0, math.log2(self.score / AVOID_THRESHOLD)) if self.score > 0 else timedelta(0)
+        return HALF_LIFE * math.log2(self.score / AVOID_THRESHOLD) if self.is_avoided else timedelta(0)
+
+
+# Records
 
 
 def record_failure(failures: tuple[NodeFailure, ...], new: NodeFailure, now: datetime) -> tuple[NodeFailure, ...]:
-    """Append a failure, and drop those beyond `MAX_AGE` and `MAX_RECORDED`."""
+    """Append a failure, and drop the failures beyond `MAX_AGE` and `MAX_RECORDED`."""
     recent = (f for f in failures if now - f.at < MAX_AGE)
     return (*recent, new)[-MAX_RECORDED:]
 
 
-def list_shared_failures(failures: tuple[NodeFailure, ...]) -> tuple[NodeFailure, ...]:
-    """Return the failures that count against a node. The others only make their own job try another one."""
-    return tuple(f for f in failures if f.failure_class in SHARED_FAILURE_CLASSES)
+def list_records(namespace: str, status: Status) -> list[NodeRecord]:
+    """Return the evidence of a job that also counts for other jobs."""
+    return [NodeRecord(namespace, f) for f in status.node_failures if f.evidence is not Evidence.LEFT]
 
 
-def score_nodes(
-    jobs: Iterable[tuple[NodeFailure, ...]],
-    now: datetime,
-    trusted_nodes: frozenset[str] = frozenset(),
-    own_failures: tuple[NodeFailure, ...] = (),
-) -> list[NodeScore]:
-    """Return the nodes that have a positive score, highest first.
-
-    Args:
-        jobs: The failures recorded by each job. Only `SHARED_FAILURE_CLASSES` count.
-        now: The time at which the weights are evaluated.
-        trusted_nodes: Nodes to leave out.
-        own_failures: The failures of the job whose pods are to be placed. All classes count.
-    """
-    scores: dict[str, float] = defaultdict(float)
+def add_records(history: NodeHistory, records: Iterable[NodeRecord], now: datetime) -> NodeHistory:
+    """Add records, and drop what has expired, has been cleared or does not fit. Adding one twice changes nothing."""
+    current = (r for r in (*history.records, *records) if _is_current(r.failure, history, now))
+    unique: dict[object, tuple[int, NodeRecord]] = {}
     counts: Counter[str] = Counter()
-    shared = map(list_shared_failures, jobs)
-    for failures in (own_failures, *shared):
-        recent = tuple(f for f in failures if now - f.at < MAX_AGE)
-        max_faulty = MAX_RECORDED if failures is own_failures else MAX_HARDWARE_NODES
-        for node, score in _score_one_job(recent, max_faulty, now).items():
-            scores[node] += score
-        counts.update(f.node for f in recent)
-    if ALL_NODES in trusted_nodes:
-        return []
-    nodes = (node for node, score in scores.items() if score > 0 and node not in trusted_nodes)
-    return sorted((NodeScore(n, scores[n], counts[n]) for n in nodes), key=lambda s: (-s.score, s.node))
+    for record in sorted(current, key=_rank_record, reverse=True):
+        key = (record.namespace, record.failure.node, record.failure.failure_class, record.failure.at)
+        if key not in unique:
+            counts[record.namespace] += 1
+            unique[key] = (counts[record.namespace], record)
+    # The namespaces take turns, so that a tenant with many records cannot displace the records of the others.
+    kept = sorted(unique.values(), key=lambda entry: entry[0])[:MAX_RECORDS]
+    cleared = {node: min(at, now) for node, at in history.cleared.items() if now - at < MAX_AGE}
+    return NodeHistory(tuple(record for _, record in kept), cleared)
 
 
-def list_avoided_scores(snapshot: JobSnapshot, own_failures: tuple[NodeFailure, ...], now: datetime) -> list[NodeScore]:
-    """Return the scores that reach the threshold if the snapshot's job has recorded `own_failures`."""
-    scores = score_nodes(snapshot.other_node_failures, now, snapshot.trusted_nodes, own_failures)
-    return [score for score in scores if score.is_avoided]
+def corroborate_losses(history: NodeHistory, not_ready: Set[str], now: datetime) -> NodeHistory:
+    """Mark the recent losses of the nodes that Kubernetes reports as not ready."""
+
+    def is_corroborated(f: NodeFailure) -> bool:
+        return f.failure_class is FailureClass.NODE and f.node in not_ready and now - f.at < NOT_READY_DELAY
+
+    records = (replace(r, was_not_ready=True) if is_corroborated(r.failure) else r for r in history.records)
+    return replace(history, records=tuple(records))
+
+
+def clear_node(history: NodeHistory, node: str, now: datetime) -> NodeHistory:
+    """Remove the records of a node or of `ALL_NODES`, and keep the jobs' statuses from bringing them back."""
+    at = max([now, *(r.failure.at for r in history.records)])  # The administrator's clock may be behind.
+    records = tuple(r for r in history.records if node not in (ALL_NODES, r.failure.node))
+    return NodeHistory(records, {**history.cleared, node: at})
+
+
+def _rank_record(record: NodeRecord) -> tuple[bool, bool, datetime, str, str, str]:
+    f = record.failure
+    return record.was_not_ready, f.evidence is Evidence.CONFIRMED, f.at, f.node, f.failure_class, record.namespace
+
+
+def _is_current(failure: NodeFailure, history: NodeHistory, now: datetime) -> bool:
+    cleared = (history.cleared.get(name) for name in (failure.node, ALL_NODES))
+    return now - failure.at < MAX_AGE and all(at is None or at < failure.at for at in cleared)
+
+
+# Scores
+
+
+def score_nodes(history: NodeHistory, now: datetime, trusted_nodes: Set[str] = frozenset()) -> list[NodeScore]:
+    """Return the positive scores for each namespace and for `ALL_NAMESPACES`, highest first."""
+    records = [r for r in history.records if _is_current(r.failure, history, now)]
+    records = [r for r in records if trusted_nodes.isdisjoint((ALL_NODES, r.failure.node))]
+    by_namespace: dict[str, list[NodeFailure]] = defaultdict(list)
+    for record in records:
+        by_namespace[record.namespace].append(record.failure)
+    scores = [
+        NodeScore(node, namespace, score)
+        for namespace, failures in by_namespace.items()
+        for node, score in _weigh_failures(failures, now).items()
+    ]
+    shared = _weigh_failures([r.failure for r in records if r.was_not_ready], now)
+    for score, node in _list_agreements(s for s in scores if shared.get(s.node, 0.0) < AVOID_THRESHOLD):
+        shared[node] = max(score, shared.get(node, 0.0))
+    scores += (NodeScore(node, ALL_NAMESPACES, score) for node, score in shared.items())
+    return sorted((s for s in scores if s.score > 0), key=lambda s: (-s.score, s.node, s.namespace))
+
+
+def _list_agreements(scores: Iterable[NodeScore]) -> list[tuple[float, str]]:
+    """Return the second-highest score of the worst nodes, which no namespace can raise by itself."""
+    by_node: dict[str, list[float]] = defaultdict(list)
+    for score in scores:
+        by_node[score.node].append(score.score)
+    agreed = ((sorted(values)[-2], node) for node, values in by_node.items() if len(values) > 1)
+    return sorted(agreed, reverse=True)[:MAX_AGREED_NODES]
+
+
+def _weigh_failures(failures: Iterable[NodeFailure], now: datetime) -> dict[str, float]:
+    """Add up the weights by node. Suspicions count by their excess, because a program may fail everywhere."""
+    scores: dict[str, float] = defaultdict(float)
+    suspicions: dict[str, float] = defaultdict(float)
+    for f in failures:
+        weights = suspicions if f.evidence is Evidence.SUSPECTED else scores
+        weights[f.node] += 0.5 ** (max(timedelta(0), now - f.at) / HALF_LIFE)
+    second_highest = sorted([0.0, 0.0, *suspicions.values()])[-2]
+    for node, weight in suspicions.items():
+        scores[node] += SUSPECTED_WEIGHT * max(0.0, weight - second_highest)
+    return scores
+
+
+# One job
+
+
+def list_departures(snapshot: JobSnapshot, now: datetime) -> list[NodeFailure]:
+    """Return the failures for which the job has left a working node within `HALF_LIFE`, newest first."""
+    return [
+        f
+        for f in reversed(snapshot.job.status.node_failures)
+        if f.evidence is not Evidence.SUSPECTED
+        and f.failure_class is not FailureClass.NODE
+        and now - f.at < HALF_LIFE
+        and _is_current(f, snapshot.node_history, now)
+        and snapshot.trusted_nodes.isdisjoint((ALL_NODES, f.node))
+    ]
 
 
 def find_nodes_to_avoid(snapshot: JobSnapshot, now: datetime) -> tuple[str, ...]:
     """Return the names of the nodes that the job's new pods should avoid, worst first."""
     if not snapshot.job.spec.avoid_unhealthy_nodes:
         return ()
-    scored = (score.node for score in list_avoided_scores(snapshot, snapshot.job.status.node_failures, now))
+    left = (f.node for f in list_departures(snapshot, now))
+    scored = (score.node for score in _list_avoided_scores(snapshot, snapshot.job.status, now))
     # Nodes are named only where necessary, because some autoscalers add no node for a pod that names any.
     unhealthy = sorted(node for node, problem in snapshot.unhealthy_nodes.items() if not problem.blocks_scheduling)
-    return tuple(dict.fromkeys((*scored, *unhealthy)))[:MAX_AVOIDED]
+    return tuple(dict.fromkeys((*left, *scored, *unhealthy)))[:MAX_AVOIDED]
 
 
-def _score_one_job(failures: tuple[NodeFailure, ...], max_faulty: int, now: datetime) -> dict[str, float]:
-    certain: dict[str, float] = defaultdict(float)
-    suspicious: dict[str, float] = defaultdict(float)
-    faulty = dict.fromkeys(f.node for f in reversed(failures) if f.failure_class is FailureClass.HARDWARE)
-    blamed = list(faulty)[:max_faulty]
-    for f in failures:
-        decay = 0.5 ** (max(timedelta(0), now - f.at) / HALF_LIFE)
-        # A pod that could not start counts only for its own job, whose next pod should try another node.
-        is_certain = f.failure_class in (FailureClass.NODE, FailureClass.IMAGE)
-        if is_certain or (f.failure_class is FailureClass.HARDWARE and f.node in blamed):
-            certain[f.node] += CERTAIN_WEIGHT * decay
-        elif f.failure_class is not FailureClass.HARDWARE:
-            suspicious[f.node] += SUSPICIOUS_WEIGHT * decay
-    return {n: certain[n] + max(0.0, suspicious[n] - _max_elsewhere(suspicious, n)) for n in {*certain, *suspicious}}
+def list_events(snapshot: JobSnapshot, status: Status, now: datetime) -> Iterator[Event]:
+    """Yield an event for each node that the new status makes other jobs avoid."""
+    if status.node_failures == snapshot.job.status.node_failures:
+        return
+    known = {score.node for score in _list_avoided_scores(snapshot, snapshot.job.status, now)}
+    for score in _list_avoided_scores(snapshot, status, now):
+        classes = ", ".join(sorted({f.failure_class for f in status.node_failures if f.node == score.node}))
+        if classes and score.node not in known:
+            known.add(score.node)
+            minutes = max(1, round(score.avoided_for.total_seconds() / 60))
+            jobs = "all namespaces" if score.namespace == ALL_NAMESPACES else f"namespace {score.namespace}"
+            effect = f"for the next {minutes} min, new worker pods in {jobs} use other nodes if they can"
+            yield Event("NodeAvoided", f"node {score.node} has had failures ({classes}): {effect}", warning=True)
 
 
-def _max_elsewhere(scores: dict[str, float], node: str) -> float:
-    return max((score for other, score in scores.items() if other != node), default=0.0)
+def _list_avoided_scores(snapshot: JobSnapshot, status: Status, now: datetime) -> list[NodeScore]:
+    namespace = snapshot.job.namespace
+    history = add_records(snapshot.node_history, list_records(namespace, status), now)
+    scores = score_nodes(history, now, snapshot.trusted_nodes)
+    return [score for score in scores if score.is_avoided and score.namespace in (namespace, ALL_NAMESPACES)]

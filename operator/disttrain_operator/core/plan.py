@@ -25,6 +25,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import SECONDARY_FAILURE_DELAY_SECONDS
 from disttrain_operator.core import (
     admission,
+    avoidance,
     conditions,
     elastic,
     etcd_rollback,
@@ -40,6 +41,7 @@ from disttrain_operator.core import (
     group,
     launch,
     membership,
+    node_health,
     orphans,
     preflight,
     program,
@@ -95,12 +97,14 @@ def plan(snapshot: JobSnapshot, now: datetime) -> Plan:
     """
     limited = queueing.limit_to_quota(snapshot)
     decision = queueing.apply_admission(snapshot, startup.limit_wait(limited, _decide(limited, now), now), now)
+    decision = avoidance.bar_nodes(limited, decision, now)
     status = _update_derived_fields(snapshot, decision.status, now)
     if decision.requeue_at != now:  # Otherwise the status is written first.
         decision = replace(decision, actions=(*decision.actions, *membership.answer_sigterms(snapshot, status)))
     if (deadline := gang.compute_drain_deadline(status, snapshot.gang)) is not None and deadline > now:
         decision = replace(decision, requeue_at=timing.earliest(decision.requeue_at, deadline))
-    return replace(decision, status=status, events=decision.events + list_events(snapshot.job.status, status))
+    events = (*decision.events, *node_health.list_events(snapshot, status, now))
+    return replace(decision, status=status, events=events + list_events(snapshot.job.status, status))
 
 
 def _decide(snapshot: JobSnapshot, now: datetime) -> Plan:

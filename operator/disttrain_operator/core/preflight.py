@@ -17,7 +17,7 @@ from disttrain_operator.core.actions import Assign, Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import member_indices
-from disttrain_operator.core.model import JobSnapshot, NodeFailure, PreflightState, Status
+from disttrain_operator.core.model import Evidence, JobSnapshot, NodeFailure, PreflightState, Status
 from disttrain_operator.core.preflight_rounds import Verdict, judge_pods
 from disttrain_operator.core.status import PREFLIGHT_PASSED, set_job_condition, update_workers_ready
 from disttrain_operator.core.warnings import clear_warnings, set_warning
@@ -107,8 +107,8 @@ def _replace_pods(snapshot: JobSnapshot, findings: Mapping[int, str], now: datet
     first, *others = (members[rank] for rank in findings)
     status = snapshot.job.status
     for node in sorted({pod.node for pod in others if pod.node is not None and pod.node != first.node}):
-        failures = node_health.record_failure(status.node_failures, NodeFailure(node, FailureClass.HARDWARE, now), now)
-        status = replace(status, node_failures=failures)
+        failure = NodeFailure(node, FailureClass.HARDWARE, now, Evidence.CONFIRMED)  # The check has measured it.
+        status = replace(status, node_failures=node_health.record_failure(status.node_failures, failure, now))
     cause = MemberFailure(
         index=first.index,
         pod=first.name,

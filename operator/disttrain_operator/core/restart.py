@@ -6,7 +6,6 @@ and agents are reassigned by the following reconcile.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
 
@@ -40,6 +39,7 @@ from disttrain_operator.core.members import list_current_reports, member_indices
 from disttrain_operator.core.model import (
     MAX_CAUSE_LENGTH,
     MAX_EARLIER_FAILURES,
+    Evidence,
     Job,
     JobSnapshot,
     NodeFailure,
@@ -96,7 +96,7 @@ def restart_or_fail(
     if method is not None and plan.status.snapshot_use is SnapshotUse.EXPECTED:
         # The program is blamed only after it has also failed in new processes.
         plan = replace(plan, status=replace(plan.status, snapshot_use=SnapshotUse.RETRIED))
-    return replace(plan, events=(*plan.events, *_list_node_avoided_events(snapshot, plan.status, now)))
+    return plan
 
 
 def _give_up_position(
@@ -249,7 +249,9 @@ def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[
     )
     repetition = budget.describe_repeated_error(usage, previous, recovery) if charged else None
     if repetition and (suspect is None or has_failed_elsewhere):
-        status = replace(status, node_failures=node_health.list_shared_failures(status.node_failures))
+        status = replace(
+            status, node_failures=tuple(f for f in status.node_failures if f.evidence is not Evidence.LEFT)
+        )
         return finish.fail(snapshot, status, now, "NoProgress", f"{repetition}; last: {message}")
     if cause.failure_class is FailureClass.HARDWARE:
         pods_to_replace += _find_pods_to_move(snapshot, cause, progressed=progressed)
@@ -395,7 +397,9 @@ def _record_node_failure(
     if cause.node is None or not (cause.node_at_fault or is_suspect or cause.is_before_trainer):
         return status.node_failures
     failure_class = FailureClass.IMAGE if cause.is_before_trainer else cause.failure_class
-    new = NodeFailure(cause.node, failure_class, _get_detection_time(recovery))
+    evidence = Evidence.LEFT if cause.is_before_trainer else Evidence.SUSPECTED
+    evidence = Evidence.CONFIRMED if cause.node_at_fault else evidence
+    new = NodeFailure(cause.node, failure_class, _get_detection_time(recovery), evidence)
     return node_health.record_failure(status.node_failures, new, now)
 
 
@@ -407,22 +411,12 @@ def _record_repeated_failure(
     for entry in (previous, recovery):
         at = _get_detection_time(entry)
         if entry.node is not None and not any(abs(f.at - at) < _TIME_TOLERANCE for f in failures):
-            failures = node_health.record_failure(failures, NodeFailure(entry.node, entry.failure_class, at), now)
+            failures = node_health.record_failure(
+                failures, NodeFailure(entry.node, entry.failure_class, at, Evidence.LEFT), now
+            )
     return failures
 
 
 def _get_detection_time(recovery: Recovery) -> datetime:
     """Return the time from which a node failure decays. A hang that lasted an hour must still count in full."""
     return recovery.failed_at + timedelta(seconds=recovery.detect_seconds or 0.0)
-
-
-def _list_node_avoided_events(snapshot: JobSnapshot, status: Status, now: datetime) -> Iterator[Event]:
-    """Yield an event for each node whose score has just reached the threshold, without the program's own errors."""
-    earlier = node_health.list_shared_failures(snapshot.job.status.node_failures)
-    before = {s.node for s in node_health.list_avoided_scores(snapshot, earlier, now)}
-    for score in node_health.list_avoided_scores(snapshot, node_health.list_shared_failures(status.node_failures), now):
-        if score.node not in before:
-            failures = format_count(score.failures, "recent failure")
-            minutes = max(1, round(score.avoided_for.total_seconds() / 60))
-            effect = f"for the next {minutes} min new worker pods prefer other nodes"
-            yield Event("NodeAvoided", f"{failures} on node {score.node}, counting all jobs: {effect}", warning=True)

@@ -15,7 +15,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_operator.core import finish, group, node_health, progress, timing
 from disttrain_operator.core.actions import Event, Plan
 from disttrain_operator.core.conditions import Condition, ConditionType, find
-from disttrain_operator.core.model import JobSnapshot, NodeFailure, Pod, Status
+from disttrain_operator.core.model import Evidence, JobSnapshot, NodeFailure, Pod, Status
 from disttrain_operator.core.pod_problems import PodWait
 
 START_FAILED = "StartFailed"
@@ -132,7 +132,8 @@ def _respond(snapshot: JobSnapshot, status: Status, pod: Pod, message: str, now:
         return None if has_run else _fail(snapshot, status, message, now)
     # The node's other pods go too, because one that is blocked there later would look like a failed replacement.
     uids = (p.uid for p in group.member_pods(snapshot).values() if p.node == pod.node and not _has_started(p))
-    failures = node_health.record_failure(status.node_failures, NodeFailure(pod.node, FailureClass.IMAGE, now), now)
+    failure = NodeFailure(pod.node, FailureClass.IMAGE, now, Evidence.LEFT)
+    failures = node_health.record_failure(status.node_failures, failure, now)
     message = f"{message}; the pod is replaced, on another node than {pod.node} if there is one"
     return Plan(
         status=replace(status, replacing=(*status.replacing, *uids), node_failures=failures),

@@ -199,6 +199,8 @@ class Applier:
             body = pod.exclude_nodes(body, request.excluded) if request.excluded else body
             if request.gang is not None:
                 body = pod_group.add_to_group(body, job, request.gang)
+            if request.barred and not body["spec"].get("nodeName"):  # The kubelet would reject a pinned pod.
+                body = pod.exclude_nodes(body, request.barred, labels.BARRED_NODES)
             check_permissions(body, self.pod_permissions)
             created = await self._create_with_default_requests(job, body)
         except AlreadyExists:

@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from disttrain_operator.core.conditions import ConditionType, is_true
-from disttrain_operator.core.model import Job, NodeFailure, Pod, Spec
+from disttrain_operator.core.model import Job, Pod, Spec
 from disttrain_operator.kube import observe
 from disttrain_operator.kube.kinds import JOBS, PODS, Kind, Raw
 from disttrain_operator.kube.observe_pod import parse_pod
@@ -63,8 +63,6 @@ class Cache:
         self._pods: dict[Key, dict[str, CachedPod]] = {}
         self._key_of_pod: dict[str, Key] = {}
         self._key_of_job: dict[str, Key] = {}
-        self._node_failures: dict[str, tuple[NodeFailure, ...]] = {}
-        """The node failures by job UID, only for the few jobs that have any."""
         self._tombstones: OrderedDict[str, None] = OrderedDict()
         self._unreadable: dict[str, dict[str, str]] = {}
         """The resourceVersion of each object that could not be parsed, by plural name and UID."""
@@ -76,10 +74,6 @@ class Cache:
     def jobs(self) -> Iterator[CachedJob]:
         """Return all cached jobs."""
         return iter(self._jobs.values())
-
-    def node_failures(self, exclude_uid: str = "") -> tuple[tuple[NodeFailure, ...], ...]:
-        """Return the node failures of each job that has any, except the job with `exclude_uid`."""
-        return tuple(failures for uid, failures in self._node_failures.items() if uid != exclude_uid)
 
     def pods(self, key: Key, owner: str) -> tuple[Pod, ...]:
         """Return the pods with the job's label. Those not controlled by the UID `owner` are marked as foreign."""
@@ -122,11 +116,9 @@ class Cache:
         if uid not in self._tombstones and (force or known is None or not is_older(version, known.version)):
             if known is not None and known.job.uid != uid:
                 self._key_of_job.pop(known.job.uid, None)
-                self._node_failures.pop(known.job.uid, None)
             previous = known.job if known is not None and known.is_complete else None
             self._jobs[key] = cached = CachedJob(observe.parse_job(obj, previous), version)
             self._key_of_job[uid] = key
-            self._index_node_failures(cached.job)
             self._make_room(key, _measure(cached.job))
         return key
 
@@ -144,18 +136,11 @@ class Cache:
     def delete_job(self, uid: str) -> Key | None:
         """Remove a job by UID, which spares a successor of the same name. Return its key if it was cached."""
         self._add_tombstone(uid)
-        self._node_failures.pop(uid, None)
         key = self._key_of_job.pop(uid, None)
         if key is not None:
             del self._jobs[key]
             self._free_bytes += self._sizes.pop(key, 0)
         return key
-
-    def _index_node_failures(self, job: Job) -> None:
-        if job.status.node_failures:
-            self._node_failures[job.uid] = job.status.node_failures
-        else:
-            self._node_failures.pop(job.uid, None)
 
     def update_pod(self, obj: Raw) -> Key | None:
         """Store a pod unless it was deleted or a newer version is cached.

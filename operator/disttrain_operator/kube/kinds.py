@@ -31,6 +31,7 @@ class Kind:
 JOBS = Kind(f"apis/{labels.API_VERSION}", labels.PLURAL)
 PODS = Kind("api/v1", "pods")
 NODES = Kind("api/v1", "nodes")
+CONFIG_MAPS = Kind("api/v1", "configmaps")
 SERVICES = Kind("api/v1", "services")
 NETWORK_POLICIES = Kind("apis/networking.k8s.io/v1", "networkpolicies")
 CLAIMS = Kind("api/v1", "persistentvolumeclaims")

@@ -40,7 +40,7 @@ METRIC_DEFINITIONS: tuple[tuple[str, type, str, tuple[str, ...]], ...] = (
     ("leader", Gauge, "1 if this replica is the leader, and 0 otherwise.", ()),
     ("agents_connected", Gauge, "Number of connected worker agents.", ()),
     ("jobs", Gauge, "Number of jobs, by state.", ("state",)),
-    ("node_failure_score", Gauge, "Score of a node's recent failures. New pods avoid it from 0.5.", ("node",)),
+    ("node_failure_score", Gauge, "A node's highest score in a namespace, whose pods avoid it from 0.5.", ("node",)),
     ("job_recoveries", Counter, "Total number of group restarts, by failure class.", ("reason",)),
     ("job_recovery_seconds", Histogram, "Time from a failure to the first new step.", ()),
     ("job_lost_steps", Counter, "Total number of finished steps that were repeated after a failure.", ()),

@@ -1,7 +1,7 @@
 """Watches the nodes for the conditions and taints in the chart's `unhealthyNodes`.
 
-Nodes are parsed one at a time, and only their problems and sizes are kept. Jobs also run without this watch, so
-a missing permission is only logged.
+Nodes are parsed one at a time, and only their problems, readiness and sizes are kept. Jobs also run without this
+watch, so a missing permission is only logged.
 """
 
 from __future__ import annotations
@@ -52,6 +52,7 @@ class NodeWatch:
         self.problems: dict[str, NodeProblem] = {}
         self.sizes: dict[str, Amounts] = {}
         """The allocatable resources of every node."""
+        self.not_ready: set[str] = set()
 
     async def run(self) -> None:
         """Watch until cancelled."""
@@ -78,11 +79,15 @@ class NodeWatch:
 
     def _update(self, name: str, node: Raw | None) -> None:
         problem = None
+        self.not_ready.discard(name)
         if node is None:
             self.sizes.pop(name, None)
         else:
             self.sizes[name] = quantity.parse_amounts(raw.obj(raw.obj(node, "status"), "allocatable"))
             problem = find_problem(node, self._settings)
+            conditions = raw.objects(raw.obj(node, "status"), "conditions")
+            if any(c.get("type") == "Ready" and c.get("status") != "True" for c in conditions):
+                self.not_ready.add(name)
         previous = self.problems.pop(name, None)
         if problem is not None:
             self.problems[name] = problem

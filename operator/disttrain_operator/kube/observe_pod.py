@@ -61,6 +61,7 @@ def parse_pod(obj: Raw) -> Pod:
         node=raw.text(raw.obj(obj, "spec"), "nodeName"),
         excluded_nodes=tuple((raw.text(raw.obj(meta, "annotations"), labels.EXCLUDED_NODES) or "").split()),
         created=parse_time(meta.get("creationTimestamp")),
+        barred_nodes=tuple((raw.text(raw.obj(meta, "annotations"), labels.BARRED_NODES) or "").split()),
         runtime_image=_read_runtime_image(obj),
         gang=gang,
         deleting="deletionTimestamp" in meta,

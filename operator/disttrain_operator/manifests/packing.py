@@ -48,6 +48,7 @@ PACKED_FIELDS: Mapping[str, tuple[str, ...]] = {
         "startupSeconds",
         "charged",
         "chargedStep",
+        "waiver",
         "withoutProgress",
         "replacement",
     ),

@@ -245,8 +245,8 @@ def _build_tolerations(requested: list[Manifest]) -> list[Manifest]:
 def _add_node_avoidance(requested: Mapping[str, Any], avoid: Sequence[str]) -> Manifest:
     """Add a preference of the highest weight against the nodes in `avoid`.
 
-    It is never a requirement. A job must still run on a single node, and autoscalers add no node for a pod that is
-    constrained by node names.
+    A job must still run on a single node, and some autoscalers add no node for a pod that is constrained by node
+    names. `core.avoidance` decides where a requirement is needed all the same.
     """
     if not avoid:
         return dict(requested)
@@ -256,8 +256,8 @@ def _add_node_avoidance(requested: Mapping[str, Any], avoid: Sequence[str]) -> M
     return {**requested, "nodeAffinity": {**nodes, preferred: [*raw.items(nodes, preferred), term]}}
 
 
-def exclude_nodes(pod: Manifest, excluded: Sequence[str]) -> Manifest:
-    """Return the pod with a requirement against these nodes. Use it only for a pod that the job does not wait for."""
+def exclude_nodes(pod: Manifest, excluded: Sequence[str], annotation: str = labels.EXCLUDED_NODES) -> Manifest:
+    """Return the pod with a requirement against these nodes, and with an annotation that lists them."""
     affinity = raw.obj(pod["spec"], "affinity")
     nodes = raw.obj(affinity, "nodeAffinity")
     required = "requiredDuringSchedulingIgnoredDuringExecution"
@@ -266,7 +266,7 @@ def exclude_nodes(pod: Manifest, excluded: Sequence[str]) -> Manifest:
         for term in raw.items(raw.obj(nodes, required), "nodeSelectorTerms") or [{}]
     ]
     affinity = {**affinity, "nodeAffinity": {**nodes, required: {"nodeSelectorTerms": terms}}}
-    annotations = pod["metadata"]["annotations"] | {labels.EXCLUDED_NODES: " ".join(excluded)}
+    annotations = pod["metadata"]["annotations"] | {annotation: " ".join(excluded)}
     metadata = pod["metadata"] | {"annotations": annotations}
     return {**pod, "metadata": metadata, "spec": pod["spec"] | {"affinity": affinity}}
 

@@ -136,6 +136,7 @@ _LAYOUTS: Layouts = {
         "training": _IN_RECOVERY,
         "startup_seconds": _IN_RECOVERY,
         "without_progress": _IN_RECOVERY,
+        "waiver": _IN_RECOVERY,
         "node_failures": _IN_RECOVERY,
         "replacement": _IN_RECOVERY,
         "tolerances": _IN_RECOVERY,

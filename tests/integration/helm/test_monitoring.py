@@ -51,7 +51,7 @@ def test_guide_lists_every_alert_and_metric() -> None:
 
 
 def test_dashboard_and_metrics_settings_are_rendered(render: Render) -> None:
-    assert not [obj for obj in of_kind(render(), "ConfigMap") if "disttrain.json" in obj["data"]]
+    assert not [obj for obj in of_kind(render(), "ConfigMap") if "disttrain.json" in obj.get("data", {})]
     peer = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}
     dashboard = {"metrics.grafanaDashboard.enabled": True, "metrics.grafanaDashboard.namespace": "monitoring"}
     objects = render(**dashboard, **{"metrics.maxJobs": 1_000_000, "networkPolicy.metricsFrom": [peer]})

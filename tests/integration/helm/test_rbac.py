@@ -35,6 +35,7 @@ QUEUEING: Grants = {
 RUNTIMES: Grants = {("disttrain.dev", "clustertrainruntimes", "get")}
 NODES: Grants = {("", "nodes", "watch")}
 LEASE: Grants = {("coordination.k8s.io", "leases", verb) for verb in ("create", "get", "update")}
+NODE_RECORDS: Grants = {("", "configmaps", verb) for verb in ("get", "update")}
 
 
 def grants(role: dict[str, Any]) -> Grants:
@@ -68,14 +69,14 @@ def collect_bound_grants(objects: Objects) -> dict[tuple[str, str], Grants]:
 def test_cluster_wide_permissions(render: Render) -> None:
     assert collect_bound_grants(render()) == {
         ("ClusterRoleBinding", ""): OPERATOR | TOKENS | RUNTIMES | QUEUEING | NODES,
-        ("RoleBinding", "disttrain-system"): LEASE,
+        ("RoleBinding", "disttrain-system"): LEASE | NODE_RECORDS,
     }
 
 
 def test_namespaced_permissions(render: Render) -> None:
     assert collect_bound_grants(render(watchNamespaces=["team-a", "team-b"])) == {
         ("ClusterRoleBinding", ""): TOKENS | RUNTIMES | QUEUEING | NODES,
-        ("RoleBinding", "disttrain-system"): LEASE,
+        ("RoleBinding", "disttrain-system"): LEASE | NODE_RECORDS,
         ("RoleBinding", "team-a"): OPERATOR,
         ("RoleBinding", "team-b"): OPERATOR,
     }
@@ -84,7 +85,7 @@ def test_namespaced_permissions(render: Render) -> None:
 def test_operator_namespace_can_be_watched(render: Render) -> None:
     assert collect_bound_grants(render(watchNamespaces=["disttrain-system"])) == {
         ("ClusterRoleBinding", ""): TOKENS | RUNTIMES | QUEUEING | NODES,
-        ("RoleBinding", "disttrain-system"): LEASE | OPERATOR,
+        ("RoleBinding", "disttrain-system"): LEASE | NODE_RECORDS | OPERATOR,
     }
 
 
@@ -95,9 +96,10 @@ def test_node_access_can_be_turned_off(render: Render) -> None:
 
 def test_lease_access_is_limited_by_name(render: Render) -> None:
     objects = render(**{"leaderElection.leaseName": "custom"})
-    create, change = get_one(objects, "Role", "-lease")["rules"]
+    create, change, records = get_one(objects, "Role", "-lease")["rules"]
     assert create["verbs"] == ["create"]
     assert change["resourceNames"] == ["custom"]
+    assert records["resourceNames"] == ["custom-nodes"] and "data" not in get_one(objects, "ConfigMap", "custom-nodes")
     env = get_one(objects, "Deployment")["spec"]["template"]["spec"]["containers"][0]["env"]
     assert {"name": "DISTTRAIN_LEASE_NAME", "value": "custom"} in env
 
@@ -137,6 +139,7 @@ def test_users_can_read_only_the_client_config(render: Render) -> None:
     assert grants(role) == {("", "configmaps", "get")} and role["rules"][0]["resourceNames"] == ["disttrain-client"]
     assert [subject["name"] for subject in binding["subjects"]] == ["system:authenticated"]
     namespaced = of_kind(render(watchNamespaces=["team-a", "team-b"]), "ConfigMap")
+    namespaced = [config for config in namespaced if config["metadata"]["name"] == "disttrain-client"]
     assert [config["metadata"]["namespace"] for config in namespaced] == ["team-a", "team-b"]
 
 

@@ -20,7 +20,6 @@ FIELD = "spec.strategy.compression.method"
     [
         (("drill", "train", "--fault", "kill-rank"), "disttrain verify"),
         (("drill", "--help"), "kubectl delete pod"),
-        (("nodes",), "kubectl get events"),
     ],
 )
 def test_removed_command_names_its_replacement(cli: Cli, arguments: tuple[str, ...], replacement: str) -> None:

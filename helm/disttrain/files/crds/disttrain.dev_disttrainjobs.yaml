@@ -1770,8 +1770,8 @@ spec:
                         type: boolean
                   avoidUnhealthyNodes:
                     default: true
-                    description: If true, new pods prefer nodes without recent failures, in any job, that the node may have
-                      caused. Can be changed at any time.
+                    description: If true, new pods avoid the nodes that have a record of recent failures, if others have room.
+                      Can be changed at any time.
                     type: boolean
                   hangTimeoutSeconds:
                     minimum: 1
@@ -2699,11 +2699,16 @@ spec:
                         factor:
                           type: number
                           description: How many times slower the rank was than the others.
+                  waiver:
+                    maxLength: 64
+                    type: string
+                    description: 'The avoided nodes that new pods may use for lack of room: Records for the nodes that this
+                      job has not left itself, or All. Stored in status.controller.'
                   nodeFailures:
                     maxItems: 64
                     type: array
-                    description: Recent failures that count against a node. The operator combines them across jobs to decide
-                      which nodes new pods should avoid.
+                    description: Recent failures that count against a node. The operator copies them into its node records,
+                      which decide which nodes new pods avoid.
                     items:
                       description: A failure that counts against the node on which it happened.
                       required:
@@ -2717,8 +2722,7 @@ spec:
                           maxLength: 253
                           type: string
                         class:
-                          description: Class of the failure. Node, Hardware, DeviceError, Signal, Hang, Storage and Divergence
-                            affect the scheduling of all jobs. Other classes affect only this job.
+                          description: Class of the failure.
                           maxLength: 64
                           type: string
                         evidence:

@@ -11,22 +11,36 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.stall import Phase, Stall
 from disttrain_operator.core import node_health
 from disttrain_operator.core.actions import CreatePod, Plan
-from disttrain_operator.core.model import Job, NodeFailure, Pod, Rule, RuleAction
+from disttrain_operator.core.model import (
+    Evidence,
+    Job,
+    JobSnapshot,
+    NodeFailure,
+    NodeHistory,
+    NodeRecord,
+    Pod,
+    Rule,
+    RuleAction,
+)
 from support.snapshots import NOW, active, crashed, dead, failed, idle, later, make_job, run_plan, running, starting
 
 HOUR = timedelta(hours=1)
 
 
-def failure(node: str, kind: FailureClass = FailureClass.SIGNAL, at: datetime = NOW) -> NodeFailure:
-    return NodeFailure(node, kind, at)
+LOST = NodeFailure("bad", FailureClass.NODE, NOW, Evidence.CONFIRMED)
+FAULT = NodeFailure("bad", FailureClass.HARDWARE, NOW, Evidence.CONFIRMED)
+CRASH = NodeFailure("bad", FailureClass.SIGNAL, NOW)
+OWN = make_job().namespace
 
 
-LOST = failure("bad", FailureClass.NODE)
-CRASH = failure("bad")
+def record(*failures: NodeFailure, namespaces: tuple[str, ...] = (OWN,)) -> NodeHistory:
+    """Return a history in which each namespace has had these failures, a moment apart."""
+    spread = [replace(f, at=f.at + timedelta(milliseconds=n)) for n, f in enumerate(failures)]
+    return node_health.add_records(NodeHistory(), [NodeRecord(name, f) for name in namespaces for f in spread], NOW)
 
 
-def score(*jobs: tuple[NodeFailure, ...], now: datetime = NOW, node: str = "bad") -> float:
-    return next((m.score for m in node_health.score_nodes(jobs, now) if m.node == node), 0.0)
+def find_avoided(history: NodeHistory, now: datetime = NOW, job: Job | None = None) -> tuple[str, ...]:
+    return node_health.find_nodes_to_avoid(JobSnapshot(job=job or make_job(), node_history=history), now)
 
 
 def recorded_failures(decision: Plan) -> list[tuple[str, str]]:
@@ -38,65 +52,86 @@ def avoided_nodes(decision: Plan) -> set[tuple[str, ...]]:
 
 
 # Scores
-def test_lost_node_is_avoided_for_an_hour() -> None:
-    assert node_health.score_nodes([(LOST,)], NOW)[0].avoided_for == HOUR
-    assert node_health.score_nodes([(LOST,)], NOW + 0.99 * HOUR)[0].is_avoided
-    assert not node_health.score_nodes([(LOST,)], NOW + 1.01 * HOUR)[0].is_avoided
+@pytest.mark.parametrize(("count", "hours"), [(1, 1), (2, 2), (4, 3)])
+def test_confirmed_failures_are_avoided_for_hours(count: int, hours: int) -> None:
+    history = record(*[FAULT] * count)
+    assert node_health.score_nodes(history, NOW)[0].avoided_for == hours * HOUR
+    assert find_avoided(history, NOW + (hours - 0.01) * HOUR) == ("bad",)
+    assert find_avoided(history, NOW + (hours + 0.01) * HOUR) == ()
 
 
 def test_two_recent_suspicious_failures_reach_threshold() -> None:
-    assert not node_health.score_nodes([(CRASH,)], NOW)[0].is_avoided
-    assert node_health.score_nodes([(CRASH,), (CRASH,)], NOW)[0].is_avoided, "from two jobs"
-    assert node_health.score_nodes([(CRASH, CRASH)], NOW)[0].is_avoided, "from one job"
-    assert not node_health.score_nodes([(CRASH, failure("bad", at=NOW + 3 * HOUR))], NOW + 3 * HOUR)[0].is_avoided
-
-
-def test_twice_the_failures_add_one_hour() -> None:
-    two, four = (node_health.score_nodes([(LOST,)] * n, NOW)[0] for n in (2, 4))
-    assert four.avoided_for - two.avoided_for == HOUR
+    assert not find_avoided(record(CRASH))
+    assert find_avoided(record(CRASH, CRASH))
+    assert not find_avoided(record(CRASH, replace(CRASH, at=NOW - 3 * HOUR)))
 
 
 def test_program_that_fails_everywhere_scores_no_node() -> None:
-    everywhere = tuple(failure(node) for node in ("bad", "worse", "good") * 3)
-    assert node_health.score_nodes([everywhere], NOW) == []
-    assert score((*everywhere, CRASH, CRASH)) == pytest.approx(0.8), "only the excess over other nodes counts"
+    everywhere = [replace(CRASH, node=node) for node in ("bad", "worse", "good") * 3]
+    assert node_health.score_nodes(record(*everywhere), NOW) == []
+    assert find_avoided(record(*everywhere, CRASH, CRASH)) == find_avoided(record(*everywhere, LOST)) == ("bad",)
 
 
-def test_code_errors_affect_only_their_own_job() -> None:
-    twice = (failure("bad", FailureClass.CODE), failure("bad", FailureClass.CODE))
-    assert node_health.score_nodes([twice], NOW) == []
-    assert [m.node for m in node_health.score_nodes([], NOW, own_failures=twice) if m.is_avoided] == ["bad"]
+def test_left_node_affects_only_its_own_job() -> None:
+    job = make_job(status=running(node_failures=(replace(FAULT, evidence=Evidence.LEFT),)))
+    assert not node_health.list_records(OWN, job.status)
+    assert find_avoided(NodeHistory(), job=job) == ("bad",)
 
 
-def test_node_loss_counts_despite_failures_elsewhere() -> None:
-    assert score((LOST, failure("worse"), CRASH)) == pytest.approx(1.0)
+def test_one_tenant_takes_no_node_from_others() -> None:
+    history = record(*[FAULT, LOST, CRASH] * 100, namespaces=("liar",))
+    assert not find_avoided(history)
+    assert not find_avoided(node_health.add_records(history, [NodeRecord("honest", CRASH)], NOW))
+
+
+def test_agreeing_namespaces_take_few_nodes_from_others() -> None:
+    faults = [replace(FAULT, node=f"n{n}") for n in range(9)]
+    assert len(find_avoided(record(*faults, namespaces=("a", "b", "c")))) == node_health.MAX_AGREED_NODES
+    assert len(find_avoided(record(*faults))) == 9
+
+
+def test_loss_that_kubernetes_reports_counts_for_all() -> None:
+    history = record(LOST, replace(LOST, node="ready"), namespaces=("other",))
+    corroborated = node_health.corroborate_losses(history, {"bad"}, later(50))
+    assert find_avoided(node_health.add_records(corroborated, history.records, NOW)) == ("bad",)
+
+
+def test_one_tenant_displaces_no_records_of_others() -> None:
+    flood = [NodeRecord("liar", replace(FAULT, at=later(n))) for n in range(1000)]
+    history = node_health.add_records(record(CRASH, CRASH), flood, NOW)
+    assert len(history.records) == node_health.MAX_RECORDS and find_avoided(history) == ("bad",)
+    assert node_health.add_records(history, flood, NOW) == history
+
+
+@pytest.mark.parametrize(("node", "remaining"), [("bad", ("worse",)), ("*", ())])
+def test_cleared_record_does_not_return_from_status(node: str, remaining: tuple[str, ...]) -> None:
+    history = node_health.clear_node(record(FAULT, replace(FAULT, node="worse")), node, later(-60))
+    assert find_avoided(history, later(1), make_job(status=running(node_failures=(FAULT,)))) == remaining
+    again = make_job(status=running(node_failures=(replace(FAULT, at=later(9)),)))
+    assert "bad" in find_avoided(history, later(9), again)
 
 
 def test_failures_expire_after_eight_hours() -> None:
-    assert node_health.score_nodes([(LOST,)], NOW + 8 * HOUR) == []
-    assert node_health.record_failure((LOST,), failure("x", at=NOW + 8 * HOUR), NOW + 8 * HOUR) == (
-        failure("x", at=NOW + 8 * HOUR),
-    )
+    history = node_health.clear_node(record(LOST), "other", NOW)
+    assert node_health.add_records(history, (), NOW + 8 * HOUR) == NodeHistory()
+    new = replace(CRASH, at=NOW + 8 * HOUR)
+    assert node_health.record_failure((LOST,), new, new.at) == (new,)
 
 
 def test_recorded_failures_are_bounded() -> None:
     failures: tuple[NodeFailure, ...] = ()
     for n in range(100):
-        failures = node_health.record_failure(failures, failure(f"n{n}"), NOW)
+        failures = node_health.record_failure(failures, replace(CRASH, node=f"n{n}"), NOW)
     assert len(failures) == node_health.MAX_RECORDED and failures[-1].node == "n99"
 
 
 def test_future_failure_has_full_weight() -> None:
-    assert score((failure("bad", FailureClass.NODE, NOW + HOUR),)) == 1.0
+    assert node_health.score_nodes(record(LOST), NOW - HOUR)[0].score == 1.0
 
 
-def test_trusted_nodes_have_no_score() -> None:
-    assert (
-        node_health.score_nodes([(LOST,)], NOW, frozenset({"bad"}))
-        == node_health.score_nodes([(LOST,)], NOW, frozenset({"*"}))
-        == []
-    )
-    assert node_health.score_nodes([(LOST,)], NOW, frozenset({"other"}))
+@pytest.mark.parametrize(("trusted", "count"), [("bad", 0), ("*", 0), ("other", 1)])
+def test_trusted_nodes_have_no_score(trusted: str, count: int) -> None:
+    assert len(node_health.score_nodes(record(LOST), NOW, {trusted})) == count
 
 
 # Recorded failures
@@ -154,50 +189,41 @@ def test_ignored_failure_is_not_recorded() -> None:
 
 # Effects
 def test_new_pods_avoid_node_lost_by_another_job() -> None:
-    decision = run_plan(make_job(status=starting()), idle(0), other_node_failures=((LOST,),))
+    decision = run_plan(make_job(status=starting()), idle(0), node_history=record(LOST))
     assert avoided_nodes(decision) == {("bad",)}
 
 
 def test_avoided_nodes_are_sorted_and_bounded() -> None:
-    many = tuple(failure(f"n{n:02}", FailureClass.NODE) for n in range(40))
-    (named,) = avoided_nodes(
-        run_plan(make_job(status=starting()), other_node_failures=(many[:20], many[20:], (LOST, LOST)))
-    )
+    many = tuple(replace(LOST, node=f"n{n:02}") for n in range(40))
+    (named,) = avoided_nodes(run_plan(make_job(status=starting()), node_history=record(*many, LOST, LOST)))
     assert named[0] == "bad" and len(named) == node_health.MAX_AVOIDED
 
 
 def test_job_and_administrator_can_disable_avoidance() -> None:
     assert avoided_nodes(
-        run_plan(make_job(status=starting(), avoid_unhealthy_nodes=False), other_node_failures=((LOST,),))
+        run_plan(make_job(status=starting(), avoid_unhealthy_nodes=False), node_history=record(LOST))
     ) == {()}
     assert avoided_nodes(
-        run_plan(make_job(status=starting()), other_node_failures=((LOST,),), trusted_nodes=frozenset({"bad"}))
+        run_plan(make_job(status=starting()), node_history=record(LOST), trusted_nodes=frozenset({"bad"}))
     ) == {()}
 
 
 def test_event_is_recorded_once_at_threshold() -> None:
-    broken = crashed(0, failure=failed(kind=FailureClass.SIGNAL, code=139), node="bad")
-    first = plan_with_pod(broken)
-    assert "NodeAvoided" not in [e.reason for e in first.events]
-    known = running(node_failures=first.status.node_failures)
-    second = plan_with_pod(broken, make_job(status=known))
-    events = [e for e in second.events if e.reason == "NodeAvoided"]
-    assert [e.message for e in events] == [
-        "2 recent failures on node bad, counting all jobs: for the next 41 min new worker pods prefer other nodes"
-    ] and events[0].warning
-    third = plan_with_pod(broken, make_job(status=replace(known, node_failures=second.status.node_failures)))
-    assert "NodeAvoided" not in [e.reason for e in third.events] and len(third.status.node_failures) == 3
+    def list_messages(*earlier: NodeFailure) -> list[str]:
+        snapshot = JobSnapshot(job=make_job(status=running()), node_history=record(*earlier))
+        status = running(node_failures=(replace(CRASH, at=later(1)),))
+        return [event.message for event in node_health.list_events(snapshot, status, NOW)]
 
-
-def test_failures_of_two_jobs_add_up() -> None:
-    broken = crashed(0, failure=failed(kind=FailureClass.HANG, code=137), node="bad")
-    decision = run_plan(make_job(status=running()), broken, active(1), active(2), other_node_failures=((CRASH,),))
-    assert [e.reason for e in decision.events].count("NodeAvoided") == 1
+    assert list_messages() == list_messages(CRASH, CRASH) == []
+    assert list_messages(CRASH) == [
+        f"node bad has had failures (Signal): for the next 41 min, new worker pods in namespace {OWN} use other nodes "
+        "if they can"
+    ]
 
 
 def test_scores_do_not_disturb_running_job() -> None:
     job = make_job(status=running(node_failures=(LOST,)))
-    first = run_plan(job, *(active(n, step=1, node="bad") for n in range(3)), other_node_failures=((LOST, LOST),))
+    first = run_plan(job, *(active(n, step=1, node="bad") for n in range(3)), node_history=record(LOST, LOST))
     again = run_plan(
         replace(job, status=first.status), *(active(n, step=1, node="bad") for n in range(3)), now=later(7200)
     )

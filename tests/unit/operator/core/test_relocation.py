@@ -9,12 +9,11 @@ import pytest
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Checkpoint, SnapshotReport
-from disttrain_operator.core import node_health, relocation
+from disttrain_operator.core import relocation
 from disttrain_operator.core.actions import DeletePod, Plan
 from disttrain_operator.core.conditions import WarningType
-from disttrain_operator.core.model import ClaimSpec, JobSnapshot, NodeFailure, NodeProblem, Pod
+from disttrain_operator.core.model import ClaimSpec, JobSnapshot, NodeProblem, Pod
 from support.snapshots import (
-    NOW,
     REPLICATED_TASK,
     CommandJob,
     active,
@@ -75,12 +74,6 @@ def test_pods_of_single_node_volume_move_together_after_second_fault() -> None:
     report_fault(job, 5)
     assert created_indices(job.plan(2100, idle(0, deleting=True))) == []
     assert created_indices(job.plan(2101)) == [0, 1]
-
-
-def test_one_job_blames_few_nodes() -> None:
-    faults = tuple(NodeFailure(f"n{n}", FailureClass.HARDWARE, NOW) for n in range(9))
-    assert [score.node for score in node_health.score_nodes([faults], NOW)] == ["n6", "n7", "n8"]
-    assert len(node_health.score_nodes([], NOW, own_failures=faults)) == 9, "the job itself avoids all of them"
 
 
 @pytest.mark.parametrize(("other", "blamed"), [(FailureClass.NETWORK, 0), (FailureClass.SIGNAL, 1)])

@@ -32,9 +32,12 @@ from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.model import (
     AgentView,
     ContainerExit,
+    Evidence,
     Job,
     JobSnapshot,
     NodeFailure,
+    NodeHistory,
+    NodeRecord,
     Pod,
     Rule,
     RuleAction,
@@ -385,8 +388,8 @@ def test_node_scores_affect_only_placement(seed: int) -> None:
     sim, lag, job, steered = Sim(seed, 0.1, steps=10**9), {}, make_job(max_failures=1000, standby=1), 0
     for _ in range(100):
         snapshot = observe(sim, job, lag)
-        lost = tuple(NodeFailure("bad", FailureClass.NODE, sim.now) for _ in range(2))
-        plain, marked = plan(snapshot, sim.now), plan(replace(snapshot, other_node_failures=(lost,)), sim.now)
+        lost = NodeRecord(job.namespace, NodeFailure("bad", FailureClass.NODE, sim.now, Evidence.CONFIRMED))
+        plain, marked = plan(snapshot, sim.now), plan(replace(snapshot, node_history=NodeHistory((lost,))), sim.now)
         created = [a for a in marked.actions if isinstance(a, CreatePod)]
         steered += len(created)
         assert all("bad" in a.avoid for a in created)

@@ -93,27 +93,3 @@ def test_deleted_objects_leave_no_entries() -> None:
         cache.delete_pod(f"uid-{index}")
     cache.delete_job("job-uid")
     assert not cache._jobs and not cache._pods and not cache._key_of_pod and not cache._key_of_job
-
-
-def status_with_node_failure(node: str) -> dict[str, object]:
-    return {"recovery": {"nodeFailures": [{"node": node, "class": "Node", "at": "2030-01-01T00:00:00Z"}]}}
-
-
-def test_node_failures_are_indexed_until_job_is_deleted() -> None:
-    cache = Cache()
-    cache.update_job(make_raw_job("a", uid="a", status=status_with_node_failure("n1")))
-    cache.update_job(make_raw_job("b", uid="b", status=status_with_node_failure("n2")))
-    cache.update_job(make_raw_job("c", uid="c"))
-    nodes = [[f.node for f in found] for found in cache.node_failures()]
-    assert nodes == [["n1"], ["n2"]]
-    assert [f.node for (f,) in cache.node_failures(exclude_uid="a")] == ["n2"]
-    cache.update_job(make_raw_job("b", uid="b", status={}))
-    cache.delete_job("a")
-    assert cache.node_failures() == ()
-
-
-def test_recreated_job_has_no_node_failures() -> None:
-    cache = Cache()
-    cache.update_job(make_raw_job(uid="old", status=status_with_node_failure("n1"), version="1"))
-    cache.update_job(make_raw_job(uid="new", version="5"))
-    assert cache.node_failures() == ()

@@ -551,8 +551,11 @@ async def test_ttl_deletes_job_but_not_claim(ttl: int) -> None:
 async def test_new_pods_avoid_node_lost_by_another_job() -> None:
     sim = ClusterSimulator(faults={5: delete_pod_fault(1)})
     await sim.until(lambda w: w.training.step >= 3)
-    lost = {"recovery": {"nodeFailures": [{"node": "bad", "class": "Node", "at": "2030-01-01T00:00:00Z"}]}}
-    sim.kube.put(JOBS, make_raw_job("other", uid="other-uid", status=lost, managedBy="somebody.else/too"))
+    failure = {"node": "bad", "class": "Node", "evidence": "Confirmed", "at": "2030-01-01T00:00:00Z"}
+    lost = {"recovery": {"nodeFailures": [failure]}}
+    other = make_raw_job("other", uid="other-uid", status=lost, managedBy="somebody.else/too")
+    await sim.reconciler.reconcile(sim.reconciler.cache.update_job(other))
+    sim.reconciler.cache.delete_job("other-uid")
     uids = {p["metadata"]["name"]: p["metadata"]["uid"] for p in sim.kube.named(PODS).values()}
     await finished(sim)
     created = [p for name, p in sim.kube.named(PODS).items() if p["metadata"]["uid"] != uids[name]]
