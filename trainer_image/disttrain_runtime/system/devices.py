@@ -27,6 +27,12 @@ def count_visible_gpus(environment: Mapping[str, str], dev: Path = Path("/dev"))
     return min(nodes, _count_listed(runtime_devices))
 
 
+def has_assigned_gpu(environment: Mapping[str, str], dev: Path = Path("/dev")) -> bool:
+    """Return whether the container was given a GPU that the job does not hide, even if its device node is gone."""
+    is_named = environment.get("NVIDIA_VISIBLE_DEVICES", "").startswith(("GPU-", "MIG-"))
+    return (is_named and "CUDA_VISIBLE_DEVICES" not in environment) or count_visible_gpus(environment, dev) > 0
+
+
 def resolve_processes_per_worker(configured: int | None, gpus: int) -> int:
     """Return the configured number of ranks per pod. The default is one per GPU, or one without a GPU."""
     return configured if configured is not None else max(1, gpus)

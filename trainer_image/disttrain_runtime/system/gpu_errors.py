@@ -95,6 +95,16 @@ _KINDS = (
 )
 """The first kind that matches any line applies, so causes come before the errors that wrap or follow them."""
 _HARMLESS = re.compile(r"NCCL INFO|^\s+raise ")
+_MISSING_DEVICE = re.compile(
+    r"No CUDA GPUs are available|no CUDA-capable device is detected|CUDA_ERROR_NO_DEVICE|Found no NVIDIA driver"
+    r"|CUDA driver initialization failed|CUDA unknown error|system not yet initialized|no GPUs found"
+    r"|(?<!\+cpu) can use none of them"  # `NoGpuError`, unless torch was built without CUDA.
+)
+
+
+def reports_missing_device(message: str) -> bool:
+    """Return whether CUDA has found no usable GPU. That is the node's fault only if the pod was given one."""
+    return _MISSING_DEVICE.search(message) is not None
 
 
 def find_gpu_error(text: str) -> GpuError | None:

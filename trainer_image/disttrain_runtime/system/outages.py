@@ -29,6 +29,8 @@ _PROGRAM_ERRNOS = frozenset(
 
 _FAILED_WRITE = re.compile(r"PytorchStreamWriter failed writing file|inline_container\.cc.* unexpected pos \d+ vs \d+")
 """What `torch.save` raises in the place of the error of the disk."""
+_DEAD_MOUNT = re.compile(rf"\[Errno {errno.ENOTCONN}\][^:]*: \w*\(?['\"]")
+"""What a path gives when its FUSE daemon has ended. Without a path, the error may come from a socket."""
 
 _CONNECTION_ERROR_TYPES = re.compile(
     r"^(?!tarfile\.|shutil\.)[\w.]*(Connect\w*Error|(Timeout|Disconnected|IncompleteRead)(Error)?"
@@ -77,7 +79,7 @@ def classify_external_error(last_line: str) -> FailureClass | None:
     """
     if is_read_only_mount_error(last_line):
         return None
-    if _FAILED_WRITE.search(last_line):
+    if _FAILED_WRITE.search(last_line) or _DEAD_MOUNT.search(last_line):
         return FailureClass.STORAGE
     if match := _ERRNO.search(last_line):
         number = int(match[1])

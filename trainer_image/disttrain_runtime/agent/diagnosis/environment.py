@@ -1,4 +1,4 @@
-"""Recognizes the exceptions that the job's image, permissions or size cause. They would recur after a restart."""
+"""Recognizes the exceptions that the job's image, node, permissions or size cause. They recur after a restart."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ from disttrain_contract.exits import from_signal
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure
 from disttrain_runtime.errors import STAYED_FULL
+from disttrain_runtime.system.devices import has_assigned_gpu
+from disttrain_runtime.system.gpu_errors import reports_missing_device
 from disttrain_runtime.system.outages import is_read_only_mount_error
 from disttrain_runtime.system.wording import is_local_run
 
@@ -46,11 +48,14 @@ _WRITE_ERRORS = tuple(
 
 
 def explain_failure(failure: Failure) -> Failure:
-    """Give a program's error its own class and a fix if the image lacks something or a path cannot be written."""
+    """Give a program's error its own class and a fix if the pod lacks something or a path cannot be written."""
     if failure.failure_class not in (FailureClass.CODE, FailureClass.STORAGE):
         return failure
     if failure.exit_code > from_signal(0):  # A shell reports a signal, so the exception is one that was only logged.
         return failure
+    if reports_missing_device(failure.message) and has_assigned_gpu(os.environ):
+        message = f"{failure.message}; the worker was given a GPU, so check its node's driver and devices"
+        return replace(failure, failure_class=FailureClass.HARDWARE, message=message)
     if STAYED_FULL in failure.message:
         return replace(failure, failure_class=FailureClass.VOLUME_FULL)
     if match := _ZERO_SIZE.search(failure.message):

@@ -12,6 +12,7 @@ import pytest
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure
 from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit, classify_start_error
+from disttrain_runtime.errors import classify_failure
 
 TRACEBACK = """\
 epoch 3
@@ -108,6 +109,25 @@ def test_oom_kill_names_limit() -> None:
 )
 def test_exception_determines_class(last_line: str, kind: FailureClass) -> None:
     assert summarize(1, TRACEBACK.replace("ValueError: no such thing", last_line))[0] is kind
+
+
+@pytest.mark.parametrize("number", [errno.ENOTCONN, errno.ESTALE, errno.EIO])
+def test_dead_mount_is_storage_error(number: int) -> None:
+    error = OSError(number, os.strerror(number), "/data/shard.tar")
+    direct = TRACEBACK.replace("ValueError: no such thing", f"OSError: {error}").removeprefix("epoch 3\n")
+    wrapped = OSError(f"Caught OSError in DataLoader worker process 0.\nOriginal {direct}")
+    for raised in (error, wrapped):
+        stderr = TRACEBACK.replace("ValueError: no such thing", f"OSError: {raised}")
+        assert summarize(1, stderr)[0] is classify_failure(raised).failure_class is FailureClass.STORAGE
+
+
+def test_missing_device_is_hardware_fault_if_gpu_was_given(monkeypatch: pytest.MonkeyPatch) -> None:
+    stderr = TRACEBACK.replace("ValueError: no such thing", "RuntimeError: No CUDA GPUs are available")
+    monkeypatch.setenv("NVIDIA_VISIBLE_DEVICES", "GPU-1")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "-1")
+    assert summarize(1, stderr)[0] is FailureClass.CODE
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES")
+    assert summarize(1, stderr)[0] is FailureClass.HARDWARE
 
 
 @pytest.mark.parametrize(
