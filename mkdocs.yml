@@ -140,6 +140,7 @@ nav:
       - reference/checkpoints.md
       - reference/caches.md
       - reference/failures.md
+      - reference/kai.md
       - reference/recovery-limits.md
       - reference/set-up.md
       - reference/repeated-files.md

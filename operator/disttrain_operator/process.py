@@ -35,6 +35,7 @@ from disttrain_operator.kube.node_records import NodeRecordStore
 from disttrain_operator.kube.nodes import NodeWatch
 from disttrain_operator.kube.owned import OwnedKind, OwnedObjects
 from disttrain_operator.kube.pod_events import read_pod_events
+from disttrain_operator.kube.preemptions import read_evictions
 from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.kube.resync import Resync
 from disttrain_operator.kube.tls import Certificates
@@ -144,6 +145,7 @@ class Operator:
             gang=self.settings.gang,
             read_scale_ups=partial(read_scale_ups, self.cluster),
             read_pod_events=partial(read_pod_events, self.cluster.list_objects),
+            read_evictions=partial(read_evictions, self.cluster.list_objects),
             node_records=self.node_store.records,
             trusted_nodes=self.settings.trusted_nodes,
             unhealthy_nodes=self.nodes.problems,

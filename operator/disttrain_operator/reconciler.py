@@ -52,6 +52,7 @@ from disttrain_operator.kube.owned import OwnedObjects, OwnedRecord
 from disttrain_operator.kube.pod_events import ReadEvents, SandboxWatch
 from disttrain_operator.kube.pod_retries import PodRetries
 from disttrain_operator.kube.pod_timers import PodTimers
+from disttrain_operator.kube.preemptions import PreemptionWatch, ReadEvictions
 from disttrain_operator.kube.rate_limit import TokenBucket
 from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.kube.start_burst import RECHECK_INTERVAL, StartBurst
@@ -102,6 +103,7 @@ class JobMemory:
     pod_retries: PodRetries = field(default_factory=PodRetries)
     pod_timers: PodTimers = field(default_factory=PodTimers)
     sandboxes: SandboxWatch = field(default_factory=SandboxWatch)
+    preemptions: PreemptionWatch = field(default_factory=PreemptionWatch)
     seen_indices: set[int] = field(default_factory=set)
     """The worker indices for which this process has seen a pod."""
     write_limiter: TokenBucket = field(default_factory=TokenBucket)
@@ -127,6 +129,7 @@ class Reconciler:
         gang: How jobs get all their pods or none.
         read_scale_ups: Returns `JobSnapshot.scale_ups` for a namespace.
         read_pod_events: Returns the events of a pod. A local run has none.
+        read_evictions: Returns the events with which KAI explains the preemptions of a job's pods.
         trusted_nodes: Nodes that are never avoided.
         unhealthy_nodes: `NodeWatch.problems`, which the watch keeps up to date.
         node_sizes: `NodeWatch.sizes`.
@@ -151,6 +154,7 @@ class Reconciler:
     gang: GangPolicy = field(default_factory=GangPolicy)
     read_scale_ups: Callable[[str], Awaitable[dict[str, datetime]]] | None = None
     read_pod_events: ReadEvents | None = None
+    read_evictions: ReadEvictions | None = None
     node_records: NodeRecords = field(default_factory=NodeRecords)
     trusted_nodes: frozenset[str] = frozenset()
     unhealthy_nodes: dict[str, NodeProblem] = field(default_factory=dict)
@@ -204,6 +208,8 @@ class Reconciler:
         timed = memory.pod_timers.update(pods, now)
         if self.read_pod_events is not None:
             timed = await memory.sandboxes.update(timed, job.namespace, self.read_pod_events, now)
+        if self.read_evictions is not None:
+            timed = await memory.preemptions.update(job, timed, self.read_evictions, now)
         snapshot = self._build_snapshot(job, timed, children, memory)
         snapshot = replace(snapshot, queue=queue)
         decision = await self._plan(snapshot, now)

@@ -108,6 +108,7 @@ class Settings:
                     _parse_choice("GANG_SCHEDULER", read("GANG_SCHEDULER", "kubernetes"), tuple(GangScheduler))
                 ),
                 scheduler_name=read("GANG_SCHEDULER_NAME", ""),
+                node_topology=read("GANG_NODE_TOPOLOGY", ""),
                 timeout=_parse_seconds("GANG_TIMEOUT", read("GANG_TIMEOUT", "60")),
                 recovery_timeout=_parse_seconds("GANG_RECOVERY_TIMEOUT", read("GANG_RECOVERY_TIMEOUT", "300")),
             ),

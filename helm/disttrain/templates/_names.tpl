@@ -99,3 +99,9 @@ default
 {{- define "disttrain.leaseName" -}}
 {{- .Values.leaderElection.leaseName | default (include "disttrain.fullname" .) }}
 {{- end }}
+
+{{- define "disttrain.kaiTopologyName" -}}
+{{- if and (eq .Values.gang.scheduler "kai") (.Capabilities.APIVersions.Has "kai.scheduler/v1alpha1/Topology") }}
+{{- include "disttrain.clusterRoleName" . }}-nodes
+{{- end }}
+{{- end }}

@@ -83,6 +83,10 @@ spec:
               value: {{ .Values.gang.scheduler | quote }}
             - name: DISTTRAIN_GANG_SCHEDULER_NAME
               value: {{ .Values.gang.schedulerName | quote }}
+            {{- with include "disttrain.kaiTopologyName" . }}
+            - name: DISTTRAIN_GANG_NODE_TOPOLOGY
+              value: {{ . }}
+            {{- end }}
             - name: DISTTRAIN_GANG_TIMEOUT
               value: {{ .Values.gang.timeoutSeconds | int | quote }}
             - name: DISTTRAIN_GANG_RECOVERY_TIMEOUT

@@ -62,9 +62,8 @@ def update_timeout(snapshot: JobSnapshot, status: Status, now: datetime) -> Stat
     if is_true(status.conditions, ConditionType.RUNNING):
         return replace(status, gang=GangStatus())
     job = snapshot.job
-    policy = snapshot.gang
     release_at = status.gang.release_at
-    timeout = policy.recovery_timeout if group.is_reforming(status) else policy.timeout
+    timeout = _select_timeout(snapshot, status)
     if not timeout or job.spec.queue is not None or not _is_partial(snapshot):
         release_at = None
     elif release_at is None or release_at > now + timing.CLOCK_SKEW_FACTOR * timeout or expects_node(snapshot, now):
@@ -98,6 +97,18 @@ def release_pods(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
     )
     status = replace(status, gang=GangStatus(releases=releases), restart_after=now + delay)
     return waiting.wait(snapshot, status, PODS_RELEASED, message, now)
+
+
+def _select_timeout(snapshot: JobSnapshot, status: Status) -> timedelta:
+    policy = snapshot.gang
+    if not group.is_reforming(status):
+        return policy.timeout
+    # KAI gives a lost pod's room to the next job, and would itself end a partial group after a minute. We turn that
+    # off only for the sake of the snapshots, which do not matter if the volume has the latest step.
+    is_saved = status.checkpoint and status.progress and status.checkpoint.step >= status.progress.step
+    if policy.scheduler is GangScheduler.KAI and policy.timeout and is_saved and snapshot.job.spec.claim is not None:
+        return min(policy.timeout, policy.recovery_timeout)
+    return policy.recovery_timeout
 
 
 def _is_partial(snapshot: JobSnapshot) -> bool:

@@ -118,6 +118,8 @@ class GangPolicy:
     """How long a job may hold some of its pods while it cannot get the others."""
     recovery_timeout: timedelta = timedelta(0)
     """The same for a job that has lost a pod, whose other pods may have the training state."""
+    node_topology: str = ""
+    """The name of a KAI Topology whose only level is the node."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

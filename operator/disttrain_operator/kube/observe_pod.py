@@ -217,14 +217,14 @@ def _describe_loss(name: str, status: Raw) -> str | None:
     disruption = _get_true_condition(status, "DisruptionTarget")
     detail = raw.text(disruption, "message") or raw.text(status, "message") or ""
     if disruption or reason in _DISRUPTION_REASONS:
-        return _format_termination(name, raw.text(disruption, "reason") or reason, detail)
-    return _format_termination(name, reason or "NodeRefused", detail) if _was_rejected(status) else None
+        return format_termination(name, raw.text(disruption, "reason") or reason, detail)
+    return format_termination(name, reason or "NodeRefused", detail) if _was_rejected(status) else None
 
 
 def _describe_disruption(name: str, status: Raw) -> str | None:
     target = _get_true_condition(status, "DisruptionTarget")
     return (
-        _format_termination(name, raw.text(target, "reason") or "", raw.text(target, "message") or "")
+        format_termination(name, raw.text(target, "reason") or "", raw.text(target, "message") or "")
         if target
         else None
     )
@@ -250,7 +250,8 @@ def _is_node_unreachable(status: Raw) -> bool:
     return status.get("phase") == "Unknown" or raw.text(status, "reason") in _UNREACHABLE_REASONS
 
 
-def _format_termination(name: str, reason: str, detail: str) -> str:
+def format_termination(name: str, reason: str, detail: str) -> str:
+    """Return the message for a pod that the cluster ends."""
     return f"pod {name} was terminated by the cluster: {reason}{': ' + detail[:MAX_MESSAGE] if detail else ''}"
 
 

@@ -81,7 +81,7 @@ def find_failure(events: Sequence[Raw], now: datetime) -> SandboxFailure | None:
         if (reason := raw.text(event, "reason") or "") in reasons
         and not (note := raw.text(event, "note") or "").startswith(_SUMMARY)
         and (first := parse_time(event.get("deprecatedFirstTimestamp") or event.get("eventTime")))
-        and (last := parse_time(_get_last_time(event)) or first)
+        and (last := parse_time(get_last_time(event)) or first)
     ]
     if not entries:
         return None
@@ -95,5 +95,6 @@ def find_failure(events: Sequence[Raw], now: datetime) -> SandboxFailure | None:
     return SandboxFailure(reason, note[:MAX_MESSAGE], (end - since).total_seconds())
 
 
-def _get_last_time(event: Raw) -> object:
+def get_last_time(event: Raw) -> object:
+    """Return the unparsed time at which an event last occurred."""
     return raw.obj(event, "series").get("lastObservedTime") or event.get("deprecatedLastTimestamp")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from disttrain_contract import labels
 from disttrain_operator.core import finish, gang
 from disttrain_operator.core.model import GangPolicy, GangScheduler, Job
-from disttrain_operator.manifests import raw
+from disttrain_operator.manifests import kai, raw
 from disttrain_operator.manifests.meta import Manifest
 
 DEFAULT_SCHEDULER_NAMES = {
@@ -42,11 +42,10 @@ def build_spec(job: Job, policy: GangPolicy) -> Manifest | None:
         return {"minMember": count, "priorityClassName": priority} | ({"queue": queue} if queue else {})
     if policy.scheduler is GangScheduler.KAI:
         return {
-            "minMember": count,
+            "minMember": max(1, count - len(job.status.finished)),  # KAI does not count a pod that has succeeded.
             "priorityClassName": priority,
             "queue": get_kai_queue(job),
-            # Otherwise KAI deletes the other pods, and their snapshots, when a replacement has waited for a minute.
-            "stalenessGracePeriod": "-1s",
+            **kai.build_group_fields(job, policy),
         }
     # The scheduler places no pod whose priority differs from that of its group.
     return {"schedulingPolicy": {"gang": {"minCount": count}}, "priorityClassName": priority}

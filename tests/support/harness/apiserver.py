@@ -287,17 +287,21 @@ def create_job_namespace(server: ApiServer) -> None:
     server.kubectl("label", "namespace", "team", "pod-security.kubernetes.io/enforce=restricted")
 
 
-def render_rbac(*values: str) -> list[dict[str, Any]]:
-    """Render the chart's RBAC objects, bound to the test's operator user."""
+def render_template(name: str, *options: str) -> list[dict[str, Any]]:
+    """Render one of the chart's templates with these options of `helm template`."""
     chart = subprocess.run(
         [
             str(current_paths().bin / "helm"), "template", "disttrain", str(REPOSITORY / "helm/disttrain"),
-            "--namespace", "disttrain-system", "--show-only", "templates/rbac.yaml",
-            *(f"--set={value}" for value in values),
+            "--namespace", "disttrain-system", "--show-only", f"templates/{name}.yaml", *options,
         ],
         capture_output=True, text=True, timeout=60, check=True,
     )  # fmt: skip
-    objects = [o for o in yaml.safe_load_all(chart.stdout) if o]
+    return [o for o in yaml.safe_load_all(chart.stdout) if o]
+
+
+def render_rbac(*values: str) -> list[dict[str, Any]]:
+    """Render the chart's RBAC objects, bound to the test's operator user."""
+    objects = render_template("rbac", *(f"--set={value}" for value in values))
     for obj in objects:
         if obj["kind"].endswith("Binding"):
             obj["subjects"] = [{"kind": "User", "name": OPERATOR, "apiGroup": "rbac.authorization.k8s.io"}]

@@ -37,7 +37,7 @@ def _run(server: ApiServer, folder: Path, program: str, *flags: str) -> Iterator
 
 def create_node(server: ApiServer, name: str, cpu: str) -> None:
     """Create a ready node with the given CPU capacity."""
-    node = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}}
+    node = {"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}}}
     server.kubectl("create", "-f", "-", text=json.dumps(node))
     capacity = {"cpu": cpu, "memory": "8Gi", "pods": "10", "ephemeral-storage": "10Gi"}
     ready = [{"type": "Ready", "status": "True", "reason": "KubeletReady", "message": ""}]

@@ -58,7 +58,7 @@ def make_queue(name: str, namespace: str, pods: int, *, local_name: str = "", **
 def build_kueue() -> Path:
     """Return Kueue's program. The first call on a machine compiles it, which takes about ten minutes."""
     paths = current_paths()
-    with (paths.root / "kueue.lock").open("w") as lock:
+    with (paths.root / "go-build.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if toolchain.missing(paths, (KUEUE,)):
             toolchain.ensure(paths, (KUEUE,))

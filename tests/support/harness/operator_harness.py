@@ -8,7 +8,7 @@ from typing import Any
 from disttrain_contract import labels
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Failure, Progress, Report
-from disttrain_operator.kube.kinds import JOBS, Raw
+from disttrain_operator.kube.kinds import JOBS, PODS, Raw
 from support.harness.apiserver import ApiServer
 from support.harness.operator_process import ClusterDriver, OperatorProcess, SimulatedAgent
 
@@ -31,11 +31,11 @@ class OperatorHarness:
         found = {"apiVersion": labels.API_VERSION, "kind": labels.KIND, "spec": full_spec}
         return await self.driver.api.create(JOBS, found | {"metadata": {"name": name, "namespace": "team"}})
 
-    async def start_agents(self, job: str, workers: int = 2) -> list[SimulatedAgent]:
+    async def start_agents(self, job: str, workers: int = 2, *, bind: bool = True) -> list[SimulatedAgent]:
         """Start the job's pods and connect an agent for each."""
         found = []
         for index in range(workers):
-            pod = await self.driver.start_pod(f"{job}-{index}")
+            pod = await self.driver.start_pod(f"{job}-{index}", bind)
             token = await self.driver.token(pod)
             found.append(SimulatedAgent(lambda: [o.stream_port for o in self.operators], token))
         self.agents += found
@@ -68,6 +68,20 @@ class OperatorHarness:
                 ),
             )
         )
+
+    async def wait_for_successor(self, job: str, old: Raw) -> str:
+        """Confirm the deletion of a job's only pod as its kubelet would, and return the node of the next pod."""
+
+        async def poll() -> str | None:
+            for pod in await self.driver.pods(job):
+                meta = pod["metadata"]
+                if "deletionTimestamp" in meta:
+                    await self.driver.api.delete(PODS, "team", meta["name"], meta["uid"], grace=0)
+                elif meta["uid"] != old["metadata"]["uid"]:
+                    return pod["spec"].get("nodeName")
+            return None
+
+        return await self.driver.until(poll, 240)
 
     async def wait_for_leader(self, seconds: float = 120) -> OperatorProcess:
         """Return the leader, restarting an operator that has exited as the kubelet would."""

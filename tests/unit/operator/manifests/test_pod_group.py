@@ -53,7 +53,8 @@ def test_scheduler_can_have_another_name() -> None:
 def test_kai_group_has_a_queue(on_job: str, on_pod: str, queue: str) -> None:
     job = make_started_job(priorityClassName="high", template={"metadata": {"labels": {"kai.scheduler/queue": on_pod}}})
     built = pod_group.build_spec(replace(job, labels={"kai.scheduler/queue": on_job}), KAI)
-    assert built == {"minMember": 3, "priorityClassName": "high", "queue": queue, "stalenessGracePeriod": "-1s"}
+    unset = dict.fromkeys(("preemptibility", "preemptionDelay", "topologyConstraint"))
+    assert built == {"minMember": 3, "priorityClassName": "high", "queue": queue, "stalenessGracePeriod": "-1s"} | unset
 
 
 def test_kai_pod_skips_the_pod_grouper() -> None:

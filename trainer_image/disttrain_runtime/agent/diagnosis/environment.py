@@ -49,9 +49,8 @@ _WRITE_ERRORS = tuple(
 
 def explain_failure(failure: Failure) -> Failure:
     """Give a program's error its own class and a fix if the pod lacks something or a path cannot be written."""
-    if failure.failure_class not in (FailureClass.CODE, FailureClass.STORAGE):
-        return failure
-    if failure.exit_code > from_signal(0):  # A shell reports a signal, so the exception is one that was only logged.
+    # If a shell reports a signal, the exception is one that was only logged.
+    if failure.failure_class not in (FailureClass.CODE, FailureClass.STORAGE) or failure.exit_code > from_signal(0):
         return failure
     if reports_missing_device(failure.message) and has_assigned_gpu(os.environ):
         message = f"{failure.message}; the worker was given a GPU, so check its node's driver and devices"
