@@ -71,7 +71,7 @@ NEVER_RETRIED = frozenset({
     FailureClass.PACKAGES, FailureClass.INEXACT, FailureClass.VOLUME_FULL, FailureClass.STALE_FILE,
 })  # fmt: skip
 """Failures that only a change to the job can fix. They fail the job unless a recovery rule says otherwise."""
-NEVER_CHARGED = frozenset({FailureClass.NODE, FailureClass.POD, FailureClass.REMOTE_OUTAGE})
+NEVER_CHARGED = frozenset({FailureClass.NODE, FailureClass.POD, FailureClass.REMOTE_OUTAGE, FailureClass.STRAGGLER})
 """Failures that the job did not cause, and that therefore do not count against its failure budget."""
 FINDING_CLASSES = frozenset(
     {FailureClass.HANG, FailureClass.NON_FINITE, FailureClass.DIVERGENCE, FailureClass.STRAGGLER}

@@ -257,7 +257,6 @@ class RecoveryEvent(ApiModel):
         "loop that cannot do so keeps its state, and starts the interrupted epoch again.",
     )
     oom_kill: bool | None = Field(None, description="Whether the kernel killed a process for lack of memory.")
-    inconclusive: bool | None = Field(None, description="Whether the cause says too little to tell if an error recurs.")
     response: Annotated[str, Field(max_length=64)] | None = Field(
         None, description="The stage of the escalation: RestartRanks, ReplacePods or LeaveNode."
     )
@@ -267,6 +266,29 @@ class RecoveryEvent(ApiModel):
     verdict: Annotated[str, Field(max_length=64)] | None = Field(
         None, description="Where the fault was, once that is known: Transient, Pod, Node or Program."
     )
+
+
+class Suspect(ApiModel):
+    """A worker in which a fault may have begun."""
+
+    group_rank: int = Field(description="Position of the worker in the group.")
+    uid: Annotated[str, Field(max_length=64)] = Field(description="UID of its pod.")
+    node: Annotated[str, Field(max_length=253)] | None = Field(None, description="Node of its pod.")
+
+
+class Occurrence(ApiModel):
+    """One appearance of a fault that training has not got past yet."""
+
+    incarnation: int = Field(description="The incarnation in which it appeared.")
+    failure_class: Annotated[str, Field(max_length=64)] = Field(alias="class", description="Class of the failure.")
+    symptom: Annotated[str, Field(max_length=64)] = Field(description="How the escalation treats it.")
+    signature: Annotated[str, Field(max_length=64)] = Field(description="Equal for the same fault on any rank.")
+    step: int | None = Field(None, description="The last completed step.")
+    suspects: list[Suspect] | None = Field(None, max_length=512, description="Where it may have begun.")
+    ambiguous: bool | None = Field(None, description="Whether only one of the suspects is the cause.")
+    may_be_mount: bool | None = Field(None, description="Whether a dead mount could look like this.")
+    response: Annotated[str, Field(max_length=64)] | None = Field(None, description="The stage of the escalation.")
+    targets: list[Suspect] | None = Field(None, max_length=512, description="The workers that were replaced or moved.")
 
 
 class Replacement(ApiModel):
@@ -391,6 +413,9 @@ class RecoveryStatus(ApiModel):
     without_progress: int | None = Field(
         None,
         description="Number of consecutive counted failures without progress. It determines the restart backoff.",
+    )
+    occurrences: list[Occurrence] | None = Field(
+        None, max_length=32, description="The history from which the operator chooses the next stage of the escalation."
     )
     replacement: Replacement | None = Field(None, description="The replacement of pods that is in progress.")
     tolerances: list[Tolerance] | None = Field(

@@ -60,6 +60,7 @@ class WarningType(StrEnum):
     """What a warning is about, with the most serious first."""
 
     LEARNING = "Learning"
+    REPLICAS = "Replicas"
     VOLUME = "Volume"
     STUCK = "Stuck"
     FILES = "Files"

@@ -10,9 +10,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from pathlib import PurePosixPath
 
-from disttrain_contract import exits, paths
+from disttrain_contract import exits
 from disttrain_contract.failures import (
     NEVER_CHARGED,
     NEVER_RETRIED,
@@ -23,12 +22,11 @@ from disttrain_contract.failures import (
 )
 from disttrain_contract.messages import AgentState, Failure
 from disttrain_contract.names import pod_name
-from disttrain_contract.stall import HANG_TIMEOUT_HINT, Stall, blame_key, describe_absence, is_deadlocked
-from disttrain_operator.core import budget, graceful_stop, group, memory
+from disttrain_contract.stall import Stall, blame_key
+from disttrain_operator.core import graceful_stop, group, memory
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.members import all_member_pods, member_indices
-from disttrain_operator.core.model import AgentView, ContainerExit, Job, JobSnapshot, Pod, RuleAction
-from disttrain_operator.core.node_health import SUSPICIOUS_CLASSES
+from disttrain_operator.core.model import AgentView, ContainerExit, Job, JobSnapshot, Pod, RuleAction, Symptom
 
 SILENCE_TIMEOUT_SECONDS = 7.0
 """The silence after which a member is lost if its group has failed or is waiting: the 6 s lease plus one second.
@@ -88,6 +86,19 @@ class MemberFailure:
     """The program had already ended on another rank, so this member is not at fault."""
     pause_location: str | None = None
     """Identifies the code in which a hung rank waits, if the wait may end by itself. It is equal on all ranks."""
+    symptom: Symptom | None = None
+    """Set unless the escalation is to treat the failure as an error."""
+    suspects: tuple[str, ...] | None = None
+    """The UIDs of the pods in which it may have begun, from the detector. `pod` is empty if none is certain."""
+    is_ambiguous: bool = False
+    """Whether only one of `suspects` is the cause."""
+
+    @classmethod
+    def from_pod(cls, pod: Pod, failure_class: FailureClass, message: str) -> MemberFailure:
+        """Return a failure of a pod, without further details."""
+        return cls(
+            index=pod.index, pod=pod.name, pod_uid=pod.uid, node=pod.node, failure_class=failure_class, message=message
+        )
 
     @property
     def is_secondary(self) -> bool:
@@ -111,9 +122,9 @@ class MemberFailure:
         return max(max(self.seconds_ago, 0.0) + self.silent_seconds + stalled, self.unobserved_seconds)
 
     @property
-    def is_node_suspect(self) -> bool:
-        """Whether the node may be the cause. That excludes exceptions, out-of-memory kills and non-finite values."""
-        return self.is_own and self.failure_class in SUSPICIOUS_CLASSES and not self.is_volume_full
+    def is_external_kill(self) -> bool:
+        """Whether SIGKILL or SIGTERM ended the rank. Other signals are crashes."""
+        return self.failure_class is FailureClass.SIGNAL and self.exit_code in (_SIGKILL_EXIT_CODE, _SIGTERM_EXIT_CODE)
 
 
 def find_failures(snapshot: JobSnapshot) -> tuple[MemberFailure, ...]:
@@ -149,12 +160,11 @@ def select_action(job: Job, cause: MemberFailure) -> RuleAction:
     if cause.failure_class in (FailureClass.RUN_CHANGED, FailureClass.LAUNCH):
         return RuleAction.FAIL  # No rule applies: the spec is immutable, so every restart would end in the same way.
     for rule in job.spec.rules:
-        if cause.exit_code in rule.exit_codes or (rule.reason is not None and rule.reason is cause.failure_class):
+        matches = cause.exit_code in rule.exit_codes or rule.reason is cause.failure_class
+        if matches and rule.action is not RuleAction.WARN:  # A hang that has only been warned of may end in an error.
             return rule.action
     if cause.failure_class in NEVER_RETRIED:
         return RuleAction.FAIL
-    if cause.failure_class is FailureClass.HARDWARE and not budget.is_hardware_fault_recurring(job.status, cause.step):
-        return RuleAction.IGNORE
     return RuleAction.IGNORE if cause.failure_class in NEVER_CHARGED else RuleAction.RESTART_GROUP
 
 
@@ -294,63 +304,6 @@ def find_running_members(snapshot: JobSnapshot) -> tuple[Pod, ...]:
     """Return the members whose latest report still shows running ranks."""
     incarnation = snapshot.job.status.incarnation
     return tuple(pod for pod in group.member_pods(snapshot).values() if group.is_active(pod, incarnation))
-
-
-# Deadlocks
-
-
-def find_deadlock(snapshot: JobSnapshot) -> MemberFailure | None:
-    """Return a failure if all ranks are waiting for each other, which no single agent can detect.
-
-    The failure is attributed to the rank that the flight recorders show to be missing from a collective, or else to the
-    rank that is furthest behind.
-    """
-    job = snapshot.job
-    members = group.member_pods(snapshot)
-    stalls = [_get_stall(members.get(rank), job.status.incarnation) for rank in range(len(member_indices(job)))]
-    if not _is_group_running(snapshot) or not is_deadlocked(stalls):
-        return None
-    group_rank, stall = min(((i, s) for i, s in enumerate(stalls) if s is not None), key=lambda e: blame_key(e[1]))
-    pod = members[group_rank]
-    message = (
-        f"all ranks wait for each other after step {stall.step}, {pod.name} in its {stall.phase.label} phase: the "
-        "network between the workers is dropping packets, a device is stuck, or the ranks are calling different "
-        "collectives"
-    )
-    if absence := describe_absence(stall, [s for s in stalls if s is not None]):
-        message = f"hung after step {stall.step} in its {stall.phase.label} phase: {absence}"
-    message += f"; the stacks of all ranks are in {_describe_stack_location(snapshot)}{HANG_TIMEOUT_HINT}"
-    return MemberFailure(
-        index=pod.index,
-        pod=pod.name,
-        pod_uid=pod.uid,
-        node=pod.node,
-        failure_class=FailureClass.HANG,
-        message=message,
-        step=stall.step,
-        is_step_exact=True,
-        stall=stall,
-        rank=stall.rank,
-        traceback=stall.traceback or None,
-        is_awaited=bool(absence),
-    )
-
-
-def _get_stall(pod: Pod | None, incarnation: int) -> Stall | None:
-    if pod is None or pod.agent is None or not pod.agent.connected or not group.is_active(pod, incarnation):
-        return None
-    return pod.agent.report.stall
-
-
-def _describe_stack_location(snapshot: JobSnapshot) -> str:
-    """Return where the agents write the stacks of their ranks when the group is stopped."""
-    job = snapshot.job
-    if not job.spec.has_storage:
-        return "the logs of their pods"
-    if snapshot.is_local:
-        return f"{paths.stacks_file(PurePosixPath(), job.status.incarnation, '*')} in the output directory"
-    pattern = paths.stacks_file(paths.job_dir(paths.CHECKPOINT_MOUNT, job.name), job.status.incarnation, "*")
-    return f"{pattern} and the logs of their pods"
 
 
 # Classification

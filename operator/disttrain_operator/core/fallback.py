@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import HEARTBEAT_SECONDS, RecoveryMode, Report
-from disttrain_operator.core import group, program, script_health, timing
+from disttrain_operator.core import group, hangs, program, timing
 from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import find_bucket_problem
@@ -34,8 +34,6 @@ _METHOD_ERRORS = frozenset({
     FailureClass.NETWORK,
 })  # fmt: skip
 """The failures that a snapshot can cause."""
-_EXTERNAL_SIGNAL_CODES = (137, 143)
-"""The exit codes of SIGKILL and SIGTERM. Other signals are crashes, as when ranks call different collectives."""
 _FRAMEWORKS = ("Trainer", "Lightning", "Loop")
 """The integrations whose program can also resume by itself, without the state that the runtime adds."""
 _OUTAGES = ("RemoteUnreachable", "RemoteSlow")
@@ -93,7 +91,7 @@ def find_failed_method(snapshot: JobSnapshot, status: Status, cause: MemberFailu
         return method if _has_loaded_additions(status) and not snapshot.job.run.require_exact else None
     if _precedes_second_load(snapshot, status, cause.step):
         return None
-    is_crash = cause.failure_class is FailureClass.SIGNAL and cause.exit_code not in _EXTERNAL_SIGNAL_CODES
+    is_crash = cause.failure_class is FailureClass.SIGNAL and not cause.is_external_kill
     return method if method is RecoveryMode.MEMORY and (is_crash or cause.failure_class in _METHOD_ERRORS) else None
 
 
@@ -147,11 +145,13 @@ def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> s
     if report is None and is_true(status.conditions, ConditionType.RUNNING):
         return None  # The operator has restarted, and does not know yet how far the ranks are.
     is_restored = report is not None and report.restore is not None
-    stall = script_health.find_stall(snapshot)
+    stall = hangs.find_stall(snapshot)
     if _precedes_second_load(snapshot, status, stall.stall.step if stall is not None else None):
         return None
     if stall is not None and stall.is_deadlock:
         return stall.message
+    if stall is not None and _has_paused_before(status):
+        return None  # The program has also paused without a recovery, so `findings` decides.
     timeout = compute_timeout(snapshot)
     if is_restored and not all(pod.report is not None and pod.report.is_idle for pod in pods):
         # The next method would repeat that work, and lose steps. A task's agents find its hangs by themselves.
@@ -163,6 +163,11 @@ def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> s
         return None
     problem = "the ranks made no new step" if is_restored else "the state was not restored"
     return f"{problem} within {timeout.total_seconds():.0f} s (spec.recovery.timeoutSeconds)"
+
+
+def _has_paused_before(status: Status) -> bool:
+    is_allowed = any(each.failure_class is FailureClass.HANG for each in status.tolerances)
+    return is_allowed or any(each.failure_class is FailureClass.HANG for each in status.occurrences)
 
 
 def next_timeout_check(snapshot: JobSnapshot, status: Status, now: datetime) -> datetime | None:

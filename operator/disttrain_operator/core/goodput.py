@@ -13,7 +13,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 
 from disttrain_contract.messages import Checkpoint
-from disttrain_operator.core import failure, program, progress, script_health, step_times, timing
+from disttrain_operator.core import failure, hangs, program, progress, step_times, timing
 from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
 from disttrain_operator.core.model import (
     MAX_TIMELINE_ENTRIES,
@@ -87,7 +87,7 @@ def _find_interruption(
     snapshot: JobSnapshot, status: Status, ledger: GoodputLedger, bucket: TimeBucket | None, now: datetime
 ) -> tuple[TimeBucket, datetime] | None:
     """Return the bucket and the start of a standstill that ends the open bucket before `now`."""
-    if bucket is TimeBucket.STALLED and (hang := script_health.find_stall(snapshot)) is not None:
+    if bucket is TimeBucket.STALLED and (hang := hangs.find_stall(snapshot)) is not None:
         return bucket, step_times.find_stall_start(snapshot, now) or now - timedelta(seconds=hang.stall.seconds)
     before, last = snapshot.job.status.last_recovery, status.last_recovery
     is_new = last is not None and (before is None or before.incarnation != last.incarnation)

@@ -359,6 +359,15 @@ def _is_leaving_shared_node(snapshot: JobSnapshot) -> bool:
     return bool(uids) and uids.issubset(job.status.replacing)
 
 
+def list_tolerated(job: Job) -> tuple[FailureClass, ...]:
+    """Return the value of `Assignment.tolerated`."""
+    return tuple(
+        kind
+        for kind in (FailureClass.NON_FINITE, FailureClass.DIVERGENCE)
+        if job.spec.only_warns_of(kind) or (job.status.find_tolerance(kind) and not job.spec.has_rule_for(kind))
+    )
+
+
 def assign_agents(snapshot: JobSnapshot, membership: Membership | None) -> Iterator[Assign]:
     """Assign the current incarnation to each connected agent that is not yet running it or standing by for it.
 
@@ -368,9 +377,10 @@ def assign_agents(snapshot: JobSnapshot, membership: Membership | None) -> Itera
     """
     job = snapshot.job
     wait = Assignment(job_uid=job.uid, incarnation=job.status.incarnation, planned=is_planned_restart(job.status))
+    tolerated = list_tolerated(job)
     for group_rank, pod in member_pods(snapshot).items():
         if is_ready(pod) and not is_active(pod, wait.incarnation):
-            yield Assign(pod.uid, replace(wait, group_rank=group_rank, membership=membership))
+            yield Assign(pod.uid, replace(wait, group_rank=group_rank, membership=membership, tolerated=tolerated))
     for pod in (*ready_standbys(snapshot), *_find_stopping_surplus(snapshot)):
         if not has_state(pod, wait.incarnation, AgentState.IDLE):
             yield Assign(pod.uid, wait)

@@ -60,6 +60,23 @@ class Response(StrEnum):
     LEAVE_NODE = "LeaveNode"
 
 
+class Symptom(StrEnum):
+    """How a fault appears, as far as that matters to the escalation."""
+
+    ERROR = "Error"
+    """The ranks cannot continue, for a reason that may pass with time."""
+    EXCEPTION = "Exception"
+    """An error that the same steps would raise again, and that has come without progress since the last failure."""
+    HARDWARE = "Hardware"
+    HUNG_MOUNT = "HungMount"
+    PAUSE = "Pause"
+    """A hang that may end by itself."""
+    LONG_PAUSE = "LongPause"
+    """A pause that was allowed, and has not ended."""
+    WRONG_STATE = "WrongState"
+    SLOWNESS = "Slowness"
+
+
 class Verdict(StrEnum):
     """Where the escalation has located a fault."""
 
@@ -251,8 +268,20 @@ class Spec:
         return self.claim is not None or self.is_remote_only
 
     def has_rule_for(self, failure_class: FailureClass) -> bool:
-        """Return whether a recovery rule names this class."""
-        return any(rule.reason is failure_class for rule in self.rules)
+        """Return whether a recovery rule treats this class as a failure."""
+        return self._find_action(failure_class) not in (None, RuleAction.WARN)
+
+    def fails_on(self, failure_class: FailureClass) -> bool:
+        """Return whether a recovery rule fails the job for this class."""
+        return self._find_action(failure_class) is RuleAction.FAIL
+
+    def only_warns_of(self, failure_class: FailureClass) -> bool:
+        """Return whether the user wants no response to a finding of this class."""
+        action = self._find_action(failure_class)
+        return self.warn_only if action is None else action is RuleAction.WARN
+
+    def _find_action(self, failure_class: FailureClass) -> RuleAction | None:
+        return next((rule.action for rule in self.rules if rule.reason is failure_class), None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -297,8 +326,6 @@ class Recovery:
     """Whether an exact recovery was given up."""
     oom_kill: bool = False
     """See `Failure.is_oom_kill`."""
-    inconclusive: bool = False
-    """See `Failure.is_inconclusive`."""
     response: Response | None = None
     """None if no fault had to be located, as after an eviction."""
     obstacle: str | None = None
@@ -363,6 +390,40 @@ class NodeHistory:
     records: tuple[NodeRecord, ...] = ()
     cleared: Mapping[str, datetime] = field(default_factory=dict)
     """When an administrator has cleared each node. Failures up to that time do not count."""
+
+
+@dataclass(frozen=True, slots=True)
+class Suspect:
+    """A worker in which a fault may have begun, with the UID and the node of its pod at that time."""
+
+    group_rank: int
+    uid: str
+    node: str | None = None
+
+    @property
+    def place(self) -> str:
+        """The node. In a local run, each worker stands for one."""
+        return self.node or str(self.group_rank)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Occurrence:
+    """One appearance of a fault, and the response to it."""
+
+    incarnation: int
+    failure_class: FailureClass
+    symptom: Symptom
+    signature: str
+    """Equal for the same fault on any rank and at any step."""
+    step: int | None = None
+    suspects: tuple[Suspect, ...] = ()
+    is_ambiguous: bool = False
+    """Whether only one of the suspects is the cause."""
+    may_be_mount: bool = False
+    """Whether a dead mount could look like this."""
+    response: Response | None = None
+    targets: tuple[Suspect, ...] = ()
+    """See `Experiment.targets`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -528,6 +589,8 @@ class Status:
     """The end of the restart back-off."""
     replacing: tuple[str, ...] = ()
     """The UIDs of pods whose failure is recorded and that the next reconciles delete."""
+    occurrences: tuple[Occurrence, ...] = ()
+    """The history of the faults that training has not got past yet. See `faults`."""
     replacement: Replacement | None = None
     tolerances: tuple[Tolerance, ...] = ()
     members: tuple[int, ...] = ()
@@ -575,6 +638,10 @@ class Status:
     """Recent failures, oldest first. `node_health` turns them into node records."""
     waiver: Waiver | None = None
     goodput: GoodputLedger = field(default_factory=GoodputLedger)
+
+    def find_tolerance(self, failure_class: FailureClass, location: str | None = None) -> Tolerance | None:
+        """Return the entry of `tolerances` for a finding, or None."""
+        return next((t for t in self.tolerances if t.failure_class is failure_class and t.location == location), None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -704,6 +771,10 @@ class Pod:
     agent: AgentView | None = None
     foreign: bool = False
     """Whether the pod has the job's label or a worker's name but is not one of the job's workers."""
+
+    def describe(self) -> str:
+        """Return the name and the node, for messages."""
+        return f"{self.name} (node {self.node})" if self.node else self.name
 
     @property
     def is_dead(self) -> bool:

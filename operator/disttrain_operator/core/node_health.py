@@ -22,10 +22,6 @@ HALF_LIFE = timedelta(hours=1)
 
 Twice as many failures keep a node avoided only one hour longer.
 """
-SUSPICIOUS_CLASSES = frozenset(
-    {FailureClass.SIGNAL, FailureClass.HANG, FailureClass.STORAGE, FailureClass.DIVERGENCE, FailureClass.DEVICE}
-)
-"""How bad hardware, a bad driver or a bad mount appears from inside a pod."""
 SUSPECTED_WEIGHT = 0.4
 """One suspicion stays below `AVOID_THRESHOLD`, and two within two hours reach it. Other evidence weighs 1."""
 AVOID_THRESHOLD = 0.5

@@ -33,6 +33,8 @@ from disttrain_operator.core import (
     expansion,
     failure,
     fallback,
+    faults,
+    findings,
     finish,
     first_step,
     gang,
@@ -51,7 +53,6 @@ from disttrain_operator.core import (
     refusal,
     restart,
     runtime,
-    script_health,
     standby,
     startup,
     timing,
@@ -148,22 +149,30 @@ def _recover(snapshot: JobSnapshot, now: datetime) -> Plan | None:
         return _handle_failures(snapshot, failures, now)
     if (message := launch.describe_incomplete_group(snapshot)) is not None:
         return finish.fail(snapshot, progress.apply_reports(snapshot, now), now, FailureClass.LAUNCH, message)
-    finding = script_health.find_failure(snapshot)
+    finding = findings.find_failure(snapshot, now)
     if volume_hang.list_affected_members(snapshot) and (finding is None or finding.failure_class is FailureClass.HANG):
         # Stalls and timeouts are acted on when the volume responds, if they still hold.
         mount = volume_hang.find_hung_mount(snapshot, now)
         return _handle_failures(snapshot, (mount,), now) if mount is not None else None
-    if (deadlock := failure.find_deadlock(snapshot)) is not None:
-        return restart.restart_or_fail(snapshot, deadlock, (), now)
-    if finding is not None:
-        return restart.restart_or_fail(snapshot, finding, _find_pods_to_replace(snapshot, ()), now)
+    if isinstance(result := finding or findings.respond_to_straggler(snapshot, now), MemberFailure):
+        return restart.restart_or_fail(snapshot, result, _find_pods_to_replace(snapshot, ()), now)
+    return result or _check_method(snapshot, now)
+
+
+def _check_method(snapshot: JobSnapshot, now: datetime) -> Plan | None:
+    """Restart the group if its recovery will not lead to a step, although no rank has failed."""
     if snapshot.job.status.snapshot_use is None and program.has_resumed(snapshot.job.spec, snapshot.job.status):
         return None
     status = progress.apply_reports(snapshot, now)
     method = fallback.find_pending_method(snapshot, status)
-    if method is not None and (obstacle := fallback.describe_obstacle(snapshot, status, now)) is not None:
-        return restart.fall_back(snapshot, method, obstacle, _find_pods_to_replace(snapshot, ()), now)
-    return None
+    if method is None or (obstacle := fallback.describe_obstacle(snapshot, status, now)) is None:
+        return None
+    pods = list(group.member_pods(snapshot).values())
+    if pods and any(each.failure_class in faults.LINK_CLASSES for each in status.occurrences):
+        # The ranks have waited for each other before, so the link is more likely the cause than the snapshot.
+        cause = MemberFailure.from_pod(pods[-1], FailureClass.NETWORK, obstacle)
+        return restart.restart_or_fail(snapshot, cause, _find_pods_to_replace(snapshot, ()), now)
+    return restart.fall_back(snapshot, method, obstacle, _find_pods_to_replace(snapshot, ()), now)
 
 
 def _admit(snapshot: JobSnapshot, now: datetime) -> Plan:
@@ -233,8 +242,9 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
             actions.append(DeletePod(leaving.name, leaving.uid))
     actions += graceful_stop.request_stops(snapshot)
     if not any(isinstance(action, Assign) for action in actions):  # An agent keeps only its latest assignment.
-        actions += group.announce_transfers(snapshot)
+        actions += [*findings.release_ranks(snapshot)] or group.announce_transfers(snapshot)
 
+    pause_deadline = findings.compute_pause_deadline(status)
     requeue_at = timing.earliest(
         status.restart_after if backing_off else None,
         timing.active_deadline(job),
@@ -244,6 +254,7 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
         failure.next_silence_timeout(snapshot, now),
         fallback.next_timeout_check(snapshot, status, now),
         None if observe_only else volume_hang.compute_mount_deadline(status),
+        pause_deadline if pause_deadline is not None and pause_deadline > now else None,
         first_step.next_warning(snapshot, status, now),
         next_connect_warning(snapshot, now),
         next_claim_warning(snapshot, status, now),
@@ -279,9 +290,18 @@ def _handle_failures(snapshot: JobSnapshot, failures: tuple[MemberFailure, ...],
             running := failure.find_running_members(snapshot)
         ):
             return _wait_without_writing(snapshot, running, cause, now) or _wait_for(snapshot, running, cause, now)
-    if saving := failure.find_last_saving_members(snapshot):
-        return _wait_for(snapshot, saving, cause, now)
+    if awaited := failure.find_last_saving_members(snapshot) or _find_members_to_compare(snapshot, cause):
+        return _wait_for(snapshot, awaited, cause, now)
     return restart.restart_or_fail(snapshot, cause, _find_pods_to_replace(snapshot, failures), now)
+
+
+def _find_members_to_compare(snapshot: JobSnapshot, cause: MemberFailure) -> tuple[Pod, ...]:
+    """Return the members on other nodes that may be about to report the same error, if it has occurred before."""
+    signatures = {each.signature for each in snapshot.job.status.occurrences}
+    is_recent = cause.exit_code is not None and cause.seconds_ago < SECONDARY_FAILURE_DELAY_SECONDS
+    if not is_recent or faults.compute_signature(cause) not in signatures:
+        return ()
+    return tuple(pod for pod in failure.find_running_members(snapshot) if pod.node != cause.node)
 
 
 def _wait_for(snapshot: JobSnapshot, pods: tuple[Pod, ...], cause: MemberFailure, now: datetime) -> Plan:
@@ -326,6 +346,7 @@ def _update_derived_fields(snapshot: JobSnapshot, status: Status, now: datetime)
     if progress.has_new_checkpoint(snapshot, status):  # A group that is stopping or has failed can still commit one.
         status = update_committed(snapshot, status, now)
     if not is_untouched:
+        status = faults.close_ended_faults(snapshot, status, now)
         status = queueing.update_queue_warning(snapshot, status, now)
         status = exactness.update_exactness(snapshot, status, now)
     status = update_summary(snapshot, status, now)

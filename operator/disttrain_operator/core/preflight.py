@@ -12,12 +12,12 @@ from datetime import datetime
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.preflight import PreflightOutcome
-from disttrain_operator.core import budget, finish, group, node_health, progress, restart, timing
+from disttrain_operator.core import escalation, finish, group, progress, restart, timing
 from disttrain_operator.core.actions import Assign, Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import member_indices
-from disttrain_operator.core.model import Evidence, JobSnapshot, NodeFailure, PreflightState, Status
+from disttrain_operator.core.model import JobSnapshot, PreflightState, Status
 from disttrain_operator.core.preflight_rounds import Verdict, judge_pods
 from disttrain_operator.core.status import PREFLIGHT_PASSED, set_job_condition, update_workers_ready
 from disttrain_operator.core.warnings import clear_warnings, set_warning
@@ -67,7 +67,7 @@ def _conclude(snapshot: JobSnapshot, status: Status, verdict: Verdict, now: date
     if message := _describe_fatal_result(snapshot, status, verdict):
         return finish.fail(snapshot, status, now, _FAILED, message)
     findings = verdict.slow | verdict.faulty
-    if findings and not budget.is_hardware_fault_recurring(status, None):
+    if findings and not escalation.has_exhausted_moves(status.occurrences):
         decision = _replace_pods(snapshot, findings, now)
         return replace(decision, status=replace(decision.status, preflight_time=now))
     if findings:
@@ -89,7 +89,7 @@ def _describe_fatal_result(snapshot: JobSnapshot, status: Status, verdict: Verdi
     faults = _describe_pods(snapshot, verdict.faulty)
     if len(verdict.faulty) == len(pods) and len({pod.node or pod.name for pod in pods.values()}) > 1:
         return f"all pods failed the preflight check: {faults}. Check the image, the GPU driver and spec.env"
-    if verdict.faulty and budget.is_hardware_fault_recurring(status, None):
+    if verdict.faulty and escalation.has_exhausted_moves(status.occurrences):
         return f"replacing pods has not helped, and the preflight check failed: {faults}. Repair or cordon the node"
     result = verdict.network_failure
     # The settings of a job that has run are right, so its own recovery can deal with an outage.
@@ -104,22 +104,10 @@ def _describe_fatal_result(snapshot: JobSnapshot, status: Status, verdict: Verdi
 def _replace_pods(snapshot: JobSnapshot, findings: Mapping[int, str], now: datetime) -> Plan:
     """Record one hardware fault that replaces all these pods and counts against each of their nodes."""
     members = group.member_pods(snapshot)
-    first, *others = (members[rank] for rank in findings)
-    status = snapshot.job.status
-    for node in sorted({pod.node for pod in others if pod.node is not None and pod.node != first.node}):
-        failure = NodeFailure(node, FailureClass.HARDWARE, now, Evidence.CONFIRMED)  # The check has measured it.
-        status = replace(status, node_failures=node_health.record_failure(status.node_failures, failure, now))
-    cause = MemberFailure(
-        index=first.index,
-        pod=first.name,
-        pod_uid=first.uid,
-        node=first.node,
-        failure_class=FailureClass.HARDWARE,
-        message=f"the preflight check failed: {_describe_pods(snapshot, findings)}",
-        node_at_fault=True,
-    )
-    snapshot = replace(snapshot, job=replace(snapshot.job, status=status))
-    return restart.restart_or_fail(snapshot, cause, tuple(pod.uid for pod in others), now)
+    pods = [members[rank] for rank in findings]
+    message = f"the preflight check failed: {_describe_pods(snapshot, findings)}"
+    cause = MemberFailure.from_pod(pods[0], FailureClass.HARDWARE, message)
+    return restart.restart_or_fail(snapshot, replace(cause, suspects=tuple(pod.uid for pod in pods)), (), now)
 
 
 def _describe_pods(snapshot: JobSnapshot, findings: Mapping[int, str]) -> str:

@@ -241,8 +241,21 @@ def _track_recovery(
         last = replace(last, method=last.method or RecoveryMode.RESTART.value)
         step = (last.step or 0) + 1 if program.is_managed(spec, status) else 0
         resumed_at = step_times.find_step(snapshot, step, now) or now
-        last = replace(last, recover_seconds=round(max(0.0, (resumed_at - last.failed_at).total_seconds()), 3))
+        last = replace(
+            last, recover_seconds=round(max(0.0, (resumed_at - _find_fault_start(status, last)).total_seconds()), 3)
+        )
     return last
+
+
+def _find_fault_start(status: Status, last: Recovery) -> datetime:
+    """Return when the fault first appeared, if earlier stages of the escalation have not led to a new step."""
+    incarnations = {each.incarnation for each in status.occurrences}
+    start = last.failed_at
+    for earlier in reversed(status.earlier_recoveries):
+        if earlier.recover_seconds is not None or earlier.incarnation not in incarnations:
+            break
+        start = min(start, earlier.failed_at)
+    return start
 
 
 def find_previous_step(snapshot: JobSnapshot) -> int:

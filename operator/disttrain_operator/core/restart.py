@@ -10,21 +10,21 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 
 from disttrain_contract.exits import ExitCode
-from disttrain_contract.failures import FailureClass
+from disttrain_contract.failures import NEVER_CHARGED, FailureClass
 from disttrain_contract.messages import RecoveryMode
 from disttrain_contract.names import pod_name
 from disttrain_operator.core import (
-    admission,
     budget,
+    escalation,
     failure,
     fallback,
+    faults,
+    findings,
     finish,
     graceful_stop,
     group,
     membership,
     memory,
-    node_health,
-    program,
     progress,
     relocation,
     startup,
@@ -34,19 +34,21 @@ from disttrain_operator.core import (
 )
 from disttrain_operator.core.actions import Event, Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
+from disttrain_operator.core.escalation import Conclusion, Experiment
 from disttrain_operator.core.failure import MemberFailure
-from disttrain_operator.core.members import list_current_reports, member_indices
+from disttrain_operator.core.members import list_current_reports
 from disttrain_operator.core.model import (
     MAX_CAUSE_LENGTH,
     MAX_EARLIER_FAILURES,
     Evidence,
-    Job,
     JobSnapshot,
     NodeFailure,
     Recovery,
     RuleAction,
     SnapshotUse,
+    Spec,
     Status,
+    Symptom,
 )
 from disttrain_operator.core.status import set_job_condition
 from disttrain_operator.core.warnings import clear_warnings
@@ -61,8 +63,6 @@ MAX_EARLIER_TRACEBACKS_LENGTH = 16_000
 """The limit on all earlier tracebacks together, because the whole status is written every few seconds."""
 MAX_FAILURE_AGE = timedelta(seconds=60)
 """The limit on a reported failure's age, unless the current goodput bucket has been open for longer."""
-_TIME_TOLERANCE = timedelta(milliseconds=10)
-"""Allows for the rounding of status timestamps to milliseconds."""
 
 
 def restart_or_fail(
@@ -83,7 +83,7 @@ def restart_or_fail(
     cause = _explain_early_exit(snapshot, status, cause) if method is None else cause
     if fallback.has_lost_position(status, cause, method):
         return _give_up_position(snapshot, status, cause, pods_to_replace, now)
-    if method is not None and not _is_repeated_error(snapshot.job, status, cause, now):
+    if method is not None and not _has_returned(snapshot, status, cause, now):
         why = _describe_failure(cause)
         if method is RecoveryMode.CHECKPOINT and cause.failure_class is FailureClass.CODE:
             why = f"an exact recovery is given up, because the program failed with disttrain's additions in {why}"
@@ -93,7 +93,8 @@ def restart_or_fail(
             return _give_up_position(snapshot, status, cause, pods_to_replace, now)
         return fall_back(snapshot, method, why, pods_to_replace, now)
     plan = _decide(snapshot, cause, pods_to_replace, now)
-    if method is not None and plan.status.snapshot_use is SnapshotUse.EXPECTED:
+    has_restarted = plan.status.incarnation > status.incarnation
+    if method is not None and has_restarted and plan.status.snapshot_use is SnapshotUse.EXPECTED:
         # The program is blamed only after it has also failed in new processes.
         plan = replace(plan, status=replace(plan.status, snapshot_use=SnapshotUse.RETRIED))
     return plan
@@ -144,16 +145,12 @@ def _explain_move(snapshot: JobSnapshot, cause: MemberFailure) -> MemberFailure:
     pod = next((pod for pod in group.find_leaving_members(snapshot) if pod.deleting), None)
     if pod is None or not (cause.is_secondary or cause.pod_uid == pod.uid) or cause.node_at_fault:
         return cause
-    return MemberFailure(
-        index=pod.index,
-        pod=pod.name,
-        pod_uid=pod.uid,
-        node=pod.node,
-        failure_class=FailureClass.NODE,
-        message=f"the worker was moved, because {relocation.describe_reason_to_leave(snapshot, pod)}",
-        step=cause.step,
-        is_step_exact=cause.is_step_exact,
-    )
+    message = f"the worker was moved, because {relocation.describe_reason_to_leave(snapshot, pod)}"
+    moved = MemberFailure.from_pod(pod, FailureClass.NODE, message)
+    request = snapshot.job.status.replacement
+    if request is not None and request.failure_class is FailureClass.STRAGGLER and pod.uid in request.pods:
+        moved = replace(moved, failure_class=FailureClass.STRAGGLER, rank=request.rank)
+    return replace(moved, step=cause.step, is_step_exact=cause.is_step_exact)
 
 
 def _explain_early_exit(snapshot: JobSnapshot, status: Status, cause: MemberFailure) -> MemberFailure:
@@ -172,12 +169,12 @@ def _explain_early_exit(snapshot: JobSnapshot, status: Status, cause: MemberFail
     return replace(cause, failure_class=FailureClass.CODE, message=message, has_peer_ended=True)
 
 
-def _is_repeated_error(job: Job, status: Status, cause: MemberFailure, now: datetime) -> bool:
-    """Return whether the error that started the recovery has recurred, so that the recovery has not caused it."""
-    last = status.last_recovery
-    if last is None or last.recover_seconds is not None or cause.is_secondary:
-        return False
-    return budget.is_same_error(last, _build_recovery(status, cause, now))
+def _has_returned(snapshot: JobSnapshot, status: Status, cause: MemberFailure, now: datetime) -> bool:
+    """Return whether the fault that started the recovery is still there, so that the recovery has not caused it."""
+    history = faults.list_history(status, cause.failure_class)
+    if cause.failure_class in faults.LINK_CLASSES and any(o.failure_class in faults.LINK_CLASSES for o in history):
+        return faults.choose_response(snapshot, status, cause, now)[1] is not Conclusion.RETRY
+    return not cause.is_secondary and faults.compute_signature(cause) in {each.signature for each in history}
 
 
 def fall_back(
@@ -204,67 +201,102 @@ def _describe_origin(cause: MemberFailure) -> str:
 def _describe_failure(cause: MemberFailure) -> str:
     """Return the failure's message with its origin, which is named only once."""
     names_origin = cause.rank is None and f"pod {cause.pod}" in cause.message
-    return cause.message if names_origin else f"{_describe_origin(cause)}: {cause.message}"
+    is_complete = names_origin or not cause.pod or cause.failure_class is FailureClass.STRAGGLER
+    return cause.message if is_complete else f"{_describe_origin(cause)}: {cause.message}"
 
 
 def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime) -> Plan:
     spec = snapshot.job.spec
-    status = progress.apply_reports(snapshot, now)
+    status = faults.close_ended_faults(snapshot, progress.apply_reports(snapshot, now), now, cause.step)
     action = failure.select_action(snapshot.job, cause)
     if action is RuleAction.RESTART_GROUP and volume_hang.may_have_caused(snapshot, cause.failure_class):
         action = RuleAction.IGNORE
-    previous = status.last_recovery
-    charged = action is RuleAction.RESTART_GROUP
-    recovery = _build_recovery(status, cause, now)
-    progressed = budget.has_progressed(spec, status, now, cause.step)
+    progressed = faults.has_progressed(snapshot, status, cause, now)
+    choice: Experiment | Conclusion | None
+    current, choice = faults.choose_response(snapshot, status, cause, now)
+    is_hardware = current.symptom is Symptom.HARDWARE
+    if (action is not RuleAction.RESTART_GROUP and not is_hardware) or cause.failure_class in NEVER_CHARGED:
+        choice = None
+    if choice is Conclusion.TOLERATE:
+        return findings.tolerate(status, cause, now)
+    # The escalation limits these restarts by itself, and a finding alone must not fail a job.
+    is_free = isinstance(choice, Experiment) and (is_hardware or cause.symptom is not None)
+    is_free = is_free and not spec.has_rule_for(cause.failure_class)
+    charged = action is RuleAction.RESTART_GROUP and not is_free
+    status = _record_failure(spec, status, cause, charged=charged, progressed=progressed, now=now)
+    message = cause.message if cause.failure_class is FailureClass.RUN_CHANGED else _describe_failure(cause)
+    if action is RuleAction.FAIL:
+        return finish.fail(snapshot, status, now, cause.failure_class, message)
+    if charged and (limit := _find_exceeded_limit(spec, status, cause, message)) is not None:
+        return finish.fail(snapshot, status, now, *limit)
+    if choice is Conclusion.FAIL:
+        message = f"{_describe_repetition(status, cause)}; last: {message}"
+        return finish.fail(snapshot, faults.blame_program(status, cause.failure_class), now, "NoProgress", message)
+
+    delay = timing.restart_delay(status.without_progress, charged=charged, progressed=progressed)
+    if choice is not None:
+        experiment = choice if isinstance(choice, Experiment) else escalation.RESTART
+        status = faults.start_experiment(snapshot, status, cause, current, experiment, now)
+        message += faults.describe_experiment(snapshot, experiment)
+        if is_free or (current.symptom is Symptom.EXCEPTION and experiment != escalation.RESTART):
+            delay = timedelta(0)  # Waiting helps only with an error that may pass.
+    status = _record_response(status, cause.failure_class)
+    if status.restart_after is not None and timing.is_backing_off(status, now):
+        delay = max(delay, status.restart_after - now)  # Losing a pod during a back-off must not shorten it.
+    status = replace(status, recoveries=status.recoveries + 1)
+    return _start_next_incarnation(snapshot, status, cause.failure_class, message, pods_to_replace, delay, now)
+
+
+def _record_failure(
+    spec: Spec, status: Status, cause: MemberFailure, *, charged: bool, progressed: bool, now: datetime
+) -> Status:
     usage = budget.charge(spec, status, charged=charged, progressed=progressed, now=now)
-    status = replace(
-        status,
+    recovery = _build_recovery(status, cause, now)
+    last = status.last_recovery
+    has_no_step = last is not None and not progressed and (cause.step or 0) <= (last.restored_step or 0)
+    if last is not None and has_no_step and last.recover_seconds is None and (last.step or 0) > (recovery.step or 0):
+        # This recovery has to repeat the steps that the last one has lost.
+        recovery = replace(recovery, step=last.step, step_is_lower_bound=last.step_is_lower_bound)
+        status = replace(status, last_recovery=replace(last, lost_steps=None))
+    return replace(
+        _record_node_failure(status, cause, now),
         last_recovery=recovery,
         earlier_recoveries=_archive_last_recovery(status),
         charges=usage.charges,
         charged_step=usage.committed_step,
         without_progress=usage.without_progress,
         attempts=status.attempts + charged,
-        node_failures=_record_node_failure(status, recovery, cause, action, now),
     )
-    message = cause.message if cause.failure_class is FailureClass.RUN_CHANGED else _describe_failure(cause)
 
-    if action is RuleAction.FAIL:
-        return finish.fail(snapshot, status, now, cause.failure_class, message)
-    if charged and len(usage.charges) > spec.max_failures:
-        limit = (
-            f"{format_count(len(usage.charges), 'failure')}, but spec.recovery.budget.failures is {spec.max_failures}"
-        )
-        return finish.fail(snapshot, status, now, "BudgetExhausted", f"{limit}; last: {message}")
+
+def _record_response(status: Status, failure_class: FailureClass) -> Status:
+    if status.last_recovery is None or not (history := faults.list_history(status, failure_class)):
+        return status
+    if history[-1].incarnation != status.incarnation and failure_class is not FailureClass.STRAGGLER:
+        return status
+    return replace(status, last_recovery=replace(status.last_recovery, response=history[-1].response))
+
+
+def _find_exceeded_limit(spec: Spec, status: Status, cause: MemberFailure, message: str) -> tuple[str, str] | None:
+    """Return the reason and the message with which the job fails because it has failed too often, or None."""
+    if len(status.charges) > spec.max_failures:
+        failures = format_count(len(status.charges), "failure")
+        limit = f"{failures}, but spec.recovery.budget.failures is {spec.max_failures}"
+        return "BudgetExhausted", f"{limit}; last: {message}"
     has_never_started = cause.is_before_trainer and not progress.has_run(status)
     if has_never_started and status.attempts >= startup.MAX_ATTEMPTS and not spec.has_rule_for(cause.failure_class):
-        message = f"the job has not started in {status.attempts} attempts; last: {cause.message}"
-        return finish.fail(snapshot, status, now, startup.START_FAILED, message)
-    is_stuck = charged and not progressed
-    suspect = _find_suspect_pod(snapshot, previous, cause) if is_stuck and previous is not None else None
-    has_failed_elsewhere = any(
-        earlier.pod != cause.pod and earlier.failure_class is cause.failure_class
-        for earlier in status.earlier_recoveries[1 - budget.SAME_ERROR_LIMIT :]
-    )
-    repetition = budget.describe_repeated_error(usage, previous, recovery) if charged else None
-    if repetition and (suspect is None or has_failed_elsewhere):
-        status = replace(
-            status, node_failures=tuple(f for f in status.node_failures if f.evidence is not Evidence.LEFT)
-        )
-        return finish.fail(snapshot, status, now, "NoProgress", f"{repetition}; last: {message}")
-    if cause.failure_class is FailureClass.HARDWARE:
-        pods_to_replace += _find_pods_to_move(snapshot, cause, progressed=progressed)
-    elif suspect is not None and previous is not None:
-        status = replace(status, node_failures=_record_repeated_failure(status, previous, recovery, now))
-        pods_to_replace += (suspect,)
-        message += f"; again without progress, so pod {cause.pod} is replaced"
+        return startup.START_FAILED, f"the job has not started in {status.attempts} attempts; last: {cause.message}"
+    return None
 
-    delay = timing.restart_delay(usage.without_progress, charged=charged, progressed=progressed)
-    if status.restart_after is not None and timing.is_backing_off(status, now):
-        delay = max(delay, status.restart_after - now)  # Losing a pod during a back-off must not shorten it.
-    status = replace(status, recoveries=status.recoveries + 1)
-    return _start_next_incarnation(snapshot, status, cause.failure_class, message, pods_to_replace, delay, now)
+
+def _describe_repetition(status: Status, cause: MemberFailure) -> str:
+    step = f" at step {cause.step}" if cause.step is not None else ""
+    error = "for lack of memory" if cause.failure_class is FailureClass.OOM else f"with the same error{step}"
+    obstacle = faults.find_obstacle(status, cause.failure_class)
+    return (
+        f"{status.without_progress} failures in a row without progress, the last two {error}, so the job is not "
+        f"restarted{f' (no other node could be tried: {obstacle})' if obstacle else ''}"
+    )
 
 
 def _start_next_incarnation(
@@ -286,13 +318,13 @@ def _start_next_incarnation(
     use = memory.choose_snapshot_use(snapshot, status, members, pods_to_replace)
     if failure_class is FailureClass.RECOVERY:  # Without one in memory, the ranks may have loaded a stored snapshot.
         use = SnapshotUse.RETRIED if use is SnapshotUse.EXPECTED else SnapshotUse.REJECTED
-    elif failure_class is FailureClass.NON_FINITE and _has_diverged_again(status):
-        use = SnapshotUse.REJECTED  # Its weights are finite, but they may have begun to diverge.
     if failure_class is FailureClass.HARDWARE:
         status = replace(status, preflight=None)
     reason = "GracefulRestart" if graceful_stop.is_restart_graceful(snapshot) else "Restarting"
     status = set_job_condition(snapshot, status, ConditionType.RUNNING, False, reason, message, now)
     status = clear_warnings(replace(status, restore_reason=None, restore_message=None), WarningType.RESTART)
+    if (request := status.replacement) is not None and set(request.pods) <= set(pods_to_replace):
+        status = replace(status, replacement=None)
     status = replace(
         status,
         incarnation=incarnation,
@@ -302,14 +334,6 @@ def _start_next_incarnation(
         restart_after=now + delay if delay else None,
     )
     return Plan(status=status, events=(Event(failure_class, message, warning=True),), requeue_at=now, reason=message)
-
-
-def _has_diverged_again(status: Status) -> bool:
-    """Return whether there is a checkpoint, and it has not passed an earlier NaN, which may be noticed later now."""
-    if status.checkpoint is None:
-        return False
-    earlier = [each for each in status.earlier_recoveries if each.failure_class is FailureClass.NON_FINITE]
-    return status.without_progress > 1 or (bool(earlier) and status.checkpoint.step <= (earlier[-1].step or 0))
 
 
 def _build_recovery(status: Status, cause: MemberFailure, now: datetime) -> Recovery:
@@ -326,11 +350,10 @@ def _build_recovery(status: Status, cause: MemberFailure, now: datetime) -> Reco
         failed_at=now - age,
         detect_seconds=round(age.total_seconds(), 3),
         rank=cause.rank,
-        pod=cause.pod,
+        pod=cause.pod or None,
         node=cause.node,
         exit_code=cause.exit_code,
         oom_kill=cause.is_oom_kill,
-        inconclusive=cause.is_inconclusive and cause.failure_class is FailureClass.CODE,
         step=cause.step if cause.step is not None else reported_step,
         step_is_lower_bound=not cause.is_step_exact and (cause.rank is None or reported_step is not None),
         traceback=keep_last_lines(cause.traceback, MAX_TRACEBACK_LENGTH) if cause.traceback else None,
@@ -355,68 +378,10 @@ def _archive_last_recovery(status: Status) -> tuple[Recovery, ...]:
     return tuple(reversed(newest_first))
 
 
-def _find_pods_to_move(snapshot: JobSnapshot, cause: MemberFailure, *, progressed: bool) -> tuple[str, ...]:
-    """Return the UIDs of the pods to replace after a hardware fault.
-
-    A new process or another GPU of the same node may be enough, so that is tried first if a move would cost more.
-    """
-    job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
-    pods = [pod for pod in snapshot.pods if pod.uid == cause.pod_uid]
-    is_only_copy = len(member_indices(job)) == 1 and not job.spec.has_storage
-    if progressed and is_only_copy and any(map(memory.has_snapshot, pods)):
-        return ()
-    if not progressed and admission.is_kept_on_one_node(job) and not snapshot.is_local:
-        pods = [pod for pod in snapshot.pods if not pod.foreign]  # The volume can follow only all of them.
-    return tuple(pod.uid for pod in pods)
-
-
-def _find_suspect_pod(snapshot: JobSnapshot, previous: Recovery, cause: MemberFailure) -> str | None:
-    """Return the UID of the pod if the same pod, not just one of the same name, has failed twice in a row.
-
-    A broken GPU looks like a bug, so the program is blamed only after it has also failed in another pod. The pod is not
-    replaced if it has the only copy of the training state or if the cause is external.
-    """
-    status = snapshot.job.status
-    is_managed = program.is_managed(snapshot.job.spec, status)
-    has_unsaved_steps = is_managed and status.progress is not None and status.checkpoint is None
-    has_only_copy = has_unsaved_steps and len(member_indices(snapshot.job)) == 1
-    if previous.pod != cause.pod or has_only_copy:
-        return None
-    if not cause.is_own or cause.has_peer_ended or cause.failure_class is FailureClass.OUTAGE:
-        return None
-    return next(
-        (p.uid for p in snapshot.pods if p.uid == cause.pod_uid and p.incarnation <= previous.incarnation), None
-    )
-
-
-def _record_node_failure(
-    status: Status, recovery: Recovery, cause: MemberFailure, action: RuleAction, now: datetime
-) -> tuple[NodeFailure, ...]:
-    """Add the failure to the node failures if the node may be at fault. An Ignore rule overrides a mere suspicion."""
-    is_suspect = cause.is_node_suspect and action is not RuleAction.IGNORE
-    if cause.node is None or not (cause.node_at_fault or is_suspect or cause.is_before_trainer):
-        return status.node_failures
-    failure_class = FailureClass.IMAGE if cause.is_before_trainer else cause.failure_class
-    evidence = Evidence.LEFT if cause.is_before_trainer else Evidence.SUSPECTED
-    evidence = Evidence.CONFIRMED if cause.node_at_fault else evidence
-    new = NodeFailure(cause.node, failure_class, _get_detection_time(recovery), evidence)
-    return node_health.record_failure(status.node_failures, new, now)
-
-
-def _record_repeated_failure(
-    status: Status, previous: Recovery, recovery: Recovery, now: datetime
-) -> tuple[NodeFailure, ...]:
-    """Record both failures of a suspect pod, because it takes two to move its replacement to another node."""
-    failures = status.node_failures
-    for entry in (previous, recovery):
-        at = _get_detection_time(entry)
-        if entry.node is not None and not any(abs(f.at - at) < _TIME_TOLERANCE for f in failures):
-            failures = node_health.record_failure(
-                failures, NodeFailure(entry.node, entry.failure_class, at, Evidence.LEFT), now
-            )
-    return failures
-
-
-def _get_detection_time(recovery: Recovery) -> datetime:
-    """Return the time from which a node failure decays. A hang that lasted an hour must still count in full."""
-    return recovery.failed_at + timedelta(seconds=recovery.detect_seconds or 0.0)
+def _record_node_failure(status: Status, cause: MemberFailure, now: datetime) -> Status:
+    """Record what needs no experiment: a lost node, and a pod that could not start and should try another node."""
+    if cause.node is not None and cause.is_before_trainer:
+        return faults.add_node_failure(status, NodeFailure(cause.node, FailureClass.IMAGE, now, Evidence.LEFT), now)
+    if cause.node is not None and cause.node_at_fault and cause.failure_class is FailureClass.NODE:
+        return faults.add_node_failure(status, NodeFailure(cause.node, FailureClass.NODE, now, Evidence.CONFIRMED), now)
+    return status

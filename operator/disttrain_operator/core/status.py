@@ -12,16 +12,18 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 
 from disttrain_contract.env import InstrumentationLevel
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Restore
 from disttrain_operator.core import (
     admission,
+    findings,
     first_step,
     group,
+    hangs,
     program,
     progress,
     relocation,
     restore_check,
-    script_health,
     standby,
     timing,
     versions,
@@ -773,9 +775,10 @@ def _update_restore_source(snapshot: JobSnapshot, status: Status, now: datetime)
 def _update_stuck(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
     """Report a group that makes no steps, with the stack of the most likely cause if an agent has found a stall."""
     kind = WarningType.STUCK
-    if (hang := script_health.find_stall(snapshot)) is not None:
+    if (hang := hangs.find_stall(snapshot)) is not None:
         stack = f"\n{keep_last_lines(hang.stall.traceback, MAX_STACK_LENGTH).rstrip()}" if hang.stall.traceback else ""
-        message = f"rank {hang.stall.rank} on {hang.pod.name}: {hang.message}{stack}"
+        why = findings.explain_inaction(snapshot, status, FailureClass.HANG)
+        message = f"rank {hang.stall.rank} on {hang.pod.name}: {hang.message}{why}{stack}"
         return set_warning(status, kind, "Hang" if hang.is_hung else "NoSteps", message, now)
     if (delay := first_step.describe_delay(snapshot, status, now)) is not None:
         return set_warning(status, kind, "NoFirstStep", delay, now)
@@ -797,18 +800,20 @@ def _update_straggler(snapshot: JobSnapshot, status: Status, now: datetime) -> S
             f"rank {straggler.rank}{location} takes {straggler.factor:g} times as long as the median rank to compute "
             "a step, and the other ranks wait for it"
         )
+        message += findings.explain_inaction(snapshot, status, FailureClass.STRAGGLER)
         return set_warning(status, kind, "SlowRank", message, now)
     return clear_warnings(status, kind)
 
 
 def _update_learning(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
-    """Report NaN weights in a script, and steps that do not change the parameters. The job keeps running."""
+    """Report NaN, differing replicas, and steps that do not change the parameters. The job keeps running."""
     kind = WarningType.LEARNING
     reported = progress.find_progress(snapshot)
-    if (found := script_health.find_non_finite(snapshot)) is not None:
-        pod, finding = found
-        message = f"rank {finding.rank} on {pod.name}: {finding.message}"
-        return set_warning(status, kind, NON_FINITE_WEIGHTS, message, now)
+    if (finding := findings.find_damage(snapshot)) is not None:
+        message = findings.describe_damage(snapshot, status, finding)
+        if finding.failure_class is FailureClass.NON_FINITE:
+            return set_warning(status, kind, NON_FINITE_WEIGHTS, message, now)
+        status = set_warning(status, WarningType.REPLICAS, "ReplicasDiffer", message, now)
     if reported is None:
         return status
     if has_non_finite_weights(status):

@@ -14,7 +14,7 @@ BACKOFF = tuple(timedelta(seconds=s) for s in (0, 1, 10, 100, 300))
 """The restart delay by the number of consecutive charged failures without progress.
 
 Most failures are transient, so the first two cost almost nothing. Later ones suggest an outage, and with the default
-budget of 5 a job survives one of nearly seven minutes. `budget.describe_repeated_error` detects a bug much earlier.
+budget of 5 a job survives one of nearly seven minutes. `escalation` detects a bug much earlier.
 """
 MAX_BACKOFF = BACKOFF[-1]
 UNCHARGED_RETRY = timedelta(seconds=5)

@@ -50,6 +50,7 @@ PACKED_FIELDS: Mapping[str, tuple[str, ...]] = {
         "chargedStep",
         "waiver",
         "withoutProgress",
+        "occurrences",
         "replacement",
     ),
     "status.recovery.last": (
@@ -60,7 +61,6 @@ PACKED_FIELDS: Mapping[str, tuple[str, ...]] = {
         "detectSeconds",
         "plainResume",
         "oomKill",
-        "inconclusive",
     ),
     "status.recovery.snapshot": ("everySteps", "everySeconds", "pauseSeconds", "transferSeconds", "bytes"),
     "status.goodput": ("current", "since", "lastStepTime", "timeline", *(f"{bucket}Seconds" for bucket in TimeBucket)),

@@ -19,6 +19,7 @@ from disttrain_operator.core.model import (
     GoodputLedger,
     ImageVersion,
     NodeFailure,
+    Occurrence,
     Recovery,
     Replacement,
     StandbyFailures,
@@ -138,6 +139,7 @@ _LAYOUTS: Layouts = {
         "without_progress": _IN_RECOVERY,
         "waiver": _IN_RECOVERY,
         "node_failures": _IN_RECOVERY,
+        "occurrences": _IN_RECOVERY,
         "replacement": _IN_RECOVERY,
         "tolerances": _IN_RECOVERY,
     },
@@ -174,6 +176,7 @@ _LAYOUTS: Layouts = {
     },
     NodeFailure: {"failure_class": Field("class")},
     Replacement: {"failure_class": Field("class"), "is_working": Field("working")},
+    Occurrence: {"failure_class": Field("class"), "is_ambiguous": Field("ambiguous")},
     Tolerance: {"failure_class": Field("class")},
     GoodputLedger: {"seconds": None, "timeline": None, "last_step_at": Field("lastStepTime")},
 }

@@ -2407,9 +2407,6 @@ spec:
                       oomKill:
                         type: boolean
                         description: Whether the kernel killed a process for lack of memory. Stored in status.controller.
-                      inconclusive:
-                        type: boolean
-                        description: Whether the cause says too little to tell if an error recurs. Stored in status.controller.
                       response:
                         maxLength: 64
                         type: string
@@ -2502,9 +2499,6 @@ spec:
                         oomKill:
                           type: boolean
                           description: Whether the kernel killed a process for lack of memory.
-                        inconclusive:
-                          type: boolean
-                          description: Whether the cause says too little to tell if an error recurs.
                         response:
                           maxLength: 64
                           type: string
@@ -2632,6 +2626,89 @@ spec:
                     type: integer
                     description: Number of consecutive counted failures without progress. It determines the restart backoff.
                       Stored in status.controller.
+                  occurrences:
+                    maxItems: 32
+                    type: array
+                    description: The history from which the operator chooses the next stage of the escalation. Stored in status.controller.
+                    items:
+                      description: One appearance of a fault that training has not got past yet.
+                      required:
+                      - incarnation
+                      - class
+                      - symptom
+                      - signature
+                      type: object
+                      properties:
+                        incarnation:
+                          description: The incarnation in which it appeared.
+                          type: integer
+                        class:
+                          description: Class of the failure.
+                          maxLength: 64
+                          type: string
+                        symptom:
+                          description: How the escalation treats it.
+                          maxLength: 64
+                          type: string
+                        signature:
+                          description: Equal for the same fault on any rank.
+                          maxLength: 64
+                          type: string
+                        step:
+                          type: integer
+                          description: The last completed step.
+                        suspects:
+                          maxItems: 512
+                          type: array
+                          description: Where it may have begun.
+                          items:
+                            description: A worker in which a fault may have begun.
+                            required: &id002
+                            - groupRank
+                            - uid
+                            type: object
+                            properties:
+                              groupRank:
+                                description: Position of the worker in the group.
+                                type: integer
+                              uid:
+                                description: UID of its pod.
+                                maxLength: 64
+                                type: string
+                              node:
+                                maxLength: 253
+                                type: string
+                                description: Node of its pod.
+                        ambiguous:
+                          type: boolean
+                          description: Whether only one of the suspects is the cause.
+                        mayBeMount:
+                          type: boolean
+                          description: Whether a dead mount could look like this.
+                        response:
+                          maxLength: 64
+                          type: string
+                          description: The stage of the escalation.
+                        targets:
+                          maxItems: 512
+                          type: array
+                          description: The workers that were replaced or moved.
+                          items:
+                            description: A worker in which a fault may have begun.
+                            required: *id002
+                            type: object
+                            properties:
+                              groupRank:
+                                description: Position of the worker in the group.
+                                type: integer
+                              uid:
+                                description: UID of its pod.
+                                maxLength: 64
+                                type: string
+                              node:
+                                maxLength: 253
+                                type: string
+                                description: Node of its pod.
                   replacement:
                     description: The replacement of pods that is in progress. Stored in status.controller.
                     required:

@@ -1,0 +1,219 @@
+"""Decides which results of the health checks go to the escalation: hangs, NaN, differing replicas and stragglers.
+
+None of them is an error, so the program could continue. It does so, with a warning, if a restart would lose much, if
+the job asks for warnings only, or if the escalation has attributed the finding to the program.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import datetime, timedelta
+
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import Assignment, Finding
+from disttrain_operator.core import faults, group, hangs, memory, program, progress, relocation
+from disttrain_operator.core.actions import Assign, Event, Plan
+from disttrain_operator.core.conditions import ConditionType, WarningType, find
+from disttrain_operator.core.escalation import Conclusion, Experiment
+from disttrain_operator.core.failure import MemberFailure
+from disttrain_operator.core.model import MAX_CAUSE_LENGTH, JobSnapshot, Pod, Status, Symptom, Tolerance
+from disttrain_operator.core.warnings import find_warning
+
+LONG_PAUSE = timedelta(minutes=30)
+"""A pause that has never been seen to end is allowed for this long, which is the default timeout of torch's groups."""
+SLOWER_FACTOR = 1.5
+"""After a move that has not helped, only a rank that is this much slower again is moved."""
+MAX_TOLERANCES = 32
+
+
+def find_failure(snapshot: JobSnapshot, now: datetime) -> MemberFailure | None:
+    """Return damaged state or a hang, if the job acts on it."""
+    return _find_damage(snapshot) or _find_hang(snapshot, now)
+
+
+def tolerate(status: Status, cause: MemberFailure, now: datetime, factor: float | None = None) -> Plan:
+    """Let the program continue with a finding that the escalation has not healed."""
+    kind = cause.failure_class
+    why = faults.describe_attempts(status, kind)
+    if kind is FailureClass.STRAGGLER:
+        why = "a move has not helped, so the slowness follows the rank's work or data, and no node is blamed"
+    new = Tolerance(failure_class=kind, message=why[:MAX_CAUSE_LENGTH], location=cause.pause_location, factor=factor)
+    kept = (each for each in status.tolerances if (each.failure_class, each.location) != (kind, new.location))
+    status = replace(faults.blame_program(status, kind), tolerances=(*kept, new)[-MAX_TOLERANCES:])
+    if cause.symptom is not Symptom.PAUSE:  # The escalation continues if the pause does not end.
+        status = faults.drop_history(status, kind)
+    message = f"{cause.message}; {why}. The program continues"
+    return Plan(status=status, events=(Event("Tolerated", message, warning=True),), requeue_at=now, reason=message)
+
+
+def explain_inaction(snapshot: JobSnapshot, status: Status, failure_class: FailureClass) -> str:
+    """Return why the job only warns of a finding, as a clause that begins with "; ", or an empty string."""
+    location, why = None, None
+    if failure_class is FailureClass.HANG:
+        location = hang.pause_location if (hang := hangs.find_hang(snapshot)) is not None else None
+        if hang is not None and not _can_restart(snapshot, hang):
+            why = "there is no snapshot to return to, so the ranks are not restarted unless spec.recovery.rules says so"
+    elif failure_class is FailureClass.STRAGGLER and (obstacle := _describe_move_obstacle(snapshot)):
+        why = f"the worker is not moved, because {obstacle}"
+    if (tolerance := status.find_tolerance(failure_class, location)) is not None:
+        why = tolerance.message
+    return f"; {why}" if why else ""
+
+
+# Damaged state
+
+
+def find_damage(snapshot: JobSnapshot) -> Finding | None:
+    """Return the earliest finding of this incarnation, preferring one for which the ranks wait, and then NaN."""
+    incarnation = snapshot.job.status.incarnation
+    reports = (pod.report for pod in group.member_pods(snapshot).values())
+    return min(
+        (r.finding for r in reports if r is not None and r.incarnation == incarnation and r.finding is not None),
+        key=lambda f: (not f.is_waiting, f.failure_class is not FailureClass.NON_FINITE, f.step),
+        default=None,
+    )
+
+
+def describe_damage(snapshot: JobSnapshot, status: Status, finding: Finding) -> str:
+    """Return the message of the warning about a finding."""
+    pods = [] if finding.is_ambiguous else _list_pods(snapshot, finding)
+    origin = f"rank {finding.ranks[0]} on {pods[0].describe()}: " if pods else ""
+    return f"{origin}{finding.message}{explain_inaction(snapshot, status, finding.failure_class)}"
+
+
+def release_ranks(snapshot: JobSnapshot) -> Iterator[Assign]:
+    """Let the ranks continue if they wait for the decision on a finding that the job does not act on."""
+    if (finding := find_damage(snapshot)) is None or not finding.is_waiting or _find_damage(snapshot) is not None:
+        return
+    job = snapshot.job
+    tolerated = tuple(dict.fromkeys((*group.list_tolerated(job), finding.failure_class)))
+    notice = Assignment(job_uid=job.uid, incarnation=job.status.incarnation, tolerated=tolerated)
+    for group_rank, pod in group.member_pods(snapshot).items():
+        if group.is_active(pod, notice.incarnation):
+            yield Assign(pod.uid, replace(notice, group_rank=group_rank))
+
+
+def _find_damage(snapshot: JobSnapshot) -> MemberFailure | None:
+    finding = find_damage(snapshot)
+    if finding is None or finding.failure_class in group.list_tolerated(snapshot.job):
+        return None
+    has_rule = snapshot.job.spec.has_rule_for(finding.failure_class)
+    # A script that lets all replicas differ is healthy, and a restart that loses state would change its result.
+    may_be_intended = finding.failure_class is FailureClass.DIVERGENCE and not finding.ranks
+    if not has_rule and (not finding.is_waiting or (may_be_intended and _would_lose_state(snapshot))):
+        return None
+    members = list(group.member_pods(snapshot).values())
+    pods = _list_pods(snapshot, finding)
+    is_located = bool(pods) and not finding.is_ambiguous
+    if not pods and not may_be_intended and len({pod.node for pod in members}) == 1 and members[0].node:
+        pods = members  # Whichever rank is the cause, it is on this node.
+    cause = MemberFailure.from_pod((pods or members)[0], finding.failure_class, finding.message)
+    speed = snapshot.steps_per_second
+    return replace(
+        cause if is_located else replace(cause, pod="", node=None),
+        rank=finding.ranks[0] if is_located else None,
+        step=finding.step,
+        is_step_exact=finding.is_waiting,
+        # Every step since the last intact one may have been damaged.
+        seconds_ago=max(0, finding.step - finding.verified_step) / speed if speed and finding.verified_step else 0.0,
+        symptom=None if has_rule else Symptom.WRONG_STATE,
+        suspects=tuple(pod.uid for pod in pods),
+        is_ambiguous=finding.is_ambiguous and len(pods) > 1,
+    )
+
+
+def _list_pods(snapshot: JobSnapshot, finding: Finding) -> list[Pod]:
+    pods = (group.find_pod_of_rank(snapshot, rank) for rank in finding.ranks)
+    return list({pod.uid: pod for pod in pods if pod is not None}.values())
+
+
+def _would_lose_state(snapshot: JobSnapshot) -> bool:
+    recoverable = find(snapshot.job.status.conditions, ConditionType.RECOVERABLE)
+    return recoverable is not None and recoverable.status == "False"
+
+
+# Hangs
+
+
+def _find_hang(snapshot: JobSnapshot, now: datetime) -> MemberFailure | None:
+    spec = snapshot.job.spec
+    hang = hangs.find_hang(snapshot)
+    if hang is None or spec.only_warns_of(FailureClass.HANG) or not _can_restart(snapshot, hang):
+        return None
+    if hang.pause_location is None or _is_timeout_enforced(snapshot):
+        return hang
+    if snapshot.job.status.find_tolerance(FailureClass.HANG, hang.pause_location) is None:
+        return replace(hang, symptom=Symptom.PAUSE)
+    deadline = compute_pause_deadline(snapshot.job.status)
+    return replace(hang, symptom=Symptom.LONG_PAUSE) if deadline is not None and deadline <= now else None
+
+
+def compute_pause_deadline(status: Status) -> datetime | None:
+    """Return when the escalation continues unless the allowed pause has ended, or None if it has ended before."""
+    stuck = find_warning(status, WarningType.STUCK)
+    is_open = any(each.symptom is Symptom.PAUSE for each in status.occurrences)
+    return stuck.since + LONG_PAUSE if stuck is not None and is_open else None
+
+
+def _is_timeout_enforced(snapshot: JobSnapshot) -> bool:
+    return snapshot.job.spec.recovers_from_hangs or snapshot.job.spec.has_rule_for(FailureClass.HANG)
+
+
+def _can_restart(snapshot: JobSnapshot, hang: MemberFailure) -> bool:
+    """Return whether the user has asked for a restart, or it would lose only the steps since a snapshot."""
+    job = snapshot.job
+    if job.spec.runs_task or _is_timeout_enforced(snapshot):
+        return True
+    if not job.status.finished and any(map(memory.has_snapshot, group.member_pods(snapshot).values())):
+        return True
+    is_restarting = not program.has_resumed(job.spec, job.status) and progress.find_progress(snapshot) is None
+    return is_restarting and hang.pause_location is None
+
+
+# Stragglers
+
+
+def respond_to_straggler(snapshot: JobSnapshot, now: datetime) -> Plan | MemberFailure | None:
+    """Request, cancel or judge the move of a straggler. Return a failure if a rule fails the job instead."""
+    job, kind = snapshot.job, FailureClass.STRAGGLER
+    reported = progress.find_progress(snapshot)
+    if reported is None or job.status.finished:
+        return None
+    straggler = reported.straggler
+    if (request := job.status.replacement) is not None:
+        staying = {pod.uid for pod in group.member_pods(snapshot).values() if not pod.deleting}
+        has_begun = not staying.issuperset(request.pods)
+        if request.failure_class is not kind or has_begun or not (reported.is_balanced or job.spec.only_warns_of(kind)):
+            return None
+        return Plan(status=faults.cancel_experiment(job.status, kind), requeue_at=now, reason="the move is called off")
+    if straggler is None or not straggler.is_lasting or job.spec.only_warns_of(kind):
+        return None
+    tolerance = job.status.find_tolerance(kind)
+    pod = group.find_pod_of_rank(snapshot, straggler.rank)
+    if pod is None or (tolerance is not None and straggler.factor <= SLOWER_FACTOR * (tolerance.factor or 0.0)):
+        return None
+    message = f"rank {straggler.rank} on {pod.describe()} is {straggler.factor:g} times as slow as the others"
+    cause = MemberFailure.from_pod(pod, kind, message)
+    cause = replace(cause, rank=straggler.rank, step=reported.step, symptom=Symptom.SLOWNESS)
+    if job.spec.fails_on(kind):
+        return cause
+    status = progress.apply_reports(snapshot, now)
+    current, response = faults.choose_response(snapshot, status, cause, now)
+    if response is Conclusion.TOLERATE:
+        return tolerate(status, cause, now, straggler.factor)
+    if not isinstance(response, Experiment) or _describe_move_obstacle(snapshot):
+        return None
+    status = faults.start_experiment(snapshot, status, cause, current, response, now)
+    return Plan(status=status, requeue_at=now, reason=message + faults.describe_experiment(snapshot, response))
+
+
+def _describe_move_obstacle(snapshot: JobSnapshot) -> str | None:
+    job = snapshot.job
+    if not program.is_managed(job.spec, job.status):
+        return "the program would go back to its own checkpoint, or start over"
+    if _would_lose_state(snapshot):
+        return f"that could change the result; see the condition {ConditionType.RECOVERABLE}"
+    if not job.spec.avoid_unhealthy_nodes:
+        return "spec.recovery.avoidUnhealthyNodes is false"
+    return relocation.describe_obstacle(snapshot)
