@@ -142,6 +142,7 @@ nav:
       - reference/failures.md
       - reference/kai.md
       - reference/recovery-limits.md
+      - reference/step-times.md
       - reference/set-up.md
       - reference/repeated-files.md
       - reference/library-objects.md

@@ -21,6 +21,7 @@ from disttrain_contract.decode import build, parse_object
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.preflight import MAX_ROUNDS, PreflightReport, PreflightRequest
 from disttrain_contract.stall import Stall
+from disttrain_contract.step_times import MAX_SHOWN_RANKS, RankTimes, StepTimes, Straggler
 
 VERSION = 2
 MAX_MESSAGE_BYTES = 64 * 1024
@@ -89,17 +90,6 @@ A few such steps are normal: learning rate warm-up starts at 0, and finding a lo
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Straggler:
-    """A rank that slows the group down."""
-
-    rank: int
-    factor: float
-    """The rank's compute time per step divided by that of the median rank, at the time of detection."""
-    is_lasting: bool = False
-    """Whether it has lasted for so long that a move costs less than further waiting."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class EarlyTermination:
     """The reason why training finished successfully before its last step."""
 
@@ -146,6 +136,7 @@ class Progress:
     """Measured by the agent between two reports, unless the rank has measured it."""
     samples_per_second: float | None = None
     metrics: Mapping[str, float] = field(default_factory=dict)
+    step_times: tuple[StepTimes, ...] = ()
     straggler: Straggler | None = None
     is_balanced: bool = False
     """Whether these processes have been compared for long enough to say that none of them is a straggler."""
@@ -526,6 +517,8 @@ class Report:
     """Whether the agent's memory holds a part of a snapshot. Only the next ranks can tell whether that is complete."""
     non_finite: NonFinite | None = None
     finding: Finding | None = None
+    rank_times: tuple[RankTimes, ...] = ()
+    """Set only for a script that is only observed."""
     launch: LaunchState | None = None
     """None for a task, and for a command without instrumentation."""
     fork_server_error: str | None = None
@@ -617,6 +610,7 @@ class RankEvent(StrEnum):
     RECOVERY = "recovery"
     INSTRUMENTATION = "instrumentation"
     NON_FINITE = "nonFinite"
+    TIMES = "times"
     FAILURE = "failure"
     """The rank cannot continue and is about to exit."""
 
@@ -631,6 +625,7 @@ RankBody = (
     | RecoveryReport
     | Instrumentation
     | NonFinite
+    | RankTimes
     | Failure
 )
 
@@ -644,6 +639,7 @@ BODY_TYPES: dict[RankEvent, type[RankBody]] = {
     RankEvent.RECOVERY: RecoveryReport,
     RankEvent.INSTRUMENTATION: Instrumentation,
     RankEvent.NON_FINITE: NonFinite,
+    RankEvent.TIMES: RankTimes,
     RankEvent.FAILURE: Failure,
 }
 
@@ -704,6 +700,7 @@ def truncate_report(report: Report) -> Report:
     if progress is not None:
         metrics = list(progress.metrics.items())[:MAX_METRICS]
         progress = replace(progress, metrics={name[:MAX_METRIC_NAME]: value for name, value in metrics})
+        progress = replace(progress, step_times=progress.step_times[: MAX_SHOWN_RANKS + 1])
         if (best := progress.best) is not None:
             progress = replace(progress, best=replace(best, metric=best.metric[:MAX_METRIC_NAME]))
         if (end := progress.ended) is not None:
@@ -806,6 +803,8 @@ def encode_within(report: Report, limit: int) -> str:
 
 def _shrink_report(report: Report) -> Iterator[Report]:
     """Yield the report, followed by progressively smaller versions of it."""
+    yield report
+    report = replace(report, rank_times=(), progress=report.progress and replace(report.progress, step_times=()))
     yield report
     if (attached := report.instrumentation) is not None and attached.not_recoverable:
         # The operator keeps what it has heard before, whereas a part of the list would replace that.

@@ -86,6 +86,15 @@ class TrainingEnd(ApiModel):
     message: Text = Field(description="A human-readable explanation.")
 
 
+class StepTimesStatus(ApiModel):
+    """The parts of a typical recent step on one rank."""
+
+    rank: int | None = Field(None, description="The rank. It is absent for the median of all ranks.")
+    data_seconds: float = Field(description="Time spent waiting for a data loader.")
+    compute_seconds: float = Field(description="Time spent in the model, the optimizer and the rest of the program.")
+    wait_seconds: float = Field(description="Time spent communicating, waiting for other ranks and taking snapshots.")
+
+
 class ProgressStatus(ApiModel):
     """Training progress as reported by rank 0, updated every few seconds."""
 
@@ -102,6 +111,11 @@ class ProgressStatus(ApiModel):
     loss: float | None = Field(None, description="Training loss.")
     steps_per_second: float | None = Field(None, description="Recent training speed.")
     samples_per_second: float | None = Field(None, description="Throughput of all ranks combined.")
+    step_times: list[StepTimesStatus] | None = Field(
+        None,
+        max_length=16,
+        description="The times of each rank. With over eight ranks, the median and the eight slowest.",
+    )
     eta_seconds: int | None = Field(None, description="Estimated time until the last step, at the current speed.")
     metrics: dict[str, float] | None = Field(
         None, max_length=64, description="Results of the latest evaluation, and metrics that the strategy reports."
@@ -463,7 +477,9 @@ class Goodput(ApiModel):
         None, description="Time spent on new steps. For a program that reports no steps, all time while it runs."
     )
     checkpoint_stall_seconds: float | None = Field(None, description="Time for which checkpoints blocked training.")
-    stalled_seconds: float | None = Field(None, description="Time in which a script was stalled.")
+    stalled_seconds: float | None = Field(
+        None, description="Time in which the ranks were stalled or waited for a straggler."
+    )
     detecting_seconds: float | None = Field(
         None,
         description="Time from the last step before a failure, or from the end, until the operator responded.",

@@ -59,6 +59,7 @@ def describe(
     _print_conditions(console, job, now, printed)
     workers = _if_allowed(lambda: client.workers(job)) or ()
     _print_workers(console, job, workers, now)
+    _print_step_times(console, job)
     _print_usage(console, workers, client.measure_usage(job, workers))
     events = _if_allowed(lambda: client.list_events(job))
     _print_events(console, events, now, printed)
@@ -445,6 +446,18 @@ def _print_workers(console: Console, job: Job, workers: Sequence[Worker] | None,
             created_for,
             formatting.format_age(worker.created, now),
         )
+    _print_table(console, grid)
+
+
+def _print_step_times(console: Console, job: Job) -> None:
+    if job.status.progress is None or not (rows := job.status.progress.step_times):
+        return
+    _print_title(console, "Time per step" + (" (slowest ranks)" if rows[0].rank is None else ""))
+    grid = _make_table("RANK", "DATA", "COMPUTING", "WAITING FOR PEERS")
+    for row in rows:
+        parts = row.data_seconds, row.compute_seconds, row.wait_seconds
+        cells = (f"{seconds * 1000:,.1f} ms ({seconds / (sum(parts) or 1):.0%})" for seconds in parts)
+        grid.add_row("median of all" if row.rank is None else str(row.rank), *cells)
     _print_table(console, grid)
 
 

@@ -275,7 +275,7 @@ _ANY_PROGRESS = Progress(step=0)
 def _strip_volatile_fields(report: Report) -> Report:
     """Return the report without the progress values and the times, whose changes are not urgent."""
     failure = replace(report.failure, seconds_ago=0.0) if report.failure is not None else None
-    report = replace(report, activity=None, transfer_seconds=report.transfer_seconds // 60)
+    report = replace(report, activity=None, rank_times=(), transfer_seconds=report.transfer_seconds // 60)
     return replace(report, progress=_ANY_PROGRESS if report.progress is not None else None, failure=failure)
 
 

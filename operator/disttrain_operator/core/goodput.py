@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
 
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Checkpoint
 from disttrain_operator.core import failure, hangs, program, progress, step_times, timing
 from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
@@ -42,8 +43,20 @@ def update_ledger(snapshot: JobSnapshot, status: Status, now: datetime) -> Goodp
     ledger = switch_bucket(record_checkpoint_stall(ledger, job.status.checkpoint, status.checkpoint, now), bucket, now)
     before = job.status.progress
     if bucket is not None and status.progress is not None and (before is None or before.step != status.progress.step):
+        ledger = _record_straggler(ledger, status, status.progress.step - before.step if before else 0, now)
         ledger = replace(ledger, last_step_at=step_times.find_last_step(snapshot, now) or now)
     return ledger
+
+
+def _record_straggler(ledger: GoodputLedger, status: Status, steps: int, now: datetime) -> GoodputLedger:
+    """Count the time that a straggler has added to new steps as `STALLED`, unless the program causes it."""
+    straggler = status.progress.straggler if status.progress is not None else None
+    if straggler is None or ledger.current is not TimeBucket.PRODUCTIVE or ledger.since is None:
+        return ledger
+    lost = min(steps * straggler.lost_seconds, (now - ledger.since).total_seconds())
+    if not lost > 0 or any(tolerance.failure_class is FailureClass.STRAGGLER for tolerance in status.tolerances):
+        return ledger
+    return replace(ledger, since=ledger.since + timedelta(seconds=lost)).add(TimeBucket.STALLED, lost)
 
 
 def _catch_up(snapshot: JobSnapshot, status: Status, ledger: GoodputLedger, now: datetime) -> GoodputLedger:

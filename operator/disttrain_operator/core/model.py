@@ -506,7 +506,7 @@ class TimeBucket(StrEnum):
     CHECKPOINT_STALL = "checkpointStall"
     """Training is blocked by a checkpoint: by the copy to memory or, at the end, by the disk."""
     STALLED = "stalled"
-    """A script runs but makes no steps, and the job does not treat that as a failure."""
+    """The ranks wait for a straggler, or make no steps while the job does not treat that as a failure."""
     DETECTING = "detecting"
     """From the last step before a failure, or from the job's end, until the operator responds."""
     RECOVERING = "recovering"

@@ -24,6 +24,7 @@ from disttrain_operator.core import budget, group, program, step_times
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.members import list_current_reports, member_indices
 from disttrain_operator.core.model import JobSnapshot, Recovery, Spec, Status, TimeBucket, WorkerCounts
+from disttrain_operator.core.stragglers import add_observed_times
 
 _STORAGE_SOURCES = ("volume", "remote")
 UNKNOWN_SOURCE = "unknown"
@@ -37,7 +38,7 @@ def apply_reports(snapshot: JobSnapshot, now: datetime) -> Status:
     reports = list_current_reports(snapshot)
     restores = tuple(r.restore for r in reports if r.restore is not None and r.restore.source != UNKNOWN_SOURCE)
     restore = restores[0] if restores else None
-    reported = next((report.progress for report in reports if report.progress is not None), None)
+    reported = add_observed_times(snapshot, find_progress(snapshot))
     start = find_restore(snapshot)
     finished = _list_finished_members(snapshot)
     status = replace(
@@ -133,7 +134,7 @@ def _merge_progress(old: Progress | None, new: Progress | None) -> Progress | No
         return new
     merged = new.metrics if new.evaluated or EVAL_LOSS in new.metrics else {**old.metrics, **new.metrics}
     metrics = dict(list(merged.items())[:MAX_METRICS]) if len(merged) > len(new.metrics) else new.metrics
-    return replace(new, metrics=metrics, best=new.best or old.best)
+    return replace(new, metrics=metrics, best=new.best or old.best, step_times=new.step_times or old.step_times)
 
 
 def _find_newest_snapshot(status: Status, restore: Restore | None, reported: Progress | None) -> SnapshotReport | None:

@@ -44,6 +44,7 @@ from disttrain_operator.core.conditions import (
 from disttrain_operator.core.members import find_remote_copy, list_current_reports, member_indices
 from disttrain_operator.core.model import ImageVersion, JobSnapshot, Pod, PreflightState, Status
 from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage
+from disttrain_operator.core.stragglers import describe_straggler
 from disttrain_operator.core.warnings import clear_warnings, find_warning, set_warning
 from disttrain_operator.core.wording import format_count, keep_last_lines
 
@@ -144,7 +145,9 @@ def update_summary(snapshot: JobSnapshot, status: Status, now: datetime) -> Stat
 def _clear_ended_warnings(status: Status) -> Status:
     """Remove the warnings about ranks and pods that are gone. Those that can have changed the result stay."""
     if not is_true(status.conditions, ConditionType.RUNNING):
-        status = clear_warnings(status, WarningType.STUCK, WarningType.STRAGGLER)
+        status = clear_warnings(status, WarningType.STUCK)
+        if not is_true(status.conditions, ConditionType.SUCCEEDED):  # It explains why the job took so long.
+            status = clear_warnings(status, WarningType.STRAGGLER)
     if status.completion_time is not None or is_true(status.conditions, ConditionType.SUSPENDED):
         status = clear_warnings(status, WarningType.VOLUME)
     if status.completion_time is None:
@@ -788,18 +791,12 @@ def _update_stuck(snapshot: JobSnapshot, status: Status, now: datetime) -> Statu
 
 
 def _update_straggler(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
-    """Report the straggler that rank zero has confirmed."""
+    """Report the straggler of the current incarnation."""
     kind = WarningType.STRAGGLER
-    reported = progress.find_progress(snapshot)
-    if reported is None:
+    if status.progress is None or progress.find_progress(snapshot) is None:
         return status
-    if (straggler := reported.straggler) is not None:
-        pod = group.find_pod_of_rank(snapshot, straggler.rank)
-        location = f" on {pod.name} (node {pod.node or '?'})" if pod is not None else ""
-        message = (
-            f"rank {straggler.rank}{location} takes {straggler.factor:g} times as long as the median rank to compute "
-            "a step, and the other ranks wait for it"
-        )
+    if (straggler := status.progress.straggler) is not None:
+        message = describe_straggler(snapshot, straggler)
         message += findings.explain_inaction(snapshot, status, FailureClass.STRAGGLER)
         return set_warning(status, kind, "SlowRank", message, now)
     return clear_warnings(status, kind)

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
 from disttrain_operator.core import waiting
-from disttrain_operator.core.model import GangStatus, Status
+from disttrain_operator.core.model import GangStatus, Status, TimeBucket
 from disttrain_operator.manifests.status import to_wire
 
 PROGRESS_INTERVAL = timedelta(seconds=5)
@@ -58,6 +58,7 @@ def _strip_volatile_fields(status: Status) -> Status:
     Fields that an older CRD prunes are cleared too. Otherwise every reconcile would immediately write them again.
     """
     without_messages = tuple(replace(c, message="") for c in status.conditions)
+    seconds = {**status.goodput.seconds, TimeBucket.STALLED: 0.0}  # A straggler adds to it in every step.
     stripped = replace(
         status, progress=None, checkpoint=None, inherited_step=None, lost_steps=None, resized_at_step=None
     )
@@ -72,7 +73,7 @@ def _strip_volatile_fields(status: Status) -> Status:
         first_run=None,
         finished=(),
         gang=GangStatus(),
-        goodput=replace(status.goodput, last_step_at=None),
+        goodput=replace(status.goodput, last_step_at=None, since=None, seconds=seconds),
         conditions=without_messages,
         warnings=tuple(replace(warning, message="") for warning in status.warnings),
         remote_copy=None,

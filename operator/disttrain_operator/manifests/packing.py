@@ -33,7 +33,7 @@ PACKED_FIELDS: Mapping[str, tuple[str, ...]] = {
         "lacksReference",
     ),
     "status.workers": ("desired", "active", "succeeded", "failed"),
-    "status.progress": ("epoch", "samplesPerSecond"),
+    "status.progress": ("epoch", "samplesPerSecond", "stepTimes"),
     "status.source": ("digest",),
     "status.instrumentation": ("canResize",),
     "status.checkpoint": ("resizedAtStep",),

@@ -37,6 +37,7 @@ def test_page_shows_failures_live_and_after_the_end(tmp_path: Path) -> None:
     with serve_dashboard(tmp_path, "job", env=env) as url, open_page(url) as page:
         check_finished_page(page, "Signal on rank 1")
         expect(page.locator("tr", has_text="job-1")).to_contain_text("Completed")
+        expect(page.locator(".card", has_text="Time per step").locator("tbody tr")).to_have_count(2)
 
         chart = page.locator(".main .u-over")
         chart.drag_to(chart, source_position={"x": 400, "y": 50}, target_position={"x": 600, "y": 50})

@@ -78,3 +78,12 @@ def test_only_real_warnings_are_shown(api: FakeApi, cli: Cli) -> None:
     assert "Events" not in cli("describe", "mnist").out
     api.put("events", event(pod("mnist", 0), "FailedMount", 'volume "a" : secret "hf" not found', kind="Warning"))
     assert 'secret "hf" not found' in " ".join(cli("describe", "mnist").out.split())
+
+
+def test_describe_shows_step_times(api: FakeApi, cli: Cli) -> None:
+    api.put(JOBS, job())
+    median = {"dataSeconds": 0, "computeSeconds": 0.25, "waitSeconds": 0.75}
+    slowest = {"rank": 0, "dataSeconds": 0.75, "computeSeconds": 0.25, "waitSeconds": 0}
+    api.status("mnist", state="Running", progress={"step": 20, "stepTimes": [median, slowest]})
+    out = " ".join(cli("describe", "mnist").out.split())
+    assert "median of all 0.0 ms (0%) 250.0 ms (25%) 750.0 ms (75%) 0 750.0 ms (75%)" in out

@@ -654,7 +654,9 @@ class App:
             if (failure := classify_exit(rank_exit)) is not None:
                 self._handle(sm.RankFailed(spec.local_rank, self._add_ended_rank(failure)))
         # The first step of a group is urgent, because it marks the end of a recovery.
-        self._notify_operator(urgent=reports.progress is None or event not in (RankEvent.PROGRESS, RankEvent.METRICS))
+        self._notify_operator(
+            urgent=reports.progress is None or event not in (RankEvent.PROGRESS, RankEvent.METRICS, RankEvent.TIMES)
+        )
         self._record_history(spec, body)
 
     def _complete_message(self, body: RankBody) -> RankBody:

@@ -27,6 +27,7 @@ from disttrain_contract.messages import (
     merge_not_recoverable,
 )
 from disttrain_contract.stall import Stall
+from disttrain_contract.step_times import RankTimes
 from disttrain_runtime.agent.state_machine import AgentSnapshot, StopReason
 
 SPEED_SECONDS = 5.0
@@ -50,6 +51,8 @@ class RankReports:
     instrumentation: dict[int, Instrumentation] = field(default_factory=dict)
     """By local rank. An entry outlives its rank, so that the final report still has it."""
     non_finite: dict[int, NonFinite] = field(default_factory=dict)
+    """By local rank."""
+    times: dict[int, RankTimes] = field(default_factory=dict)
     """By local rank."""
     failures: dict[int, Failure] = field(default_factory=dict)
     """The first failure that each local rank has reported."""
@@ -81,6 +84,8 @@ class RankReports:
             case NonFinite():
                 findings = {**self.non_finite, local_rank: body}
                 return replace(self, non_finite={r: found for r, found in findings.items() if not found.resolved})
+            case RankTimes():
+                return replace(self, times={**self.times, local_rank: body})
             case LoggedMetrics():
                 return self
             case Failure():
@@ -191,6 +196,7 @@ def build_report(
         state=state,
         processes=processes,
         progress=rank_reports.progress,
+        rank_times=tuple(rank_reports.times.values()),
         checkpoint=rank_reports.checkpoint,
         checkpoint_problem=rank_reports.checkpoint_problem,
         remote_copy=rank_reports.remote_copy,

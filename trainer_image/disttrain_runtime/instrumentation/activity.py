@@ -33,7 +33,9 @@ WINDOW, MIN_CHANGES = 20, 3
 A loop that polls and sleeps is caught outside its sleep now and then, which makes two changes.
 """
 
-_COLLECTIVE_FILES = re.compile(r"/torch/(distributed/|autograd/|cuda/|nn/parallel/distributed\.py)|/distributed/link")
+_COLLECTIVE_FILES = re.compile(
+    r"/torch/(distributed/|autograd/|cuda/|nn/parallel/distributed\.py)|/distributed/link|/torch_compat/waits"
+)
 _WAITING_CALLS = re.compile(r"\.(wait|synchronize|item|tolist|cpu)\(")
 """Calls without a Python frame of their own that wait for a collective, or for a GPU that is running one."""
 

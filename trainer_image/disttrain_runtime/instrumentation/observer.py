@@ -27,6 +27,7 @@ from disttrain_contract import env
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import PROGRESS_SECONDS, NonFinite, Progress
 from disttrain_contract.stall import Phase
+from disttrain_contract.step_times import MIN_STEPS
 from disttrain_runtime.errors import FAILED
 from disttrain_runtime.instrumentation import activity, records, weights
 from disttrain_runtime.instrumentation.exits import exit_rank, print_message
@@ -38,8 +39,10 @@ from disttrain_runtime.rank import training_start
 from disttrain_runtime.rank.connection import AgentConnection, connect, get_connection
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.rank.identity import identify_training
+from disttrain_runtime.rank.step_timer import TIMER
 from disttrain_runtime.torch_compat.autograd import is_capturing_graph
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
+from disttrain_runtime.torch_compat.lazy import has_default_group
 from disttrain_runtime.torch_compat.optimizers import INIT_OPTIMIZER_STATE, record_step
 
 STEPS = "step counting"
@@ -49,6 +52,10 @@ CHECK_SECONDS, MAX_CHECK_FRACTION = 1.0, 0.002
 MAX_DISCARDED_OPTIMIZERS = 100
 """After this many optimizers are gone, new ones are not checked. Some methods create one in every step."""
 MAX_RECORDED_OPTIMIZERS = 4
+TIMES_SECONDS, MAX_TIMES_PER_SECOND = 5.0, 20
+"""The shortest interval between two reports of a rank's step times, and the rate of these reports in a large job."""
+TIMED_STEPS = 3 * MIN_STEPS
+"""The steps in such a report. The operator warns after a single comparison, so it needs more than a session."""
 
 
 @dataclass(slots=True)
@@ -125,6 +132,7 @@ class ScriptObserver:
         self._has_unsaved_update = False
         self._check_at = 0.0
         self._reported: Progress | None = None
+        self._times_due_at = 0.0
         self._counted_step = 0
         """The last step that the hooks counted. An integration's own report of a step has more than the number."""
         self._sampler = activity.start_sampler(self._heartbeat)
@@ -157,6 +165,7 @@ class ScriptObserver:
         if begins_step and not self.connection.is_taken_over:
             self._heartbeat.enter(Phase.LOADING, self._heartbeat.step + 1)
             self._counted_step = self._heartbeat.step
+            self._time_step(first)
             if self._reported is None:  # The first step marks the end of a recovery.
                 self.report_progress()
             self._heartbeat.announce_step(self._counted_step)
@@ -202,6 +211,20 @@ class ScriptObserver:
             time.sleep(PROGRESS_SECONDS)
             if self._reported is not None:
                 self.report_progress()
+
+    def _time_step(self, parameter: Tensor | None) -> None:
+        """Measure and report the steps of a rank that may wait for others."""
+        if parameter is None or not has_default_group():
+            return
+        now = time.monotonic()
+        if not TIMER.is_started:
+            TIMER.start(parameter.device)
+            self._times_due_at = now + TIMES_SECONDS
+        TIMER.end_step(self._counted_step)
+        if now >= self._times_due_at and (world_size := torch.distributed.get_world_size()) > 1:
+            self._times_due_at = now + max(TIMES_SECONDS, world_size / MAX_TIMES_PER_SECOND)
+            if (times := TIMER.summarize(records.get_rank(), TIMED_STEPS)).steps >= TIMED_STEPS:
+                self.connection.reporter.report_observation(times)
 
     def owns_saves(self) -> bool:
         """Return whether the script saves with its own code. Trainer and Lightning have their own protection."""

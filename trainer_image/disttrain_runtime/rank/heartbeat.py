@@ -48,7 +48,6 @@ _POSITION = struct.Struct("=qqd")
 """The number of completed steps, the phase, and the time at which the phase began."""
 _pack_position = _POSITION.pack_into
 _LOADING = Phase.LOADING
-_FORWARD = Phase.FORWARD
 _COUNTERS = struct.Struct("=qq")
 """The number of timed steps, and the PID of the process that dumps its stack on `STACK_SIGNAL`, or 0."""
 _DURATION = struct.Struct("=d")
@@ -86,8 +85,6 @@ LAST_STACK_SIGNAL = signal.SIGRTMIN + 10
 _STEP_PHASES = {Phase.COORDINATING, Phase.LOADING, Phase.SYNCHRONIZING, Phase.FORWARD, Phase.BACKWARD, Phase.UPDATING}
 _IS_TIMED = tuple(phase in _STEP_PHASES for phase in Phase)
 """Indexed by phase: whether it is part of every step. Occasional phases have their own time limits."""
-_IS_LOCAL = tuple(phase in (Phase.LOADING, Phase.FORWARD, Phase.UPDATING) for phase in Phase)
-"""Indexed by phase: whether it is part of every step and never waits for other ranks."""
 STEP_LISTENERS: list[Callable[[int, Heartbeat], None]] = []
 """Called with the number of each completed step, whichever loop has made it."""
 
@@ -216,9 +213,6 @@ class Heartbeat:
         self._step_seconds = 0.0
         self._began_ns = time.time_ns()
         self._page[_NEW_GROUP_OFFSET] = True
-        self._local_seconds = 0.0
-        self._local_steps = 0
-        self._had_local_forward = False
         _COUNTERS.pack_into(self._page, _POSITION.size, self._timed, self._pid)
         _POSITION.pack_into(self._page, 0, 0, Phase.STARTING, self._since)
 
@@ -227,9 +221,6 @@ class Heartbeat:
         now = self._clock()
         if _IS_TIMED[self._phase]:
             self._step_seconds += now - self._since
-            if _IS_LOCAL[self._phase]:
-                self._local_seconds += now - self._since
-                self._had_local_forward = self._had_local_forward or self._phase is _FORWARD
         if step is not None:
             self.step = step
         if phase is _LOADING:
@@ -255,17 +246,6 @@ class Heartbeat:
         """Record what the stack of an observed rank shows. Any thread may call this."""
         _ACTIVITY.pack_into(self._page, _ACTIVITY_OFFSET, in_collective, moves)
 
-    def pop_mean_compute_seconds(self) -> float:
-        """Return the mean time per step since the last call that this rank spent without waiting for other ranks.
-
-        The result is 0 if the forward pass also communicates, because the rest of a step cannot identify a straggler.
-        """
-        mean = self._local_seconds / self._local_steps if self._local_steps and self._had_local_forward else 0.0
-        self._local_seconds = 0.0
-        self._local_steps = 0
-        self._had_local_forward = False
-        return mean
-
     def _next_step(self) -> None:
         """Record the duration of the previous step, unless it was the first of its group."""
         if self._steps_begun > 1:
@@ -274,7 +254,6 @@ class Heartbeat:
             _COUNTERS.pack_into(self._page, _POSITION.size, self._timed, self._pid)
         elif self._steps_begun:
             self._page[_NEW_GROUP_OFFSET] = False
-        self._local_steps += self._steps_begun > 0
         self._steps_begun += 1
         self._step_seconds = 0.0
 

@@ -12,15 +12,17 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from typing import Any
 
 from torch import Tensor
 
 from disttrain_contract.history import SENT_BYTES_METRIC
 from disttrain_contract.messages import PROGRESS_SECONDS, Progress
+from disttrain_contract.step_times import RankTimes, select_shown
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.traffic import GroupSockets
-from disttrain_runtime.rank.heartbeat import Heartbeat
-from disttrain_runtime.rank.straggler import StragglerState, update_straggler_state
+from disttrain_runtime.rank.step_timer import TIMER
+from disttrain_runtime.rank.straggler import StragglerDetector
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.system.schedule import PeriodicSchedule, StepTime
 
@@ -28,16 +30,29 @@ MAX_REPORT_FRACTION = 0.02
 """The fraction of the time that reports may take. On a link with a long round trip they become less frequent."""
 _MAX_UNREAD = 1024
 """Bounds the copies that no step waits for, such as those on another stream."""
-_ROW = struct.Struct("=3d")
+_ROW = struct.Struct("=2d4f2H")
+"""The sum and the weight of the losses, and the fields of `RankTimes`."""
 _REPORT_SCHEDULE = PeriodicSchedule(every_seconds=PROGRESS_SECONDS)
+
+
+def _build_times(rank: int, row: tuple[Any, ...]) -> RankTimes:
+    data, compute, wait, spread, steps, stage = row
+    return RankTimes(
+        rank=rank,
+        data_seconds=data,
+        compute_seconds=compute,
+        wait_seconds=wait,
+        spread_seconds=spread,
+        steps=steps,
+        stage=stage,
+    )
 
 
 class ProgressTracker:
     """Accumulates one rank's measurements. Values on a GPU count once they have arrived, so nothing waits."""
 
-    def __init__(self, group: Group, heartbeat: Heartbeat, clock: Callable[[], float]) -> None:
+    def __init__(self, group: Group, clock: Callable[[], float]) -> None:
         self._group = group
-        self._heartbeat = heartbeat
         self._clock = clock
         self._interval_start = clock()
         self._loss_sum = 0.0
@@ -47,7 +62,7 @@ class ProgressTracker:
         self._samples = 0
         self._last_report = StepTime(0, -math.inf)
         self._report_seconds = 0.0
-        self._stragglers = StragglerState()
+        self._stragglers = StragglerDetector(clock())
         self._traffic_step = 0
         self._bytes_sent = 0
         self._traffic: dict[str, float] = {}
@@ -117,8 +132,9 @@ class ProgressTracker:
         """
         self._read_scalars(waits=waits or not self._has_reported)
         self._has_reported = True
-        compute_seconds = self._heartbeat.pop_mean_compute_seconds()
-        own = _ROW.pack(self._loss_sum, self._loss_weight, compute_seconds)
+        times = TIMER.summarize(self._group.rank)
+        seconds = times.data_seconds, times.compute_seconds, times.wait_seconds, times.spread_seconds
+        own = _ROW.pack(self._loss_sum, self._loss_weight, *seconds, times.steps, times.stage)
         wait = self._group.gather_bytes_async(own)
         now = self._clock()
         speed = self._samples / max(now - self._interval_start, 1e-9)
@@ -128,13 +144,17 @@ class ProgressTracker:
         self._interval_start = now
 
         def add_measurements(progress: Progress) -> Progress:
-            losses, weights, seconds = zip(*map(_ROW.unpack, wait() or [own]), strict=True)
-            self._stragglers = update_straggler_state(self._stragglers, list(seconds))
+            rows = list(map(_ROW.unpack, wait() or [own]))
+            losses, weights, *_ = zip(*rows, strict=True)
+            ranks = [_build_times(rank, row[2:]) for rank, row in enumerate(rows)]
+            self._stragglers.update(ranks, progress.step, now)
             return replace(
                 progress,
                 loss=sum(losses) / sum(weights) if sum(weights) else None,
                 samples_per_second=round(speed, 1 if speed >= 1 else 4) if speed else None,
+                step_times=select_shown(ranks),
                 straggler=self._stragglers.straggler,
+                is_balanced=self._stragglers.is_balanced,
             )
 
         return add_measurements

@@ -34,6 +34,7 @@ from disttrain_contract.messages import (
     encode_rank_message,
     merge_not_recoverable,
 )  # fmt: skip
+from disttrain_contract.step_times import RankTimes
 
 logger = logging.getLogger(__name__)
 _package_logger = logging.getLogger("disttrain_runtime")
@@ -77,7 +78,7 @@ class Reporter:
         not_recoverable = merge_not_recoverable([instrumentation])  # The agent drops a line that is too long.
         self._send(RankEvent.INSTRUMENTATION, replace(instrumentation, not_recoverable=not_recoverable))
 
-    def report_observation(self, body: Progress | Restore | NonFinite) -> None:
+    def report_observation(self, body: Progress | RankTimes | Restore | NonFinite) -> None:
         """Report what the optimizer hooks have observed, without adding to the script's output."""
         self._send(next(event for event, kind in BODY_TYPES.items() if isinstance(body, kind)), body)
 

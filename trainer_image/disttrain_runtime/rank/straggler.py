@@ -1,68 +1,85 @@
-"""Detects a rank that slows the others down. The result appears in the job's status and never ends a rank.
+"""Follows the comparison of the ranks over time, on rank zero. It only reports, and the planner decides on a move.
 
-All ranks take equally long for a step, because all wait for the slowest. So the comparison uses each rank's compute
-time: loading, forward pass and optimizer, without the waiting.
+As in Greyhound (arXiv:2410.12588), a move is worthwhile once the time that was lost exceeds its cost.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from statistics import median
+from dataclasses import dataclass, replace
 
-from disttrain_contract.messages import Straggler
+from disttrain_contract.step_times import LENIENT, MIN_STEPS, RankTimes, Straggler, find_stragglers, is_comparable
 
-MIN_RANKS = 3
-"""With two ranks, either could be the outlier."""
-MIN_Z_SCORE = 3.5
-"""The robust z-score, (x - median) / (1.4826 * MAD), from which a value is an outlier (Iglewicz and Hoaglin)."""
-_MAD_TO_SIGMA = 1.4826
-MIN_SPREAD = 0.05
-"""The minimum spread as a fraction of the median, so that 1% is no outlier among nearly identical ranks."""
-SLOW_FACTOR, RECOVERED_FACTOR = 1.5, 1.25
-"""Multiples of the median above which a rank is reported, and below which the report is withdrawn."""
-REQUIRED_READINGS = 5
-"""The consecutive readings, about a second apart, that are needed to report a straggler or withdraw the report."""
+CONFIRMED_SECONDS, CONFIRMED_STEPS = 10.0, MIN_STEPS
+"""How long a result must hold before it is reported. By then, other steps have given it a second time."""
+LASTING_SECONDS, LASTING_STEPS = 60.0, 2 * MIN_STEPS
+MOVE_SECONDS = 20.0
+"""An estimate of what a move costs besides the restore and the first step, which are measured."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StragglerState:
-    """The state of the detector between readings."""
+@dataclass(slots=True)
+class _Period:
+    """The time for which a result has held."""
 
-    straggler: Straggler | None = None
-    rank: int = -1
-    """The rank that was an outlier in the latest readings."""
-    readings: int = 0
-    """The number of consecutive readings that favor a change."""
+    steps: int = 0
+    seconds: float = 0.0
+    lost_seconds: float = 0.0
 
+    @property
+    def is_confirmed(self) -> bool:
+        return self.steps >= CONFIRMED_STEPS and self.seconds >= CONFIRMED_SECONDS
 
-def find_outlier(seconds: Sequence[float]) -> Straggler | None:
-    """Return the slowest rank if its compute time per step is an outlier."""
-    if len(seconds) < MIN_RANKS or (median_seconds := median(seconds)) <= 0:
-        return None
-    sigma = max(_MAD_TO_SIGMA * median(abs(x - median_seconds) for x in seconds), MIN_SPREAD * median_seconds)
-    rank = max(range(len(seconds)), key=seconds.__getitem__)
-    factor = seconds[rank] / median_seconds
-    slow = factor >= SLOW_FACTOR and (seconds[rank] - median_seconds) / sigma >= MIN_Z_SCORE
-    return Straggler(rank=rank, factor=round(factor, 1)) if slow else None
+    def extend(self, steps: int, seconds: float, lost_per_step: float = 0.0) -> None:
+        self.steps += steps
+        self.seconds += seconds
+        self.lost_seconds += steps * lost_per_step
 
 
-def update_straggler_state(state: StragglerState, seconds: Sequence[float]) -> StragglerState:
-    """Return the state after one more reading of each rank's compute time per step."""
-    if state.straggler is not None:
-        return _update_reported(state, state.straggler, seconds)
-    outlier = find_outlier(seconds)
-    if outlier is None:
-        return StragglerState()
-    readings = state.readings + 1 if outlier.rank == state.rank else 1
-    return (
-        StragglerState(straggler=outlier)
-        if readings >= REQUIRED_READINGS
-        else StragglerState(rank=outlier.rank, readings=readings)
-    )
+class StragglerDetector:
+    """Compares the ranks at each progress report.
 
+    Args:
+        started_at: When the training call began, in seconds.
 
-def _update_reported(state: StragglerState, straggler: Straggler, seconds: Sequence[float]) -> StragglerState:
-    has_recovered = straggler.rank >= len(seconds) or seconds[straggler.rank] < RECOVERED_FACTOR * median(seconds)
-    readings = state.readings + 1 if has_recovered else 0
-    return StragglerState() if readings >= REQUIRED_READINGS else StragglerState(straggler=straggler, readings=readings)
+    Attributes:
+        straggler: Of the ranks that have stayed slow, the one that has cost the most time.
+    """
+
+    def __init__(self, started_at: float) -> None:
+        self.straggler: Straggler | None = None
+        self._updated_at = started_at
+        self._step: int | None = None
+        self._move_seconds = MOVE_SECONDS
+        self._slow: dict[int, _Period] = {}
+        self._balanced = _Period()
+
+    @property
+    def is_balanced(self) -> bool:
+        """Whether no rank has come close to being a straggler for a while."""
+        return self._balanced.is_confirmed
+
+    def update(self, ranks: Sequence[RankTimes], step: int, now: float) -> None:
+        """Add what all ranks have measured up to a step."""
+        steps, seconds = 0 if self._step is None else step - self._step, now - self._updated_at
+        if self._step is None:
+            self._move_seconds += seconds
+        self._step, self._updated_at = step, now
+        if steps <= 0 or not is_comparable(ranks):
+            return
+        suspects = find_stragglers(ranks, LENIENT)
+        earlier = self._slow
+        self._slow = {s.rank: earlier[s.rank] for s in suspects if s.rank in earlier and earlier[s.rank].is_confirmed}
+        for slow in find_stragglers(ranks) if suspects else ():
+            self._slow[slow.rank] = earlier.get(slow.rank, _Period())
+            self._slow[slow.rank].extend(steps, seconds, slow.lost_seconds)
+        if suspects:
+            self._balanced = _Period()
+        else:
+            self._balanced.extend(steps, seconds)
+        confirmed = [s for s in suspects if s.rank in self._slow and self._slow[s.rank].is_confirmed]
+        slowest = max(confirmed, key=lambda s: self._slow[s.rank].lost_seconds, default=None)
+        self.straggler = slowest and replace(slowest, is_lasting=self._is_lasting(self._slow[slowest.rank]))
+
+    def _is_lasting(self, period: _Period) -> bool:
+        is_long = period.steps >= LASTING_STEPS and period.seconds >= LASTING_SECONDS
+        return is_long and period.lost_seconds >= self._move_seconds

@@ -43,6 +43,7 @@ from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.rank.spare import wait_for_promotion
+from disttrain_runtime.rank.step_timer import TIMER, Part
 from disttrain_runtime.rank.training_start import StartKind
 from disttrain_runtime.recovery.check import Reviewer
 from disttrain_runtime.recovery.client import PlainResume, SaveReason, SessionClient, Start, TrainingCall
@@ -250,6 +251,7 @@ class TrainingSession:
         self._connection.is_repeating_call = start.checkpoint is not None and start.checkpoint.is_finished
         self._heartbeat.enter(Phase.STARTING, start.step)
         self.status.progress.report_next_step(start.step)
+        TIMER.start(self._call.device)
         try:
             # Pretrained weights are equal from the start, and comparing them is faster than sending them.
             with skip_equal_broadcast(self._are_equal) if start.checkpoint is None else nullcontext():
@@ -314,6 +316,7 @@ class TrainingSession:
 
     def _release(self) -> None:
         self._saver.cancel()  # After an error, nothing would commit the shards, and the exit would wait for them.
+        TIMER.stop()
         self._heartbeat.mark_ended_call()
         if self._is_finished:  # After an error, the snapshot is still the source of a recovery.
             self._points.announce(is_training=False)
@@ -402,6 +405,7 @@ class TrainingSession:
     def end_step(self, step: int) -> None:
         """Count `step` steps as completed, after the optimizer's update. This does not communicate."""
         self._points.step = step
+        TIMER.end_step(step)
         script_files.current.end_step(step)
         optimizers = self._state.optimizers
         rates = optimizers.list_learning_rates() if optimizers is not None else ()
@@ -423,7 +427,8 @@ class TrainingSession:
             TrainingStopped: See `stop`.
             PeerStoppedError: Likewise.
         """
-        self._points.run(script_saves=script_saves, is_last=is_last, needs_snapshot=needs_snapshot)
+        with TIMER.measure(Part.WAIT):  # The work for snapshots and checkpoints differs between the ranks.
+            self._points.run(script_saves=script_saves, is_last=is_last, needs_snapshot=needs_snapshot)
 
     def request_save(self, *, is_snapshot_enough: bool = False) -> None:
         """Ask for a checkpoint at one of the next sync points, after one of the script's. A single rank may do so."""

@@ -47,7 +47,7 @@ class CallStatus:
         self._epoch: int | None = None
         self._metrics: dict[str, float] = {}
         self.extend: Callable[[Progress, bool], Progress] = lambda progress, _: progress
-        self.progress = ProgressTracker(group.open_channel(), connection.heartbeat, self._runtime.clock)
+        self.progress = ProgressTracker(group.open_channel(), self._runtime.clock)
 
     def set_mode(self, mode: RecoveryMode, *, can_resize: bool = False) -> None:
         """Tell the agent from where a recovery would start. See `Instrumentation`."""

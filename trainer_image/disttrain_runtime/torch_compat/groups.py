@@ -13,7 +13,6 @@ COLLECTIVE_PREFIXES = (
     "alltoall", "barrier", "broadcast", "gather", "recv", "reduce", "scatter", "send",
 )  # fmt: skip
 """The prefixes of the methods of `ProcessGroup`, which torch's functions call however they were imported."""
-COLLECTIVES_WITHOUT_TENSORS = ("barrier", "_end_coalescing")
 BROADCAST_COALESCED = "_broadcast_coalesced"
 """The function of `torch.distributed` with which DDP broadcasts buffers."""
 

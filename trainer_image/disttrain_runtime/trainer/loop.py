@@ -26,6 +26,7 @@ from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.connection import TaskConnection
 from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.runtime import RankRuntime
+from disttrain_runtime.rank.step_timer import TIMER
 from disttrain_runtime.recovery.client import PlainResume, SaveReason, Start, TrainingCall
 from disttrain_runtime.recovery.data.attributes import LoaderAttributes
 from disttrain_runtime.recovery.session import TrainingSession
@@ -187,7 +188,7 @@ class TaskTrainer:
         seed = strategy.rng_seed(self._order.seed)
         session.status.progress.restart()  # The recovery does not count as training.
         self._runtime.heartbeat.enter(Phase.LOADING, session.step)
-        for batch in self.iterate_batches(session.step, monitor.total_steps):
+        for batch in TIMER.measure_batches(self.iterate_batches(session.step, monitor.total_steps)):
             step = session.step + 1
             if session.checks.is_pending:
                 self._report_data_position()

@@ -2123,6 +2123,31 @@ spec:
                   samplesPerSecond:
                     type: number
                     description: Throughput of all ranks combined. Stored in status.controller.
+                  stepTimes:
+                    maxItems: 16
+                    type: array
+                    description: The times of each rank. With over eight ranks, the median and the eight slowest. Stored in
+                      status.controller.
+                    items:
+                      description: The parts of a typical recent step on one rank.
+                      required:
+                      - dataSeconds
+                      - computeSeconds
+                      - waitSeconds
+                      type: object
+                      properties:
+                        rank:
+                          type: integer
+                          description: The rank. It is absent for the median of all ranks.
+                        dataSeconds:
+                          description: Time spent waiting for a data loader.
+                          type: number
+                        computeSeconds:
+                          description: Time spent in the model, the optimizer and the rest of the program.
+                          type: number
+                        waitSeconds:
+                          description: Time spent communicating, waiting for other ranks and taking snapshots.
+                          type: number
                   etaSeconds:
                     type: integer
                     description: Estimated time until the last step, at the current speed.
@@ -2847,7 +2872,7 @@ spec:
                     description: Time for which checkpoints blocked training. Stored in status.controller.
                   stalledSeconds:
                     type: number
-                    description: Time in which a script was stalled. Stored in status.controller.
+                    description: Time in which the ranks were stalled or waited for a straggler. Stored in status.controller.
                   detectingSeconds:
                     type: number
                     description: Time from the last step before a failure, or from the end, until the operator responded.

@@ -25,6 +25,7 @@ export function showJob(main, source, id, signal) {
   const request = (view, query = {}) => get(`${source}/${view}`, { id, ...query }, signal);
   const [errors, heading, notices] = [el("div"), el("div.heading"), el("div.stack")];
   const [stats, timeline, workers] = [el("dl.stats"), el("div"), el("div")];
+  const stepTimes = el("div");
   const logs = new LogPanel(request, source === "cluster");
   const failures = new FailureList((failure) => logs.showFailure(failure));
   const curves = new CurvePanel((failure) => failures.reveal(failure), signal);
@@ -35,6 +36,7 @@ export function showJob(main, source, id, signal) {
     curves.element,
     card("Timeline", el("span.muted", "where the time went"), timeline),
     el("div.columns", card("Failures", null, failures.element), card("Workers", null, workers)),
+    card("Time per step", null, stepTimes),
     curves.otherMetrics,
     logs.element,
   ];
@@ -56,6 +58,7 @@ export function showJob(main, source, id, signal) {
     render(stats, listStats(job), (all) => all.map(buildStat));
     render(timeline, [job.timeline, job.seconds], () => buildTimeline(job, (failure) => failures.reveal(failure)));
     render(workers, [job.pods, job.hasEnded, usage], () => buildWorkers(job, source, usage));
+    render(stepTimes, job.progress?.stepTimes ?? [], buildStepTimes);
     for (const panel of [failures, curves, logs]) panel.setJob(job);
     if (uid === null) {
       poll(
@@ -150,6 +153,16 @@ function listStats(job) {
 function buildStat({ label, value, unit, caption, progress }) {
   const figure = el("dd.value", value, unit ? el("small", ` ${unit}`) : null);
   return el("div", el("dt", label), figure, el("dd.muted", progressBar(progress) ?? caption));
+}
+
+function buildStepTimes(ranks) {
+  if (!ranks.length) return el("p.empty", "No steps have been measured.");
+  const rows = ranks.map(({ rank, dataSeconds, computeSeconds, waitSeconds }) => {
+    const total = dataSeconds + computeSeconds + waitSeconds || 1;
+    const format = (seconds) => `${(seconds * 1000).toFixed(1)} ms (${formatPercent(seconds / total)})`;
+    return [String(rank ?? "Median of all"), ...[dataSeconds, computeSeconds, waitSeconds].map(format)];
+  });
+  return table([ranks[0].rank == null ? "Slowest ranks" : "Rank", "Data#", "Computing#", "Waiting for peers#"], rows);
 }
 
 function buildWorkers(job, source, usage) {

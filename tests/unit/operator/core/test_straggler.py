@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from datetime import timedelta
 
-from disttrain_contract.messages import AgentState, Progress, Straggler
+from disttrain_contract.messages import AgentState, Progress
+from disttrain_contract.step_times import RankTimes, Straggler
 from disttrain_operator.core.conditions import ConditionType, WarningType, find
+from disttrain_operator.core.model import TimeBucket
 from disttrain_operator.core.warnings import find_warning
-from support.snapshots import make_job, make_pod, make_report, run_plan, running, warning
+from disttrain_operator.manifests.pacing import PROGRESS_INTERVAL, next_write_time
+from support.snapshots import NOW, make_job, make_pod, make_report, run_plan, running, warning
 
 SLOW = Straggler(rank=3, factor=4.1)
 
@@ -29,8 +33,8 @@ def test_warning_names_pod_and_node() -> None:
 
 def test_one_event_when_set_and_one_when_cleared() -> None:
     status = run_plan(make_job(status=running()), *pods(SLOW)).status
-    again = run_plan(make_job(status=status), *pods(SLOW, step=8))
-    assert again.events == ()
+    again = run_plan(make_job(status=status), *pods(replace(SLOW, factor=3.9), step=8))
+    assert again.events == () and again.status.warnings == status.warnings
     recovered = run_plan(make_job(status=again.status), *pods(None, step=9))
     assert not recovered.status.warnings and find(recovered.status.conditions, ConditionType.DEGRADED) is None
     assert [e.reason for e in recovered.events] == ["Resolved"]
@@ -44,3 +48,25 @@ def test_warning_stays_until_progress_is_reported() -> None:
     status = run_plan(make_job(status=running()), *pods(SLOW)).status
     silent = [make_pod(i, make_report(1, AgentState.RUNNING)) for i in range(3)]
     assert warning(run_plan(make_job(status=status), *silent), WarningType.STRAGGLER)
+
+
+def test_ranks_of_observed_script_are_compared() -> None:
+    members = []
+    for rank, data in enumerate([0.0, 2.0, 0.0]):
+        times = RankTimes(rank=rank, data_seconds=data, compute_seconds=1.0, wait_seconds=2 - data, steps=48)
+        report = replace(make_report(1, AgentState.RUNNING), rank_times=(times,))
+        members.append(make_pod(rank, replace(report, progress=None if rank else Progress(step=50))))
+    decision = run_plan(make_job(status=running()), *members)
+    message = warning(decision, WarningType.STRAGGLER).message
+    assert message.startswith("rank 1 on mnist-1") and "Its data loading is slow" in message
+    assert [times.data_seconds for times in decision.status.progress.step_times] == [0, 2, 0]
+    assert decision.status.replacement is None
+
+
+def test_lost_time_is_not_productive_and_adds_no_write() -> None:
+    slow = replace(SLOW, lost_seconds=0.25)
+    before = run_plan(make_job(status=running()), *pods(slow)).status
+    before = replace(before, goodput=replace(before.goodput, since=NOW - timedelta(seconds=60)))
+    after = run_plan(make_job(status=before), *pods(slow, step=15)).status
+    assert after.goodput.seconds[TimeBucket.STALLED] == 2 and after.goodput.since == NOW - timedelta(seconds=58)
+    assert next_write_time(before, after, NOW, NOW) == NOW + PROGRESS_INTERVAL

@@ -83,24 +83,6 @@ def test_later_program_sees_that_a_call_has_ended() -> None:
     assert later.ended_calls == 1
 
 
-def test_compute_time_excludes_waiting() -> None:
-    rank = SimulatedRank()
-    for _ in range(10):
-        rank.step(4.0)  # Each of the four phases takes one second, and two of them are local.
-    assert rank.heartbeat.pop_mean_compute_seconds() == pytest.approx(2.0)
-    assert rank.heartbeat.pop_mean_compute_seconds() == 0.0
-    rank.step(8.0)
-    assert rank.heartbeat.pop_mean_compute_seconds() == pytest.approx(4.0)
-
-
-def test_compute_time_is_zero_without_local_forward() -> None:
-    rank = SimulatedRank()
-    for phase in (Phase.SYNCHRONIZING, Phase.BACKWARD, Phase.UPDATING, Phase.LOADING) * 5:
-        rank.now += 1.0
-        rank.heartbeat.enter(phase)
-    assert rank.heartbeat.pop_mean_compute_seconds() == 0.0
-
-
 def test_empty_or_invalid_page() -> None:
     assert read_heartbeat(bytearray(PAGE)) is None
     assert read_heartbeat(bytearray(b"\xff" * PAGE)) is None

@@ -14,14 +14,13 @@ import torch
 
 from disttrain_contract.messages import Progress
 from disttrain_runtime.distributed.group import SoloGroup
-from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.progress import ProgressTracker
 
 pytestmark = pytest.mark.torch
 
 
 def make_tracker(clock: Callable[[], float] = lambda: 0.0) -> ProgressTracker:
-    return ProgressTracker(SoloGroup(0, 1, torch.device("cpu")), Heartbeat(), clock)
+    return ProgressTracker(SoloGroup(0, 1, torch.device("cpu")), clock)
 
 
 def test_paused_time_does_not_lower_throughput() -> None:

@@ -186,10 +186,7 @@ class Replicated(ParallelPlan):
         if self._is_autotuning:
             self.hooks.enter(Phase.STARTING)
             return
-        if not (self._may_wait_in_forward and self.ctx.exchanges_between_steps):
-            self.hooks.enter(Phase.FORWARD)  # Even if only briefly: straggler detection measures the time up to here.
-        if self._may_wait_in_forward:
-            self.hooks.enter(Phase.SYNCHRONIZING)
+        self.hooks.enter(Phase.SYNCHRONIZING if self._may_wait_in_forward else Phase.FORWARD)
 
     def _will_autotune(self, inputs: Any) -> bool:
         """Return whether cuDNN will benchmark its kernels for a new input shape, which is slow but not a hang."""

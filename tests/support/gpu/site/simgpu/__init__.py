@@ -125,12 +125,27 @@ class device(torch.accelerator.device_index):
         super().__init__(_resolve_index(where))
 
 
+class Stream(torch.Stream):
+    """A Python class like CUDA's, whose methods can be replaced."""
+
+
+class Event(torch.Event):
+    """Has the time of the host, because kernels run at once."""
+
+    def record(self, stream=None):
+        self.recorded_at = time.monotonic()
+        super().record(stream or current_stream())
+
+    def elapsed_time(self, end):
+        if not (self.query() and end.query()):
+            raise RuntimeError("Both events must be completed before calculating elapsed time.")
+        return (end.recorded_at - self.recorded_at) * 1000
+
+
 init = _lazy_init
 manual_seed_all = manual_seed
 default_stream = current_stream
 random = sys.modules[__name__]
-Stream = torch.Stream
-Event = torch.Event
 OutOfMemoryError = torch.OutOfMemoryError
 stream = _constant(contextlib.nullcontext())
 empty_cache = _constant(None)

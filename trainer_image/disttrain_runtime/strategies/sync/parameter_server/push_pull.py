@@ -22,6 +22,7 @@ from torch import Tensor
 
 from disttrain_runtime.distributed.buffer_pool import Message, MessagePool
 from disttrain_runtime.distributed.group import require_work
+from disttrain_runtime.rank.step_timer import TIMER, Part
 from disttrain_runtime.strategies.compression import Compressor
 from disttrain_runtime.strategies.sync.parameter_server.server import Server, flatten, get_common_dtype, unflatten
 
@@ -137,7 +138,7 @@ class SyncInterval:
 
     def _wait_until(self, condition: Callable[[], bool]) -> None:
         """Wait for the threads to fulfill a condition, and raise the error of any."""
-        with self._changed:
+        with TIMER.measure(Part.WAIT), self._changed:
             self._changed.wait_for(lambda: self._error or condition())
             if self._error is not None:
                 raise self._error

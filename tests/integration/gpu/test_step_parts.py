@@ -1,0 +1,20 @@
+"""A delay on one rank counts as its data or computing, and as waiting on its peer."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.gpu.jobs import DEVICE_TYPE, PROGRAMS, build_gpu_environment
+from tests.support.harness.local_run import build_environment
+
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(400)]
+
+
+@pytest.mark.parametrize("device", ["cpu", pytest.param(DEVICE_TYPE, marks=pytest.mark.more)])
+def test_delay_is_attributed(device, tmp_path):
+    env = build_environment({} if device == "cpu" else build_gpu_environment())
+    launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
+    subprocess.run([*launcher, PROGRAMS / "step_parts.py", device], env=env, cwd=tmp_path, check=True, timeout=360)

@@ -1,0 +1,226 @@
+"""Measures how this rank's steps divide into data, computing and waiting for peers, for every kind of program.
+
+`TrainingSession` or the observer of a script tells `TIMER` where a step ends. Wrappers around torch's loaders and waits
+tell it where the other parts begin, and everything else counts as computing. The host runs ahead of a GPU, so there the
+times come from events on the training stream. They are read once they have completed, and the host never waits.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cache, partial
+from itertools import pairwise
+from statistics import fmean, median_low
+from threading import get_ident
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+
+from disttrain_contract.compat import IntEnum
+from disttrain_contract.step_times import MIN_STEPS, RankTimes
+from disttrain_runtime.rank.features import guarded
+from disttrain_runtime.torch_compat import waits
+from disttrain_runtime.torch_compat.autograd import is_backward_running, is_capturing_graph
+
+T = TypeVar("T")
+
+FEATURE = "step timing"
+WINDOW_SECONDS, MAX_STEPS = 5.0, 128
+"""A summary of short steps covers this time, up to this number of steps."""
+MAX_DELAY_SECONDS = 0.1
+"""How much a step counts above the median. A CPU limit pauses for up to this long, and an evaluation takes longer."""
+MAX_MARKS = 10_000
+"""A step with more changes between its parts is not measured."""
+SECONDS_PER_EVENT = 0.005
+"""Steps on a GPU are skipped so that events, which take some microseconds each, are this far apart on average."""
+
+
+class Part(IntEnum):
+    """What a rank spends time on."""
+
+    DATA = 0
+    COMPUTE = 1
+    WAIT = 2
+
+
+class MeasuredStep(NamedTuple):
+    """The seconds of each `Part` of a step, and how often the step has asked for data."""
+
+    data: float
+    compute: float
+    wait: float
+    loads: int
+
+
+_Marks = list[tuple[Part, Any]]
+"""Each part of a step with its start, which is a reading of the clock or a CUDA event."""
+
+
+class StepTimer:
+    """Times the training thread, including its backward passes.
+
+    Attributes:
+        stage: This rank's position in a pipeline.
+    """
+
+    def __init__(self) -> None:
+        self.stage = 0
+        self._device: torch.device | None = None
+        self._stream: Any = None
+        self._thread = self._step = 0
+        self._began_at = self._skip_until = 0.0
+        self._marks: _Marks = []
+        """Empty unless the current step is measured."""
+        self._unread: deque[tuple[_Marks, int]] = deque(maxlen=MAX_STEPS)
+        self._steps: deque[MeasuredStep] = deque(maxlen=MAX_STEPS)
+
+    @property
+    def is_started(self) -> bool:
+        """Whether steps are measured."""
+        return self._device is not None
+
+    @guarded(FEATURE)
+    def start(self, device: torch.device) -> None:
+        """Forget earlier steps, and measure from the end of the next one, which may compile and connect."""
+        self.stop()
+        self._marks = []
+        self._unread.clear()
+        self._steps.clear()
+        # The wrappers need torch 2.3.
+        if hasattr(getattr(torch, "compiler", None), "is_compiling") and torch.distributed.is_available():
+            _install_wrappers()
+            if device.type == "cuda":
+                _install_device_wrappers()
+            self._device = device
+
+    def stop(self) -> None:
+        """Stop measuring. This releases no event, so a forked process may call it."""
+        self._device = None
+
+    @guarded(FEATURE)
+    def switch(self, part: Part) -> Part | None:
+        """Begin a part and return the previous one, or return None if nothing has changed."""
+        marks = self._marks
+        if self._device is None or not marks or (previous := marks[-1][0]) is part:
+            return None
+        if get_ident() != self._thread and not is_backward_running():
+            return None
+        if len(marks) > MAX_MARKS or (self._stream is not None and is_capturing_graph()):
+            self._marks = []
+            return None
+        marks.append((part, self._read_clock()))
+        return previous
+
+    @contextmanager
+    def measure(self, part: Part) -> Iterator[None]:
+        """Count the block as this part."""
+        previous = self.switch(part)
+        try:
+            yield
+        finally:
+            if previous is not None:
+                self.switch(previous)
+
+    def measure_batches(self, batches: Iterable[T]) -> Iterator[T]:
+        """Yield the batches, and count the time to get them as data."""
+        for batch in batches:
+            self.switch(Part.COMPUTE)
+            yield batch
+            self.switch(Part.DATA)
+
+    @guarded(FEATURE)
+    def end_step(self, step: int) -> None:
+        """End a step and begin the next one, given the number of completed steps."""
+        if self._device is None:
+            return
+        marks, self._marks = self._marks, []
+        count, self._step = step - self._step, step
+        is_gpu = self._device.type == "cuda"
+        if is_gpu and is_capturing_graph():
+            return
+        if marks and count > 0:
+            marks.append((Part.COMPUTE, self._read_clock()))
+            self._unread.append((marks, count))
+            self._skip_until = self._began_at + len(marks) * SECONDS_PER_EVENT
+        while self._unread and (not is_gpu or self._unread[0][0][-1][1].query()):
+            self._steps.append(_read_step(*self._unread.popleft(), is_gpu=is_gpu))
+        self._began_at = time.monotonic()
+        if not is_gpu or self._began_at >= self._skip_until:
+            self._thread = get_ident()
+            self._stream = torch.cuda.current_stream(self._device) if is_gpu else None
+            self._marks = [(Part.COMPUTE, self._read_clock())]
+
+    def summarize(self, rank: int, min_steps: int = MIN_STEPS) -> RankTimes:
+        """Return the times of the recent steps. Any thread may call this."""
+        recent: list[MeasuredStep] = []
+        seconds = 0.0
+        for step in reversed(self._steps.copy()):
+            if len(recent) >= min_steps and seconds >= WINDOW_SECONDS:
+                break
+            recent.append(step)
+            seconds += step.data + step.compute + step.wait
+        return summarize_steps(recent, rank, self.stage)
+
+    def _read_clock(self) -> Any:
+        if self._stream is None:
+            return time.monotonic()
+        event: Any = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
+        event.record(self._stream)
+        return event
+
+
+def _read_step(marks: _Marks, count: int, *, is_gpu: bool) -> MeasuredStep:
+    seconds = [0.0, 0.0, 0.0]
+    loads = 0
+    for (part, start), (_, end) in pairwise(marks):
+        seconds[part] += (start.elapsed_time(end) / 1000 if is_gpu else end - start) / count
+        loads += part is Part.DATA
+    return MeasuredStep(seconds[0], seconds[1], seconds[2], loads)
+
+
+def summarize_steps(steps: Sequence[MeasuredStep], rank: int, stage: int = 0) -> RankTimes:
+    """Return the mean of some steps, without the evaluations and saves between them.
+
+    Long waits for data count fully, because a slow loader with several workers delivers its batches in bursts. The
+    data of an evaluation is recognized by the additional batches instead.
+    """
+    loads = median_low([step.loads for step in steps] or [0])
+    usual = [step for step in steps if step.loads <= loads] or [MeasuredStep(0.0, 0.0, 0.0, 0)]
+    limit = median_low([step.compute for step in usual]) + MAX_DELAY_SECONDS
+    busy = sorted(step.data + step.compute for step in usual)
+    return RankTimes(
+        rank=rank,
+        data_seconds=fmean([step.data for step in usual]),
+        compute_seconds=fmean([min(step.compute, limit) for step in usual]),
+        wait_seconds=fmean([step.wait for step in usual]),
+        spread_seconds=busy[-1 - len(busy) // 8] - busy[len(busy) // 8],
+        steps=len(steps),
+        stage=stage,
+    )
+
+
+TIMER = StepTimer()
+
+
+@cache
+def _install_wrappers() -> None:
+    from disttrain_runtime.distributed.linked_group import LinkedGroup
+
+    switch = torch.compiler.disable(TIMER.switch)
+    own_collectives = [(LinkedGroup, name) for name in ("all_reduce_max", "all_gather_bytes", "broadcast_bytes")]
+    for place in (*waits.list_waits(), *own_collectives):
+        waits.wrap_function(place, switch, Part.WAIT)
+    waits.wrap_function(waits.NEXT_BATCH, switch, Part.DATA)
+    waits.wrap_backward(switch, Part.WAIT)
+    waits.watch_pipeline_stage(partial(setattr, TIMER, "stage"))
+    os.register_at_fork(after_in_child=TIMER.stop)
+
+
+@cache
+def _install_device_wrappers() -> None:
+    for place in waits.list_device_waits():
+        waits.wrap_function(place, torch.compiler.disable(TIMER.switch), Part.WAIT)

@@ -1,0 +1,110 @@
+"""The places in which torch waits for other ranks or for data, and the wrappers with which `step_timer` times them.
+
+The wrappers add nothing to a graph of torch.compile, so a collective inside such a graph is not seen.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+from disttrain_runtime.torch_compat.compiler import skip_compilation
+from disttrain_runtime.torch_compat.groups import BROADCAST_COALESCED, COLLECTIVE_PREFIXES
+
+T = TypeVar("T")
+Place = tuple[Any, str]
+"""A class or a module, and the name of a function in it."""
+
+NEXT_BATCH: Place = (_BaseDataLoaderIter, "__next__")
+
+
+def list_waits() -> list[Place]:
+    """Return the functions that wait for a collective. The reducer of DDP waits in C++; see `wrap_backward`."""
+    from torch.distributed._functional_collectives import AsyncCollectiveTensor
+
+    methods = [(owner, "wait") for owner in (dist.Work, torch._C.Future, AsyncCollectiveTensor)]
+    return [*methods, (AsyncCollectiveTensor, "trigger_wait"), (dist, BROADCAST_COALESCED)]
+
+
+def list_device_waits() -> list[Place]:
+    """Return where else a GPU waits. NCCL runs a synchronous collective on the current stream, and FSDP uses events."""
+    collectives = [(dist.ProcessGroup, name) for name in dir(dist.ProcessGroup) if name.startswith(COLLECTIVE_PREFIXES)]
+    return [*collectives, (torch.cuda.Stream, "wait_event")]
+
+
+def wrap_function(place: Place, switch: Callable[[T], T | None], state: T) -> None:
+    """Call `switch(state)` before a function, and afterward pass its result back to it unless that is None."""
+    owner, name = place
+    original = getattr(owner, name)
+    is_compiling = torch.compiler.is_compiling
+
+    @functools.wraps(original)
+    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        previous = None if is_compiling() else switch(state)
+        try:
+            return original(self, *args, **kwargs)
+        finally:
+            if previous is not None:
+                switch(previous)
+
+    # pybind11 takes the wrapper for an override, and would call it again unless the frame has the method's name.
+    call.__code__ = call.__code__.replace(co_name=name)  # type: ignore[attr-defined]
+    skip_compilation(call)
+    setattr(owner, name, call)
+
+
+def wrap_backward(switch: Callable[[T], T | None], state: T) -> None:
+    """Do as `wrap_function` for the final callbacks of each backward pass, in which DDP and FSDP wait for gradients.
+
+    The callbacks run in the order in which they were queued, so one that the first node queues precedes all others.
+    """
+    from torch._dynamo import compiled_autograd
+
+    autograd: Any = torch.autograd
+    original = autograd._engine_run_backward
+    queue_callback = autograd.Variable._execution_engine.queue_callback
+    switched: list[T | None] = []
+
+    def begin_wait() -> None:
+        switched.append(switch(state))
+
+    def begin_pass(_: object) -> None:
+        queue_callback(begin_wait)
+
+    @functools.wraps(original)
+    def run_backward(outputs: Any, *args: Any, **kwargs: Any) -> Any:
+        is_traced = torch.compiler.is_compiling() or compiled_autograd.compiled_autograd_enabled
+        node = getattr(outputs[0], "grad_fn", None) if not is_traced and outputs else None
+        if node is None or not kwargs.get("accumulate_grad"):
+            return original(outputs, *args, **kwargs)
+        hook = node.register_prehook(begin_pass)
+        try:
+            return original(outputs, *args, **kwargs)
+        finally:
+            hook.remove()
+            if switched and (previous := switched.pop()) is not None:
+                switch(previous)
+
+    for function in (begin_wait, begin_pass, run_backward):
+        skip_compilation(function)
+    autograd._engine_run_backward = run_backward
+
+
+def watch_pipeline_stage(set_stage: Callable[[int], None]) -> None:
+    """Pass this rank's position to a function in each step of a pipeline, if the program has imported that package."""
+    if (module := sys.modules.get("torch.distributed.pipelining.stage")) is None:
+        return
+    original = module._PipelineStageBase.clear_runtime_states
+
+    @functools.wraps(original)
+    def clear_runtime_states(self: Any, *args: Any, **kwargs: Any) -> Any:
+        set_stage(self.group_rank)
+        return original(self, *args, **kwargs)
+
+    module._PipelineStageBase.clear_runtime_states = clear_runtime_states
