@@ -141,6 +141,7 @@ nav:
       - reference/caches.md
       - reference/failures.md
       - reference/kai.md
+      - reference/pod-replacement.md
       - reference/recovery-limits.md
       - reference/step-times.md
       - reference/set-up.md

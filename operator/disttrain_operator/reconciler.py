@@ -16,7 +16,7 @@ from http import HTTPStatus
 from disttrain_contract import labels
 from disttrain_contract.messages import Assignment
 from disttrain_operator.agent_server.hub import AgentStatus
-from disttrain_operator.core import avoidance, runtime
+from disttrain_operator.core import avoidance, replacement, runtime
 from disttrain_operator.core.actions import (
     Action,
     Assign,
@@ -313,7 +313,7 @@ class Reconciler:
         """Plan a job, after reading its runtime and the autoscalers' events if they are needed."""
         release_at = snapshot.job.status.gang.release_at
         is_overdue = (release_at is not None and release_at <= now) or avoidance.has_overdue_member(snapshot, now)
-        if self.read_scale_ups is not None and is_overdue:
+        if self.read_scale_ups is not None and (is_overdue or replacement.needs_scale_ups(snapshot, now)):
             snapshot = replace(snapshot, scale_ups=await self.read_scale_ups(snapshot.job.namespace))
         ref = snapshot.job.spec.runtime
         if ref is None or not runtime.is_needed(snapshot):

@@ -467,6 +467,48 @@ class Activity:
     """The periods in which the ranks of a script were stalled."""
 
 
+class TransferAction(StrEnum):
+    """What an agent does to save the snapshot of a pod that is replaced."""
+
+    OFFER = "Offer"
+    """The old pod lets the job's other pods copy its memory."""
+    STORE = "Store"
+    """It also stores the snapshot on the volume."""
+    COPY = "Copy"
+    """The successor copies the memory, and uses the copy when it becomes a member."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SnapshotTransfer:
+    """The request for a `TransferAction`. It is carried out once the pod's ranks have ended."""
+
+    action: TransferAction
+    key: str
+    """Identifies the old pod and the incarnation."""
+    host: str
+    """The address of the old pod."""
+    port: int = 0
+    """For a copy, the old pod's `Report.snapshot_port`."""
+    secret: str = field(default="", repr=False)
+    """See `Membership.secret`."""
+
+
+class TransferState(StrEnum):
+    """How far an agent has come in copying or storing a snapshot."""
+
+    RUNNING = "Running"
+    COMPLETE = "Complete"
+    FAILED = "Failed"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TransferResult:
+    """The answer to the `SnapshotTransfer` with this key."""
+
+    key: str
+    state: TransferState
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
     """The complete current state of one pod, sent by its agent to the operator."""
@@ -528,6 +570,9 @@ class Report:
     source: SourceVersion | None = None
     port_block: int | None = None
     """The first of the ports that a pod with host networking has reserved on its node."""
+    snapshot_port: int | None = None
+    """The port on which the agent offers its memory to a successor."""
+    transfer: TransferResult | None = None
     preflight: PreflightReport | None = None
     runtime_digest: str = ""
     """Identifies the pod's build of the runtime. It is empty during the preparation and in a termination message."""
@@ -586,6 +631,7 @@ class Assignment:
     """The classes of `Finding` with which the ranks continue. They add up within an incarnation."""
     preflight: PreflightRequest | None = None
     """A round of `spec.preflight` to run while the pod waits for its group."""
+    transfer: SnapshotTransfer | None = None
     version: int = VERSION
 
 
@@ -762,6 +808,8 @@ def _truncate_agent_errors(report: Report) -> Report:
     if (source := report.source) is not None:
         source = SourceVersion(digest=source.digest[:MAX_DIGEST], commit=source.commit[:MAX_DIGEST])
         report = replace(report, source=source)
+    if (transfer := report.transfer) is not None:
+        report = replace(report, transfer=replace(transfer, key=transfer.key[:MAX_DIGEST]))
     if (preflight := report.preflight) is not None:
         results = preflight.results[:MAX_ROUNDS]
         results = tuple(replace(r, message=r.message[:MAX_FINDING], model=r.model[:MAX_METRIC_NAME]) for r in results)

@@ -17,7 +17,7 @@ from disttrain.local.kubelet import Kubelet, build_terminated_status
 from disttrain_contract import labels
 from disttrain_contract.exits import ExitCode, from_signal
 from disttrain_operator.kube.cache import Cache
-from disttrain_operator.kube.errors import AlreadyExists, Conflict, NotFound
+from disttrain_operator.kube.errors import AlreadyExists, Conflict, NotFound, Rejected
 from disttrain_operator.kube.kinds import CLAIMS, CORE_EVENTS, JOBS, PODS, Kind, ObjectVersion, Raw
 from disttrain_operator.manifests.meta import rfc3339
 from disttrain_operator.manifests.packing import unpack_job
@@ -83,6 +83,8 @@ class LocalApiServer:
             return body
         if (kind.plural, body["metadata"]["name"]) in self._objects:
             raise AlreadyExists(f"{kind.plural} {body['metadata']['name']} already exists")
+        if kind == PODS and not self._kubelet.has_room(body):
+            raise Rejected("the other workers have all GPUs of this machine")
         return self.create_pod(body) if kind == PODS else self._store(kind, self._initialize(body))
 
     async def replace(self, kind: Kind, body: Raw, sub: str | None = None) -> Raw:

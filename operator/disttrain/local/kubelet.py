@@ -189,6 +189,11 @@ class Kubelet:
         """Whether no pod is running."""
         return not self._running
 
+    def has_room(self, pod: Manifest) -> bool:
+        """Return whether a pod would have GPUs of its own, or needs none."""
+        gpus = self._launcher.environment.gpus
+        return not gpus or int(pod["metadata"]["labels"][labels.WORKER_INDEX]) < len(gpus)
+
     def start(self, pod: Manifest) -> Manifest:
         """Start a pod, which must have a UID, and return its status."""
         try:

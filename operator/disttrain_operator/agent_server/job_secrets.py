@@ -14,12 +14,14 @@ from disttrain_contract.messages import Assignment, Membership
 
 
 def add_job_secret(assignment: Assignment, key: bytes) -> Assignment:
-    """Return the assignment with its job's secret, if it makes the pod a member of a group.
+    """Return the assignment with its job's secret, if it makes the pod a member of a group or has a transfer.
 
     Args:
         assignment: The planner's assignment.
         key: A private key that all replicas of the operator share, so that a new leader hands out the same secrets.
     """
+    if (transfer := assignment.transfer) is not None:
+        assignment = replace(assignment, transfer=replace(transfer, secret=_derive_secret(assignment.job_uid, key)))
     if assignment.membership is None:
         return assignment
     return replace(assignment, membership=_add_to_membership(assignment.membership, assignment.job_uid, key))
@@ -27,4 +29,8 @@ def add_job_secret(assignment: Assignment, key: bytes) -> Assignment:
 
 @lru_cache(maxsize=16)  # All pods of a job then share one object.
 def _add_to_membership(members: Membership, job_uid: str, key: bytes) -> Membership:
-    return replace(members, secret=hmac.digest(key, f"disttrain job secret {job_uid}".encode(), "sha256").hex())
+    return replace(members, secret=_derive_secret(job_uid, key))
+
+
+def _derive_secret(job_uid: str, key: bytes) -> str:
+    return hmac.digest(key, f"disttrain job secret {job_uid}".encode(), "sha256").hex()

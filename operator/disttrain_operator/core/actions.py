@@ -48,6 +48,8 @@ class CreatePod:
     """The nodes of `avoid` that the pod may not use. `avoidance` replaces the pod if it fits on no other node."""
     placement: Placement | None = None
     excluded: tuple[str, ...] = ()
+    preferred: str | None = None
+    """The node of the pod that this one replaces."""
 
 
 @dataclass(frozen=True, slots=True)

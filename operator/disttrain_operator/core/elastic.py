@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from math import inf
 
 from disttrain_contract.messages import AgentState
-from disttrain_operator.core import conditions, group, membership, memory, program, progress, timing
+from disttrain_operator.core import conditions, group, membership, memory, program, progress, relocation, timing
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.members import member_indices
@@ -44,6 +44,8 @@ def propose_resize(snapshot: JobSnapshot, status: Status, now: datetime) -> Resi
     members = member_indices(snapshot.job)
     if status.finished:
         return None  # The job is about to succeed.
+    if relocation.get_blocking_request(status) is not None:
+        return None  # The pods outside the group are the successors of members.
     running = conditions.is_true(status.conditions, ConditionType.RUNNING)
     if len(members) > job.spec.workers:
         return _propose_shrink(snapshot, status, running, now)

@@ -83,7 +83,8 @@ def _complete(snapshot: JobSnapshot, status: Status, now: datetime, message: str
         if current is None or (kind is ConditionType.WORKERS_READY and current.status == "False" and not was_running):
             continue  # It says why the workers could not start.
         status = set_job_condition(snapshot, status, kind, False, "Finished", _STOP_REASON, now)
-    return Plan(status=replace(status, completion_time=now, restart_after=None), requeue_at=now, reason=message)
+    status = replace(status, completion_time=now, restart_after=None, replacement=None)
+    return Plan(status=status, requeue_at=now, reason=message)
 
 
 def _describe_nothing_to_train(snapshot: JobSnapshot, status: Status) -> str:
@@ -235,7 +236,7 @@ def record_stop(snapshot: JobSnapshot, status: Status, stopping: str, stopped: s
     for kind in kinds:
         if find(status.conditions, kind) is not None:
             status = set_job_condition(snapshot, status, kind, False, reason, message, now)
-    return status
+    return replace(status, replacement=None)
 
 
 def _describe_stop(snapshot: JobSnapshot) -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from datetime import datetime
-from itertools import count, islice
+from itertools import count, islice, zip_longest
 from math import gcd
 
 from disttrain_contract import topology
@@ -29,12 +29,23 @@ def desired_indices(snapshot: JobSnapshot) -> tuple[int, ...]:
     """Return the worker indices that should have a pod: those of the members, then the lowest free ones."""
     spec = snapshot.job.spec
     members = member_indices(snapshot.job)
-    extra = spec.workers + spec.standby + _needs_move_target(snapshot) - len(members)
-    return (*members, *islice(free_indices(snapshot), max(0, extra)))
+    extra = max(0, spec.workers + spec.standby - len(members)) + _count_targets(snapshot)
+    return (*members, *islice(free_indices(snapshot), extra))
+
+
+def list_target_indices(snapshot: JobSnapshot) -> tuple[int, ...]:
+    """Return the worker indices of the pods that are added to take the places of members that leave."""
+    return desired_indices(snapshot)[-targets:] if (targets := _count_targets(snapshot)) else ()
+
+
+def _count_targets(snapshot: JobSnapshot) -> int:
+    if old := find_members_to_replace(snapshot):
+        return 0 if relocation.describe_obstacle_to_successors(snapshot) else len(old)
+    return int(_needs_move_target(snapshot))
 
 
 def _needs_move_target(snapshot: JobSnapshot) -> bool:
-    """Return whether the job gets one more pod, to which a member that is evicted or on an unhealthy node can move."""
+    """Return whether the job gets one more pod, to which a member of a running group can move."""
     job = snapshot.job
     if job.spec.queue is not None or job.status.finished:
         return False
@@ -114,8 +125,16 @@ def ready_standbys(snapshot: JobSnapshot) -> list[Pod]:
 
 def find_leaving_members(snapshot: JobSnapshot) -> list[Pod]:
     """Return the members that must leave their nodes."""
-    pods = member_pods(snapshot).values() if snapshot.unhealthy_nodes else ()
+    pods = member_pods(snapshot).values() if snapshot.unhealthy_nodes or snapshot.job.status.replacement else ()
     return [pod for pod in pods if relocation.describe_reason_to_leave(snapshot, pod)]
+
+
+def find_members_to_replace(snapshot: JobSnapshot) -> list[Pod]:
+    """Return the members whose replacement the group waits for."""
+    if (request := relocation.get_blocking_request(snapshot.job.status)) is None:
+        return []
+    uids = frozenset(request.pods)
+    return [pod for pod in member_pods(snapshot).values() if pod.uid in uids]
 
 
 def find_evicted_member(snapshot: JobSnapshot) -> Pod | None:
@@ -131,15 +150,16 @@ def find_evicted_member(snapshot: JobSnapshot) -> Pod | None:
 
 
 def find_starting_targets(snapshot: JobSnapshot) -> list[Pod]:
-    """Return the pod that was added for a move, if it has a healthy node and is starting normally."""
-    target = desired_indices(snapshot)[-1] if _needs_move_target(snapshot) else None
-    pods = (pod for pod in standby_pods(snapshot) if pod.index == target and pod.node and not is_ready(pod))
+    """Return the pods that were added for a move, if they have a healthy node and are starting normally."""
+    targets = list_target_indices(snapshot)
+    pods = (pod for pod in standby_pods(snapshot) if pod.index in targets and pod.node and not is_ready(pod))
     return [pod for pod in pods if may_take_over(snapshot, pod)]
 
 
 def may_take_over(snapshot: JobSnapshot, pod: Pod) -> bool:
     """Return whether nothing is known that keeps a standby from starting and replacing a member that leaves."""
-    return not (pod.waiting or pod.deleting or pod.exit or pod.lost or pod.node in snapshot.unhealthy_nodes)
+    is_misplaced = pod.node in relocation.find_nodes_to_leave(snapshot)
+    return not (pod.waiting or pod.deleting or pod.exit or pod.lost or is_misplaced)
 
 
 def find_pod_of_rank(snapshot: JobSnapshot, rank: int) -> Pod | None:
@@ -314,15 +334,16 @@ def reconcile_pods(snapshot: JobSnapshot, now: datetime) -> Iterator[CreatePod |
     job = snapshot.job
     desired = frozenset(desired_indices(snapshot))
     backing_off = timing.is_backing_off(job.status, now)
-    target = desired_indices(snapshot)[-1] if _needs_move_target(snapshot) else None
+    targets = dict(zip_longest(list_target_indices(snapshot), find_members_to_replace(snapshot)))
+    nodes_to_leave = relocation.find_nodes_to_leave(snapshot)
     stopping = {pod.uid for pod in _find_stopping_surplus(snapshot)}
     for pod in snapshot.pods:
         if pod.foreign or pod.uid in stopping or (pod.deleting and not is_unreachable(pod)):
             continue
         if backing_off and pod.is_dead and pod.lost is None:
             continue
-        is_misplaced = pod.index == target and pod.node in snapshot.unhealthy_nodes
-        excludes_healthy = pod.node is None and any(n not in snapshot.unhealthy_nodes for n in pod.excluded_nodes)
+        is_misplaced = pod.index in targets and pod.node in nodes_to_leave
+        excludes_healthy = pod.node is None and not nodes_to_leave.issuperset(pod.excluded_nodes)
         is_surplus = pod.index not in desired or is_misplaced or excludes_healthy
         if pod.uid in job.status.replacing or is_surplus or is_outdated(pod, job):
             yield DeletePod(pod.name, pod.uid, force=is_unreachable(pod) or pod.exit is not None)
@@ -333,8 +354,18 @@ def reconcile_pods(snapshot: JobSnapshot, now: datetime) -> Iterator[CreatePod |
     avoid = node_health.find_nodes_to_avoid(snapshot, now) if missing else ()
     for index in missing:
         if index in members or not timing.is_standby_backing_off(job.status, now):
-            excluded = tuple(sorted(snapshot.unhealthy_nodes)) if index == target else ()
-            yield CreatePod(index, job.status.incarnation, avoid, excluded=excluded)
+            action = CreatePod(index, job.status.incarnation, avoid)
+            yield _place_target(action, targets[index], nodes_to_leave) if index in targets else action
+
+
+def _place_target(action: CreatePod, old: Pod | None, nodes_to_leave: frozenset[str]) -> CreatePod:
+    """Keep a successor off the nodes to leave. It prefers any other node of `old`, so that only the pod changes."""
+    action = replace(action, excluded=tuple(sorted(nodes_to_leave)))
+    if old is None or old.node is None or old.node in nodes_to_leave or old.node in action.avoid:
+        return action
+    if old.report is not None and old.report.is_volume_hanging:  # The pods of a node often share one connection.
+        return replace(action, avoid=(old.node, *action.avoid))
+    return replace(action, preferred=old.node)
 
 
 def _find_stopping_surplus(snapshot: JobSnapshot) -> list[Pod]:
@@ -350,10 +381,10 @@ def _find_stopping_surplus(snapshot: JobSnapshot) -> list[Pod]:
 
 
 def _is_leaving_shared_node(snapshot: JobSnapshot) -> bool:
-    """Return whether only old pods are left on a faulty node, to which their affinity would draw the new ones."""
+    """Return whether only old pods are left on the volume's node, to which their affinity would draw the new ones."""
     job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
     last = job.status.last_recovery
-    if last is None or last.failure_class is not FailureClass.HARDWARE or not admission.is_kept_on_one_node(job):
+    if last is None or last.recover_seconds is not None or not admission.is_kept_on_one_node(job):
         return False
     uids = {pod.uid for pod in snapshot.pods if not pod.foreign and not is_blocked_by_finalizer(pod)}
     return bool(uids) and uids.issubset(job.status.replacing)
@@ -382,7 +413,8 @@ def assign_agents(snapshot: JobSnapshot, membership: Membership | None) -> Itera
         if is_ready(pod) and not is_active(pod, wait.incarnation):
             yield Assign(pod.uid, replace(wait, group_rank=group_rank, membership=membership, tolerated=tolerated))
     for pod in (*ready_standbys(snapshot), *_find_stopping_surplus(snapshot)):
-        if not has_state(pod, wait.incarnation, AgentState.IDLE):
+        has_copy = pod.report is not None and pod.report.transfer is not None
+        if has_copy or not has_state(pod, wait.incarnation, AgentState.IDLE):
             yield Assign(pod.uid, wait)
 
 

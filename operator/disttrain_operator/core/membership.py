@@ -99,7 +99,8 @@ def list_compatible_standbys(snapshot: JobSnapshot, members: Collection[Pod]) ->
     pods.sort(key=lambda pod: pod.agent is not None and pod.agent.known_seconds < WARM_UP_SECONDS)
     pods.sort(key=lambda pod: pod.report is not None and pod.report.is_importing)
     pods.sort(key=lambda pod: versions.get_build(pod) not in builds)
-    pods.sort(key=lambda pod: pod.node in snapshot.unhealthy_nodes)
+    nodes_to_leave = relocation.find_nodes_to_leave(snapshot)
+    pods.sort(key=lambda pod: pod.node in nodes_to_leave)
     return [pod.index for pod in pods]
 
 
@@ -152,7 +153,8 @@ def _can_move(snapshot: JobSnapshot, status: Status, evicted: Pod | None = None)
 
 def _has_ready_target(snapshot: JobSnapshot) -> bool:
     standbys = list_compatible_standbys(snapshot, group.member_pods(snapshot).values())
-    pods = (pod for pod in snapshot.pods if pod.index in standbys and pod.node not in snapshot.unhealthy_nodes)
+    nodes_to_leave = relocation.find_nodes_to_leave(snapshot)
+    pods = (pod for pod in snapshot.pods if pod.index in standbys and pod.node not in nodes_to_leave)
     return any(pod.report is not None and not pod.report.is_importing for pod in pods)
 
 

@@ -51,6 +51,7 @@ from disttrain_operator.core import (
     queueing,
     recoverable,
     refusal,
+    replacement,
     restart,
     runtime,
     standby,
@@ -213,6 +214,9 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
 
     if len(status.finished) == len(member_indices(job)):
         return finish.succeed(snapshot, exactness.update_exactness(snapshot, status, now), now)
+    wait = replacement.Wait() if observe_only else replacement.advance(snapshot, status, now)
+    if isinstance(wait, Plan):
+        return wait
     if not observe_only and (verdict := preflight.find_verdict(snapshot, now)) is not None:
         return preflight.continue_check(snapshot, status, verdict, now)
     startup_deadline = None if progress.has_run(status) else timing.startup_deadline(job)
@@ -231,12 +235,12 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
         # Agents start their ranks when an assignment contains a membership. Until then they wait.
         mismatch = group.describe_process_mismatch(snapshot) or versions.describe_mismatch(snapshot)
         must_wait = bool(backing_off or saving or preflight.is_due(snapshot) or mismatch)
-        must_wait = must_wait or volume_hang.is_blocking_restart(snapshot)
+        must_wait = must_wait or volume_hang.is_blocking_restart(snapshot) or replacement.is_blocking_start(snapshot)
         actions += _create_service_and_claim(snapshot)
         actions += expansion.expand_claim(snapshot)
         actions += group.reconcile_pods(snapshot, now)
         members = None if must_wait else group.build_membership(snapshot, launch.count_completed_launches(snapshot))
-        actions += group.assign_agents(snapshot, members)
+        actions += replacement.assign_transfers(snapshot, wait, group.assign_agents(snapshot, members))
         actions += launch.release_launchers(snapshot)
         if (leaving := membership.find_member_to_move(snapshot, status)) is not None:
             actions.append(DeletePod(leaving.name, leaving.uid))
@@ -249,6 +253,7 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
         status.restart_after if backing_off else None,
         timing.active_deadline(job),
         startup_deadline,
+        wait.until,
         None if observe_only else status.gang.release_at,
         standby.next_requeue(snapshot, status, now),
         failure.next_silence_timeout(snapshot, now),

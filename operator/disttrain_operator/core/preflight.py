@@ -36,6 +36,8 @@ def find_verdict(snapshot: JobSnapshot, now: datetime) -> Verdict | None:
     job = snapshot.job
     if job.spec.preflight is None or not is_due(snapshot) or timing.is_backing_off(job.status, now):
         return None
+    if group.find_members_to_replace(snapshot):
+        return None
     pods = group.member_pods(snapshot)
     reports = [pod.report for pod in pods.values() if group.is_ready(pod) and pod.report is not None]
     if sum(report.incarnation == job.status.incarnation for report in reports) < len(member_indices(job)):

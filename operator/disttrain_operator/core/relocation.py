@@ -2,7 +2,8 @@
 
 Only the scheduler knows whether there is room elsewhere. So `group` first adds one pod, which may not use an unhealthy
 node, and the job trains on until that pod is ready. The worker is then deleted as in a drain, and the new pod takes its
-place like any standby. Nothing is stored, so a move is called off when the node recovers.
+place like any standby. Nothing is stored, so a move is called off when the node recovers. A straggler that
+`status.replacement` names moves in the same way. After a failure, `replacement` uses such pods while the group waits.
 
 An evicted worker gets such a pod too. It is already terminating, so its agent holds SIGTERM back from the ranks for as
 long as `membership.answer_sigterms` allows.
@@ -11,9 +12,10 @@ long as `membership.answer_sigterms` allows.
 from __future__ import annotations
 
 from disttrain_contract.env import compute_stop_seconds, estimate_handover_seconds
+from disttrain_contract.failures import FailureClass
 from disttrain_operator.core import admission, program
 from disttrain_operator.core.members import find_bucket_problem, find_remote_copy
-from disttrain_operator.core.model import JobSnapshot, Pod, Status
+from disttrain_operator.core.model import JobSnapshot, Pod, Replacement, Status
 
 SHORTEST_NOTICE_SECONDS = 30
 """A spot node may be gone this soon after its pods are evicted, whatever their grace period is."""
@@ -24,8 +26,40 @@ UNMEASURED_SHARE = 0.25
 """The share of the grace period that is kept for a save or a step of unknown length, if others have the state too."""
 
 
+def get_blocking_request(status: Status) -> Replacement | None:
+    """Return the replacement for which the group waits. A straggler trains on until its successor is ready."""
+    request = status.replacement
+    return request if request is not None and request.failure_class is not FailureClass.STRAGGLER else None
+
+
+def find_nodes_to_leave(snapshot: JobSnapshot) -> frozenset[str]:
+    """Return the nodes on which a pod cannot take the place of a member that leaves."""
+    request = snapshot.job.status.replacement
+    return frozenset((*snapshot.unhealthy_nodes, *(request.excluded_nodes if request is not None else ())))
+
+
+def describe_obstacle_to_successors(snapshot: JobSnapshot) -> str | None:
+    """Return why no pod can be added beside the members that are replaced after a failure, or None if it may work."""
+    job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
+    claim, request = job.spec.claim, job.status.replacement
+    if claim is not None and "ReadWriteMany" not in claim.access_modes:
+        if "ReadWriteOncePod" in claim.access_modes:
+            return f"claim {claim.name} is ReadWriteOncePod"
+        if request is not None and request.excluded_nodes:
+            return f"claim {claim.name} is not ReadWriteMany, so that no pod can start on another node"
+    return "its quota in Kueue has no room for another pod (see spec.standby)" if job.spec.queue is not None else None
+
+
 def describe_reason_to_leave(snapshot: JobSnapshot, pod: Pod) -> str | None:
-    """Return why a pod must leave its node, or None if it may stay."""
+    """Return why a pod of a running group must leave its node, or None if it may stay."""
+    request = snapshot.job.status.replacement
+    if request is not None and request.failure_class is FailureClass.STRAGGLER and pod.uid in request.pods:
+        return request.reason
+    return describe_node_problem(snapshot, pod)
+
+
+def describe_node_problem(snapshot: JobSnapshot, pod: Pod) -> str | None:
+    """Return the condition or taint for which a pod must leave its node, if there is one."""
     problem = snapshot.unhealthy_nodes.get(pod.node or "")
     if problem is None or not snapshot.job.spec.avoid_unhealthy_nodes:
         return None

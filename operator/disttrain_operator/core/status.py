@@ -312,11 +312,12 @@ def _update_standby_ready(snapshot: JobSnapshot, status: Status, now: datetime) 
 
 def _update_nodes_healthy(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
     kind = WarningType.NODE
-    if not (leaving := group.find_leaving_members(snapshot)):
+    problems = (relocation.describe_node_problem(snapshot, pod) for pod in group.find_leaving_members(snapshot))
+    if (problem := next(filter(None, problems), None)) is None:
         return clear_warnings(status, kind)
     obstacle = relocation.describe_obstacle(snapshot)
     outcome = f"stays, because {obstacle}" if obstacle else "moves once a pod is ready on a healthy node"
-    message = f"{relocation.describe_reason_to_leave(snapshot, leaving[0])}. The worker {outcome}"
+    message = f"{problem}. The worker {outcome}"
     return set_warning(status, kind, "NodeUnhealthy", message, now)
 
 

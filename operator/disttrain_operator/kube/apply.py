@@ -197,6 +197,7 @@ class Applier:
             body = pod.build_pod(job, index, request.incarnation, self.get_endpoint(), request.avoid)
             body = workload.place_pod(body, request.placement) if request.placement is not None else body
             body = pod.exclude_nodes(body, request.excluded) if request.excluded else body
+            body = pod.prefer_node(body, request.preferred) if request.preferred else body
             if request.gang is not None:
                 body = pod_group.add_to_group(body, job, request.gang)
             if request.barred and not body["spec"].get("nodeName"):  # The kubelet would reject a pinned pod.

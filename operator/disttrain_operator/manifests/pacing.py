@@ -43,7 +43,7 @@ def has_same_intent(old: Status, new: Status) -> bool:
 
 def _get_intent(status: Status) -> tuple[object, ...]:
     counters = status.incarnation, status.attempts, status.gang.releases
-    gates = waiting.is_waiting(status), status.preflight, status.waiver
+    gates = waiting.is_waiting(status), status.preflight, status.waiver, status.replacement
     return counters, status.members, status.replacing, status.completion_time, gates
 
 

@@ -271,6 +271,16 @@ def exclude_nodes(pod: Manifest, excluded: Sequence[str], annotation: str = labe
     return {**pod, "metadata": metadata, "spec": pod["spec"] | {"affinity": affinity}}
 
 
+def prefer_node(pod: Manifest, node: str) -> Manifest:
+    """Return the pod with a preference of the highest weight for a node."""
+    affinity = raw.obj(pod["spec"], "affinity")
+    nodes = raw.obj(affinity, "nodeAffinity")
+    preferred = "preferredDuringSchedulingIgnoredDuringExecution"
+    preference = {"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node]}]}
+    terms = [*raw.items(nodes, preferred), {"weight": MAX_WEIGHT, "preference": preference}]
+    return {**pod, "spec": pod["spec"] | {"affinity": {**affinity, "nodeAffinity": {**nodes, preferred: terms}}}}
+
+
 def _build_exclusions(nodes: Sequence[str]) -> list[Manifest]:
     # The hostname label may differ from the node's name. The API server allows one name per entry and ANDs them.
     return [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in nodes]

@@ -71,6 +71,7 @@ from disttrain_runtime.agent.snapshot_memory import (
     SnapshotMemory,
     sample_anonymous_memory,
 )
+from disttrain_runtime.agent.snapshot_transfer import SnapshotTransfers
 from disttrain_runtime.agent.spares import SparePool, has_stepped
 from disttrain_runtime.agent.supervisor import Supervisor
 from disttrain_runtime.agent.termination import write_termination_message
@@ -141,8 +142,7 @@ class App:
             environment = {**build_interface_env(worker.pod_ip), **environment}
         self._environment = environment = {**environment, **self._start_volume_threads()}
         digest = environment.get(SOURCE_DIGEST)
-        commit = environment.get(SOURCE_COMMIT, "")
-        self._source = SourceVersion(digest=digest, commit=commit) if digest else None
+        self._source = SourceVersion(digest=digest, commit=environment.get(SOURCE_COMMIT, "")) if digest else None
         self._loop = asyncio.get_running_loop()
         self._config = sm.AgentConfig(
             job_uid=worker.job_uid,
@@ -191,6 +191,7 @@ class App:
             has_bucket=self._file_sync is not None,
             is_volume_blocking=self._volume.may_be_blocking,
         )
+        self._transfers = SnapshotTransfers(self._snapshot_memory, self._evictor.save, self._notify_operator)
         self._spares = SparePool(self._supervisor, self._memory, self._is_stopping, self._estimate_peak)
         self._fork_server: ForkServerClient | None = None
         self._fork_server_key: object = None
@@ -212,6 +213,7 @@ class App:
         report = replace(report, transfer_seconds=int(seconds), is_volume_hanging=self._volume.is_hanging)
         report = replace(report, has_snapshot=self._snapshot_memory.has_snapshot, preparation=self._caches.preparation)
         report = replace(report, is_importing=self._fork_server is not None and not self._fork_server.startup.done())
+        report = replace(report, snapshot_port=self._transfers.port, transfer=self._transfers.result)
         report = replace(report, preflight=self._preflight.report, previous_step=self._previous_step)
         if self._file_sync is not None:
             if (problem := self._file_sync.problem) is not None:
@@ -414,6 +416,10 @@ class App:
         if before.stop_reason is None and self._agent.stop_reason is not None:
             self._watchdog.end_group()
             self._volume.request_probe()
+        # A killed rank that a mount keeps from exiting no longer changes the memory.
+        self._transfers.update(
+            self._agent.assignment, may_ranks_write=bool(self._agent.live) and not self._agent.killed
+        )
         for action in actions:
             self._perform(action)
         if self._agent.is_standby and not before.is_standby:

@@ -64,6 +64,13 @@ class SnapshotMemory:
         """The memory that the files use."""
         return sum(os.fstat(fd).st_blocks * 512 for fd in self.files)
 
+    def adopt(self, files: Sequence[int]) -> None:
+        """Use copies of another pod's files from now on. The paths stay the same. No rank may be running."""
+        self.reserve(len(files) // FILES_PER_RANK)
+        self.clear()
+        for new, fd in zip(files, self.files, strict=False):
+            os.dup2(new, fd, inheritable=False)
+
     def free_unlabelled(self) -> None:
         """Return the memory of replaced and unfinished parts. No rank may be running."""
         for index, fd in enumerate(self.files):
