@@ -136,6 +136,7 @@ class CheckpointConfig:
     is_remote_only: bool = False
     """Whether the job has no volume. Each pod then has a job directory of its own, and only `remote` lasts."""
     resume: str = ResumePolicy.IF_UNCHANGED
+    resume_from_step: int | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

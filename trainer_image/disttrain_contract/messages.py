@@ -90,6 +90,17 @@ A few such steps are normal: learning rate warm-up starts at 0, and finding a lo
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class LossSpike:
+    """A step whose mean loss was far above the losses of the steps before it."""
+
+    step: int
+    loss: float
+    recent_maximum: float
+    checkpoint_step: int | None = None
+    """The last checkpoint before it, if the volume or the pod of rank zero has one."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class EarlyTermination:
     """The reason why training finished successfully before its last step."""
 
@@ -146,6 +157,8 @@ class Progress:
     """The step since which the parameters are bitwise unchanged. Set after UNCHANGED_STEPS_THRESHOLD steps."""
     parameters_changed: bool = False
     """Whether the parameters have been observed to change since the group was formed."""
+    loss_spike: LossSpike | None = None
+    """The latest spike that these processes have seen."""
     best: BestMetric | None = None
     evaluated: bool = False
     """Whether `metrics` comes from an evaluation since the last restart. If so, a missing metric was not finite."""

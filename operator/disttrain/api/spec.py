@@ -123,6 +123,11 @@ class CheckpointSpec(ApiModel):
                 "has(self.volume) || has(self.remote)",
                 "set volume, for example {size: 10Gi}, or remote, for example s3://BUCKET/PREFIX, or both",
             ),
+            Rule(
+                "!has(self.resumeFromStep) || !has(self.resume) || self.resume != 'Never'",
+                "resumeFromStep (--from-step) continues from a checkpoint, but resume: Never (--fresh) starts from "
+                "step 0. Remove one of them.",
+            ),
         )
     )
     volume: CheckpointVolume | None = Field(
@@ -178,6 +183,14 @@ class CheckpointSpec(ApiModel):
         "Always continues from them. "
         "Never keeps them under another name and starts from step 0. This field has no effect on recoveries "
         "of a running job.",
+    )
+    resume_from_step: int | None = Field(
+        None,
+        ge=1,
+        description="Makes a new job continue from the earlier job's checkpoint of this step instead of the newest. "
+        "Later checkpoints are kept under another name. It applies once, so recoveries use this job's newest state. "
+        "The job fails before its first step if that checkpoint cannot be used. `disttrain checkpoints` lists the "
+        "steps. Cannot be combined with strategy.privacy.",
     )
 
 
@@ -284,6 +297,18 @@ SPEC_RULES = (
         "spec.checkpoint.remote cannot be combined with strategy.privacy. Restoring requires "
         "privacy.json, which holds the secret noise seed and never leaves the volume. Remove "
         "spec.checkpoint.remote and use spec.checkpoint.volume.",
+    ),
+    Rule(
+        "!has(self.strategy) || !has(self.strategy.privacy) || !has(self.checkpoint) || "
+        "!has(self.checkpoint.resumeFromStep)",
+        "spec.checkpoint.resumeFromStep (--from-step) cannot be combined with strategy.privacy, because the privacy "
+        "budget of the later steps would be spent twice. Remove it to continue from the newest checkpoint.",
+    ),
+    Rule(
+        "!has(self.checkpoint) || !has(self.checkpoint.resumeFromStep) || !has(self.instrumentation) || "
+        "self.instrumentation == 'Full'",
+        "spec.checkpoint.resumeFromStep (--from-step) needs the instrumentation Full, because otherwise only the "
+        "script loads checkpoints. Remove it, and pass the checkpoint to the script.",
     ),
     Rule(
         f"!{_HAS_WORKER_PRIVACY} || !has(self.elastic)",

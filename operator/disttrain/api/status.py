@@ -40,7 +40,7 @@ class JobWarning(ApiModel):
 
     type: Annotated[str, Field(max_length=316)] = Field(
         description="What it is about: Learning, Volume, Stuck, Files, Image, Restart, Restore, Checkpoint, Snapshot, "
-        "RemoteCopy, Node, Preflight, Straggler, Standby or Queue."
+        "RemoteCopy, Loss, Node, Preflight, Straggler, Standby or Queue."
     )
     reason: Annotated[str, Field(max_length=1024)] = Field(
         description="The cause in CamelCase. The corresponding event has the same reason."

@@ -89,6 +89,14 @@ ResumeOption = Annotated[
         "the command, the image, the packages or the variables have changed.",
     ),
 ]
+FromStep = Annotated[
+    int | None,
+    _option(
+        "--from-step",
+        metavar="N",
+        help="With --resume, continue from the checkpoint of this step. Later ones are kept under another name.",
+    ),
+]
 Fresh = Annotated[bool, _option("--fresh", help="The same as --checkpoint-resume Never.")]
 ResumeLoops = Annotated[
     bool | None,
@@ -220,6 +228,7 @@ def run(
     volumes: Volumes = None,
     name: Name = None,
     resume_job: ResumeJob = None,
+    from_step: FromStep = None,
     detach: Detach = False,
     local: Local = False,
     output_dir: OutputDir = None,
@@ -268,6 +277,8 @@ def run(
 
     if fresh and resume not in (None, Resume.NEVER):
         raise BadInput(f"--fresh contradicts --checkpoint-resume {resume}", hint="remove one of them")
+    if from_step is not None and resume_job is None and output_dir is None:
+        raise BadInput("--from-step needs an earlier run", hint="add --resume JOB, or --output-dir for a local run")
     job = JobOptions(
         filename=filename,
         command=tuple(command or ()),
@@ -300,6 +311,7 @@ def run(
         every_seconds=every_seconds,
         keep=keep,
         resume_job=resume_job,
+        from_step=from_step,
         resume=Resume.NEVER.value if fresh else resume and resume.value,
         resume_loops=resume_loops,
         require_exact=require_exact,

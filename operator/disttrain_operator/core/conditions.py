@@ -71,6 +71,7 @@ class WarningType(StrEnum):
     CHECKPOINT = "Checkpoint"
     SNAPSHOT = "Snapshot"
     REMOTE_COPY = "RemoteCopy"
+    LOSS = "Loss"
     NODE = "Node"
     PREFLIGHT = "Preflight"
     STRAGGLER = "Straggler"

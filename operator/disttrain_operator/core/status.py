@@ -121,6 +121,7 @@ def update_conditions(snapshot: JobSnapshot, status: Status, now: datetime) -> S
     status = _update_remote_copied(snapshot, status, now)
     status = _update_files_consistent(snapshot, status, now)
     status = _update_restore_source(snapshot, status, now)
+    status = _update_loss_spike(snapshot, status, now)
     status = volume_hang.update_warning(snapshot, status, now)
     status = _update_stuck(snapshot, status, now)
     status = _update_straggler(snapshot, status, now)
@@ -751,6 +752,29 @@ def _update_files_consistent(snapshot: JobSnapshot, status: Status, now: datetim
     warning = max(warnings, key=lambda warning: len(warning.message))  # The pod that finishes last knows the most.
     kind = WarningType.FILES
     return set_warning(status, kind, warning.reason, warning.message, now)
+
+
+def _update_loss_spike(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+    """Report the latest loss spike. The warning stays, because only the user can tell whether it has done harm."""
+    reported = progress.find_progress(snapshot)
+    if reported is None or (spike := reported.loss_spike) is None:
+        return status
+    job = snapshot.job
+    message = (
+        f"the loss rose to {spike.loss:.4g} at step {spike.step}, from at most {spike.recent_maximum:.4g} in the steps "
+        "before it. Training continues. "
+    )
+    if (step := spike.checkpoint_step) is not None:
+        how = f"suspend the job and use `disttrain run --resume {job.name} --from-step {step}`, or recreate it with "
+        how += f"spec.checkpoint.resumeFromStep: {step}"
+        if snapshot.is_local:
+            how = f"repeat the command with this run's --output-dir and --from-step {step}"
+        message += f"The checkpoint of step {step} is kept while there is room. To continue from it, {how}"
+    elif job.spec.is_remote_only:  # A new pod does not know what the bucket has.
+        message += "If the bucket has an earlier checkpoint, the last one is kept for `disttrain run --from-step`"
+    else:
+        message += "No earlier checkpoint could be kept"
+    return set_warning(status, WarningType.LOSS, "LossSpike", message, now)
 
 
 def _update_restore_source(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:

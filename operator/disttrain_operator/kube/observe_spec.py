@@ -201,6 +201,7 @@ def _convert_checkpoint(checkpoint: CheckpointSpec, job: Job) -> env.CheckpointC
         remote=f"{checkpoint.remote.rstrip('/')}/{job.namespace}/{job.name}" if checkpoint.remote else None,
         is_remote_only=job.spec.is_remote_only,
         resume=checkpoint.resume or env.ResumePolicy.IF_UNCHANGED,
+        resume_from_step=checkpoint.resume_from_step,
     )
 
 

@@ -156,6 +156,7 @@ _LAYOUTS: Layouts = {
     GangStatus: {"releases": Field(read=lambda v: max(0, v) if type(v) is int else None)},
     ImageVersion: {"name": _MAY_BE_EMPTY},
     Progress: {
+        "loss_spike": None,
         "metrics": Field(read=_read_metrics, write=_write_metrics),
         **dict.fromkeys(("straggler", "unchanged_since", "parameters_changed", "evaluated", "snapshot"), None),
         **dict.fromkeys(("is_balanced", "verified_step"), None),

@@ -39,6 +39,8 @@ def test_page_shows_failures_live_and_after_the_end(tmp_path: Path) -> None:
         expect(page.locator("tr", has_text="job-1")).to_contain_text("Completed")
         expect(page.locator(".card", has_text="Time per step").locator("tbody tr")).to_have_count(2)
 
+        expect(page.locator(".failure", has_text="Signal on rank 1")).to_contain_text("Restart the ranks")
+
         chart = page.locator(".main .u-over")
         chart.drag_to(chart, source_position={"x": 400, "y": 50}, target_position={"x": 600, "y": 50})
         expect(page.locator(".main .failure-marker")).to_have_count(0)

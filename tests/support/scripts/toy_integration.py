@@ -48,7 +48,7 @@ class ToyClient(SessionClient):
         session.restore()
         for step in range(start.step + 1, trainer.steps + 1):
             session.begin_step()
-            session.status.progress.add_loss(trainer.compute_gradients(step - 1), weight=1)
+            session.status.progress.add_loss(trainer.compute_gradients(step - 1), weight=1, step=step)
             trainer.optimizer.step()
             session.end_step(step)
             session.sync(is_last=step == trainer.steps)

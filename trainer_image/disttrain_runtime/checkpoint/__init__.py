@@ -10,6 +10,8 @@ incarnations from committing. A job's directory on the volume looks like this:
     checkpoints/.writing-*/       drafts, which are never loaded
     checkpoints/.removing-*/      old checkpoints that are being deleted
     checkpoints/rejected/         why a job could not restore a checkpoint, which it therefore skips
+    checkpoints/spike-<step>      a loss spike, before which retention keeps a checkpoint
+    previous/after-step-*/        what `resumeFromStep` has set aside (`chosen_step`)
     previous/before-<job UID>/    an earlier run, archived by `resume: Never`
 
 Start reading at `manager`, which schedules saves and commits them in a background thread (`drafts`, `commit`). It uses

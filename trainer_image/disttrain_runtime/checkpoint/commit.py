@@ -115,10 +115,11 @@ def _plan_deletions(
     volume: Volume, latest: int, rejected: Collection[int], keep: int, best: Sequence[int], verifier: ReadBackVerifier
 ) -> tuple[tuple[int, ...], RejectedError | None]:
     """Return the steps to delete and the error of `latest`, which is verified before the last verified step goes."""
-    steps = volume.steps()
-    expired = select_expired(steps, latest, rejected, keep, best)
+    steps, spikes = volume.steps(), volume.list_spikes()
+    expired = select_expired(steps, latest, rejected, keep, best, spikes=spikes)
     verified = {s for s in steps if s <= latest and s not in rejected and is_verified(volume.path(s))}
-    if not expired or not verified <= set(expired):
+    # A checkpoint that is kept only for a spike may be very old, so it must not end the verification of new ones.
+    if not expired or not verified <= set(select_expired(steps, latest, rejected, keep, best)):
         return expired, None
     try:
         if verifier.try_verify(volume.path(latest), latest):
@@ -128,7 +129,7 @@ def _plan_deletions(
         return (), None
     except RejectedError as error:
         return (*(s for s in expired if s in rejected), latest), error
-    return select_expired(steps, latest, rejected, keep, best, verified), None
+    return select_expired(steps, latest, rejected, keep, best, verified, spikes), None
 
 
 _UNSUPPORTED_ERRNOS = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK)

@@ -25,7 +25,7 @@ from functools import partial
 from pathlib import Path
 
 from disttrain_contract import paths
-from disttrain_contract.messages import Checkpoint, CheckpointProblem, Restore
+from disttrain_contract.messages import Checkpoint, CheckpointProblem, LossSpike, Restore
 from disttrain_runtime.checkpoint import space, stored_snapshots
 from disttrain_runtime.checkpoint.commit import (
     apply_retention,
@@ -41,6 +41,7 @@ from disttrain_runtime.checkpoint.interval import MIN_SECONDS, choose_interval, 
 from disttrain_runtime.checkpoint.manifest import NO_FINGERPRINT, NO_SAMPLING, FileEntry, Manifest, RejectedError
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
 from disttrain_runtime.checkpoint.remote.mirror import FileUpload
+from disttrain_runtime.checkpoint.retention import find_step_before_spike
 from disttrain_runtime.checkpoint.script_saves import retry_without_caches
 from disttrain_runtime.checkpoint.sharing import FileWriter, SnapshotFile
 from disttrain_runtime.checkpoint.store import CheckpointStore
@@ -101,6 +102,7 @@ class CheckpointManager(ABC):
     Attributes:
         call_name: The directory that rank zero has chosen for the call, which depends on what the volume held then.
         committed_step: The latest step of the current call that this rank has committed or restored.
+        loss_spike: The latest argument of `record_spike`, with the checkpoint that is kept for it.
     """
 
     def __init__(
@@ -133,6 +135,7 @@ class CheckpointManager(ABC):
         self._history_at = 0.0
         self._logged_interval = MIN_SECONDS
         self._stalled_seconds = 0.0
+        self.loss_spike: LossSpike | None = None
         self._reset_call()
 
     def _start_thread(self) -> None:
@@ -146,7 +149,7 @@ class CheckpointManager(ABC):
         self._rejected: set[int] = set()
         self._store.last_save = StepTime(0, self._clock())
         self._store.history = None
-        self._has_failed = False
+        self._has_failed = self._has_new_spike = False
         self._deferred_claim: Callable[[], None] | None = None
         self._commit_seconds = 0.0
         self.call_name = ""
@@ -219,7 +222,8 @@ class CheckpointManager(ABC):
 
         Raises:
             RunChangedError: The checkpoints are from a different run.
-            EntrypointError: The checkpoint from which the call first started is needed and is gone.
+            EntrypointError: The checkpoint from which the call first started is needed and is gone, or
+                `resumeFromStep` cannot be applied.
             InexactRecoveryError: This job has failed to restore each of the checkpoints.
             StorageError: The volume or remote storage cannot be used.
             FencedError: A newer incarnation has claimed the volume.
@@ -227,9 +231,12 @@ class CheckpointManager(ABC):
         self.wait()
         if self.is_enabled:
             with convert_os_errors(self._store.volume):
-                start, message = self._find_starting_point(self._store.claim(), named)
-            if start.needs_repair:
-                return start
+                fence = self._store.claim()
+                self._store.check_chosen_step(own_step)
+                start, message = self._find_starting_point(fence, named)
+                if start.needs_repair:
+                    return start
+                self._store.abandon_later_steps(self.open_call())
         else:
             start = StartingPoint(path=named)
             message = Restore(step=0, source="none")
@@ -408,6 +415,23 @@ class CheckpointManager(ABC):
         """
         self._store.best_steps = tuple(each for each in best if each == step or self.has_checkpoint(each))
 
+    def record_spike(self, spike: LossSpike) -> None:
+        """Keep retention from deleting the last checkpoint before a loss spike. Any thread of rank zero may do so."""
+        self.loss_spike = spike
+        if self._config.job_dir is None:
+            return
+        volume = self._volume or Volume(self._config.job_dir, self.call_name)
+
+        def record() -> None:
+            volume.create()
+            volume.add_spike(spike.step)
+            steps = {self._last_draft.step} if self._drafts else set()
+            steps |= set(volume.steps()) - self._rejected
+            self.loss_spike = replace(spike, checkpoint_step=find_step_before_spike(steps, spike.step))
+            self._has_new_spike = True
+
+        run_or_defer(record)
+
     def name_draft(self, step: int) -> str:
         """Begin the save of `step`, and return the name of its draft. This does not write to the volume."""
         self._store.last_save = self._last_draft = StepTime(step, self._clock())
@@ -564,6 +588,9 @@ class CheckpointManager(ABC):
         """Report the commits and uploads that have ended. Raises FencedError."""
         while self._pending and self._pending[0].done():
             self._report(self._pending.popleft().result())
+        if self._has_new_spike and self.committed_step is not None:  # The record must outlive this pod.
+            self._has_new_spike = False
+            self._store.upload(self.committed_step, self.open_call().call, is_new=True)
         self._store.poll_uploads()
         if self._drafts and (waited := self._clock() - self._progressed_at) > self._slow_seconds:
             if self._poll_progress():

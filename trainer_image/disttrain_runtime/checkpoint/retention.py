@@ -12,6 +12,7 @@ def select_expired(
     keep: int,
     best: Sequence[int] = (),
     verified: Collection[int] = (),
+    spikes: Collection[int] = (),
 ) -> tuple[int, ...]:
     """Return the steps to delete after `latest` was committed, in ascending order.
 
@@ -26,6 +27,7 @@ def select_expired(
         best: Steps with the best evaluations, best first. The first one that exists is kept in addition.
         verified: Steps that were read back from the disk. If no kept step is among them and `keep` is above 1, the
             newest of them replaces the oldest of the `keep` newest.
+        spikes: Steps with a loss spike. The last checkpoint before each of `select_spikes` is kept in addition.
     """
     candidates = sorted((s for s in steps if s <= latest), reverse=True)
     valid = [s for s in candidates if s == latest or s not in rejected]
@@ -35,4 +37,15 @@ def select_expired(
     if keep > 1 and retained.isdisjoint(verified):
         last_verified = [step for step in valid if step in verified][:1]
         retained = {*newest[: keep - len(last_verified)], *best_step, *last_verified}
-    return tuple(sorted(s for s in candidates if s not in retained))
+    before_spikes = {find_step_before_spike(valid, spike) for spike in select_spikes(spikes)}
+    return tuple(sorted(s for s in candidates if s not in retained and s not in before_spikes))
+
+
+def select_spikes(spikes: Collection[int]) -> set[int]:
+    """Return the first spike, from which all others may follow, and the latest."""
+    return {min(spikes), max(spikes)} if spikes else set()
+
+
+def find_step_before_spike(steps: Collection[int], spike: int) -> int | None:
+    """Return the last of the steps before a spike, except for the one whose weights have given that loss."""
+    return max((step for step in steps if step < spike - 1), default=None)

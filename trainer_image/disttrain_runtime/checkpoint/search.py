@@ -73,11 +73,13 @@ class SearchResult:
         return True
 
 
-def find_latest(volume: Volume, expected: ExpectedCheckpoint, verify: Verify) -> SearchResult:
+def find_latest(
+    volume: Volume, expected: ExpectedCheckpoint, verify: Verify, only_step: int | None = None
+) -> SearchResult:
     """Try the checkpoints on the volume from newest to oldest. Raises OSError if they cannot be listed."""
     result = SearchResult()
     for step in volume.steps():
-        if result.try_step(volume, step, expected, verify, "volume"):
+        if only_step in (None, step) and result.try_step(volume, step, expected, verify, "volume"):
             break
     return result
 
@@ -90,11 +92,12 @@ def search(
     verify_download: Verify | None = None,
     *,
     is_remote_only: bool = False,
+    only_step: int | None = None,
 ) -> SearchResult:
     """Return the latest usable checkpoint on the volume, or else in remote storage.
 
     With `is_remote_only`, the volume is the pod's own disk, which lacks what other pods have uploaded. The newest
-    checkpoint of either place is then returned.
+    checkpoint of either place is then returned. With `only_step`, the volume's other checkpoints are ignored.
 
     The errors keep a start at step 0 from eventually deleting checkpoints that may still be wanted.
 
@@ -105,7 +108,7 @@ def search(
         WorkerError: Remote storage cannot be used. See `make_remote_error`.
     """
     with convert_os_errors(volume):
-        result = find_latest(volume, expected, verify)
+        result = find_latest(volume, expected, verify, only_step)
     if result.verified is None and (foreign := result.list_reasons(ForeignError)):
         raise make_foreign_error("the volume", foreign, str(volume.checkpoints))
     tried: set[str] = set()

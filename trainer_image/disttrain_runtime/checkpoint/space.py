@@ -83,7 +83,7 @@ def make_room(volume: Volume, fence: Fence, latest: int, best: Sequence[int] = (
     if size is not None and has_room(volume.job_dir, size):
         return False
     has_deleted = False
-    for step in delete_older(volume, fence, latest, ReadBackVerifier(), best=best):
+    for step in delete_older(volume, fence, latest, ReadBackVerifier(), best=best, needs_room=True):
         logger.warning("deleted the checkpoint of step %d to make room on the volume; step %d is kept", step, latest)
         has_deleted = True
         if size is not None and has_room(volume.job_dir, size):
@@ -92,11 +92,24 @@ def make_room(volume: Volume, fence: Fence, latest: int, best: Sequence[int] = (
 
 
 def delete_older(
-    volume: Volume, fence: Fence, latest: int, verifier: ReadBackVerifier, *, keep: int = 1, best: Sequence[int] = ()
+    volume: Volume,
+    fence: Fence,
+    latest: int,
+    verifier: ReadBackVerifier,
+    *,
+    keep: int = 1,
+    best: Sequence[int] = (),
+    needs_room: bool = False,
 ) -> Iterator[int]:
-    """Delete and yield the steps beyond `keep`, oldest first, provided that `latest` reads back correctly."""
+    """Delete and yield the steps beyond `keep`, oldest first, provided that `latest` reads back correctly.
+
+    The checkpoints before loss spikes come last, and only with `needs_room`.
+    """
     with suppress(OSError, RejectedError, FencedError):
-        expired = select_expired(volume.steps(), latest, (), keep, best)
+        steps = volume.steps()
+        expired = select_expired(steps, latest, (), keep, best, spikes=volume.list_spikes())
+        if needs_room:
+            expired += select_expired(set(steps).difference(expired), latest, (), keep, best)
         if expired and verifier.try_verify(volume.path(latest), latest):
             for step in expired:
                 with fence.locked(write_claim=False):  # A lazy claim may need the space that this frees.

@@ -11,6 +11,7 @@ import errno
 import hashlib
 import json
 import logging
+import sys
 import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
@@ -20,7 +21,7 @@ from pathlib import Path
 
 from disttrain_contract import paths
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RemoteCopy, Restore
-from disttrain_runtime.checkpoint import script_saves, space, stored_snapshots
+from disttrain_runtime.checkpoint import chosen_step, script_saves, space, stored_snapshots
 from disttrain_runtime.checkpoint.commit import convert_os_errors, describe_os_error
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, file_lock
 from disttrain_runtime.checkpoint.interval import MAX_SAVE_FRACTION, FailureHistory, choose_interval
@@ -49,7 +50,7 @@ from disttrain_runtime.checkpoint.remote.mirror import (
     MirrorProcess,
     make_remote_error,
 )
-from disttrain_runtime.checkpoint.remote.mirror_request import MirrorRequest, MirrorResponse
+from disttrain_runtime.checkpoint.remote.mirror_request import ChosenStepAction, MirrorRequest, MirrorResponse
 from disttrain_runtime.checkpoint.remote.objects import SMALL_FILE_BYTES
 from disttrain_runtime.checkpoint.search import (
     SearchResult,
@@ -95,6 +96,7 @@ class CheckpointStore:
         history: If the client sets it, the interval follows from it after this process's first save.
         is_remote_only: Whether the job has only remote storage.
         best_steps: The evaluated steps from best to worst, or None while they are unknown. The client sets it.
+        chosen_step: The value of `resumeFromStep`, from `check_chosen_step` until `abandon_later_steps`.
     """
 
     def __init__(
@@ -114,6 +116,7 @@ class CheckpointStore:
         self._last_call: str | None = None
         self._last_commit: Checkpoint | None = None
         self.expected_bytes = 0
+        self.chosen_step: int | None = None
         self.fence: Fence | None = None
         self.last_save = StepTime(0, 0.0)
         self.save_seconds = 0.0
@@ -180,6 +183,60 @@ class CheckpointStore:
 
     # Restoring
 
+    def check_chosen_step(self, own_step: int) -> None:
+        """Restrict `find` to `resumeFromStep` unless this job has applied it. Call this after `claim`.
+
+        Args:
+            own_step: The step whose state the script has already loaded.
+
+        Raises:
+            EntrypointError: The job cannot continue from that step.
+            OSError: The volume cannot be read.
+        """
+        step = self._config.run.checkpoint.resume_from_step
+        marker = chosen_step.name_marker(self._identity.job_uid)
+        if step is None or (self._root_dir / marker).exists():
+            return
+        remote_files = self._request_for_step(ChosenStepAction.LIST, step).files
+        self.stop_uploads()  # The directory of the call is not known yet.
+        if marker in remote_files:
+            return
+        if self._config.run.strategy.privacy is not None or "opacus" in sys.modules:
+            raise chosen_step.make_error(
+                step, "the privacy budget of the later steps would be spent twice. Resume without this option"
+            )
+        chosen_step.check_step(step, [*chosen_step.list_manifests(self._root_dir), *remote_files])
+        if own_step > step:
+            raise chosen_step.make_error(
+                step, f"the script has loaded its own save of step {own_step}. Move its later saves away first"
+            )
+        self.chosen_step = step
+
+    def abandon_later_steps(self, volume: Volume) -> None:
+        """Set aside all state after `chosen_step`, once `find` has verified that step. Raises OSError."""
+        assert self.fence is not None
+        if (step := self.chosen_step) is None:
+            return
+        if (archive := chosen_step.move_later_steps(volume, self.fence, step)) is not None:
+            logger.info("the checkpoints after step %d were moved to %s", step, archive)
+        self._request_for_step(ChosenStepAction.ABANDON, step, volume.call)
+        chosen_step.write_marker(self._root_dir, self._identity.job_uid)
+        self.chosen_step = None
+        self.upload(step, volume.call)
+
+    def _request_for_step(self, action: ChosenStepAction, step: int, call: str = "") -> MirrorResponse:
+        assert self.fence is not None
+        if (mirror := self._open_mirror(call)) is None:
+            return MirrorResponse()
+        response = self._retry_in_outage(partial(mirror.request_for_step, self.fence, action, step))
+        if response.reason:
+            raise make_remote_error(response.reason, f"training was not started, because {response.message}")
+        return response
+
+    @property
+    def _root_dir(self) -> Path:
+        return Path(str(self.volume.job_dir).removesuffix(self._config.run.stage))
+
     def find(
         self, volume: Volume, expected: ExpectedCheckpoint, verify: Verify, verify_download: Verify | None = None
     ) -> tuple[SearchResult, Restore]:
@@ -209,7 +266,13 @@ class CheckpointStore:
             partial(self._verify, verify),
             partial(self._verify, verify_download or verify),
             is_remote_only=self.is_remote_only,
+            only_step=self.chosen_step,
         )
+        if self.chosen_step is not None and result.verified is None:
+            problem = "that checkpoint belongs to another training call. Use the earlier model and settings"
+            if result.skipped:
+                problem = f"that checkpoint cannot be used ({result.skipped[0]}). Choose another step"
+            raise chosen_step.make_error(self.chosen_step, problem)
         if mirror is not None and result.source == "volume" and self._identity.incarnation == 1:
             mirror.check_access(self.fence)
         with convert_os_errors(volume):
@@ -221,7 +284,8 @@ class CheckpointStore:
         manifest = result.verified.manifest
         path = volume.path(manifest.step)
         mark_verified(path)
-        self.upload(manifest.step, volume.call)
+        if self.chosen_step is None:
+            self.upload(manifest.step, volume.call)
         inherited = str(path) if manifest.job_uid != self._identity.job_uid else ""
         return result, replace(message, step=manifest.step, digest=result.verified.digest, inherited_path=inherited)
 
@@ -422,14 +486,17 @@ class CheckpointStore:
         self, mirror: Mirror, fence: Fence, expected: ExpectedCheckpoint, avoid: Collection[str], after_step: int
     ) -> MirrorResponse:
         """Download a checkpoint, and wait during an outage. A start at step 0 could supersede existing work."""
+        return self._retry_in_outage(partial(mirror.fetch, fence, expected, avoid, after_step, self.chosen_step))
+
+    def _retry_in_outage(self, request: Callable[[], MirrorResponse]) -> MirrorResponse:
         started = time.monotonic()
         access = RemoteCopy(step=0, url=self._config.run.checkpoint.remote or "")
-        response = mirror.fetch(fence, expected, avoid, after_step)
+        response = request()
         while response.reason in OUTAGES:
             self._report_uploads([replace(access, reason=response.reason, message=response.message)])
             if not self._wait_for_retry(response.reason, started):
                 break
-            response = mirror.fetch(fence, expected, avoid, after_step)
+            response = request()
         return response
 
     def _wait_for_retry(self, reason: str, started: float) -> bool:

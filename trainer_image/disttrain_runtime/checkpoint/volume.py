@@ -27,6 +27,8 @@ REPLACING = ".replacing-"
 """Name prefix of a checkpoint that is being replaced by a newer one of the same step."""
 PARTIAL_MARKER = "in-bucket"
 """An empty file that marks a checkpoint whose large files the pods have uploaded, so that some are absent."""
+SPIKE_PREFIX = "spike-"
+"""Name prefix of the empty file that records the step of a loss spike, for retention."""
 _DAMAGE_ERRNOS = (errno.ENOENT, errno.ELOOP, errno.ENOTDIR)
 """These errors mean that a path is missing or has the wrong type. Any other error is a storage failure."""
 _STEP_PATTERN = re.compile(r"step-(\d{8,18})")
@@ -79,6 +81,16 @@ class Volume:
         matches = (_STEP_PATTERN.fullmatch(path.name) for path in self.checkpoints.iterdir())
         steps = (int(match[1]) for match in matches if match and match[0] == step_dir_name(int(match[1])))
         return tuple(sorted(steps, reverse=True))
+
+    def list_spikes(self) -> dict[int, Path]:
+        """Return the records of loss spikes by their step."""
+        named = ((path.name.removeprefix(SPIKE_PREFIX), path) for path in self.checkpoints.glob(f"{SPIKE_PREFIX}*"))
+        return {int(step): path for step, path in named if step.isdecimal()}
+
+    def add_spike(self, step: int) -> None:
+        """Record a loss spike."""
+        (self.checkpoints / f"{SPIKE_PREFIX}{step}").touch()
+        sync_directory(self.checkpoints)
 
     def commit(self, draft: Path, step: int) -> None:
         """Rename a draft to its final name and make the rename durable. The caller must hold the fence's lock.

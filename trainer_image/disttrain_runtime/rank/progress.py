@@ -21,6 +21,7 @@ from disttrain_contract.messages import PROGRESS_SECONDS, Progress
 from disttrain_contract.step_times import RankTimes, select_shown
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.traffic import GroupSockets
+from disttrain_runtime.rank.losses import LossCurve, LossSource, RankLosses
 from disttrain_runtime.rank.step_timer import TIMER
 from disttrain_runtime.rank.straggler import StragglerDetector
 from disttrain_runtime.serialization.host_copy import HostCopy
@@ -30,8 +31,8 @@ MAX_REPORT_FRACTION = 0.02
 """The fraction of the time that reports may take. On a link with a long round trip they become less frequent."""
 _MAX_UNREAD = 1024
 """Bounds the copies that no step waits for, such as those on another stream."""
-_ROW = struct.Struct("=2d4f2H")
-"""The sum and the weight of the losses, and the fields of `RankTimes`."""
+_ROW = struct.Struct("=4f2H")
+"""The fields of `RankTimes`. The rank's losses follow them."""
 _REPORT_SCHEDULE = PeriodicSchedule(every_seconds=PROGRESS_SECONDS)
 
 
@@ -55,10 +56,10 @@ class ProgressTracker:
         self._group = group
         self._clock = clock
         self._interval_start = clock()
-        self._loss_sum = 0.0
+        self._losses = RankLosses()
+        self._curve = LossCurve()
         self._unread: deque[tuple[HostCopy, Callable[[], None]]] = deque()
         self._has_reported = False
-        self._loss_weight = 0.0
         self._samples = 0
         self._last_report = StepTime(0, -math.inf)
         self._report_seconds = 0.0
@@ -67,14 +68,12 @@ class ProgressTracker:
         self._bytes_sent = 0
         self._traffic: dict[str, float] = {}
 
-    def add_loss(self, loss: Tensor | float, weight: float) -> None:
+    def add_loss(self, loss: Tensor | float, weight: float, step: int, source: LossSource = LossSource.PROGRAM) -> None:
         """Add this rank's mean loss, a detached scalar, weighted by the samples or tokens that it averages over."""
-
-        def add(values: dict[str, float]) -> None:
-            self._loss_sum += values["loss"] * weight
-            self._loss_weight += weight
-
-        self.read_later({"loss": loss}, add)
+        losses = self._losses
+        if source >= losses.source:
+            losses.expect(step, weight, source)
+            self.read_later({"loss": loss}, lambda values: losses.add(values["loss"]))
 
     def read_later(self, scalars: Mapping[str, Tensor | float], use: Callable[[dict[str, float]], None]) -> None:
         """Pass the present values of scalars to `use` when they have reached the host, in the order of the calls."""
@@ -134,23 +133,22 @@ class ProgressTracker:
         self._has_reported = True
         times = TIMER.summarize(self._group.rank)
         seconds = times.data_seconds, times.compute_seconds, times.wait_seconds, times.spread_seconds
-        own = _ROW.pack(self._loss_sum, self._loss_weight, *seconds, times.steps, times.stage)
+        own = _ROW.pack(*seconds, times.steps, times.stage) + self._losses.pop_message()
         wait = self._group.gather_bytes_async(own)
         now = self._clock()
         speed = self._samples / max(now - self._interval_start, 1e-9)
-        self._loss_sum = 0.0
-        self._loss_weight = 0.0
         self._samples = 0
         self._interval_start = now
 
         def add_measurements(progress: Progress) -> Progress:
-            rows = list(map(_ROW.unpack, wait() or [own]))
-            losses, weights, *_ = zip(*rows, strict=True)
-            ranks = [_build_times(rank, row[2:]) for rank, row in enumerate(rows)]
+            rows = wait() or [own]
+            loss, spike = self._curve.add([row[_ROW.size :] for row in rows])
+            ranks = [_build_times(rank, _ROW.unpack_from(row)) for rank, row in enumerate(rows)]
             self._stragglers.update(ranks, progress.step, now)
             return replace(
                 progress,
-                loss=sum(losses) / sum(weights) if sum(weights) else None,
+                loss=loss,
+                loss_spike=spike,
                 samples_per_second=round(speed, 1 if speed >= 1 else 4) if speed else None,
                 step_times=select_shown(ranks),
                 straggler=self._stragglers.straggler,

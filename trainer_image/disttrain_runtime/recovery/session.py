@@ -177,7 +177,7 @@ class TrainingSession:
         )
         memory = self._memory = get_pod_memory(runtime)
         snapshots = self._snapshots = Snapshots(runtime, group, call, checkpoints, state, memory)
-        self.status = CallStatus(connection, group, call.identity.framework, snapshots.describe)
+        self.status = CallStatus(connection, group, call.identity.framework, snapshots.describe, checkpoints)
         self._repeats = _create_repeat_check(runtime, group, call, state.attempt)
         self._reviewer = Reviewer(runtime, group, call, state, self._repeats, self.status)
         self.directory = JobDirectory(runtime, group, checkpoints)

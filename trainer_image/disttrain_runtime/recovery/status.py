@@ -8,6 +8,7 @@ from dataclasses import replace
 
 from disttrain_contract.messages import Instrumentation, Progress, RecoveryMode, SnapshotReport
 from disttrain_contract.stall import Phase
+from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.background import BackgroundTransfer
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.rank.connection import Connection
@@ -31,7 +32,9 @@ class CallStatus:
         group: Group,
         integration: str,
         describe_snapshots: Callable[[], SnapshotReport | None],
+        checkpoints: CheckpointManager,
     ) -> None:
+        self._checkpoints = checkpoints
         self._describe_snapshots = describe_snapshots
         self._sending: BackgroundTransfer | None = None
         self.problems: dict[str, None] = {}
@@ -121,7 +124,10 @@ class CallStatus:
             progress = add_measurements(known)
             self._loss = progress.loss if progress.loss is not None else self._loss
             if self._group.is_rank_zero:
-                self._runtime.reporter.report_progress(replace(progress, loss=self._loss), is_final=is_final)
+                if progress.loss_spike is not None:
+                    self._checkpoints.record_spike(progress.loss_spike)
+                progress = replace(progress, loss=self._loss, loss_spike=self._checkpoints.loss_spike)
+                self._runtime.reporter.report_progress(progress, is_final=is_final)
 
         if waits:
             send()

@@ -77,7 +77,7 @@ class TaskMonitor:
     def record_step(self, step: int, loss: Tensor, weight: float) -> None:
         """Record this rank's mean loss of `step`. `weight` is 0 if another rank counts that loss. Collective."""
         if weight and self._strategy.reports_loss:
-            self._session.status.progress.add_loss(loss, weight)
+            self._session.status.progress.add_loss(loss, weight, step)
         if not self._strategy.is_sync_step(step):
             return
         self._evaluations.due_step = step if self.is_complete or self._is_evaluation_due(step) else None

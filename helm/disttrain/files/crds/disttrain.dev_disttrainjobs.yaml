@@ -93,6 +93,13 @@ spec:
             - message: spec.checkpoint.remote cannot be combined with strategy.privacy. Restoring requires privacy.json, which
                 holds the secret noise seed and never leaves the volume. Remove spec.checkpoint.remote and use spec.checkpoint.volume.
               rule: '!has(self.strategy) || !has(self.strategy.privacy) || !has(self.checkpoint) || !has(self.checkpoint.remote)'
+            - message: spec.checkpoint.resumeFromStep (--from-step) cannot be combined with strategy.privacy, because the
+                privacy budget of the later steps would be spent twice. Remove it to continue from the newest checkpoint.
+              rule: '!has(self.strategy) || !has(self.strategy.privacy) || !has(self.checkpoint) || !has(self.checkpoint.resumeFromStep)'
+            - message: spec.checkpoint.resumeFromStep (--from-step) needs the instrumentation Full, because otherwise only
+                the script loads checkpoints. Remove it, and pass the checkpoint to the script.
+              rule: '!has(self.checkpoint) || !has(self.checkpoint.resumeFromStep) || !has(self.instrumentation) || self.instrumentation
+                == ''Full'''
             - message: strategy.privacy.unit worker accounts for each worker's share of the data, and resizing the job would
                 change the shares. Remove spec.elastic.
               rule: '!(has(self.strategy) && has(self.strategy.privacy) && has(self.strategy.privacy.unit) && self.strategy.privacy.unit
@@ -1532,6 +1539,9 @@ spec:
                   rule: '!(has(self.everySteps) && has(self.everySeconds))'
                 - message: 'set volume, for example {size: 10Gi}, or remote, for example s3://BUCKET/PREFIX, or both'
                   rule: has(self.volume) || has(self.remote)
+                - message: 'resumeFromStep (--from-step) continues from a checkpoint, but resume: Never (--fresh) starts from
+                    step 0. Remove one of them.'
+                  rule: '!has(self.resumeFromStep) || !has(self.resume) || self.resume != ''Never'''
                 properties:
                   volume:
                     description: The volume that holds checkpoints, logs and outputs, and that all pods share. Without it,
@@ -1626,6 +1636,13 @@ spec:
                       literal env values are the same, and otherwise fails with reason RunChanged. Always continues from them.
                       Never keeps them under another name and starts from step 0. This field has no effect on recoveries of
                       a running job.
+                  resumeFromStep:
+                    minimum: 1
+                    type: integer
+                    description: Makes a new job continue from the earlier job's checkpoint of this step instead of the newest.
+                      Later checkpoints are kept under another name. It applies once, so recoveries use this job's newest
+                      state. The job fails before its first step if that checkpoint cannot be used. `disttrain checkpoints`
+                      lists the steps. Cannot be combined with strategy.privacy.
               recovery:
                 description: How the job responds to worker failures.
                 type: object
@@ -1969,7 +1986,7 @@ spec:
                   properties:
                     type:
                       description: 'What it is about: Learning, Volume, Stuck, Files, Image, Restart, Restore, Checkpoint,
-                        Snapshot, RemoteCopy, Node, Preflight, Straggler, Standby or Queue.'
+                        Snapshot, RemoteCopy, Loss, Node, Preflight, Straggler, Standby or Queue.'
                       maxLength: 316
                       type: string
                     reason:

@@ -200,6 +200,8 @@ def describe_resume_condition(job: Job) -> str:
     policy = (job.spec.get("checkpoint") or {}).get("resume")
     if not job.has_managed_checkpoints:
         return " if its program loads them"
+    if (job.spec.get("checkpoint") or {}).get("resumeFromStep"):
+        return " if spec.checkpoint.resumeFromStep is removed"
     if policy == ResumePolicy.ALWAYS:
         return ""
     if policy == ResumePolicy.NEVER:

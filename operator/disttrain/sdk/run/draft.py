@@ -120,7 +120,7 @@ def _load_base(options: JobOptions, previous: Job | None) -> Manifest:
         return build_base_job(options)
     spec = {name: value for name, value in previous.raw["spec"].items() if name not in _NOT_RESUMED}
     if "checkpoint" in spec:  # A policy is a decision about one start. Never would discard what is to be resumed.
-        spec["checkpoint"] = {name: value for name, value in spec["checkpoint"].items() if name != "resume"}
+        spec["checkpoint"] = {k: v for k, v in spec["checkpoint"].items() if k not in ("resume", "resumeFromStep")}
     meta = {"name": previous.name, "labels": previous.raw["metadata"].get("labels")}
     return {"apiVersion": labels.API_VERSION, "kind": labels.KIND, "metadata": meta, "spec": spec}
 

@@ -68,6 +68,7 @@ class JobOptions:
         keep: The number of checkpoints to keep.
         resume_job: An earlier job whose name, folder and checkpoints this run takes over.
         resume: The value of `spec.checkpoint.resume`.
+        from_step: The step of an older checkpoint to continue from (`spec.checkpoint.resumeFromStep`).
         resume_loops: Whether the training loops of an unchanged script continue where they stopped.
         require_exact: Whether the job fails if a recovery loses some state, or would lose it.
         snapshot_every_steps: The steps between snapshots in memory. By default, they take about 1 % of the time.
@@ -109,6 +110,7 @@ class JobOptions:
     keep: int | None = None
     resume_job: str | None = None
     resume: str | None = None
+    from_step: int | None = None
     resume_loops: bool | None = None
     require_exact: bool | None = None
     snapshot_every_steps: int | None = None
@@ -264,7 +266,10 @@ def _apply_checkpoint(spec: Manifest, options: JobOptions) -> Manifest:
         _check_storage(options.storage, has_alternative=bool(created or options.claim or options.remote))
     interval = _without_none(everySteps=options.every_steps, everySeconds=options.every_seconds)
     settings = interval | _without_none(
-        keep=options.keep, resume=options.resume, remote=options.storage or options.remote
+        keep=options.keep,
+        resume=options.resume,
+        resumeFromStep=options.from_step,
+        remote=options.storage or options.remote,
     )
     if not isinstance(checkpoint := spec.get("checkpoint") or {"volume": DEFAULT_VOLUME}, Mapping):
         return spec

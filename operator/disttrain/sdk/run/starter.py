@@ -163,7 +163,7 @@ class RunStarter:
     def _choose_resume_policy(self, failed: Job, job: Manifest) -> Manifest:
         """Start from step 0 if the run differs from the failed one, unless the user has chosen a policy."""
         changes = list_changes(failed.spec, self._apply_runtime(job["spec"]))
-        if not changes or "resume" in job["spec"]["checkpoint"]:
+        if not changes or job["spec"]["checkpoint"].keys() & {"resume", "resumeFromStep"}:
             return job
         self._report(
             f"this run differs from the failed job {failed.name} in {' and '.join(changes)}, so it starts from step 0; "

@@ -38,6 +38,8 @@ class Net(nn.Module):
         self.extra += 1
         self.own = 0.5 * self.own + x.mean()
         offset = self.own + (self.small[0] + self.codebook[0, 0] + self.teacher[0] + self.extra) / 100
+        if self.extra == int(os.environ.get("SPIKE_STEP", "0")):
+            offset = offset + 100
         return {"loss": nn.functional.mse_loss(self.layers(x) + offset, labels)}
 
 

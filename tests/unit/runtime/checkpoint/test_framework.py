@@ -13,7 +13,8 @@ import pytest
 
 from benchmarks.checkpoint.save_share import simulate_day
 from disttrain_contract.env import CheckpointConfig, RunConfig
-from disttrain_contract.messages import Checkpoint, CheckpointProblem, RemoteCopy, Restore
+from disttrain_contract.messages import Checkpoint, CheckpointProblem, LossSpike, RemoteCopy, Restore
+from disttrain_runtime.checkpoint import chosen_step, space
 from disttrain_runtime.checkpoint.drafts import CheckpointOverwrittenError, ScriptCheckpoint, seal_draft
 from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints
 from disttrain_runtime.checkpoint.framework.calls import CallRecord, LoopEntry, choose_directories, hash_without_times
@@ -516,3 +517,87 @@ def test_unfinished_save_has_no_schedule(tmp_path):
     assert rank.export_schedule() is None
     rank.abandon(draft, 10, "the disk has failed")
     assert rank.export_schedule() is None
+
+
+def record_spike(rank, step):
+    rank.record_spike(LossSpike(step=step, loss=9.0, recent_maximum=1.0))
+    return rank.loss_spike.checkpoint_step
+
+
+@pytest.mark.parametrize("limit", [{"keep": 1}, {"script_limit": 1}])
+def test_keeps_checkpoints_before_first_and_latest_spike(tmp_path, limit):
+    for incarnation, step in enumerate((10, 20, 30), 1):
+        rank = start(tmp_path, incarnation=incarnation, **limit)
+        rank.save(step)
+        assert record_spike(rank, step + 5) == step
+    rank.save(40)
+    rank.save(50)
+    assert rank.open_call().steps() == (50, 30, 10)
+
+
+def test_full_volume_deletes_checkpoint_before_spike_last(tmp_path, caplog):
+    rank = start(tmp_path)
+    for step in (10, 20, 30):
+        rank.save(step)
+    assert record_spike(rank, 21) == 10
+    assert space.make_room(rank.open_call(), rank._store.fence, 30)
+    assert [record.args[0] for record in caplog.records if "make room" in record.msg] == [20, 10]
+
+
+def test_chosen_step_applies_once(tmp_path, monkeypatch):
+    first = start(tmp_path)
+    for step in (10, 20, 30):
+        first.save(step, is_finished=step == 30)
+    (first.open_call().checkpoints / "snapshot-00000025-x").mkdir()
+    changed = {"uid": "b", "resume_from_step": 10, "resume": "Always", "call": replace(CALL, data=1)}
+    with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):
+        patch.setattr(chosen_step, "write_marker", lambda *_: 1 / 0)
+        start(tmp_path, **changed)
+    assert start(tmp_path, incarnation=2, **changed).committed_step == 10
+    start(tmp_path, incarnation=3, **changed).save(15)
+    assert start(tmp_path, incarnation=4, **changed).committed_step == 15
+    moved = sorted(path.name for path in (tmp_path / "job/previous/after-step-10-b").iterdir())
+    assert moved == ["snapshot-00000025-x", "step-00000020", "step-00000030"]
+
+
+def test_unusable_chosen_step_changes_nothing(tmp_path):
+    first = start(tmp_path)
+    saved = [first.save(step) for step in (10, 20, 30)]
+    (saved[1] / "shards/.metadata").unlink()
+    for step, call, own_step, message in [
+        (15, CALL, 0, "Choose one of 10, 20, 30"),
+        (20, CALL, 0, "is missing"),
+        (10, replace(CALL, model="other"), 0, "another training call"),
+        (10, CALL, 30, "its own save of step 30"),
+    ]:
+        with pytest.raises(EntrypointError, match=message):
+            Rank(tmp_path, uid=message, call=call, resume_from_step=step).restore(own_step=own_step)
+    assert start(tmp_path, uid="c").committed_step == 30
+    start(tmp_path, uid="d", call=replace(CALL, model="other")).save(10)
+    with pytest.raises(EntrypointError, match="2 training calls"):
+        start(tmp_path, uid="e", resume_from_step=10)
+
+
+@pytest.mark.parametrize("is_remote_only", [True, pytest.param(False, marks=pytest.mark.more)])
+def test_bucket_keeps_spike_and_abandoned_steps(tmp_path, monkeypatch, is_remote_only):
+    monkeypatch.setenv("DISTTRAIN_JOB_DIR", str(tmp_path))
+    (bucket := tmp_path / "bucket").mkdir()
+
+    def start_pod(uid, incarnation, *steps, **options):
+        options |= {"remote": bucket.as_uri(), "is_remote_only": is_remote_only, "keep": 1}
+        rank = start(tmp_path / f"{uid}{incarnation}", uid=uid, incarnation=incarnation, **options)
+        for step in steps:
+            rank.save(step, str(step) * SMALL_FILE_BYTES)
+            rank.finish()
+        return rank
+
+    first = start_pod("a", 1, 10)
+    record_spike(first, 15)
+    first.poll()
+    first.finish()
+    start_pod("a", 2, 20, 30)
+    assert start_pod("b", 1, 12, resume_from_step=10).events.last(Restore).step == 10
+    assert start_pod("b", 2, 40, resume_from_step=10).events.last(Restore).step == 12
+    assert [path.parent.name[:13] for path in bucket.rglob("abandoned.json")] == ["step-00000030"]
+    large = [path for path in bucket.rglob("*") if path.stat().st_size == 2 * SMALL_FILE_BYTES]
+    assert {path.read_text()[:2] for path in large} == {"30", "40"}

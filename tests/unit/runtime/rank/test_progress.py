@@ -27,7 +27,7 @@ def test_paused_time_does_not_lower_throughput() -> None:
     now = 0.0
     tracker = make_tracker(lambda: now)
     for step, pause in [(1, 60.0), (2, 0.0)]:
-        tracker.add_loss(torch.tensor(1.0), 32.0)
+        tracker.add_loss(torch.tensor(1.0), 32.0, step)
         tracker.add_samples(64)
         now += 1.0
         with tracker.paused():

@@ -130,6 +130,8 @@ class FrameworkCheckpoints(CheckpointManager):
         self._rejected = result.rejected
         self._latest.pop(volume.call, None)
         skipped = [*_describe_torn_drafts(volume, message.step), *result.skipped]
+        if self._store.chosen_step is not None:  # The script may name one of its own saves of the abandoned steps.
+            named = None
         first = _choose_first_start(recorded, named, fence.holder.job_uid, allow_changes=self._allows_changes)
         if result.verified is not None:
             start = self._make_starting_point(volume, result.verified)
@@ -229,7 +231,7 @@ class FrameworkCheckpoints(CheckpointManager):
 
     def _locate_call(self) -> tuple[Volume, CallRecord | None]:
         assert self._config.job_dir is not None
-        records = read_call_records(self._config.job_dir)
+        records = read_call_records(self._config.job_dir, self._store.chosen_step)
         if self._used is None:
             self._used = find_used_directories(self._calls[0], records)
         name = choose_directories(self._calls, records, allow_changes=self._allows_changes, used=self._used)[-1]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from disttrain_contract.paths import CALL_PREFIX, CHECKPOINTS
+from disttrain_contract.paths import CALL_PREFIX, CHECKPOINTS, step_dir_name
 from disttrain_runtime.checkpoint.drafts import CALL_RECORD, hash_file
 from disttrain_runtime.checkpoint.framework.calls import CallRecord, decode_call
 from disttrain_runtime.checkpoint.manifest import (
@@ -49,11 +49,15 @@ def parse_call_record(checkpoint: VerifiedCheckpoint) -> CallRecord:
     return record
 
 
-def read_call_records(job_dir: Path) -> dict[str, CallRecord]:
-    """Return the record of each call by the name of its directory. A damaged one is replaced by a checkpoint's."""
+def read_call_records(job_dir: Path, step: int | None = None) -> dict[str, CallRecord]:
+    """Return the record of each call by the name of its directory. A damaged one is replaced by a checkpoint's.
+
+    With `step`, a record is the one that the call had at that step, when it may not have finished.
+    """
     records = {}
     for directory in (job_dir / CHECKPOINTS).glob(f"{CALL_PREFIX}*"):
-        for path in (directory / CALL_RECORD, *sorted(directory.glob(f"step-*/{CALL_RECORD}"), reverse=True)):
+        chosen = [] if step is None else [directory / step_dir_name(step) / CALL_RECORD]
+        for path in (*chosen, directory / CALL_RECORD, *sorted(directory.glob(f"step-*/{CALL_RECORD}"), reverse=True)):
             with suppress(FileNotFoundError):
                 if (record := decode_call(path.read_bytes())) is not None:
                     records[directory.name] = record

@@ -3,6 +3,7 @@
     <url>/fence.json                            the current claim (see `claim`)
     <url>/checkpoints/step-00000040-1f2e3d4c/   one checkpoint, committed by writing its manifest last
     <url>/checkpoints/step-00000040-1f2e3d4c-1/ a revision, which replaces that step once it is committed
+    <url>/checkpoints/spikes/<step>             a loss spike, before which retention keeps a checkpoint
     <url>/checkpoints/run.json                  the run that the checkpoints belong to (see `run_record`)
 
 A `frozen-` or `static-` file is stored apart, so that checkpoints share it (see `objects`). In a job without a volume,
@@ -52,12 +53,14 @@ from disttrain_runtime.checkpoint.remote.claim import (
     select_trusted,
 )
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError
-from disttrain_runtime.checkpoint.retention import select_expired
+from disttrain_runtime.checkpoint.retention import select_expired, select_spikes
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume, is_partial
 from disttrain_runtime.errors import FencedError
 from disttrain_runtime.run_record import Action, RunRecord
 from disttrain_runtime.system.durable import sync_directory, write_file
 
+ABANDONED_MANIFEST = "abandoned.json"
+"""The manifest of a checkpoint that `resumeFromStep` has set aside. It is neither restored nor deleted."""
 _NUMBERED_DIRECTORY = re.compile(rf"{CHECKPOINTS}-([1-9][0-9]{{0,8}})")
 
 
@@ -143,6 +146,8 @@ class RemoteCheckpoints:
             FencedError: A newer incarnation has claimed the remote checkpoints.
         """
         claim = self.prepare_upload()
+        for spike in select_spikes(volume.list_spikes()):
+            self._store.put_if_absent(f"{self._directory}/spikes/{spike}", b"")
         digest = self._copy_step(claim, volume, step)
         stored = set(map(parse_step, select_trusted(self._list_complete(), claim))) if best else set()
         best_step = next((s for s in best or () if s in stored or volume.path(s).exists()), None)
@@ -151,6 +156,21 @@ class RemoteCheckpoints:
         if best is not None:
             self._apply_retention(claim, step, keep, best)
         return digest
+
+    def abandon_later_steps(self, step: int) -> None:
+        """Set aside the checkpoints after a step by renaming their manifests. Raises FencedError."""
+        self.prepare_upload()
+        for name in self._list_complete():
+            path = f"{self._directory}/{name}"
+            if (parse_step(name) or 0) > step and (data := self._store.get(f"{path}/{MANIFEST}", MAX_BYTES)):
+                self._check_claim()
+                self._store.put(f"{path}/{ABANDONED_MANIFEST}", data)
+                self._store.delete([f"{path}/{MANIFEST}"])
+        self._store.delete(key for spike, key in self._list_spikes().items() if spike > step)
+
+    def _list_spikes(self) -> dict[int, str]:
+        named = ((key.rpartition("/")[2], key) for key in self._store.list_files(f"{self._directory}/spikes"))
+        return {int(step): key for step, key in named if step.isdecimal()}
 
     def copy_files(self, draft: Path, step: int, files: Iterable[FileEntry]) -> None:
         """Upload one pod's files of a checkpoint. They count only once the holder of the claim writes the manifest."""
@@ -182,9 +202,16 @@ class RemoteCheckpoints:
         return parse_revision(existing)
 
     def fetch(
-        self, volume: Volume, expected: ExpectedCheckpoint, avoid: Collection[str], after: int = -1
+        self,
+        volume: Volume,
+        expected: ExpectedCheckpoint,
+        avoid: Collection[str],
+        after: int = -1,
+        only_step: int | None = None,
     ) -> FetchResult:
         """Download the newest valid checkpoint after step `after` that is not in `avoid`, and commit it.
+
+        With `only_step`, all other checkpoints are ignored.
 
         Raises:
             RunChangedError: The resume policy forbids using the checkpoints. The store is unchanged.
@@ -193,7 +220,8 @@ class RemoteCheckpoints:
         """
         needs_record = self._select_directory(restoring=True)
         steps = {name: parse_step(name) or 0 for name in select_trusted(self._list_complete(), self.claim())}
-        fetched = self._fetch_newest(volume, expected, [n for n in steps if n not in avoid and steps[n] > after])
+        names = [n for n in steps if n not in avoid and steps[n] > after and only_step in (None, steps[n])]
+        fetched = self._fetch_newest(volume, expected, names)
         if needs_record and (fetched.name or not fetched.foreign):  # Checkpoints of another task keep their record.
             self._write_record()
         return replace(fetched, steps=tuple(steps.values()))
@@ -325,17 +353,24 @@ class RemoteCheckpoints:
         """
         with suppress(FencedError), self._record_retention_problem():
             trusted = select_trusted(self._list_complete(), claim)
-            expired = select_expired({parse_step(n) or 0 for n in trusted}, latest, (), keep, best)
+            expired = select_expired(
+                {parse_step(n) or 0 for n in trusted}, latest, (), keep, best, spikes=self._list_spikes()
+            )
             revisions = {parse_step(n): parse_revision(n) for n in reversed(trusted)}  # The highest of each step.
             retained = {
                 n for n in trusted if parse_step(n) not in expired and parse_revision(n) == revisions[parse_step(n)]
             }
+            manifests = [f"{self._directory}/{name}/{MANIFEST}" for name in retained]
             for name in self._store.list_directories(self._directory):
-                if parse_step(name) is not None and name not in retained:
+                if parse_step(name) is None or name in retained:
+                    continue
+                if self._store.exists(abandoned := f"{self._directory}/{name}/{ABANDONED_MANIFEST}"):
+                    manifests.append(abandoned)
+                else:
                     self._check_claim()
                     with self._record_retention_problem():
                         self._store.remove(f"{self._directory}/{name}", first=MANIFEST)
-            self._release_objects(retained, latest)
+            self._release_objects(manifests, latest)
 
     @contextmanager
     def _record_retention_problem(self) -> Iterator[None]:
@@ -344,8 +379,8 @@ class RemoteCheckpoints:
         except (StoreError, RejectedError) as error:
             self.retention_problem = f"older copies could not be deleted: {error}"
 
-    def _release_objects(self, retained: Collection[str], latest: int) -> None:
-        """Delete the holds that no retained checkpoint needs. Raises RejectedError if that is not known."""
+    def _release_objects(self, manifests: Collection[str], latest: int) -> None:
+        """Delete the holds that none of these manifests needs. Raises RejectedError if that is not known."""
         own = self._fence.holder
         directory = self._name_holder(own, latest).rsplit("/", 2)[0]
         unused = {}
@@ -355,8 +390,8 @@ class RemoteCheckpoints:
             if match and (match[1] != own.job_uid or (int(match[2]), int(match[3])) < (own.incarnation, latest)):
                 unused[key] = (hold.holder, hold.sha256)
         used = set()
-        for name in retained if unused else ():
-            manifest, _ = decode(self._store.get(f"{self._directory}/{name}/{MANIFEST}", MAX_BYTES) or b"")
+        for path in manifests if unused else ():
+            manifest, _ = decode(self._store.get(path, MAX_BYTES) or b"")
             used |= {(self._name_holder(manifest, manifest.step), entry.sha256) for entry in manifest.files}
         objects.delete_files(self._root, (key for key in unused if unused[key] not in used), self._check_claim)
 

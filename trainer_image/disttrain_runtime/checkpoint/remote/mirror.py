@@ -17,7 +17,12 @@ from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.helper_process import HelperDiedError, HelperProcess
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint
 from disttrain_runtime.checkpoint.remote.mirror_main import FENCED
-from disttrain_runtime.checkpoint.remote.mirror_request import MirrorRequest, MirrorResponse, decode_response
+from disttrain_runtime.checkpoint.remote.mirror_request import (
+    ChosenStepAction,
+    MirrorRequest,
+    MirrorResponse,
+    decode_response,
+)
 from disttrain_runtime.errors import EntrypointError, FencedError, RemoteOutageError, StorageError, WorkerError
 from disttrain_runtime.run_record import RunRecord
 
@@ -104,7 +109,12 @@ class Mirror:
         return self._target_step is not None
 
     def fetch(
-        self, fence: Fence, expected: ExpectedCheckpoint, avoid: Collection[str], after_step: int = -1
+        self,
+        fence: Fence,
+        expected: ExpectedCheckpoint,
+        avoid: Collection[str],
+        after_step: int = -1,
+        chosen_step: int | None = None,
     ) -> MirrorResponse:
         """Download the newest matching checkpoint to the volume and wait for it. Cancels an upload in progress.
 
@@ -113,8 +123,13 @@ class Mirror:
             expected: What the checkpoint must match.
             avoid: Names of remote checkpoints that were downloaded before and could not be loaded.
             after_step: Only a later checkpoint is downloaded.
+            chosen_step: Only this step is downloaded.
         """
-        return self._request(fence, expected, avoid, after_step)
+        return self._request(fence, expected, avoid, after_step, chosen_step)
+
+    def request_for_step(self, fence: Fence, action: ChosenStepAction, step: int) -> MirrorResponse:
+        """Carry out a part of `resumeFromStep`, and wait for it."""
+        return self._request(fence, None, (), chosen_step=step, action=action)
 
     def check_access(self, fence: Fence) -> None:
         """Raise EntrypointError if the store refuses this job. An outage is not an error."""
@@ -123,7 +138,13 @@ class Mirror:
             raise EntrypointError(f"training was not started, because {response.message}")
 
     def _request(
-        self, fence: Fence, expected: ExpectedCheckpoint | None, avoid: Collection[str], after_step: int = -1
+        self,
+        fence: Fence,
+        expected: ExpectedCheckpoint | None,
+        avoid: Collection[str],
+        after_step: int = -1,
+        chosen_step: int | None = None,
+        action: ChosenStepAction | None = None,
     ) -> MirrorResponse:
         if self._uploading_step is not None:  # Otherwise the upload's response would be mistaken for ours.
             self._process.close()
@@ -131,11 +152,11 @@ class Mirror:
         request = MirrorRequest(
             url=self._url, job_dir=str(self._job_dir), holder=fence.holder, claimant=fence.claimant,
             expected=expected, avoid=tuple(avoid), run=self._run, resume=self._resume, call=self._call,
-            after_step=after_step, root_url=self._root_url,
+            after_step=after_step, chosen_step=chosen_step, action=action, root_url=self._root_url,
         )  # fmt: skip
         try:
             self._process.send_request(request.send)
-            if expected is None and not self._process.has_response(CHECK_SECONDS):
+            if expected is None and action is None and not self._process.has_response(CHECK_SECONDS):
                 self._process.close()
                 return MirrorResponse(reason="RemoteSlow")
             return decode_response(self._process.read_response())

@@ -12,12 +12,20 @@ import signal
 import socket
 from pathlib import Path
 
+from disttrain_contract.paths import MANIFEST
+from disttrain_runtime.checkpoint.chosen_step import name_marker
 from disttrain_runtime.checkpoint.commit import classify_os_error, describe_os_error
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.manifest import RejectedError
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
-from disttrain_runtime.checkpoint.remote.mirror_request import MirrorRequest, MirrorResponse, decode_request
-from disttrain_runtime.checkpoint.remote.store import StoreError, connect
+from disttrain_runtime.checkpoint.remote.mirror_request import (
+    ChosenStepAction,
+    MirrorRequest,
+    MirrorResponse,
+    decode_request,
+)
+from disttrain_runtime.checkpoint.remote.store import Store, StoreError, connect
+from disttrain_runtime.checkpoint.remote.view import list_checkpoint_files
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.errors import FencedError, RunChangedError
 from disttrain_runtime.system import process
@@ -52,6 +60,8 @@ def attempt(request: MirrorRequest, verified: set[str] | None = None) -> MirrorR
         root = connect(request.root_url) if request.root_url else None
         locks = Path(request.locks) if request.locks else None
         remote = RemoteCheckpoints(store, fence, request.run, request.resume, verified, root=root, locks=locks)
+        if request.action is not None:
+            return _apply_chosen_step(request, remote, root or store)
         if request.files:
             remote.copy_files(Path(request.draft), step, request.files)
             return MirrorResponse(step=step)
@@ -61,7 +71,7 @@ def attempt(request: MirrorRequest, verified: set[str] | None = None) -> MirrorR
         if request.expected is None:
             remote.prepare_upload()
             return MirrorResponse()
-        fetched = remote.fetch(volume, request.expected, request.avoid, request.after_step)
+        fetched = remote.fetch(volume, request.expected, request.avoid, request.after_step, request.chosen_step)
         return MirrorResponse(
             name=fetched.name,
             step=fetched.step,
@@ -80,3 +90,14 @@ def attempt(request: MirrorRequest, verified: set[str] | None = None) -> MirrorR
         return MirrorResponse(step=step, reason="NotVerified", message=f"the checkpoint failed verification: {error}")
     except OSError as error:
         return MirrorResponse(step=step, reason=classify_os_error(error), message=describe_os_error(error, volume))
+
+
+def _apply_chosen_step(request: MirrorRequest, remote: RemoteCheckpoints, root: Store) -> MirrorResponse:
+    assert request.chosen_step is not None
+    marker = name_marker(request.holder.job_uid)
+    if request.action is ChosenStepAction.ABANDON:
+        remote.abandon_later_steps(request.chosen_step)
+        root.put(marker, b"")
+    if root.exists(marker):
+        return MirrorResponse(files=(marker,))
+    return MirrorResponse(files=tuple(name for name in list_checkpoint_files(root, ()) if name.endswith(MANIFEST)))

@@ -6,11 +6,19 @@ import json
 import socket
 from dataclasses import asdict, dataclass
 
+from disttrain_contract.compat import StrEnum
 from disttrain_contract.decode import build, parse_object
 from disttrain_contract.env import ResumePolicy
 from disttrain_runtime.checkpoint.fence import FenceHolder
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, FileEntry
 from disttrain_runtime.run_record import RunRecord
+
+
+class ChosenStepAction(StrEnum):
+    """The requests that `chosen_step` needs besides the download."""
+
+    LIST = "list"
+    ABANDON = "abandon"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,6 +41,9 @@ class MirrorRequest:
     keep: int = 1
     best_steps: tuple[int, ...] | None = ()
     after_step: int = -1
+    chosen_step: int | None = None
+    """The only step that may be downloaded, or the step for `action`."""
+    action: ChosenStepAction | None = None
     step: int | None = None
     expected: ExpectedCheckpoint | None = None
     avoid: tuple[str, ...] = ()
@@ -56,6 +67,8 @@ class MirrorResponse:
     skipped: tuple[str, ...] = ()
     foreign: tuple[str, ...] = ()
     steps: tuple[int, ...] = ()
+    files: tuple[str, ...] = ()
+    """For `ChosenStepAction.LIST`, the job's marker if it exists, and otherwise all manifests."""
     reason: str = ""
     message: str = ""
 

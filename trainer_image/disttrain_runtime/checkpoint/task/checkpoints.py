@@ -82,6 +82,8 @@ class TaskCheckpoints(CheckpointManager):
         found = self._verified = result.verified
         self._rejected = result.rejected
         self._known_steps = {*volume.steps(), *result.remote_steps} - result.rejected
+        if (chosen := self._store.chosen_step) is not None:
+            self._known_steps = {step for step in self._known_steps if step <= chosen}
         if result.list_reasons(FrozenFileError) and not self._has_repaired:
             return StartingPoint(needs_repair=True), message
         if found is None and result.list_reasons(FrozenFileError):  # A start at step 0 would delete those checkpoints.

@@ -34,6 +34,7 @@ def log_metrics(**values: Any) -> None:
     """Add values of the current step to the job's status and curves. Outside a resumable loop this does nothing.
 
     Only rank zero's values are kept, except that `loss` is also averaged over the ranks. This does not communicate.
+    Until any rank passes `loss`, the job shows the sum of the values on which each step calls `backward`.
 
     Example:
         log_metrics(loss=loss, accuracy=accuracy)

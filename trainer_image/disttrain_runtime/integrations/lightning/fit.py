@@ -423,7 +423,7 @@ class FitCall(SessionClient):
                 loss = next((logged[name] for name in _LOSS_NAMES if name in logged), None)
                 scale = 1
             if isinstance(loss, Tensor) and loss.numel() == 1:
-                progress.add_loss(get_local_tensor(loss).detach().reshape(()) * scale, 1)
+                progress.add_loss(get_local_tensor(loss).detach().reshape(()) * scale, 1, self._session.step + 1)
             leaves = tree_leaves(dict(batch) if isinstance(batch, Mapping) else batch)
             size = next((len(leaf) for leaf in leaves if isinstance(leaf, Tensor) and leaf.dim()), 0)
             progress.add_samples(size * self._num_replicas)

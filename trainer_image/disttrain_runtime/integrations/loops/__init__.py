@@ -77,9 +77,9 @@ def install() -> None:
     add_backward_listener(_count_backward)
 
 
-def _count_backward(_: object) -> None:
+def _count_backward(tensors: object) -> None:
     if (call := _get_call()) is not None:
-        call.begin_backward()
+        call.begin_backward(tensors)
 
 
 def _record_metrics(values: Mapping[str, Any]) -> None:

@@ -60,6 +60,7 @@ from disttrain_runtime.integrations.loops.entry import (
 )
 from disttrain_runtime.integrations.loops.holders import Holders, list_named_layers
 from disttrain_runtime.integrations.loops.layers import keep_own_state, list_layers, needs_variables
+from disttrain_runtime.integrations.loops.loss import StepLoss
 from disttrain_runtime.integrations.loops.partition import (
     describe_shard,
     find_partition,
@@ -75,6 +76,7 @@ from disttrain_runtime.integrations.loops.variables import (
 )
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.connection import get_connection, report_fixed_workers
+from disttrain_runtime.rank.losses import LossSource
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery import dtensors
 from disttrain_runtime.recovery.client import (
@@ -165,6 +167,7 @@ class LoopCall(SessionClient):
         self._loops = [_OpenLoop(loop, loop.key, 0)]
         self._create_session(loop, objects)
         self._inference = ShapeInference(objects.schedules)
+        self._loss = StepLoss([each.engine for each in objects.engines])
         self._exit = ExitStack()
         self._step_part = _StepPart.COMPUTING
         self._step_loop: _OpenLoop | None = None
@@ -179,7 +182,6 @@ class LoopCall(SessionClient):
         self._failure: BaseException | None = None
         self._depth = self._calls = 0
         self._calls_per_step = 1
-        self._is_inside = False
         self._can_communicate = True
         """False during a load that only some ranks may make, because their iterators need it."""
         self._holders = Holders(objects.wrappers)
@@ -207,7 +209,7 @@ class LoopCall(SessionClient):
         """The most steps that an iteration of each loop has had."""
         self._num_steps = self._num_tops = self._watched_until = 0
         self._first_step_at = self._top_seconds = 0.0
-        self._is_finished = self.is_open = False
+        self._is_inside = self._is_finished = self.is_open = False
 
     def _create_session(self, loop: Loop, objects: LoopObjects) -> None:
         """Agree with the other ranks on what the loop trains. Collective."""
@@ -357,6 +359,7 @@ class LoopCall(SessionClient):
             stack.callback(self._holders.clear)
             stack.callback(self._inference.close)
             stack.enter_context(report_split_backward())
+            stack.enter_context(self._loss.watch_scalers())
             stack.enter_context(report_updates(self._objects.engines, self.begin_update, self.end_update))
             for note in filter(None, (describe_overridden_settings(each.engine) for each in self._objects.engines)):
                 session.status.add_note(note)
@@ -539,7 +542,7 @@ class LoopCall(SessionClient):
             status.update_metrics({name: value for name, value in numbers.items() if name != "loss"})
 
         if "loss" in values:
-            status.progress.add_loss(values["loss"], 1)
+            status.progress.add_loss(values["loss"], 1, step)
         status.progress.read_later(values, report)
 
     # Iterations
@@ -641,8 +644,9 @@ class LoopCall(SessionClient):
 
     # Updates
 
-    def begin_backward(self) -> None:
-        """Count a backward pass."""
+    def begin_backward(self, tensors: object) -> None:
+        """Count a backward pass that starts from these tensors."""
+        self._loss.add(tensors)
         self._backward_passes += 1
 
     def is_own(self, optimizer: Optimizer) -> bool:
@@ -690,6 +694,7 @@ class LoopCall(SessionClient):
         if self._depth:
             return
         self._check_gradients(optimizer)  # Its closure may have cleared them.
+        self._loss.note_update()
         self._synced_passes = self._backward_passes
         if self._calls == self._calls_per_step and self._step_part is _StepPart.UPDATING:
             self._end_step()
@@ -697,6 +702,8 @@ class LoopCall(SessionClient):
 
     def _end_step(self) -> None:
         self._session.end_step(self._session.step + 1)
+        if (loss := self._loss.pop()) is not None:
+            self._session.status.progress.add_loss(loss, 1, self._session.step, LossSource.BACKWARD_PASS)
         self._step_part = _StepPart.UPDATED
 
     def _watch_gradients(self) -> None:
@@ -745,6 +752,7 @@ class LoopCall(SessionClient):
         self._calls_per_step = self._calls or self._calls_per_step
         self._calls = 0
         cursor.step_counts.clear()
+        self._loss.pop()  # Backward passes between two steps belong to neither.
         self._step_part = _StepPart.COMPUTING
         self._synced_passes = self._backward_passes
         self._is_accumulating = False
@@ -959,6 +967,7 @@ class LoopCall(SessionClient):
         restore_rng(rng)
         if self._restart is not None:
             fallback.renew_privacy_noise()
+        self._loss.pop()
         self._restart = None
         self._synced_passes = self._backward_passes
         self._holders.clear()

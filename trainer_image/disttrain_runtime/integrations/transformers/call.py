@@ -501,7 +501,7 @@ class TrainerCall(SessionClient):
         args = self._trainer.args
         progress = self._session.status.progress
         if self._step_loss is not None:
-            progress.add_loss(self._step_loss, 1)
+            progress.add_loss(self._step_loss, 1, self._session.step)
             progress.add_samples(args.train_batch_size * args.gradient_accumulation_steps * args.world_size)
             self._step_loss = None
         self._update_status()

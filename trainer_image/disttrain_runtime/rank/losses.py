@@ -1,0 +1,111 @@
+"""Averages the ranks' losses for each step, and finds spikes in that curve. Does no I/O.
+
+`ProgressTracker` sends each rank's `RankLosses` with a report, and rank zero adds them to its `LossCurve`. One rank's
+loss would not do, because among many ranks some always have an unusual batch.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections import deque
+from collections.abc import Sequence
+from enum import IntEnum
+from itertools import pairwise
+
+from disttrain_contract.messages import LossSpike
+
+SPIKE_FACTOR = 5.0
+"""A spike exceeds this multiple of the highest recent loss."""
+RECENT_STEPS = 100
+MIN_STEPS = 20
+MIN_SPIKE_LOSS = 0.1
+"""Near zero, a ratio of two losses says nothing."""
+_HEADER = struct.Struct("=Bd")
+"""A rank's `LossSource`, and the first step whose loss is still on its GPU."""
+_ROW = struct.Struct("=q2d")
+"""A step, its weighted loss, and the weight."""
+
+
+class LossSource(IntEnum):
+    """Where a loss comes from. Once any rank has used a higher source, the lower one is ignored."""
+
+    BACKWARD_PASS = 0
+    PROGRAM = 1
+
+
+class RankLosses:
+    """One rank's losses since its last report."""
+
+    def __init__(self) -> None:
+        self.source = LossSource.BACKWARD_PASS
+        self._unread: deque[tuple[int, float, LossSource]] = deque()
+        self._rows: list[bytes] = []
+
+    def expect(self, step: int, weight: float, source: LossSource) -> None:
+        """Announce a loss, whose value may still be on a GPU."""
+        if source > self.source:
+            self.source, self._rows = source, []
+        self._unread.append((step, weight, source))
+
+    def add(self, loss: float) -> None:
+        """Add the value of the oldest announced loss."""
+        step, weight, source = self._unread.popleft()
+        if source is self.source and weight:
+            self._rows.append(_ROW.pack(step, loss * weight, weight))
+
+    def pop_message(self) -> bytes:
+        """Return the new losses for `LossCurve.add`."""
+        rows, self._rows = self._rows, []
+        return _HEADER.pack(self.source, self._unread[0][0] if self._unread else math.inf) + b"".join(rows)
+
+
+class LossCurve:
+    """The recent mean losses of all ranks."""
+
+    def __init__(self) -> None:
+        self._source = LossSource.BACKWARD_PASS
+        self._incomplete: dict[int, tuple[float, float]] = {}
+        self._recent: deque[float] = deque(maxlen=RECENT_STEPS)
+        self._next_spike_step = 0
+
+    def add(self, messages: Sequence[bytes]) -> tuple[float | None, LossSpike | None]:
+        """Add one message of each rank, and return their mean loss and the first new spike."""
+        sources, unread_steps = zip(*map(_HEADER.unpack_from, messages), strict=True)
+        if max(sources) > self._source:
+            self._source = LossSource(max(sources))
+            self._incomplete.clear()
+            self._recent.clear()
+        rows = (each[_HEADER.size :] for each, source in zip(messages, sources, strict=True) if source == self._source)
+        total = total_weight = 0.0
+        for step, loss, weight in _ROW.iter_unpack(b"".join(rows)):
+            known_loss, known_weight = self._incomplete.get(step, (0.0, 0.0))
+            self._incomplete[step] = known_loss + loss, known_weight + weight
+            total += loss
+            total_weight += weight
+        end = min(unread_steps)
+        spikes = [self._complete_step(step) for step in sorted(self._incomplete) if step < end]
+        return total / total_weight if total_weight else None, next(filter(None, spikes), None)
+
+    def _complete_step(self, step: int) -> LossSpike | None:
+        total, weight = self._incomplete.pop(step)
+        if not weight or not math.isfinite(loss := total / weight):
+            return None
+        spike = None
+        if step >= self._next_spike_step and is_spike(loss, self._recent):
+            spike = LossSpike(step=step, loss=loss, recent_maximum=max(self._recent))
+            self._next_spike_step = step + RECENT_STEPS  # A loss that keeps rising is one spike.
+        self._recent.append(loss)
+        return spike
+
+
+def is_spike(loss: float, recent: Sequence[float]) -> bool:
+    """Return whether a loss exceeds all recent ones by more than their noise explains.
+
+    A loss that has been negative, as in reinforcement learning, has no scale with which it could be compared.
+    """
+    if loss < MIN_SPIKE_LOSS or len(recent) < MIN_STEPS or loss <= SPIKE_FACTOR * recent[-1] or min(recent) < 0:
+        return False
+    positive = [value for value in recent if value > 0]
+    rises = [later / earlier for earlier, later in pairwise(positive)]
+    return len(positive) >= MIN_STEPS and loss > max(positive) * max(SPIKE_FACTOR, *rises)
