@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import Enum
 
+from disttrain_contract.failures import FailureClass
 from disttrain_operator.core.model import Occurrence, Response, Suspect, Symptom
 
 MAX_HARDWARE_MOVES = 3
@@ -40,6 +41,8 @@ class Experiment:
 
 RESTART = Experiment(Response.RESTART_RANKS)
 _TOLERABLE = frozenset({Symptom.PAUSE, Symptom.LONG_PAUSE, Symptom.WRONG_STATE, Symptom.SLOWNESS})
+_VARYING_STEP_CLASSES = frozenset({FailureClass.OOM, FailureClass.NON_FINITE, FailureClass.DIVERGENCE})
+"""Which allocation fails, and after which step the state is checked, differs between attempts."""
 
 
 def choose_response(
@@ -59,7 +62,8 @@ def choose_response(
     if current.symptom is Symptom.SLOWNESS:
         return Conclusion.TOLERATE if history else move
     same = [each for each in history if each.signature == current.signature]
-    if current.symptom is Symptom.PAUSE and any(each.step == current.step for each in same):
+    # A mount or a device that stays broken stops the repeated steps earlier than the first time.
+    if current.symptom is Symptom.PAUSE and same and same[0].step == current.step:
         return Conclusion.TOLERATE
     related = [each for each in history if each in same or _get_places(each.suspects) & _get_places(current.suspects)]
     if not related and current.symptom is not Symptom.HUNG_MOUNT:
@@ -115,10 +119,10 @@ def _conclude(
 ) -> Conclusion | Experiment:
     if current.symptom in _TOLERABLE:
         return Conclusion.TOLERATE if same else RESTART
-    is_identical = bool(same) and same[-1] is history[-1] and same[-1].step == current.step
-    if is_identical and same[-1].symptom is current.symptom is Symptom.EXCEPTION:
-        return Conclusion.FAIL
-    return Conclusion.RETRY
+    if not same or same[-1] is not history[-1] or not same[-1].symptom is current.symptom is Symptom.EXCEPTION:
+        return Conclusion.RETRY
+    is_same_step = same[-1].step == current.step or current.failure_class in _VARYING_STEP_CLASSES
+    return Conclusion.FAIL if is_same_step else Conclusion.RETRY
 
 
 def _is_replaced(suspect: Suspect, history: Iterable[Occurrence]) -> bool:

@@ -75,7 +75,7 @@ def build_occurrence(snapshot: JobSnapshot, status: Status, cause: MemberFailure
         failure_class=cause.failure_class,
         symptom=cause.symptom or _classify_error(snapshot, status, cause, now),
         signature=compute_signature(cause),
-        step=None if cause.failure_class is FailureClass.OOM else cause.step,  # Another allocation fails each time.
+        step=cause.step,
         suspects=tuple(Suspect(members.index(pod.index), pod.uid, pod.node) for pod in pods[:MAX_SUSPECTS]),
         is_ambiguous=is_ambiguous,
         may_be_mount=bool(cause.failure_class is FailureClass.STORAGE or is_file_error or cause.pause_location),

@@ -8,11 +8,13 @@ from datetime import datetime, timedelta
 import pytest
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import Progress
+from disttrain_contract.messages import Failure
+from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import Job, Recovery
 from support.snapshots import (
     NOW,
+    CommandJob,
     active,
     condition,
     crashed,
@@ -27,16 +29,10 @@ from support.snapshots import (
 BEFORE = Recovery(incarnation=1, cause="ValueError: bad", failure_class=FailureClass.CODE, failed_at=NOW, step=5)
 
 
-def fail_again(
-    step: int = 5,
-    message: str = "ValueError: bad",
-    kind: FailureClass = FailureClass.CODE,
-    traceback: str = "Traceback…",
-    **status,
-):
+def fail_again(**status):
     """Plan for a failure in incarnation 3 that follows an earlier failure."""
     status = {"charges": (NOW,) * 2, "last_recovery": BEFORE, "recoveries": 2, **status}
-    broken = crashed(1, 3, failure=replace(failed(message, kind, rank=1), step=step, traceback=traceback))
+    broken = crashed(1, 3, failure=replace(failed(rank=1), step=5))
     return run_plan(make_job(workers=2, status=running(3, **status)), active(0, 3), broken, now=later(100))
 
 
@@ -75,18 +71,30 @@ def test_hour_without_failure_clears_charges() -> None:
     assert run_plan(job, pods[0], crashed(1, 3), now=later(3600)).status.charges == (later(3600),)
 
 
-def test_third_identical_error_fails_job() -> None:
-    result = condition(fail_again(without_progress=2), ConditionType.FAILED)
-    assert result.reason == "NoProgress"
+def fail_in_turn(*errors: Failure, indices: tuple[int, ...] = (0, 1, 1)) -> Plan:
+    """Fail once with each error, on the workers of these indices, each of which has a node of its own."""
+    job = CommandJob(runs_task=True)
+    for n, (error, index) in enumerate(zip(errors, indices, strict=True), 1):
+        broken = crashed(index, n, replace(error, rank=index, seconds_ago=1.0), node=f"node-{index}")
+        decision = job.plan(10 * n, active(1 - index, n, node=f"node-{1 - index}"), broken)
+    assert "NodeAvoided" not in [event.reason for event in job.events]
+    return decision
+
+
+ERROR = replace(failed(), step=5)
+
+
+@pytest.mark.parametrize("indices", [(0, 0, 1), (0, 1, 1), (0, 1, 0)])
+def test_third_identical_error_fails_job(indices: tuple[int, ...]) -> None:
+    decision = fail_in_turn(ERROR, ERROR, ERROR, indices=indices)
+    result = condition(decision, ConditionType.FAILED)
+    assert (result.reason, decision.status.attempts, decision.status.node_failures) == ("NoProgress", 3, ())
     assert "3 failures in a row without progress, the last two with the same error at step 5" in result.message
 
 
 def test_two_oom_kills_are_not_reported_as_three() -> None:
-    last = replace(BEFORE, cause="killed", failure_class=FailureClass.OOM, step=4)
-    decision = fail_again(
-        without_progress=2, earlier_recoveries=(BEFORE,), last_recovery=last, message="no memory", kind=FailureClass.OOM
-    )
-    assert condition(decision, ConditionType.FAILED).message == (
+    kills = (replace(failed(text, FailureClass.OOM), step=step) for text, step in (("killed", 4), ("no memory", 5)))
+    assert condition(fail_in_turn(ERROR, *kills, indices=(1, 0, 1)), ConditionType.FAILED).message == (
         "3 failures in a row without progress, the last two for lack of memory, so the job is not restarted; "
         "last: rank 1 on mnist-1: no memory"
     )
@@ -98,12 +106,7 @@ def trace(line: int) -> str:
 
 
 REWORDED = {
-    "another rank": ("the loss of rank 1 is nan", "the loss of rank 0 is inf", FailureClass.NON_FINITE),
-    "another observer": (
-        "parameters are NaN after step 5",
-        "parameters are NaN after step 5 on another rank",
-        FailureClass.NON_FINITE,
-    ),
+    "a path": ("ValueError: '/data/a.tar' is empty", "ValueError: '/data/b.tar' is empty", FailureClass.CODE),
     "an address": ("TypeError: <f at 0x7f12ab>", "TypeError: <f at 0x7f9900>", FailureClass.CODE),
     "numbers": ("ValueError: got 31 of 1.5e-05", "ValueError: got 7 of 0.25", FailureClass.CODE),
 }
@@ -111,8 +114,7 @@ REWORDED = {
 
 @pytest.mark.parametrize(("before", "now", "kind"), REWORDED.values(), ids=REWORDED.keys())
 def test_same_error_from_another_rank_matches(before: str, now: str, kind: FailureClass) -> None:
-    last = replace(BEFORE, cause=before, failure_class=kind, exit_code=1, traceback=trace(9))
-    decision = fail_again(without_progress=2, last_recovery=last, message=now, kind=kind, traceback=trace(9))
+    decision = fail_in_turn(*(replace(failed(text, kind), traceback=trace(9)) for text in (before, before, now)))
     assert condition(decision, ConditionType.FAILED).reason == "NoProgress"
 
 
@@ -126,24 +128,22 @@ DIFFERENT = {
 
 @pytest.mark.parametrize(("before", "now", "line"), DIFFERENT.values(), ids=DIFFERENT.keys())
 def test_similar_errors_do_not_match(before: str, now: str, line: int) -> None:
-    last = replace(BEFORE, cause=before, exit_code=1, traceback=trace(9))
-    decision = fail_again(without_progress=2, last_recovery=last, message=now, traceback=trace(line))
+    last = replace(failed(before), traceback=trace(9))
+    decision = fail_in_turn(last, last, replace(failed(now), traceback=trace(line)))
     assert decision.status.state == "Restarting"
 
 
 OTHER_FAILURES = {
-    "another step": {"step": 6},
-    "another message": {"message": "ValueError: bad as well"},
-    "another class": {"kind": FailureClass.SIGNAL},
-    "an outage": {"kind": FailureClass.OUTAGE},
+    "another step": (ERROR, ERROR, replace(ERROR, step=6)),
+    "a crash": (replace(ERROR, failure_class=FailureClass.SIGNAL),) * 3,
+    "an outage": (replace(ERROR, failure_class=FailureClass.OUTAGE),) * 3,
 }
 
 
-@pytest.mark.parametrize("changes", OTHER_FAILURES.values(), ids=OTHER_FAILURES.keys())
-def test_different_failure_is_retried_with_backoff(changes: dict) -> None:
-    last = replace(BEFORE, failure_class=changes.get("kind", FailureClass.CODE))
-    decision = fail_again(without_progress=2, last_recovery=last, **changes)
-    assert decision.status.state == "Restarting" and decision.status.restart_after == later(110)
+@pytest.mark.parametrize("errors", OTHER_FAILURES.values(), ids=OTHER_FAILURES.keys())
+def test_different_failure_is_retried_with_backoff(errors: tuple[Failure, ...]) -> None:
+    decision = fail_in_turn(*errors)
+    assert decision.status.state == "Restarting" and decision.status.restart_after == later(40)
 
 
 def fail_repeatedly(
@@ -161,7 +161,7 @@ def fail_repeatedly(
         if decision.status.completion_time is not None:
             return condition(decision, ConditionType.FAILED).reason, (now - NOW).total_seconds()
         now = decision.status.restart_after or now
-        if uid in decision.status.replacing:
+        if decision.status.replacement is not None:
             uid, created_in = f"uid-0-{n}", decision.status.incarnation
         job = replace(job, status=decision.status)
     return "", (now - NOW).total_seconds()
@@ -177,33 +177,6 @@ def test_bug_fails_fast_and_outage_is_retried_for_minutes() -> None:
         assert reason == "BudgetExhausted" and seconds > 300
 
 
-def test_error_from_one_pod_replaces_pod_before_failing_job() -> None:
-    same_pod = replace(BEFORE, incarnation=2, pod="mnist-1")
-    same = fail_again(without_progress=2, last_recovery=same_pod)
-    assert same.status.state == "Restarting" and same.status.replacing == ("uid-1",)
-    for elsewhere in (replace(same_pod, pod="mnist-0"), replace(same_pod, incarnation=0)):
-        assert (
-            condition(fail_again(without_progress=2, last_recovery=elsewhere), ConditionType.FAILED).reason
-            == "NoProgress"
-        )
-
-
-def test_pod_with_only_copy_of_state_is_not_replaced() -> None:
-    same_pod = replace(BEFORE, incarnation=2, pod="mnist-0")
-    status = running(3, last_recovery=same_pod, progress=Progress(step=5))
-    assert run_plan(make_job(workers=1, status=status), crashed(0, 3)).status.replacing == ()
-    assert run_plan(make_job(workers=1, status=replace(status, progress=None)), crashed(0, 3)).status.replacing == (
-        "uid-0",
-    )
-    saved = replace(status, checkpoint=make_checkpoint(5))
-    assert run_plan(make_job(workers=1, status=saved), crashed(0, 3)).status.replacing == ("uid-0",)
-
-
-def test_outage_does_not_replace_pod() -> None:
-    outage = replace(BEFORE, incarnation=2, pod="mnist-1", failure_class=FailureClass.OUTAGE)
-    assert fail_again(without_progress=1, last_recovery=outage, kind=FailureClass.OUTAGE).status.replacing == ()
-
-
 @pytest.mark.parametrize(("message", "flag"), [("cannot start 'python'", True), ("exit code 3", False)])
 def test_inconclusive_cause_is_not_a_repeated_error(message: str, flag: bool) -> None:
     command = make_job(workers=1, status=running(), runs_task=False)
@@ -214,26 +187,3 @@ def test_inconclusive_cause_is_not_a_repeated_error(message: str, flag: bool) ->
 def test_rarely_crashing_command_restarts_without_limit() -> None:
     command = make_job(workers=1, status=running(), runs_task=False)
     assert fail_repeatedly(command, "RuntimeError: again", FailureClass.CODE, lasts=7200.0) == ("", 100 * 7200.0)
-
-
-@pytest.mark.parametrize("indices", [(0, 0, 0), (0, 1, 1), (0, 1, 0)])
-@pytest.mark.parametrize(
-    ("kind", "message"), [(FailureClass.OOM, "cannot allocate {} GiB"), (FailureClass.CODE, "exit code 1: set --data")]
-)
-def test_mistake_fails_third_attempt_and_blames_no_node(
-    indices: tuple[int, ...], kind: FailureClass, message: str
-) -> None:
-    job = make_job(workers=2, status=running(), runs_task=False)
-    identities = [{"uid": f"uid-{index}", "incarnation": 1} for index in range(2)]
-    for n, index in enumerate(indices, 1):
-        pods = [replace(active(i, n), **identity) for i, identity in enumerate(identities)]
-        job = replace(job, status=run_plan(job, *pods, now=later(10 * n)).status)
-        failure = replace(failed(message.format(n), kind), traceback="", step=None)
-        pods[index] = replace(crashed(index, n, failure=failure), **identities[index])
-        decision = run_plan(job, *pods, now=later(10 * n + 1))
-        assert "NodeAvoided" not in [event.reason for event in decision.events]
-        if decision.status.replacing:
-            identities[index] = {"uid": "new", "incarnation": n + 1}
-        job = replace(job, status=decision.status)
-    assert condition(decision, ConditionType.FAILED).reason == "NoProgress"
-    assert (job.status.attempts, job.status.node_failures) == (3, ())

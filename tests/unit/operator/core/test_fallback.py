@@ -262,14 +262,6 @@ def test_failed_recovery_is_not_the_root_cause() -> None:
     assert (job.recovery.failure_class, job.status.snapshot_use) == (FailureClass.SIGNAL, None)
 
 
-def test_second_non_finite_failure_returns_to_checkpoint() -> None:
-    job, error = CommandJob(claim=ClaimSpec(name="claim")), replace(failed("NaN", FailureClass.NON_FINITE), step=30)
-    job.plan(10, training(0, step=30, checkpoint=make_checkpoint(10)), crashed(1, failure=error))
-    uses = [job.status.snapshot_use]
-    job.plan(20, training(0, 2, step=26, restore=FROM_MEMORY), crashed(1, 2, error))
-    assert [*uses, job.status.snapshot_use] == [SnapshotUse.EXPECTED, SnapshotUse.REJECTED]
-
-
 @pytest.mark.parametrize("can_resize", [True, False])
 def test_smaller_group_expects_only_a_resizable_snapshot(can_resize: bool) -> None:
     job, pod = CommandJob(min_workers=1), training(0, instrumentation=replace(LOOP, can_resize=can_resize))

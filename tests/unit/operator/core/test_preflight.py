@@ -85,7 +85,7 @@ def test_only_faulty_pod_is_replaced(result: PreflightResult, group_size: int) -
         for bad in range(workers):
             job = CheckedJob(workers)
             job.check(lambda pods, _, bad=bad: result if bad in pods and len(pods) == group_size else FAST)
-            assert job.status.replacing == (f"uid-{bad}",) and job.status.attempts == 0
+            assert job.status.replacement.pods == (f"uid-{bad}",) and job.status.attempts == 0
             assert [failure.node for failure in job.status.node_failures] == [job.nodes[bad]]
             (event,) = (event for event in job.events if "preflight check failed" in event.message)
             assert event.reason == FailureClass.HARDWARE and not job.status.warnings
@@ -96,7 +96,7 @@ def test_only_faulty_pod_is_replaced(result: PreflightResult, group_size: int) -
 def test_faulty_pods_are_replaced_together() -> None:
     job = CheckedJob(4)
     job.check(lambda pods, _: FAILED if len(pods) == 2 and pods & {0, 1} else FAST)
-    assert set(job.status.replacing) == {"uid-0", "uid-1"}
+    assert set(job.status.replacement.pods) == {"uid-0", "uid-1"}
     assert {failure.node for failure in job.status.node_failures} == {"a", "b"}
 
 

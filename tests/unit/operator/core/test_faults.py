@@ -1,0 +1,183 @@
+"""Follows faults through the planner, from the agents' reports to the verdict and the evidence against a node."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import AgentState, Finding, Instrumentation, Progress, RecoveryMode, Report, Restore
+from disttrain_operator.core.actions import Plan
+from disttrain_operator.core.conditions import ConditionType, WarningType
+from disttrain_operator.core.model import Rule, RuleAction, SnapshotUse
+from support.snapshots import CommandJob, condition, failed, get_assignments, make_pod, warning
+
+LOOP = Instrumentation(integration="Loop", recovery=RecoveryMode.MEMORY)
+NAN = Finding(
+    failure_class=FailureClass.NON_FINITE, step=30, verified_step=25, ranks=(1,), message="NaN", is_waiting=True
+)
+ALL_DIFFER = replace(NAN, failure_class=FailureClass.DIVERGENCE, ranks=(), message="all replicas differ")
+
+
+class LoopJob(CommandJob):
+    """A loop with a snapshot of step 25 on the nodes a and b. Requested pods appear at once, on node c after a move."""
+
+    def __init__(self, **spec: Any) -> None:
+        super().__init__(**spec)
+        self.pods = [make_pod(0, node="a"), make_pod(1, node="b")]
+        self.seconds = 0.0
+        self.attached = LOOP
+        self.obstacle: str | None = None
+
+    def report(self, step: int | None, first: Any = None, second: Any = None, **progress: Any) -> Plan:
+        """Plan ten seconds later, with further fields in the report of each pod."""
+        base = Report(
+            incarnation=self.status.incarnation,
+            state=AgentState.RUNNING,
+            instrumentation=self.attached,
+            has_snapshot=self.attached.recovery is RecoveryMode.MEMORY,
+        )
+        restore = Restore(step=25, source="memory") if base.incarnation > 1 else None
+        zero = replace(base, restore=restore, progress=Progress(step=step, **progress) if step else None)
+        reports = replace(zero, **first or {}), replace(base, **second or {})
+        self.seconds += 10
+        decision = self.plan(
+            self.seconds,
+            *(make_pod(p.index, r, uid=p.uid, node=p.node) for p, r in zip(self.pods, reports, strict=True)),
+        )
+        if self.status.incarnation > base.incarnation and self.status.completion_time is None:
+            self._replace_pods()
+            self.report(None)
+        return decision
+
+    def _replace_pods(self) -> None:
+        request, last = self.status.replacement, self.recovery
+        if request is not None and request.excluded_nodes and self.obstacle:
+            last = replace(last, obstacle=self.obstacle)
+        elif request is not None:
+            for pod in (pod for pod in self.pods if pod.uid in request.pods):
+                self.pods[pod.index] = replace(pod, uid=f"{pod.uid}+", node="c" if request.excluded_nodes else pod.node)
+        self.job = replace(self.job, status=replace(self.status, replacement=None, last_recovery=last))
+
+    def crash(self, step: int, kind: FailureClass, message: str = "error", *, on_both: bool = False) -> Plan:
+        error = {"state": AgentState.FAILED, "failure": replace(failed(message, kind, rank=1, ago=1.0), step=step)}
+        return self.report(step if step > 25 else None, error if on_both else None, error)
+
+    def find(self, finding: Finding) -> Plan:
+        return self.report(finding.step, {"finding": finding}, verified_step=finding.verified_step)
+
+    def list_responses(self) -> list[str | None]:
+        return [each.response for each in (*self.status.earlier_recoveries, self.status.last_recovery) if each]
+
+    def list_evidence(self) -> list[tuple[str, str]]:
+        return [(entry.node, entry.evidence) for entry in self.status.node_failures]
+
+
+STAGES = ["RestartRanks", "ReplacePods", "LeaveNode"]
+OUTCOMES = [(1, "Transient", [("b", "Suspected")]), (2, "Pod", []), (3, "Node", [("b", "Confirmed")])]
+
+
+@pytest.mark.parametrize(("times", "verdict", "evidence"), OUTCOMES)
+def test_nan_is_located(times: int, verdict: str, evidence: list[Any]) -> None:
+    job = LoopJob(max_failures=0)
+    for n in range(times):
+        job.report(29 + 3 * n)
+        job.find(replace(NAN, step=30 + 3 * n))  # The same damage is noticed later each time.
+    job.report(40, verified_step=28)
+    assert (job.list_responses(), job.recovery.verdict) == (STAGES[:times], None)
+    job.report(41, verified_step=41)
+    assert (job.recovery.rank, job.recovery.node, job.recovery.verdict) == (1, "b", verdict)
+    assert (job.list_evidence(), job.status.occurrences, job.status.warnings) == (evidence, (), ())
+
+
+@pytest.mark.parametrize(("times", "verdict", "evidence"), OUTCOMES)
+@pytest.mark.parametrize("kind", [FailureClass.STORAGE, FailureClass.SIGNAL, FailureClass.DEVICE])
+def test_error_is_located(kind: FailureClass, times: int, verdict: str, evidence: list[Any]) -> None:
+    job = LoopJob()
+    for step in (30, 25, 25)[:times]:
+        job.crash(step, kind)
+    job.report(31)
+    assert (job.list_responses(), job.recovery.verdict, job.list_evidence()) == (STAGES[:times], verdict, evidence)
+    assert [each.lost_steps for each in (*job.status.earlier_recoveries, job.recovery)] == [None] * (times - 1) + [5]
+    assert job.recovery.recover_seconds == 20 * times + 1
+
+
+def test_nan_of_the_program_continues_and_blames_no_node() -> None:
+    job = LoopJob()
+    for _ in range(5):
+        decision = job.find(NAN)
+    assert (job.list_responses(), job.recovery.verdict, job.list_evidence()) == (STAGES, "Program", [])
+    assert [a.tolerated for a in get_assignments(decision).values()] == [("NonFinite",)] * 2
+    assert "on another node, so it is attributed to the program" in warning(decision, WarningType.LEARNING).message
+
+
+def test_program_is_not_blamed_without_another_node() -> None:
+    job = LoopJob()
+    job.obstacle = "no node has room"
+    for _ in range(5):
+        decision = job.find(NAN)
+    assert job.recovery.verdict is None
+    assert "no other one could be tried: no node has room" in warning(decision, WarningType.LEARNING).message
+
+
+def test_rule_fails_job_whose_nan_returns_elsewhere() -> None:
+    job = LoopJob(rules=(Rule(action=RuleAction.RESTART_GROUP, reason=FailureClass.NON_FINITE),))
+    for step in (30, 32, 31, 33):
+        decision = job.find(replace(NAN, step=step))
+    assert condition(decision, ConditionType.FAILED).reason == "NoProgress"
+    assert (job.list_responses(), job.list_evidence()) == ([*STAGES, None], [])
+
+
+@pytest.mark.parametrize(
+    "spec", [{"warn_only": True}, {"rules": (Rule(action=RuleAction.WARN, reason=FailureClass.NON_FINITE),)}]
+)
+def test_warn_only_releases_the_ranks(spec: dict[str, Any]) -> None:
+    decision = LoopJob(**spec).find(NAN)
+    assert warning(decision, WarningType.LEARNING).message == "rank 1 on mnist-1 (node b): NaN"
+    assert decision.status.incarnation == 1 and "NonFinite" in get_assignments(decision)["uid-0"].tolerated
+
+
+@pytest.mark.parametrize(("lost", "responses"), [((), STAGES[:1]), (("the state of a hook",), [])])
+def test_intended_difference_costs_at_most_one_restart(lost: tuple[str, ...], responses: list[str]) -> None:
+    job = LoopJob()
+    job.attached = replace(LOOP, not_recoverable=lost)
+    job.report(20)
+    for _ in range(4):
+        decision = job.find(ALL_DIFFER)
+    assert job.list_responses() == responses and get_assignments(decision)["uid-1"].tolerated == ("Divergence",)
+
+
+def test_third_nan_on_one_node_moves_only_this_job() -> None:
+    job = LoopJob()
+    for step in (30, 60, 90):
+        job.find(replace(NAN, step=step, verified_step=step - 1))
+    job.report(99, verified_step=99)
+    assert job.list_responses() == ["RestartRanks", "RestartRanks", "LeaveNode"]
+    assert job.list_evidence() == [("b", "Suspected"), ("b", "Suspected"), ("b", "Left")]
+
+
+def test_error_that_stays_keeps_the_snapshot() -> None:
+    job = LoopJob()
+    for step in (30, 25):
+        decision = job.crash(step, FailureClass.CODE, "FileNotFoundError: [Errno 2]", on_both=True)
+    assert decision.status.replacement is not None and decision.status.replacement.pods == ("uid-0", "uid-1")
+    assert job.recovery.fallback is None and job.status.snapshot_use is not SnapshotUse.REJECTED
+
+
+def test_broken_link_replaces_one_pod() -> None:
+    job = LoopJob()
+    for step in (30, 0):
+        job.crash(step, FailureClass.NETWORK, on_both=True)
+    job.report(31)
+    assert [pod.uid for pod in job.pods] == ["uid-0+", "uid-1"]
+    assert (job.recovery.lost_steps, job.recovery.fallback, job.list_evidence()) == (5, None, [])
+
+
+def test_end_of_outage_blames_no_node() -> None:
+    job = LoopJob()
+    for _ in range(3):
+        job.crash(30, FailureClass.OUTAGE)
+    job.report(31)
+    assert (job.recovery.verdict, job.list_evidence()) == ("Transient", [])
