@@ -150,12 +150,18 @@ def choose_response(
         if f.evidence is Evidence.SUSPECTED and f.failure_class is cause.failure_class
     ]
     is_only_suspect = len(nodes) == 1 and set(suspected) == nodes and not cause.is_external_kill
-    return current, escalation.choose_response(
-        list_history(status, cause.failure_class),
+    history = list_history(status, cause.failure_class)
+    choice = escalation.choose_response(
+        history,
         current,
         can_leave_node=has_other_nodes and snapshot.job.spec.avoid_unhealthy_nodes and not is_trusted,
         suspicions=len(suspected) if is_only_suspect and not current.is_ambiguous else 0,
     )
+    is_untested = current.failure_class is FailureClass.STORAGE and find_obstacle(status, cause.failure_class)
+    if choice is Conclusion.RETRY and is_untested and current.suspects:
+        # The pods were kept for their snapshot. Only new pods can heal a mount, so `replacement` now gives it up.
+        return current, Experiment(Response.REPLACE_PODS, history[-1].targets)
+    return current, choice
 
 
 def start_experiment(

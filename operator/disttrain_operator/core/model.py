@@ -434,7 +434,7 @@ class Replacement:
     """Their UIDs."""
     failure_class: FailureClass
     reason: str
-    """A clause that can follow "because"."""
+    """The failure's message. For a straggler, it is a clause that can follow "because"."""
     requested_at: datetime
     excluded_nodes: tuple[str, ...] = ()
     """The nodes to leave. Without any, each new pod prefers the node of the old one, so that only the pod changes."""

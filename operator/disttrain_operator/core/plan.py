@@ -63,7 +63,8 @@ from disttrain_operator.core import (
     waiting,
 )
 from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreateService, DeletePod, Plan
-from disttrain_operator.core.conditions import ConditionType
+from disttrain_operator.core.conditions import ConditionType, WarningType
+from disttrain_operator.core.escalation import Conclusion
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import all_member_pods, default_members, find_bucket_problem, member_indices
 from disttrain_operator.core.model import JobSnapshot, Pod, Status
@@ -77,6 +78,7 @@ from disttrain_operator.core.status import (
     update_conditions,
     update_summary,
 )
+from disttrain_operator.core.warnings import clear_warnings
 from disttrain_operator.core.wording import format_count
 
 _KUBELET_REASON_SECONDS = 5.0
@@ -153,11 +155,21 @@ def _recover(snapshot: JobSnapshot, now: datetime) -> Plan | None:
     finding = findings.find_failure(snapshot, now)
     if volume_hang.list_affected_members(snapshot) and (finding is None or finding.failure_class is FailureClass.HANG):
         # Stalls and timeouts are acted on when the volume responds, if they still hold.
-        mount = volume_hang.find_hung_mount(snapshot, now)
-        return _handle_failures(snapshot, (mount,), now) if mount is not None else None
+        return _respond_to_hung_mount(snapshot, now)
     if isinstance(result := finding or findings.respond_to_straggler(snapshot, now), MemberFailure):
         return restart.restart_or_fail(snapshot, result, _find_pods_to_replace(snapshot, ()), now)
     return result or _check_method(snapshot, now)
+
+
+def _respond_to_hung_mount(snapshot: JobSnapshot, now: datetime) -> Plan | None:
+    """Replace the pods whose mount hangs. Once that has been tried, the job waits, because a restart would not help."""
+    if (cause := volume_hang.find_hung_mount(snapshot, now)) is None:
+        return None
+    if faults.choose_response(snapshot, progress.apply_reports(snapshot, now), cause, now)[1] is Conclusion.RETRY:
+        return None
+    decision = _handle_failures(snapshot, (cause,), now)
+    # The time limit starts again, because a rule may keep the pods.
+    return replace(decision, status=clear_warnings(decision.status, WarningType.VOLUME))
 
 
 def _check_method(snapshot: JobSnapshot, now: datetime) -> Plan | None:
@@ -258,7 +270,7 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
         standby.next_requeue(snapshot, status, now),
         failure.next_silence_timeout(snapshot, now),
         fallback.next_timeout_check(snapshot, status, now),
-        None if observe_only else volume_hang.compute_mount_deadline(status),
+        None if observe_only else volume_hang.compute_mount_deadline(status, now),
         pause_deadline if pause_deadline is not None and pause_deadline > now else None,
         first_step.next_warning(snapshot, status, now),
         next_connect_warning(snapshot, now),

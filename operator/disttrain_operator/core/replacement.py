@@ -19,10 +19,8 @@ from datetime import datetime, timedelta
 from disttrain_contract.messages import AgentState, Assignment, SnapshotTransfer, TransferAction, TransferState
 from disttrain_operator.core import admission, gang, group, membership, memory, relocation, timing, versions
 from disttrain_operator.core.actions import Assign, Event, Plan
-from disttrain_operator.core.conditions import WarningType
 from disttrain_operator.core.members import member_indices
 from disttrain_operator.core.model import MAX_CAUSE_LENGTH, JobSnapshot, Pod, Replacement, SnapshotUse, Status
-from disttrain_operator.core.warnings import clear_warnings
 
 ROOM_TIME = timedelta(seconds=30)
 """How long a new pod may be refused or unscheduled, unless an autoscaler has announced a node."""
@@ -300,10 +298,9 @@ class _Round:
             else f"pod {pod.name} is deleted and created again"
             for pod in leaving
         ]
-        return self._conclude(status, Event("PodsReplaced", f"{_join(changes)}, because {request.reason}"))
+        return self._conclude(status, Event("PodsReplaced", f"{_join(changes)}; the fault was: {request.reason}"))
 
     def _conclude(self, status: Status, event: Event) -> Plan:
-        status = clear_warnings(status, WarningType.VOLUME)  # The time limit for a mount that hangs starts again.
         return Plan(status=status, events=(event,), requeue_at=self.now, reason=event.message)
 
 

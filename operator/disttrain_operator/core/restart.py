@@ -78,7 +78,7 @@ def restart_or_fail(
     """
     cause = _add_unobserved_time(snapshot, _explain_move(snapshot, cause), now)
     status = progress.apply_reports(snapshot, now)
-    is_excused = volume_hang.may_have_caused(snapshot, cause.failure_class)
+    is_excused = volume_hang.may_have_caused(snapshot, cause)
     method = None if is_excused else fallback.find_failed_method(snapshot, status, cause)
     cause = _explain_early_exit(snapshot, status, cause) if method is None else cause
     if fallback.has_lost_position(status, cause, method):
@@ -209,7 +209,7 @@ def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[
     spec = snapshot.job.spec
     status = faults.close_ended_faults(snapshot, progress.apply_reports(snapshot, now), now, cause.step)
     action = failure.select_action(snapshot.job, cause)
-    if action is RuleAction.RESTART_GROUP and volume_hang.may_have_caused(snapshot, cause.failure_class):
+    if action is RuleAction.RESTART_GROUP and volume_hang.may_have_caused(snapshot, cause):
         action = RuleAction.IGNORE
     progressed = faults.has_progressed(snapshot, status, cause, now)
     choice: Experiment | Conclusion | None

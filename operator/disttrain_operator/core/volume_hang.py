@@ -2,11 +2,12 @@
 
 Neither a new pod nor an older state would help, and each would lose the snapshots. So the job waits without a limit,
 and a failure that the wait can have caused counts against neither the budget, a node nor a method of recovery.
-The exception is a mount that hangs in a single pod, while the other nodes reach the volume.
+The exception is a mount that hangs on a single node, while the other nodes reach the volume.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import datetime, timedelta
 
 from disttrain_contract.failures import FailureClass
@@ -15,11 +16,11 @@ from disttrain_operator.core import graceful_stop, group, memory
 from disttrain_operator.core.conditions import WarningType
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import member_indices
-from disttrain_operator.core.model import JobSnapshot, Pod, Status
+from disttrain_operator.core.model import JobSnapshot, Pod, Status, Symptom
 from disttrain_operator.core.warnings import clear_warnings, find_warning, set_warning
 
-MOUNT_TIMEOUT = timedelta(minutes=10)
-"""A probe may wait for minutes behind a large save on the same node."""
+MOUNT_TIMEOUT, MAX_MOUNT_TIMEOUT = timedelta(minutes=2), timedelta(minutes=10)
+"""A probe may wait for minutes behind a large save on the same node. See `_compute_mount_timeout`."""
 _MOUNT_REASON = "MountNotResponding"
 _TIMEOUT_CLASSES = frozenset({
     FailureClass.CODE, FailureClass.HANG, FailureClass.NETWORK, FailureClass.OUTAGE, FailureClass.SIGNAL,
@@ -34,9 +35,10 @@ def list_affected_members(snapshot: JobSnapshot) -> list[Pod]:
     return [pod for pod in pods if pod.agent is not None and pod.agent.connected and pod.agent.report.is_volume_hanging]
 
 
-def may_have_caused(snapshot: JobSnapshot, failure_class: FailureClass) -> bool:
+def may_have_caused(snapshot: JobSnapshot, cause: MemberFailure) -> bool:
     """Return whether a failure may be due to the volume. An error of the program recurs later, and counts then."""
-    return failure_class in _TIMEOUT_CLASSES and bool(list_affected_members(snapshot))
+    may_be_timeout = cause.failure_class in _TIMEOUT_CLASSES and cause.symptom is not Symptom.HUNG_MOUNT
+    return may_be_timeout and bool(list_affected_members(snapshot))
 
 
 def is_blocking_restart(snapshot: JobSnapshot) -> bool:
@@ -45,40 +47,51 @@ def is_blocking_restart(snapshot: JobSnapshot) -> bool:
     return bool(affected) and any(pod.uid in affected for pod in graceful_stop.find_pods_with_old_ranks(snapshot))
 
 
-def _find_replaceable_pod(snapshot: JobSnapshot) -> Pod | None:
-    """Return the only affected member, if the others are on other nodes and a restart would lose no further state."""
-    if len(affected := list_affected_members(snapshot)) != 1:
-        return None
-    others = [pod for pod in group.member_pods(snapshot).values() if pod.uid != affected[0].uid]
-    if not others or len(others) + 1 < len(member_indices(snapshot.job)):
-        return None
-    if not all(group.is_ready(pod) and pod.node != affected[0].node for pod in others):
-        return None
+def _find_replaceable_pods(snapshot: JobSnapshot) -> list[Pod]:
+    """Return the affected members if they share a node, others reach the volume, and a restart would lose no state."""
+    affected = list_affected_members(snapshot)
+    if len({pod.node for pod in affected}) != 1 or group.find_members_to_replace(snapshot):
+        return []
+    members = group.member_pods(snapshot).values()
+    others = [pod for pod in members if pod.node != affected[0].node]
+    if not others or len(members) < len(member_indices(snapshot.job)) or not all(map(group.is_ready, others)):
+        return []
     has_snapshot = all(map(memory.has_snapshot, others))
-    has_nothing_to_lose = is_blocking_restart(snapshot) and not memory.has_snapshot(affected[0])
-    return affected[0] if has_snapshot or has_nothing_to_lose else None
+    has_nothing_to_lose = is_blocking_restart(snapshot) and not any(map(memory.has_snapshot, affected))
+    return affected if has_snapshot or has_nothing_to_lose else []
 
 
-def compute_mount_deadline(status: Status) -> datetime | None:
-    """Return when the pod whose mount hangs is replaced, if there is one."""
+def _compute_mount_timeout(status: Status) -> timedelta:
+    """Allow for two saves. The short limit applies once, so that it cannot keep interrupting a longer save."""
+    recoveries = filter(None, (*status.earlier_recoveries, status.last_recovery))
+    if any(recovery.failure_class is FailureClass.STORAGE for recovery in recoveries):
+        return MAX_MOUNT_TIMEOUT
+    seconds = max(0.0, 2 * status.checkpoint.seconds) if status.checkpoint is not None else 0.0
+    return MOUNT_TIMEOUT + timedelta(seconds=min((MAX_MOUNT_TIMEOUT - MOUNT_TIMEOUT).total_seconds(), seconds))
+
+
+def compute_mount_deadline(status: Status, now: datetime) -> datetime | None:
+    """Return when the pods whose mount hangs are replaced, if that is yet to come."""
+    since = _get_hang_start(status)
+    return deadline if since is not None and (deadline := since + _compute_mount_timeout(status)) > now else None
+
+
+def _get_hang_start(status: Status) -> datetime | None:
     warning = find_warning(status, WarningType.VOLUME)
-    return warning.since + MOUNT_TIMEOUT if warning is not None and warning.reason == _MOUNT_REASON else None
+    return warning.since if warning is not None and warning.reason == _MOUNT_REASON else None
 
 
 def find_hung_mount(snapshot: JobSnapshot, now: datetime) -> MemberFailure | None:
-    """Return a failure if the volume has hung in a single pod for `MOUNT_TIMEOUT`."""
-    deadline = compute_mount_deadline(snapshot.job.status)
-    if deadline is None or now < deadline or (pod := _find_replaceable_pod(snapshot)) is None:
+    """Return a failure if the volume has hung on a single node for too long."""
+    status = snapshot.job.status
+    is_due = _get_hang_start(status) is not None and compute_mount_deadline(status, now) is None
+    if not is_due or not (pods := _find_replaceable_pods(snapshot)):
         return None
-    return MemberFailure(
-        index=pod.index,
-        pod=pod.name,
-        pod_uid=pod.uid,
-        node=pod.node,
-        failure_class=FailureClass.NODE,
-        message=f"the volume does not respond in pod {pod.name} on node {pod.node}, but it does on the other nodes",
-        node_at_fault=True,
+    message = (
+        f"the volume does not respond in pod {pods[0].name} on node {pods[0].node}, but it does on the other nodes"
     )
+    cause = MemberFailure.from_pod(pods[0], FailureClass.STORAGE, message)
+    return replace(cause, symptom=Symptom.HUNG_MOUNT, suspects=tuple(pod.uid for pod in pods))
 
 
 def update_warning(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
@@ -94,8 +107,9 @@ def update_warning(snapshot: JobSnapshot, status: Status, now: datetime) -> Stat
         where = f" in pod {affected[0].name}" + (f" and {len(affected) - 1} more" if len(affected) > 1 else "")
         fix = "Check the storage system. Delete a pod only if the volume keeps working on the other nodes"
     reason = "VolumeNotResponding"
-    if _find_replaceable_pod(snapshot) is not None:
-        reason, fix = _MOUNT_REASON, f"The pod is replaced if this lasts for {MOUNT_TIMEOUT.seconds // 60} minutes"
+    if _find_replaceable_pods(snapshot):
+        minutes = round(_compute_mount_timeout(status).total_seconds() / 60)
+        reason, fix = _MOUNT_REASON, f"A new pod is tried if this lasts for {minutes} minutes"
     if (current := find_warning(status, WarningType.VOLUME)) is not None and current.reason != reason:
         status = clear_warnings(status, WarningType.VOLUME)  # The time starts again when the other pods recover.
     effect = "No checkpoint is written, and a program that uses the volume waits for it"

@@ -207,11 +207,11 @@ def test_pod_is_replaced_if_only_its_node_hangs(other_node: str, replaced: tuple
         first = training(0, 1, step=20, is_volume_hanging=True, has_snapshot=True)
         second = training(1, 1, is_volume_hanging=is_outage, has_snapshot=True)
         job.plan(at, replace(first, node="first"), replace(second, node=other_node))
-        return job.status.replacing
+        return job.status.replacement.pods if job.status.replacement else ()
 
     job = CommandJob(workers=2)
-    assert report(10, is_outage=True) == report(5000, is_outage=True) == report(5001) == report(5600) == ()
-    assert report(5602) == replaced and not job.status.charges
+    assert report(10, is_outage=True) == report(5000, is_outage=True) == report(5001) == report(5120) == ()
+    assert report(5122) == replaced and not job.status.charges and not job.status.node_failures
 
 
 def test_downloads_of_one_pod_after_another_extend_timeout() -> None:

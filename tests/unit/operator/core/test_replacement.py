@@ -15,9 +15,11 @@ from disttrain_operator.manifests.status import from_wire, to_wire
 from support.snapshots import (
     NOW,
     REPLICATED_TASK,
+    CommandJob,
     active,
     created_indices,
     dead,
+    failed,
     get_assignments,
     later,
     make_job,
@@ -241,6 +243,29 @@ def test_unused_copy_is_dropped() -> None:
     job = ReplacingJob(standby=1)
     job.update(replacement=None)
     assert get_assignments(job.plan(1, old(0), old(1), new(2, transfer=result(1))))["uid-2"].transfer is None
+
+
+def test_both_pods_of_node_with_hung_mount_are_replaced() -> None:
+    job = CommandJob(workers=3)
+    reports = [make_report(step=9, is_volume_hanging=index > 0) for index in range(3)]
+    pods = [with_snapshot(make_pod(i, report, node="hung" if i else "good")) for i, report in enumerate(reports)]
+    job.plan(10, *pods)
+    job.plan(130, *pods)
+    assert (job.status.replacement.pods, job.recovery.failure_class) == (("uid-1", "uid-2"), FailureClass.STORAGE)
+    assert [a.avoid for a in job.plan(131, *pods).actions if isinstance(a, CreatePod)] == [("hung",)] * 2
+    assert (job.status.recoveries, job.status.node_failures) == (1, ())
+
+
+def test_dead_mounts_without_room_or_volume_do_not_fail_job() -> None:
+    job = CommandJob(queue="team")
+    error = failed("OSError: [Errno 107]", FailureClass.STORAGE, ago=5.0)
+    for number in (1, 2, 3):
+        assert not job.status.replacing
+        report = make_report(number, AgentState.FAILED, failure=replace(error, step=9))
+        pods = [with_snapshot(make_pod(index, report, node=f"node-{index}")) for index in range(2)]
+        job.plan(20 * number, *pods)
+        job.plan(20 * number + 15, *pods)
+    assert job.status.replacing == ("uid-0", "uid-1")
 
 
 def test_straggler_trains_until_successor_is_ready() -> None:

@@ -1,0 +1,34 @@
+"""Tests that a job continues from its snapshot when all of its pods are replaced."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from support.harness.local_run import SCRIPTS, LocalRun, assert_restored, reference_digests
+
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(600)]
+SCRIPT = "loop_with_dead_mount.py"
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(("workers", "processes"), [(2, 1), (1, 2)])
+def test_snapshot_survives_replacement_of_all_pods_without_volume(tmp_path: Path, workers: int, processes: int) -> None:
+    pod = {"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}
+    with LocalRun(
+        tmp_path,
+        ["python", str(SCRIPTS / SCRIPT)],
+        snapshot_steps=7,
+        env={"BROKEN_PODS": " ".join(f"job-{index}" for index in range(workers)), "MARKERS": str(tmp_path)},
+        workers=workers,
+        processesPerWorker=processes,
+        checkpoint=None,
+        recovery={"resumeLoops": True},
+        template={"spec": {"containers": [{"name": "trainer", "env": [pod]}]}},
+    ) as run:
+        job = run.wait()
+    last = job["status"]["recovery"]["last"]
+    assert (last["response"], last["source"], last["restoredStep"]) == ("ReplacePods", "memory", 7)
+    assert_restored(job, repeated_steps=3)
+    assert run.digests == reference_digests(SCRIPT)
