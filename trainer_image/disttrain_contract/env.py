@@ -222,8 +222,6 @@ class RunConfig:
     spares: bool = True
     """Whether the agent starts processes in advance, so that the ranks restart quickly."""
     instrumentation: str = InstrumentationLevel.FULL
-    fails_on_hang: bool = False
-    """Whether a recovery rule makes a hang of an observed script a failure. By default it is only reported."""
     fails_on_non_finite: bool = False
     """Whether a recovery rule makes NaN weights in a script a failure. By default they are only reported."""
 

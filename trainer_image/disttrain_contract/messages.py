@@ -406,8 +406,6 @@ class Failure:
     step: int | None = None
     seconds_ago: float = 0.0
     """Age of the failure when the report was sent. An age avoids comparing the clocks of two machines."""
-    stall: Stall | None = None
-    """For a hang, where the rank had stopped. It distinguishes the cause from the ranks that waited for it."""
     fenced_by: int | None = None
     """Set if the rank was fenced: the newer incarnation of this job that owns the checkpoint volume."""
     has_lost_position: bool = False
@@ -545,10 +543,9 @@ class Report:
     recovery: RecoveryReport | None = None
     failure: Failure | None = None
     stall: Stall | None = None
-    """Set if all ranks of the pod have stalled. It describes the rank that is furthest behind.
-
-    It includes a traceback if all ranks are waiting.
-    """
+    """Set if one rank of the pod is hung or all have stalled. It describes the rank that is most likely the cause."""
+    pause: Stall | None = None
+    """Like `stall`, but set after a few seconds and kept after a failure. It only serves to explain a timeout."""
     waiting: bool | None = None
     """Whether all ranks of the pod have been waiting for other ranks for a while. None if they send no heartbeats."""
     is_idle: bool = False
@@ -787,7 +784,7 @@ def truncate_report(report: Report) -> Report:
         restore = replace(restore, skipped=skipped, training=training, **texts)
     if failure is not None:
         texts = {"message": failure.message[:MAX_TEXT], "traceback": failure.traceback[-MAX_TRACEBACK:]}
-        failure = replace(failure, stall=_truncate_stall(failure.stall), **texts)
+        failure = replace(failure, **texts)
     return replace(
         _truncate_agent_errors(report),
         progress=progress,
@@ -802,6 +799,7 @@ def truncate_report(report: Report) -> Report:
         recovery=_truncate_recovery(report.recovery, MAX_FINDINGS),
         failure=failure,
         stall=_truncate_stall(report.stall),
+        pause=_truncate_stall(report.pause),
         non_finite=report.non_finite and replace(report.non_finite, message=report.non_finite.message[:MAX_TEXT]),
     )
 
@@ -845,6 +843,7 @@ def _truncate_stall(stall: Stall | None) -> Stall | None:
         stall,
         traceback=stall.traceback[-MAX_TRACEBACK:],
         message=stall.message[:MAX_TEXT],
+        location=stall.location[:MAX_FINDING],
         collective=stall.collective[:MAX_FINDING],
     )
 
@@ -867,6 +866,9 @@ def _shrink_report(report: Report) -> Iterator[Report]:
     yield report
     report = replace(report, rank_times=(), progress=report.progress and replace(report.progress, step_times=()))
     yield report
+    if report.pause is not None:
+        report = replace(report, pause=None)
+        yield report
     if (attached := report.instrumentation) is not None and attached.not_recoverable:
         # The operator keeps what it has heard before, whereas a part of the list would replace that.
         report = replace(report, instrumentation=replace(attached, not_recoverable=None))

@@ -63,6 +63,19 @@ COLLECTIVE_PHASES = frozenset(
     }
 )  # fmt: skip
 """Phases in which a rank may be blocked waiting for another rank."""
+RECOVERY_PHASES = frozenset({Phase.RECONFIGURING, Phase.RENDEZVOUS, Phase.STATE_TRANSFER})
+"""The phases in which an unchanged script runs the runtime's own code."""
+
+
+class Severity(IntEnum):
+    """What a stall says about the group."""
+
+    WARNING = 0
+    """The stall is too short for a hang, or the rank is in a debugger or has finished training."""
+    OVERDUE = 1
+    """The group hangs unless one of its ranks works."""
+    HUNG = 2
+    """The rank is stopped or has exceeded the limit of its phase, whatever the other ranks do."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,16 +87,18 @@ class Stall:
     phase: Phase
     seconds: float
     """Time since the step or the phase last changed."""
+    severity: Severity = Severity.OVERDUE
     stopped: bool = False
     """Whether the process was stopped by a signal (state T)."""
     busy: bool = False
     """Whether the main thread uses the CPU continuously. A rank that waits for another one does not."""
     rank: int | None = None
-    """Set, along with `traceback`, when all ranks of a pod are waiting. A `Failure` has its own fields for both."""
     traceback: str = ""
     """The stack at which the rank is waiting."""
+    location: str = ""
+    """The file name and line of the wait in the program. Empty if the rank is stopped or blocked in the kernel."""
     observed: bool = False
-    """Whether the rank is an observed script, which its agent does not kill. `rank` and `traceback` are then set.
+    """Whether the rank is an observed script, to which the limits of the phases do not apply.
 
     Only the stack tells whether such a rank waits for others. `busy` then means that it may just be slow, because it
     computes, prints or waits for a disk. A group with a busy rank must not be restarted.
@@ -93,9 +108,9 @@ class Stall:
     collective: str = ""
     """A collective that a rank of the pod has entered and not completed, according to torch's flight recorder."""
     is_absent: bool = False
-    """Whether the flight recorder shows that this rank is in no collective."""
+    """Whether the flight recorder shows that this rank is in no collective. In a rendezvous, it cannot connect."""
     message: str = ""
-    """One line that describes the stall of an observed script."""
+    """One line that describes the stall of an observed script or of a hung rank."""
 
     @property
     def is_waiting(self) -> bool:
@@ -103,6 +118,11 @@ class Stall:
         if self.observed:
             return self.in_collective
         return (self.phase in COLLECTIVE_PHASES or self.in_collective) and not self.stopped and not self.busy
+
+    @property
+    def is_outside_collectives(self) -> bool:
+        """Whether `is_absent` rules out a wait. gloo does not record the sends and receives of some phases."""
+        return self.is_absent and self.phase not in (*RECOVERY_PHASES, Phase.EXCHANGING)
 
 
 def blame_key(stall: Stall) -> tuple[bool, bool, bool, int, int]:
@@ -119,9 +139,7 @@ def blame_key(stall: Stall) -> tuple[bool, bool, bool, int, int]:
 def describe_absence(cause: Stall, stalls: Sequence[Stall]) -> str:
     """Return which collective waits for the rank of `cause`, or "" unless that is certain from the workers' stalls."""
     collective = next((stall.collective for stall in stalls if stall.collective), "")
-    is_only_one = cause.is_absent and sum(stall.is_absent for stall in stalls) == 1
-    # gloo does not record the sends and receives of these phases.
-    if not collective or not is_only_one or cause.phase in (Phase.RENDEZVOUS, Phase.STATE_TRANSFER, Phase.EXCHANGING):
+    if not collective or not cause.is_outside_collectives or sum(stall.is_absent for stall in stalls) != 1:
         return ""
     return f"the other ranks wait for rank {cause.rank} in {collective}"
 

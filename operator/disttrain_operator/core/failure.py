@@ -22,7 +22,7 @@ from disttrain_contract.failures import (
 )
 from disttrain_contract.messages import AgentState, Failure
 from disttrain_contract.names import pod_name
-from disttrain_contract.stall import Stall, blame_key
+from disttrain_contract.stall import Stall
 from disttrain_operator.core import graceful_stop, group, memory
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.members import all_member_pods, member_indices
@@ -43,8 +43,6 @@ _POD_DISK_HINT = (
 _SIGTERM_EXIT_CODE = 143
 _SIGKILL_EXIT_CODE = 137
 _LOST_CLASSES = frozenset({FailureClass.POD, FailureClass.NODE})
-_DEATH_BLAME_KEY = (False, False, False, -1, -1)
-"""Sorts before the `blame_key` of every stall."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,7 +64,7 @@ class MemberFailure:
     seconds_ago: float = 0.0
     """The time since the agent or the kubelet reported the failure."""
     silent_seconds: float = 0.0
-    """How long a lost pod had been silent."""
+    """How long a lost pod had been silent, or the ranks had waited before a timeout."""
     unobserved_seconds: float = 0.0
     """For how long the group has stood still, if that began before this operator process was watching."""
     stall: Stall | None = None
@@ -142,17 +140,13 @@ def find_failures(snapshot: JobSnapshot) -> tuple[MemberFailure, ...]:
 def find_root_cause(failures: tuple[MemberFailure, ...]) -> MemberFailure:
     """Return the failure that most likely caused the others.
 
-    Primary failures come before secondary ones. A death comes before a hang, because a hang is only inferred. Hangs are
-    ordered by `blame_key`. The earliest failure wins a tie. A failed recovery or a device error explains the network
-    errors around it, and a hardware fault explains everything.
+    Primary failures come before secondary ones. The earliest failure wins a tie. A failed recovery or a device error
+    explains the network errors around it, and a hardware fault explains everything.
     """
     failures = tuple(f for f in failures if f.failure_class is FailureClass.HARDWARE) or failures
     if any(f.failure_class in (FailureClass.RECOVERY, FailureClass.DEVICE) for f in failures):
         failures = tuple(f for f in failures if f.failure_class is not FailureClass.NETWORK)
-    return min(
-        failures,
-        key=lambda f: (f.is_secondary, blame_key(f.stall) if f.stall else _DEATH_BLAME_KEY, -f.seconds_ago, f.index),
-    )
+    return min(failures, key=lambda f: (f.is_secondary, -f.seconds_ago, f.index))
 
 
 def select_action(job: Job, cause: MemberFailure) -> RuleAction:
@@ -393,7 +387,6 @@ def _from_report(pod: Pod, failure: Failure) -> MemberFailure:
         step=failure.step if failure.step is not None else _get_step(pod),
         is_step_exact=failure.step is not None,
         seconds_ago=failure.seconds_ago + since_exit,
-        stall=failure.stall,
         has_lost_position=failure.has_lost_position,
         is_oom_kill=failure.is_oom_kill,
         # An agent of version 0.3.0 does not send the flag.

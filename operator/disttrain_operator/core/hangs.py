@@ -1,18 +1,33 @@
-"""Combines the stalls that the agents report into the hang of a group. `findings` decides what follows from it."""
+"""Combines the stalls that the agents report into the hang of a group. `findings` decides what follows from it.
+
+The agents keep the time limits, and send a report when a stall reaches one. The planner therefore needs no timer.
+"""
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import PurePosixPath
 
 from disttrain_contract import paths
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.stall import HANG_TIMEOUT_HINT, Stall, blame_key, describe_absence, is_deadlocked
+from disttrain_contract.stall import (
+    HANG_TIMEOUT_HINT,
+    Phase,
+    Severity,
+    Stall,
+    blame_key,
+    describe_absence,
+    is_deadlocked,
+)
 from disttrain_operator.core import group
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.failure import MemberFailure
-from disttrain_operator.core.members import member_indices
+from disttrain_operator.core.members import find_bucket_problem, list_current_reports, member_indices
 from disttrain_operator.core.model import JobSnapshot, Pod
+
+_TIMEOUT = re.compile(r"time(?:d )?out", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,7 +37,7 @@ class GroupStall:
     pod: Pod
     stall: Stall
     is_hung: bool
-    """Whether all ranks have stalled and none of them is working, so that waiting longer is unlikely to help."""
+    """Whether the limits have passed, so that waiting longer is unlikely to help."""
     is_deadlock: bool
     """Whether all ranks wait for each other."""
     absence: str = ""
@@ -31,87 +46,133 @@ class GroupStall:
     @property
     def message(self) -> str:
         """One line that says what the rank is doing."""
-        detail = self.stall.message or f"no step for {self.stall.seconds:.0f} s after step {self.stall.step}"
+        stall = self.stall
+        if stall.message or stall.observed:
+            detail = stall.message or f"no step for {stall.seconds:.0f} s after step {stall.step}"
+            if self.absence:
+                return f"{detail}; {self.absence}"
+            return f"{detail}; all ranks wait for each other" if self.is_deadlock else detail
         if self.absence:
-            return f"{detail}; {self.absence}"
-        return f"{detail}; all ranks wait for each other" if self.is_deadlock else detail
+            return f"hung after step {stall.step} in its {stall.phase.label} phase: {self.absence}"
+        if stall.phase is Phase.RENDEZVOUS:
+            return (
+                f"the ranks cannot connect to each other, and {self.pod.name} has been in its rendezvous phase for "
+                f"{stall.seconds:.0f} s: the network between the workers is dropping packets"
+            )
+        return (
+            f"all ranks wait for each other after step {stall.step}, {self.pod.name} in its {stall.phase.label} phase: "
+            "the network between the workers is dropping packets, a device is stuck, or the ranks are calling "
+            "different collectives"
+        )
 
 
 def find_stall(snapshot: JobSnapshot) -> GroupStall | None:
     """Return the stall of the group if all running members have stalled, or if one has that waits for nobody."""
     incarnation = snapshot.job.status.incarnation
-    pods = [pod for pod in group.member_pods(snapshot).values() if not group.is_finished(pod, incarnation)]
-    stalls = [(pod, stall) for pod in pods if (stall := _get_stall(pod, incarnation)) is not None]
-    if not any(stall.observed for _, stall in stalls):
+    pods = [pod for _, pod in sorted(group.member_pods(snapshot).items()) if not group.is_finished(pod, incarnation)]
+    entries = [(pod, stall) for pod in pods if (stall := _get_stall(pod, incarnation)) is not None]
+    if not entries or any(r.finding is not None and r.finding.is_waiting for r in list_current_reports(snapshot)):
         return None
-    pod, worst = min(stalls, key=lambda entry: blame_key(entry[1]))
-    is_complete = len(stalls) == len(pods)
-    if not is_complete and (worst.is_waiting or worst.busy):
+    stalls = [stall for _, stall in entries]
+    pod, worst = _select_cause(entries)
+    is_complete = len(entries) == len(pods)
+    is_hung = _is_hung(snapshot, entries, worst, is_complete=is_complete)
+    if not is_hung and not any(stall.observed or stall.severity is Severity.WARNING for stall in stalls):
+        return None  # The limits of a task are so short that a stall alone means little.
+    if not is_hung and not is_complete and (worst.is_waiting or worst.busy):
         return None  # The cause may be in a pod that has not reported yet.
-    is_hung = is_complete and not any(stall.busy for _, stall in stalls)
-    absence = describe_absence(worst, [stall for _, stall in stalls])
-    return GroupStall(pod, worst, is_hung, is_deadlock=worst.is_waiting and is_hung, absence=absence)
+    is_deadlock = is_complete and worst.is_waiting and not any(stall.busy for stall in stalls)
+    return GroupStall(pod, worst, is_hung, is_deadlock, describe_absence(worst, stalls))
+
+
+def find_hang(snapshot: JobSnapshot) -> MemberFailure | None:
+    """Return the hang of the group as a failure of the rank that is most likely its cause."""
+    if (hang := find_stall(snapshot)) is None or not hang.is_hung:
+        return None
+    stall, message = hang.stall, hang.message
+    if not stall.observed:
+        message += f"; the stacks of all ranks are in {_describe_stack_location(snapshot)}"
+        message += "" if stall.message else HANG_TIMEOUT_HINT
+    may_end = not stall.is_waiting or stall.is_outside_collectives
+    return replace(
+        _build_failure(hang.pod, replace(stall, seconds=_measure_stall(hang.pod, stall)), message),
+        is_awaited=bool(hang.absence),
+        pause_location=stall.location if may_end and stall.location else None,
+    )
+
+
+def explain_timeout(snapshot: JobSnapshot, cause: MemberFailure) -> MemberFailure:
+    """Add the wait that a timeout has ended to the failure's age, and blame the rank that was absent, if any."""
+    status = snapshot.job.status
+    pods = [pod for _, pod in sorted(group.member_pods(snapshot).items())]
+    reports = [(pod, pod.report) for pod in pods if pod.report and pod.report.incarnation == status.incarnation]
+    own = next((report for pod, report in reports if pod.uid == cause.pod_uid), None)
+    if own is None or own.failure is None or own.pause is None:
+        return cause
+    timed = replace(cause, silent_seconds=own.pause.seconds)
+    if cause.failure_class is not FailureClass.NETWORK:
+        return timed if _TIMEOUT.search(cause.message) else cause
+    # The rank whose timeout expires closes its connections, so a peer may be the first to fail.
+    failures = [report.failure for _, report in reports if report.failure is not None]
+    has_timeout = any(_TIMEOUT.search(each.message) for each in failures)
+    has_ended = status.finished or any(each.ended_rank is not None for each in failures)
+    entries = [(pod, stall) for pod, report in reports if (stall := report.stall or report.pause) is not None]
+    pod, stall = _select_cause(entries)
+    has_failed = any(each.rank == stall.rank for each in failures)
+    is_absent = describe_absence(stall, [each for _, each in entries]) or not (stall.is_waiting or has_failed)
+    if has_ended or not is_absent or not (has_timeout or stall.message):
+        return timed
+    message = (
+        f"hung after step {stall.step}, until rank {cause.rank} gave up waiting after {own.pause.seconds:.0f} s: "
+        f"{cause.message}"
+    )
+    hang = _build_failure(pod, replace(stall, seconds=own.pause.seconds), message)
+    return replace(hang, exit_code=cause.exit_code, seconds_ago=cause.seconds_ago, is_awaited=True)
 
 
 def _get_stall(pod: Pod, incarnation: int) -> Stall | None:
     return pod.report.stall if pod.report is not None and group.is_active(pod, incarnation) else None
 
 
-def find_hang(snapshot: JobSnapshot) -> MemberFailure | None:
-    """Return the hang of the group as a failure of the rank that is most likely its cause."""
-    if (hang := find_stall(snapshot)) is None or not hang.is_hung:
-        return find_deadlock(snapshot)
+def _select_cause(entries: Sequence[tuple[Pod, Stall]]) -> tuple[Pod, Stall]:
+    """Return the most likely cause. If only the first of several pods is not trying to connect, nobody can reach it."""
+    is_connecting = [stall.phase is Phase.RENDEZVOUS and stall.is_absent for _, stall in entries]
+    if len(entries) > 2 and all(is_connecting[1:]):
+        return entries[0]
+    hung = [(pod, stall) for pod, stall in entries if stall.severity is Severity.HUNG and not stall.is_waiting]
+    return min(hung or entries, key=lambda entry: blame_key(entry[1]))
+
+
+def _is_hung(snapshot: JobSnapshot, entries: Sequence[tuple[Pod, Stall]], worst: Stall, *, is_complete: bool) -> bool:
+    # The ranks of a disconnected agent may have continued since its report.
+    stalls = [stall for pod, stall in entries if pod.agent is not None and pod.agent.connected]
+    if any(stall.severity is Severity.HUNG for stall in stalls):
+        return worst.severity is not Severity.WARNING
+    if not is_complete or len(stalls) < len(entries) or any(s.busy or s.severity is Severity.WARNING for s in stalls):
+        return False
+    if any(stall.observed for stall in stalls):
+        return worst.phase is not Phase.STARTING or find_bucket_problem(snapshot) is None
+    is_running = is_true(snapshot.job.status.conditions, ConditionType.RUNNING)
+    return is_running and len(stalls) == len(member_indices(snapshot.job)) and is_deadlocked(stalls)
+
+
+def _measure_stall(pod: Pod, stall: Stall) -> float:
+    """Return the seconds since the stall began. `Stall.seconds` stands still between two reports."""
+    activity = pod.report.activity if pod.report is not None else None
+    if activity is None or not activity.stalls or activity.stalls[-1].end is not None:
+        return stall.seconds
+    return max(stall.seconds, activity.seconds - activity.stalls[-1].start)
+
+
+def _build_failure(pod: Pod, stall: Stall, message: str) -> MemberFailure:
     return replace(
-        MemberFailure.from_pod(hang.pod, FailureClass.HANG, hang.message),
-        rank=hang.stall.rank,
-        step=hang.stall.step or None,  # It is 0 if the program reports no steps.
-        stall=hang.stall,
-        traceback=hang.stall.traceback or None,
-        is_awaited=bool(hang.absence),
-    )
-
-
-def find_deadlock(snapshot: JobSnapshot) -> MemberFailure | None:
-    """Return a failure if all ranks are waiting for each other, which no single agent can detect.
-
-    The failure is attributed to the rank that the flight recorders show to be missing from a collective, or else to the
-    rank that is furthest behind.
-    """
-    job = snapshot.job
-    members = group.member_pods(snapshot)
-    stalls = [_get_live_stall(members.get(rank), job.status.incarnation) for rank in range(len(member_indices(job)))]
-    if not is_true(job.status.conditions, ConditionType.RUNNING) or not is_deadlocked(stalls):
-        return None
-    group_rank, stall = min(((i, s) for i, s in enumerate(stalls) if s is not None), key=lambda e: blame_key(e[1]))
-    pod = members[group_rank]
-    message = (
-        f"all ranks wait for each other after step {stall.step}, {pod.name} in its {stall.phase.label} phase: the "
-        "network between the workers is dropping packets, a device is stuck, or the ranks are calling different "
-        "collectives"
-    )
-    if absence := describe_absence(stall, [s for s in stalls if s is not None]):
-        message = f"hung after step {stall.step} in its {stall.phase.label} phase: {absence}"
-    message += f"; the stacks of all ranks are in {_describe_stack_location(snapshot)}{HANG_TIMEOUT_HINT}"
-    return MemberFailure(
-        index=pod.index,
-        pod=pod.name,
-        pod_uid=pod.uid,
-        node=pod.node,
-        failure_class=FailureClass.HANG,
-        message=message,
-        step=stall.step,
-        is_step_exact=True,
-        stall=stall,
+        MemberFailure.from_pod(pod, FailureClass.HANG, message),
         rank=stall.rank,
+        step=stall.step or None,  # It is 0 until the state is restored, and if the program reports no steps.
+        is_step_exact=stall.step > 0,
+        stall=stall,
         traceback=stall.traceback or None,
-        is_awaited=bool(absence),
     )
-
-
-def _get_live_stall(pod: Pod | None, incarnation: int) -> Stall | None:
-    if pod is None or pod.agent is None or not pod.agent.connected or not group.is_active(pod, incarnation):
-        return None
-    return pod.agent.report.stall
 
 
 def _describe_stack_location(snapshot: JobSnapshot) -> str:

@@ -41,6 +41,7 @@ from disttrain_operator.core import (
     goodput,
     graceful_stop,
     group,
+    hangs,
     launch,
     membership,
     node_health,
@@ -309,6 +310,7 @@ def _handle_failures(snapshot: JobSnapshot, failures: tuple[MemberFailure, ...],
             return _wait_without_writing(snapshot, running, cause, now) or _wait_for(snapshot, running, cause, now)
     if awaited := failure.find_last_saving_members(snapshot) or _find_members_to_compare(snapshot, cause):
         return _wait_for(snapshot, awaited, cause, now)
+    cause = hangs.explain_timeout(snapshot, cause)
     return restart.restart_or_fail(snapshot, cause, _find_pods_to_replace(snapshot, failures), now)
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState
+from disttrain_contract.stall import Severity
 from tests.support.harness.agent_process import AgentProcess, make_assignment, members, python, until
 from tests.support.harness.agent_server import Rig
 from tests.support.harness.hanging_disk import HangingDisk
@@ -43,6 +43,6 @@ async def test_wait_for_volume_is_no_hang(
         await until(lambda: not rig.hub.report_of(UID).report.is_volume_hanging)
         report = rig.hub.report_of(UID).report
         assert report.state is AgentState.RUNNING and report.transfer_seconds > 0
+        assert "hung after" not in agent.output
         (tmp_path / "hang").touch()
-        await until(lambda: rig.hub.report_of(UID).report.failure, seconds=90)
-        assert rig.hub.report_of(UID).report.failure.failure_class is FailureClass.HANG
+        await until(lambda: (s := rig.hub.report_of(UID).report.stall) and s.severity is Severity.HUNG, seconds=90)

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.more]
 def test_hang_is_noticed_and_names_the_rank(tmp_path: Path) -> None:
     """The row `hang 1 25 ddp_loop.py --resume`."""
     with LocalRun(tmp_path, with_fault("hang", 1, 25, "ddp_loop.py", "--resume"), workers=2, snapshot_steps=1) as run:
-        run.wait_until(lambda: run.warning("Stuck").get("reason") == "Hang")
+        run.wait_until(lambda: run.warning("Stuck").get("reason") == "NoSteps")
         message = run.warning("Stuck")["message"]
         run.terminate()
         status = run.wait()["status"]

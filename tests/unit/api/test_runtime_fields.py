@@ -43,12 +43,12 @@ def test_old_field_names_its_replacement(old: str, new: str) -> None:
     assert f"renamed. Use spec.recovery.{new} instead" in str(check(job(recovery={old: 1})))
 
 
-def test_rules_opt_in_to_failing_on_hangs_and_nan() -> None:
+def test_rules_opt_in_to_failing_on_nan() -> None:
     default = parse_job(job()).run
-    assert (default.fails_on_hang, default.fails_on_non_finite, default.instrumentation) == (False, False, "Full")
+    assert (default.fails_on_non_finite, default.instrumentation) == (False, "Full")
     rules = [{"onReason": "NonFinite", "action": "Fail"}]
     config = parse_job(job(recovery={"rules": rules}, instrumentation="Observe")).run
-    assert (config.fails_on_hang, config.fails_on_non_finite, config.instrumentation) == (False, True, "Observe")
+    assert (config.fails_on_non_finite, config.instrumentation) == (True, "Observe")
 
 
 def test_task_cannot_switch_off_instrumentation() -> None:

@@ -152,11 +152,11 @@ def test_oversized_report_is_truncated() -> None:
     raw["progress"]["metrics"] = {f"{'m' * 100}{i}": 1.0 for i in range(100)} | {str(i): 1.0 for i in range(100)}
     raw["failure"] |= {"message": "x" * 9000, "traceback": "a" * 9000 + "END"}
     raw["restore"]["skipped"] = ["y" * 5000] * 50
-    raw["stall"] = raw["failure"]["stall"] = {"step": 1, "phase": 8, "seconds": 2.0, "traceback": "a" * 9000 + "END"}
+    raw["stall"] = raw["pause"] = {"step": 1, "phase": 8, "seconds": 2.0, "traceback": "a" * 9000 + "END"}
     decoded = m.decode_report(json.dumps(raw))
     assert decoded.progress and decoded.failure and decoded.restore and decoded.stall
     assert len(decoded.stall.traceback) == m.MAX_TRACEBACK and decoded.stall.traceback.endswith("END")
-    assert decoded.failure.stall == decoded.stall
+    assert decoded.pause == decoded.stall
     assert len(decoded.progress.metrics) <= m.MAX_METRICS
     assert all(len(name) <= m.MAX_METRIC_NAME for name in decoded.progress.metrics)
     assert len(decoded.failure.message) == m.MAX_TEXT

@@ -42,6 +42,7 @@ from disttrain_contract.messages import (
     Restore,
     SourceVersion,
 )
+from disttrain_contract.stall import Stall
 from disttrain_contract.topology import master_port
 from disttrain_runtime.agent import state_machine as sm
 from disttrain_runtime.agent.activity import ActivityLog
@@ -155,8 +156,8 @@ class App:
         self._agent = sm.AgentSnapshot()
         self._rank_reports = RankReports()
         self._activity: ActivityLog | None = None
-        self._exited_step = 0
-        self._previous_step = 0
+        self._pause_at_failure: Stall | None = None
+        self._exited_step = self._previous_step = 0
         self._timer: asyncio.TimerHandle | None = None
         self._exit_code: asyncio.Future[int] = self._loop.create_future()
         self._client: OperatorClient | None = None
@@ -206,6 +207,7 @@ class App:
         stall = self._watchdog.stall
         waiting = self._watchdog.waiting
         report = build_report(self._agent, self._rank_reports, self._processes, self._loop.time(), stall, waiting)
+        report = replace(report, pause=self._pause_at_failure if self._agent.failure else self._watchdog.pause)
         fork_server_error = self._fork_server.error if self._fork_server is not None else None
         port_block = self._port_lock.getsockname()[1] if self._port_lock is not None else None
         report = replace(report, source=self._source, port_block=port_block, is_idle=self._watchdog.is_idle)
@@ -379,9 +381,7 @@ class App:
     def _create_watchdog(self, *, has_gpus: bool) -> Watchdog:
         run = self._worker.run
         policy = HangPolicy(timeout=run.hang_timeout_seconds, spinning=has_gpus, scripts=run.entrypoint is None)
-        callbacks = WatchdogCallbacks(
-            self._output.write_stacks, self._on_rank_hung, self._on_rank_killed, self._on_stall
-        )
+        callbacks = WatchdogCallbacks(self._output.write_stacks, self._on_rank_killed, self._on_stall)
         return Watchdog(policy, lambda: self._supervisor.ranks, callbacks, self._volume)
 
     def _build_standalone_assignment(self) -> Assignment:
@@ -406,6 +406,7 @@ class App:
         failure = self._agent.failure
         if failure is not None and failure != before.failure:
             log_failure(failure)
+            self._pause_at_failure = self._watchdog.find_last_pause()
         self._supervisor.wait_for_descendants = self._agent.graceful and not self._runs_task
         if self._agent.graceful and not self._agent.killed and self._agent.stop_reason is sm.StopReason.STOP:
             self._stop_deadline = self._agent.kill_at or 0.0
@@ -414,7 +415,9 @@ class App:
                 seconds = self._stop_deadline - self._loop.time()
                 self._early_save = self._loop.create_task(self._evictor.save_during_stop(seconds, self._is_stop_late))
         if before.stop_reason is None and self._agent.stop_reason is not None:
-            self._watchdog.end_group()
+            self._watchdog.end_group(
+                is_abandoned=self._agent.stop_reason is sm.StopReason.ABANDON and not self._agent.graceful
+            )
             self._volume.request_probe()
         # A killed rank that a mount keeps from exiting no longer changes the memory.
         self._transfers.update(
@@ -554,6 +557,8 @@ class App:
         if (eviction := self._make_room(members)) is not None:
             eviction.add_done_callback(lambda _: self._start_when_ready(members, group_rank))
             return
+        if members.expects_snapshot or self._snapshot_memory.has_snapshot:
+            self._watchdog.expect_snapshot()
         self._memory.reset()  # Earlier OOM kills have been diagnosed by now.
         live, failure = self._starter.start_ranks(members, group_rank)
         self._agent = sm.record_live_ranks(self._agent, live)
@@ -690,9 +695,6 @@ class App:
     def _on_stall(self) -> None:
         self._activity = self._activity and self._activity.with_stall(self._watchdog.stall, self._loop.time())
         self._notify_operator()
-
-    def _on_rank_hung(self, rank: RankProcess, failure: Failure) -> None:
-        self._on_rank_message(rank.spec, RankEvent.FAILURE, failure)
 
     def _on_rank_killed(self, rank: RankProcess) -> None:
         """Report a SIGKILL at once, without waiting for the kernel to free the rank's memory."""

@@ -262,15 +262,13 @@ class PodOutput:
             path = log_file(self._directory, self.incarnation, spec.rank)
             self._volume.put(str(path), add_timestamps(lines, time.time_ns()))
 
-    def write_stacks(self, text: str) -> str:
-        """Write a stack dump to the log and to a file next to the ranks' logs, and describe where users find it."""
+    def write_stacks(self, text: str) -> None:
+        """Write a stack dump to the log and to a file next to the ranks' logs."""
         for line in text.splitlines():
             logger.info("%s", line)
-        if self._volume is None or self._directory is None or self._volume.is_full:
-            return "the pod's log"
-        file = str(stacks_file(self._directory, self.incarnation, self._worker))
-        self._volume.put(file, text.encode(errors="replace"))
-        return f"{file} and the pod's log"
+        if self._volume is not None and self._directory is not None and not self._volume.is_full:
+            file = str(stacks_file(self._directory, self.incarnation, self._worker))
+            self._volume.put(file, text.encode(errors="replace"))
 
     def drain(self, timeout: float) -> None:
         """Wait until everything is written, for at most `timeout` seconds per destination. Call this once, at exit."""

@@ -38,6 +38,8 @@ _COLLECTIVE_FILES = re.compile(
 )
 _WAITING_CALLS = re.compile(r"\.(wait|synchronize|item|tolist|cpu)\(")
 """Calls without a Python frame of their own that wait for a collective, or for a GPU that is running one."""
+_LOCK_FILES = re.compile(r"/(threading|queue|selectors|socket|concurrent/futures/_base)\.py$")
+_RUNTIME_FILES = re.compile(r"/disttrain_runtime/(distributed/|recovery/(coordinator\.py|memory/))")
 
 Stack = tuple[tuple[str, int], ...]
 """The file and the line of each frame, with the innermost first."""
@@ -46,6 +48,12 @@ Stack = tuple[tuple[str, int], ...]
 def is_collective_wait(file: str, source_line: str) -> bool:
     """Return whether a thread whose innermost frame is on this line probably waits for other ranks."""
     return bool(_COLLECTIVE_FILES.search(file) or _WAITING_CALLS.search(source_line))
+
+
+def is_runtime_wait(stack: Stack) -> bool:
+    """Return whether a thread waits for another thread or a socket through which the runtime reaches other ranks."""
+    caller = next((file for file, _ in stack if not _LOCK_FILES.search(file)), "")
+    return caller != stack[0][0] and bool(_RUNTIME_FILES.search(caller))
 
 
 def is_moving(stacks: list[Stack]) -> bool:
@@ -80,7 +88,7 @@ class ActivitySampler:
         self._stacks.append(stack)
         self._moves += is_moving(list(self._stacks)) + self._has_moved_bytes()
         file, line = stack[0]
-        is_waiting = is_collective_wait(file, linecache.getline(file, line))
+        is_waiting = is_collective_wait(file, linecache.getline(file, line)) or is_runtime_wait(stack)
         self._heartbeat.record_activity(self._moves, in_collective=is_waiting)
 
     def _has_moved_bytes(self) -> bool:

@@ -71,6 +71,8 @@ _NEW_GROUP_OFFSET = _IS_ASKED_OFFSET + 1
 _DEADLINE_OFFSET = _NEW_GROUP_OFFSET + 1
 _PEAK_OFFSET = _DEADLINE_OFFSET + _DURATION.size
 _SIZE = struct.Struct("=q")
+_TRAINED_OFFSET = _PEAK_OFFSET + _SIZE.size
+_INJECTED_OFFSET = _TRAINED_OFFSET + 1
 _MAX_ENDED_CALLS = 127
 _PTHREAD_PROCESS_SHARED = _PTHREAD_MUTEX_ROBUST = 1
 _libc = ctypes.CDLL(None)
@@ -122,6 +124,10 @@ class HeartbeatRecord:
     exit_state: int = field(default=ExitState.UNKNOWN, compare=False)
     is_new_group: bool = field(default=False, compare=False)
     """Whether the second step in the current group has yet to begin."""
+    has_finished_training: bool = field(default=False, compare=False)
+    """Whether a training call has completed, and no step has begun since."""
+    has_injected_hang: bool = field(default=False, compare=False)
+    """Whether `disttrain verify` has made the group hang, so that a short limit applies."""
     collective: str | None = field(default=None, compare=False)
     """The answer to `HeartbeatPage.request_collective` in this phase: "" if none is pending, or None if unknown."""
 
@@ -201,6 +207,14 @@ class Heartbeat:
         """Record that a framework's `train()` or `fit()` has returned or raised."""
         self._page[_FINISHED_OFFSET] = self.ended_calls % _MAX_ENDED_CALLS + 1
 
+    def mark_finished_training(self) -> None:
+        """Set `HeartbeatRecord.has_finished_training`."""
+        self._page[_TRAINED_OFFSET] = True
+
+    def mark_injected_hang(self) -> None:
+        """Set `HeartbeatRecord.has_injected_hang`. Any thread may call this."""
+        self._page[_INJECTED_OFFSET] = True
+
     def begin(self) -> None:
         """Reset the step and the phase for a new process group. The recorded durations are preserved.
 
@@ -235,7 +249,7 @@ class Heartbeat:
             listener(step, self)
 
     def set_observed(self, is_observed: bool) -> None:
-        """Record whether the rank is an unchanged script, whose hangs are reported and not ended by the agent."""
+        """Record whether the rank is an unchanged script, to which the time limits of the phases do not apply."""
         self._page[_OBSERVED_OFFSET] = is_observed
 
     def set_exit_state(self, state: ExitState) -> None:
@@ -255,6 +269,7 @@ class Heartbeat:
         elif self._steps_begun:
             self._page[_NEW_GROUP_OFFSET] = False
         self._steps_begun += 1
+        self._page[_TRAINED_OFFSET] = False
         self._step_seconds = 0.0
 
 
@@ -263,6 +278,7 @@ class HeartbeatPage:
 
     def __init__(self) -> None:
         self._last: HeartbeatRecord | None = None
+        self._cleared_bytes = 0
         self.anonymous_peak = self._anonymous_bytes = 0
         self._fd = syscalls.memfd_create("rank")
         try:
@@ -335,8 +351,14 @@ class HeartbeatPage:
         """Return what the rank has dumped since `clear_stacks`, or "" after `close`."""
         return "" if self._page.closed else os.pread(self._fd, MAX_STACK_BYTES, PAGE).decode(errors="replace")
 
+    @property
+    def dumped_bytes(self) -> int:
+        """The total size of all stack dumps so far."""
+        return self._cleared_bytes + (0 if self._page.closed else os.fstat(self._fd).st_size - PAGE)
+
     def clear_stacks(self) -> None:
         """Discard the previous stack dump."""
+        self._cleared_bytes = self.dumped_bytes
         os.ftruncate(self._fd, PAGE)
 
     def close(self) -> None:
@@ -366,6 +388,8 @@ def read_heartbeat(page: mmap.mmap | bytearray) -> HeartbeatRecord | None:
         moves=moves,
         exit_state=page[_EXIT_STATE_OFFSET],
         is_new_group=bool(page[_NEW_GROUP_OFFSET]),
+        has_finished_training=bool(page[_TRAINED_OFFSET]),
+        has_injected_hang=bool(page[_INJECTED_OFFSET]),
         collective=collective.rstrip(b"\0").decode(errors="replace") if is_known and answered_since == since else None,
     )
 

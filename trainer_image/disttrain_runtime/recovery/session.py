@@ -320,6 +320,7 @@ class TrainingSession:
         self._heartbeat.mark_ended_call()
         if self._is_finished:  # After an error, the snapshot is still the source of a recovery.
             self._points.announce(is_training=False)
+            self._heartbeat.mark_finished_training()
         self._heartbeat.enter(Phase.BETWEEN_STEPS)
         self._connection.release()
         self._state.release()

@@ -195,6 +195,12 @@ def read_io_bytes(root: int) -> int:
     return sum(_read_io_counter(f"/proc/{pid}/io") for pid in (root, *list_descendants(root)))
 
 
+def read_foreground_io_bytes(root: int) -> int:
+    """Return the counter of `read_io_bytes` without the background threads of `root`."""
+    children = sum(_read_io_counter(f"/proc/{pid}/io") for pid in list_descendants(root))
+    return children + _read_io_counter(f"/proc/{root}/task/{root}/io")
+
+
 def read_thread_io_bytes(thread_id: int) -> int:
     """Return the counter of `read_io_bytes` for one thread of this process, given its native ID."""
     return _read_io_counter(f"/proc/self/task/{thread_id}/io")

@@ -1793,12 +1793,12 @@ spec:
                   hangTimeoutSeconds:
                     minimum: 1
                     type: integer
-                    description: Seconds without progress after which a rank counts as hung. Its stack is saved, it is killed
-                      and the job recovers. For a Task, the default is the larger of 1.8 s and five times the 99th percentile
-                      of the step time, and 60 s while loading data. Startup, the first steps, saving and evaluation get more
-                      time. If unset, a hang of an unchanged script only sets the Stuck warning, unless a rule has onReason
-                      Hang. A command that reports no steps counts as hung when none of its processes has used CPU or written
-                      output for this long. Existing pods keep their value, so suspend and resume the job to apply a change.
+                    description: Seconds without progress after which the ranks count as hung and restart. For a Task, the
+                      default is the larger of 1.8 s and five times the 99th percentile of the step time, and 60 s while loading
+                      data. Startup, the first steps, saving and evaluation get more time. For a script, the default is 120
+                      s in which no rank works, or three times its longest pause. If set, a script restarts even without a
+                      snapshot, and a command that reports no steps counts as hung when all its processes have been idle for
+                      this long. Existing pods keep their value, so suspend and resume the job to apply a change.
                   snapshotEverySteps:
                     minimum: 1
                     type: integer

@@ -1,20 +1,20 @@
-"""Tests that real agents find the rank that hangs in a group of three, record its stack and kill it."""
+"""Tests that real agents find the rank that hangs in a group of three, and report it with its stack."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import signal
-import time
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 pytest.importorskip("torch")
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Failure
-from disttrain_contract.stall import Phase
+from disttrain_contract.stall import Phase, Severity, Stall
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from support.harness.agents import (
     UID,
@@ -31,14 +31,20 @@ from tests.support.harness.agent_server import Rig, pod
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
 
 
-async def wait_for_hang_failure(agent: AgentProcess) -> Failure:
-    """Wait for the agent to fail because of a hang, and return the failure."""
-    await until(lambda: "failed: " in agent.output, "a failure", seconds=90)
-    assert await agent.wait_for_exit() == 137, agent.output
-    report = agent.termination_report
-    assert report.state is AgentState.FAILED and report.failure is not None, agent.output
-    assert report.failure.failure_class is FailureClass.HANG, agent.output
-    return report.failure
+async def start_group(start: StartAgent, rig: Rig, *args: str, processes: int = 3, **options: Any) -> AgentProcess:
+    agent = start(*args, url=f"wss://localhost:{rig.port}", ca=rig.certificates.ca, processes=processes, **options)
+    await until(lambda: rig.hub.assign(UID, assignment(1, processes=processes)), "the agent")
+    return agent
+
+
+async def wait_for_hang(rig: Rig, worker: str = "a") -> Stall:
+    """Wait until the agent reports a hung rank, which it must leave running."""
+    await until(
+        lambda: (r := latest_report(rig, 1, worker)) and r.stall and r.stall.severity is Severity.HUNG, seconds=90
+    )
+    report = latest_report(rig, 1, worker)
+    assert report is not None and report.stall is not None and report.failure is None
+    return report.stall
 
 
 def find_loader(rank: int) -> int:
@@ -59,42 +65,44 @@ def read_stacks(tmp_path: Path) -> str:
     [("deadlock", "deadlock_with_gil"), ("spin", "loop_forever"), ("sleep", "sleep_forever")],
 )
 async def test_hung_rank_is_reported_with_its_stack(
-    start: StartAgent, tmp_path: Path, fault: str, function: str
+    start: StartAgent, rig: Rig, tmp_path: Path, fault: str, function: str
 ) -> None:
-    failure = await wait_for_hang_failure(start(f"--fault={fault}"))
-    assert (failure.rank, failure.step) == (1, 30)
-    assert failure.stall is not None and failure.stall.phase is Phase.FORWARD
-    assert f"in {function} (faulty.py:" in failure.message
-    assert failure.traceback.splitlines()[-1].endswith(f"in {function}")
-    assert (
-        "are in " in failure.message
-        and "/mnist/logs/incarnation-0001/stacks-0.txt and the pod's log" in failure.message
-    )
+    await start_group(start, rig, f"--fault={fault}")
+    stall = await wait_for_hang(rig)
+    assert (stall.rank, stall.step) == (1, 30)
+    assert stall.phase is Phase.FORWARD
+    assert f"in {function} (faulty.py:" in stall.message
+    assert stall.traceback.splitlines()[-1].endswith(f"in {function}")
+    assert stall.location.startswith("faulty.py:")
+    await until(lambda: read_stacks(tmp_path), "the stacks on the volume")
     text = read_stacks(tmp_path)
     assert text.startswith("rank 1: hung after step 30") and "---- rank 0\n" in text and "---- rank 2\n" in text
     assert text.count("_engine_run_backward") == 2, "where the other two wait for it"
 
 
 @pytest.mark.more
-async def test_stopped_rank_is_blamed(start: StartAgent, tmp_path: Path) -> None:
-    agent = start("--pause=0.01")
+async def test_stopped_rank_is_blamed(start: StartAgent, rig: Rig, tmp_path: Path) -> None:
+    agent = await start_group(start, rig, "--pause=0.01")
     await until(lambda: "] step 1/" in agent.output, "the first step", seconds=90)
-    time.sleep(1.0)  # The first steps have a longer limit.
+    await asyncio.sleep(1.0)  # The first steps have a longer limit.
     os.kill(rank_processes(agent)[2], signal.SIGSTOP)
-    failure = await wait_for_hang_failure(agent)
-    assert failure.rank == 2 and failure.stall is not None and failure.stall.stopped
-    assert "stopped (state T)" in failure.message
-    frames = failure.traceback.splitlines()[1:]  # A deep stack loses its beginning.
-    assert any("disttrain_runtime" in frame for frame in frames), "where it stood"
-    assert set(frames) <= set(read_stacks(tmp_path).splitlines())
+    stall = await wait_for_hang(rig)
+    assert stall.rank == 2 and stall.stopped
+    assert "stopped (state T)" in stall.message
+    assert not stall.location
+    rig.hub.assign(UID, assignment(2))
+    await until(lambda: read_stacks(tmp_path), "the stacks on the volume")
+    own = read_stacks(tmp_path).split("---- rank ")[1]
+    assert own.startswith("2\n") and "disttrain_runtime" in own, "where it stood"
 
 
 @pytest.mark.more
-async def test_busy_rank_is_blamed_in_backward(start: StartAgent) -> None:
+async def test_busy_rank_is_blamed_in_backward(start: StartAgent, rig: Rig) -> None:
     """All three are in their backward pass, but only one uses the CPU."""
-    failure = await wait_for_hang_failure(start("--fault=backward", "--rank=2"))
-    assert failure.rank == 2 and failure.stall is not None and failure.stall.busy
-    assert failure.stall.phase is Phase.BACKWARD and "in loop_forever" in failure.message
+    await start_group(start, rig, "--fault=backward", "--rank=2")
+    stall = await wait_for_hang(rig)
+    assert stall.rank == 2 and stall.busy
+    assert stall.phase is Phase.BACKWARD and "in loop_forever" in stall.message
 
 
 TENSOR_PARALLEL = StrategyConfig(parallelism=Parallelism(tensor=2))
@@ -105,25 +113,26 @@ TENSOR_PARALLEL = StrategyConfig(parallelism=Parallelism(tensor=2))
 async def test_waiting_for_slow_loader_of_peer_is_no_hang(start: StartAgent) -> None:
     agent = start("--fault=late", "--steps=60", processes=2, strategy=TENSOR_PARALLEL)
     await until(lambda: "exiting: " in agent.output, "the end", seconds=90)
-    assert await agent.wait_for_exit() == 0, agent.output
+    assert await agent.wait_for_exit() == 0 and "hung after" not in agent.output, agent.output
 
 
 @pytest.mark.more
-async def test_busy_rank_is_blamed_under_tensor_parallelism(start: StartAgent) -> None:
-    failure = await wait_for_hang_failure(start("--fault=spin", processes=2, strategy=TENSOR_PARALLEL))
-    assert failure.rank == 1 and "in loop_forever" in failure.message
-    assert failure.stall is not None and failure.stall.busy
+async def test_busy_rank_is_blamed_under_tensor_parallelism(start: StartAgent, rig: Rig) -> None:
+    await start_group(start, rig, "--fault=spin", processes=2, strategy=TENSOR_PARALLEL)
+    stall = await wait_for_hang(rig)
+    assert stall.rank == 1 and "in loop_forever" in stall.message
+    assert stall.busy
 
 
 @pytest.mark.more
-async def test_rank_with_stuck_loader_is_blamed(start: StartAgent) -> None:
+async def test_rank_with_stuck_loader_is_blamed(start: StartAgent, rig: Rig) -> None:
     """The job sets a timeout, because the default limit for loading is a minute."""
-    agent = start("--loaders=1", "--pause=0.01", timeout=3.0)
+    agent = await start_group(start, rig, "--loaders=1", "--pause=0.01", timeout=3.0)
     await until(lambda: "] step 1/" in agent.output, "the first step", seconds=90)
-    time.sleep(4.0)  # Until a step has been timed, the limit is five minutes.
+    await asyncio.sleep(4.0)  # Until a step has been timed, the limit is five minutes.
     os.kill(find_loader(rank_processes(agent)[2]), signal.SIGSTOP)
-    failure = await wait_for_hang_failure(agent)
-    assert failure.rank == 2 and failure.stall is not None and failure.stall.phase is Phase.LOADING
+    stall = await wait_for_hang(rig)
+    assert stall.rank == 2 and stall.phase is Phase.LOADING
 
 
 @pytest.mark.more
@@ -145,25 +154,23 @@ async def test_killed_loader_fails_its_rank(start: StartAgent) -> None:
 
 
 @pytest.mark.more
-async def test_briefly_stopped_rank_continues(start: StartAgent) -> None:
-    agent = start("--steps=400", "--pause=0.01")
+async def test_briefly_stopped_rank_continues(start: StartAgent, rig: Rig) -> None:
+    agent = await start_group(start, rig, "--steps=400", "--pause=0.01")
     await until(lambda: "] step 1/" in agent.output, "the first step", seconds=90)
     rank = rank_processes(agent)[1]
     os.kill(rank, signal.SIGSTOP)
-    time.sleep(0.7)
+    await asyncio.sleep(0.7)
+    assert (report := latest_report(rig, 1)) and not (report.stall and report.stall.stopped)
     os.kill(rank, signal.SIGCONT)
     await until(lambda: "exiting: " in agent.output, "the end", seconds=90)
-    assert await agent.wait_for_exit() == 0, agent.output
+    assert await agent.wait_for_exit() == 0 and "hung after" not in agent.output, agent.output
 
 
 @pytest.mark.more
 async def test_group_recovers_from_memory_after_hang(start: StartAgent, rig: Rig) -> None:
     agent = start_connected(start, rig, "--fault=spin")
     await until(lambda: rig.hub.assign(UID, assignment(1)), "the agent")
-    await until(lambda: (r := latest_report(rig, 1)) and r.failure, "the failure", seconds=90)
-    report = latest_report(rig, 1)
-    assert report is not None and report.failure is not None
-    assert report.failure.failure_class is FailureClass.HANG and report.failure.rank == 1
+    assert (await wait_for_hang(rig)).rank == 1
     rig.hub.assign(UID, assignment(2))
     await until(lambda: (r := latest_report(rig, 2)) and r.restore, "the next group", seconds=60)
     report = latest_report(rig, 2)
@@ -175,12 +182,11 @@ async def test_group_recovers_from_memory_after_hang(start: StartAgent, rig: Rig
 
 @pytest.mark.more
 async def test_stacks_of_waiting_pods_are_saved(start: StartAgent, rig: Rig, tmp_path: Path) -> None:
-    """The hung rank is killed and the group fails before the other pod's agent sees a stall."""
+    """The group may end before the other pod's agent sees a stall."""
     agents = {w: start_connected(start, rig, "--fault=sleep", processes=1, worker=w) for w in "ab"}
     first, second = (assignment(n, workers=2, processes=1) for n in (1, 2))
     await until(lambda: all([rig.hub.assign(pod(w).uid, first) for w in agents]), "both agents")
-    await until(lambda: (r := latest_report(rig, 1, "b")) and r.failure, "the failure", seconds=90)
-    await until(lambda: (r := latest_report(rig, 1, "a")) and r.failure, "its victim")
+    await wait_for_hang(rig, "b")
     for w in agents:
         rig.hub.assign(pod(w).uid, second)
     await until(lambda: "[agent] rank 0: waited for other ranks after step 30" in agents["a"].output, "its stacks")

@@ -8,10 +8,11 @@ from datetime import timedelta
 import pytest
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Failure
-from disttrain_contract.stall import Phase, Stall
+from disttrain_contract.messages import AgentState
+from disttrain_contract.stall import Phase, Severity, Stall
+from disttrain_operator.core import hangs
 from disttrain_operator.core.conditions import ConditionType
-from disttrain_operator.core.model import ClaimSpec, Recovery
+from disttrain_operator.core.model import ClaimSpec, JobSnapshot, Recovery
 from support.snapshots import (
     NOW,
     active,
@@ -27,11 +28,9 @@ from support.snapshots import (
 )
 
 
-def hung(
-    rank: int, phase: Phase, *, step: int = 40, stopped: bool = False, busy: bool = False, ago: float = 0.0
-) -> Failure:
-    stall = Stall(step=step, phase=phase, seconds=2.0, stopped=stopped, busy=busy)
-    return replace(failed("hung", FailureClass.HANG, code=137, rank=rank, ago=ago), step=step, stall=stall)
+def hung(rank: int, phase: Phase, *, stopped: bool = False):
+    stall = Stall(step=40, phase=phase, seconds=2.0, stopped=stopped, severity=Severity.HUNG, rank=rank, message="hung")
+    return make_pod(rank, make_report(1, stall=stall))
 
 
 def blamed(*pods):
@@ -45,16 +44,14 @@ def waiting(index: int, phase: Phase = Phase.BACKWARD, step: int = 40, *, busy: 
 
 
 def test_hung_rank_is_blamed_not_waiting_peers() -> None:
-    pods = [crashed(i, failure=hung(i, Phase.FORWARD if i == 1 else Phase.BACKWARD, ago=1.0)) for i in range(3)]
+    pods = [hung(i, Phase.FORWARD if i == 1 else Phase.BACKWARD) for i in range(3)]
     assert blamed(*pods) == (FailureClass.HANG, 1)
 
 
 def test_stall_and_silence_count_as_detection_time() -> None:
-    stopped = run_plan(
-        make_job(status=running()), crashed(1, failure=hung(1, Phase.FORWARD, ago=0.5)), active(0), active(2)
-    )
+    stopped = run_plan(make_job(status=running()), hung(1, Phase.FORWARD), active(0), active(2))
     last = stopped.status.last_recovery
-    assert last is not None and (last.detect_seconds, NOW - last.failed_at) == (2.5, timedelta(seconds=2.5))
+    assert last is not None and (last.detect_seconds, NOW - last.failed_at) == (2.0, timedelta(seconds=2.0))
     peer = failed("Connection closed by peer", FailureClass.NETWORK, ago=5.0)
     silent = active(2, connected=False, silent=11.0)
     last = run_plan(make_job(status=running()), crashed(0, failure=peer), active(1), silent).status.last_recovery
@@ -62,31 +59,17 @@ def test_stall_and_silence_count_as_detection_time() -> None:
 
 
 def test_stopped_rank_is_blamed_before_hung_rank() -> None:
-    first = crashed(0, failure=hung(0, Phase.FORWARD, ago=1.0))
-    assert blamed(first, crashed(1, failure=hung(1, Phase.COORDINATING, stopped=True)), active(2)) == (
+    first = hung(0, Phase.FORWARD)
+    assert blamed(first, hung(1, Phase.COORDINATING, stopped=True), active(2)) == (
         FailureClass.HANG,
         1,
     )
 
 
 def test_dead_rank_is_blamed_before_hung_rank() -> None:
-    stuck = crashed(0, failure=hung(0, Phase.FORWARD, ago=2.0))
+    stuck = hung(0, Phase.FORWARD)
     died = crashed(1, failure=failed("ValueError: no", rank=1))
     assert blamed(stuck, died, active(2)) == (FailureClass.CODE, 1)
-
-
-def test_waiting_rank_is_not_blamed_until_peers_report() -> None:
-    waiter = crashed(0, failure=hung(0, Phase.COORDINATING))
-    decision = run_plan(make_job(status=running()), waiter, active(1), active(2))
-    assert decision.status.incarnation == 1 and "waiting for the state of mnist-1, mnist-2" in decision.reason
-
-
-def test_network_errors_do_not_hide_hung_rank() -> None:
-    peer = failed("Connection closed by peer", FailureClass.NETWORK, ago=0.5)
-    assert blamed(crashed(0, failure=peer), crashed(1, failure=hung(1, Phase.UPDATING)), active(2)) == (
-        FailureClass.HANG,
-        1,
-    )
 
 
 def test_deadlock_restarts_group() -> None:
@@ -152,3 +135,39 @@ def test_waiting_pods_learn_of_long_save() -> None:
     saving = make_pod(0, make_report(1, transfer_seconds=130))
     decision = run_plan(make_job(status=running()), saving, make_pod(1, make_report(1, waiting=True)), active(2))
     assert [(a.group_rank, a.transfer_minutes) for a in get_assignments(decision).values()] == [(1, 2)]
+
+
+STUCK = Stall(step=40, phase=Phase.BETWEEN_STEPS, seconds=120.0, observed=True, location="train.py:7")
+WAITS = replace(STUCK, in_collective=True, collective="gloo:all_reduce")
+
+
+def find_hang(*stalls: Stall | None):
+    pods = [make_pod(i, make_report(1, stall=stall and replace(stall, rank=i))) for i, stall in enumerate(stalls)]
+    return hangs.find_hang(JobSnapshot(job=make_job(status=running()), pods=tuple(pods)))
+
+
+def test_script_hangs_when_all_pods_are_overdue() -> None:
+    assert find_hang(WAITS, STUCK, None) is None
+    assert find_hang(WAITS, STUCK, replace(WAITS, severity=Severity.WARNING)) is None
+    hang = find_hang(WAITS, STUCK, WAITS)
+    assert (hang.rank, hang.step, hang.is_step_exact, hang.pause_location) == (1, 40, True, "train.py:7")
+
+
+def test_mutual_wait_is_secondary_and_no_pause() -> None:
+    hang = find_hang(WAITS, WAITS, WAITS)
+    assert hang.is_secondary and hang.pause_location is None
+
+
+@pytest.mark.parametrize(("connecting", "rank"), [({2}, 2), ({1, 2}, 0)])
+def test_pod_without_connection_is_named(connecting: set[int], rank: int) -> None:
+    hang = find_hang(*(Stall(step=0, phase=Phase.RENDEZVOUS, seconds=30, is_absent=i in connecting) for i in range(3)))
+    assert (hang.rank, hang.step, hang.is_secondary, hang.pause_location) == (rank, None, True, None)
+
+
+@pytest.mark.parametrize(("pause", "expected"), [(STUCK, (FailureClass.HANG, 1)), (WAITS, (FailureClass.NETWORK, 0))])
+def test_timeout_includes_wait_and_names_absent_rank(pause: Stall, expected: tuple[FailureClass, int]) -> None:
+    timeout = failed("Timed out waiting 20000ms for recv operation", FailureClass.NETWORK, rank=0, ago=1.0)
+    first = make_pod(0, make_report(1, AgentState.FAILED, failure=timeout, pause=replace(WAITS, rank=0, seconds=20.0)))
+    second = make_pod(1, make_report(1, pause=replace(pause, rank=1, seconds=3.0)))
+    last = run_plan(make_job(status=running()), first, second, active(2)).status.last_recovery
+    assert (last.failure_class, last.rank, last.detect_seconds) == (*expected, 21.0)

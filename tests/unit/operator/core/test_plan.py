@@ -18,7 +18,7 @@ from disttrain_contract.messages import (
     RemoteCopy,
     Restore,
 )
-from disttrain_contract.stall import Phase, Stall
+from disttrain_contract.stall import Phase, Severity, Stall
 from disttrain_operator.core.actions import Assign, CreateClaim, CreatePod, CreateService, DeleteJob, DeletePod, StopPod
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.model import (
@@ -860,9 +860,6 @@ def test_evaluation_replaces_all_metrics() -> None:
 
 def test_long_hang_is_counted_from_its_start() -> None:
     job = make_job(status=running(goodput=GoodputLedger(TimeBucket.PRODUCTIVE, NOW)))
-    hung = replace(
-        failed("hangs", FailureClass.HANG),
-        stall=Stall(seconds=1800.0, rank=1, step=3, phase=Phase.FORWARD),
-    )
-    decision = run_plan(job, active(0), crashed(1, failure=hung), active(2), now=later(7200))
+    hung = Stall(seconds=1800.0, rank=1, step=3, phase=Phase.FORWARD, severity=Severity.HUNG)
+    decision = run_plan(job, active(0), make_pod(1, make_report(1, stall=hung)), active(2), now=later(7200))
     assert decision.status.last_recovery.detect_seconds == 1800.0

@@ -11,10 +11,11 @@ blocked by a peer, and that peer's own agent detects the hang.
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from disttrain_contract.stall import Phase, Stall
+from disttrain_contract.stall import RECOVERY_PHASES, Phase, Stall
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 from disttrain_runtime.system.procfs import MIN_PROGRESS_BYTES
 
@@ -29,10 +30,12 @@ If the agent did not run for a minute, the ranks probably did not either.
 FLOOR_SECONDS = 1.8
 """The lowest limit. Page faults, garbage collection and slow disks cause shorter stalls on any busy machine.
 
-Dumping the stacks takes up to 0.1 s more, so a hung rank is killed within two seconds of its last heartbeat.
+Dumping the stacks takes up to 0.1 s more, so a hung rank is reported within two seconds of its last heartbeat.
 """
 WAITING_SECONDS = 5.0
 """A wait for peers is reported after this long, well before any limit, so the operator can blame a silent pod."""
+PAUSE_SECONDS, PAUSE_STEPS = 3.0, 2.0
+"""`Report.pause` is set after this long and this many typical steps, so that slow steps alone cause no reports."""
 IDLE_SECONDS = 10.0
 IDLE_CPU_SECONDS = 0.02
 """A rank is idle if its main thread has used less CPU time than this in `IDLE_SECONDS`."""
@@ -53,7 +56,7 @@ PROBE_FRACTION = 0.5
 EARLY_DUMP_FRACTION = 0.6
 """The fraction of the limit at which the stacks are dumped if all local ranks are waiting.
 
-The hung rank may be in another pod, whose agent kills it and thereby ends the wait. It may have stalled a whole step
+The hung rank may be in another pod, whose agent reports it and so ends the group. It may have stalled a whole step
 before the local ranks did, which is a fifth of the limit.
 """
 
@@ -74,8 +77,6 @@ PHASE_LIMITS = {
     Phase.EXCHANGING: EXCHANGE_SECONDS,
 }
 """Generous limits in seconds for the phases that are not part of every step, or that wait for storage."""
-_RECOVERY_PHASES = frozenset({Phase.RECONFIGURING, Phase.RENDEZVOUS, Phase.STATE_TRANSFER})
-"""The phases in which an unchanged script runs the runtime's own code."""
 STORAGE_PHASES = frozenset({Phase.STARTING, Phase.SAVING})
 """The phases in which reading or writing is progress, whether the rank does it or one of its helper processes."""
 MAX_CHUNK_SECONDS = 10.0
@@ -86,12 +87,26 @@ PAUSED_OUTPUT_SECONDS = 60.0
 After that it counts as stalled, because it blocks all other ranks.
 """
 COLLECTIVE_WAIT_SECONDS = 900.0
-"""How long a rank may wait inside a collective before its own agent kills it, unless a peer is moving state.
+"""How long a rank may wait inside a collective before it counts as hung, unless a peer is moving state.
 
-Its peers may be loading, saving or evaluating, and a peer that hangs is killed much earlier.
+Its peers may be loading, saving or evaluating, and a peer that hangs is reported much earlier.
 """
 RENDEZVOUS_WAIT_SECONDS = 3600.0
 """Replaces `COLLECTIVE_WAIT_SECONDS` at a rendezvous or sync point, because peers may be STARTING for this long."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TreeUsage:
+    """What a script and all its descendants have used so far."""
+
+    cpu_seconds: float
+    child_cpu_seconds: float = 0.0
+    """The part of `cpu_seconds` outside the process that trains."""
+    io_bytes: int = 0
+    """See `procfs.read_io_bytes`."""
+    foreground_io_bytes: int = 0
+    """See `procfs.read_foreground_io_bytes`."""
+    output_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,8 +130,8 @@ class RankSample:
     """The agent is not reading its output, so it may be blocked on a write."""
     output_bytes: int = 0
     """The bytes printed so far."""
-    tree_cpu_seconds: float | None = None
-    """The CPU time of a script and all its descendants. It is measured only now and then during a pause."""
+    usage: TreeUsage | None = None
+    """It is measured only now and then while a script pauses."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -140,7 +155,7 @@ class StallTimer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HangPolicy:
-    """The settings of hang detection, which are constant for the life of the pod."""
+    """The settings of hang detection."""
 
     timeout: float | None = None
     """spec.recovery.hangTimeoutSeconds."""
@@ -148,13 +163,15 @@ class HangPolicy:
     """Waiting for a GPU busy-polls, so CPU use does not show whether a rank is computing."""
     scripts: bool = False
     """The ranks are user programs, which may write no heartbeat."""
+    is_resuming: bool = False
+    """The ranks have been started to continue from a snapshot, and have not found it yet."""
 
 
 def is_script(policy: HangPolicy, heartbeat: HeartbeatRecord | None) -> bool:
-    """Return whether the rules of `scripts` apply to a rank. Those of this module then end it only if it is stopped."""
+    """Return whether the rules of `scripts` apply to a rank. The rules here then apply only if it is stopped."""
     if heartbeat is None:
         return policy.scripts
-    return heartbeat.is_observed and heartbeat.phase not in _RECOVERY_PHASES
+    return heartbeat.is_observed and heartbeat.phase not in RECOVERY_PHASES
 
 
 def update_timer(before: StallTimer | None, sample: RankSample, elapsed: float) -> StallTimer:
@@ -194,7 +211,7 @@ def has_moved_data(before: RankSample, now: RankSample) -> bool:
 def measure_transfer(before: StallTimer, sample: RankSample, elapsed: float) -> float:
     """Return the seconds that a rank took for the piece of state that it has just sent, saved or loaded, or else 0."""
     last = before.sample.heartbeat
-    if last is not None and last.phase in (Phase.BETWEEN_STEPS, Phase.EVALUATING):
+    if last is not None and last.phase not in (*STORAGE_PHASES, Phase.LOADING, Phase.STATE_TRANSFER):
         return 0.0  # The traffic may be that of long steps, which would cause a report every second.
     has_sent = last is not None and last.phase is Phase.STATE_TRANSFER and last != sample.heartbeat
     if not has_sent and not has_moved_data(before.sample, sample):
@@ -222,7 +239,7 @@ def detect_stall(policy: HangPolicy, timer: StallTimer, fraction: float = 1.0) -
         return None  # This shortcut avoids computing the percentile.
     if timer.stalled_seconds + POLL_SECONDS <= fraction * _compute_limit(policy, timer.sample):
         return None
-    return _build_stall(policy, timer)
+    return build_stall(policy, timer)
 
 
 def are_all_waiting(policy: HangPolicy, ranks: Iterable[StallTimer]) -> bool | None:
@@ -230,7 +247,7 @@ def are_all_waiting(policy: HangPolicy, ranks: Iterable[StallTimer]) -> bool | N
     timers = [timer for timer in ranks if timer.sample.heartbeat is not None]
     if not timers:
         return None
-    return all(timer.stalled_seconds >= WAITING_SECONDS and _build_stall(policy, timer).is_waiting for timer in timers)
+    return all(timer.stalled_seconds >= WAITING_SECONDS and build_stall(policy, timer).is_waiting for timer in timers)
 
 
 def is_idle(timer: StallTimer) -> bool:
@@ -242,7 +259,8 @@ def _get_heartbeat(timer: StallTimer) -> HeartbeatRecord:
     return timer.sample.heartbeat or HeartbeatRecord(step=0, phase=Phase.STARTING, since=0.0)
 
 
-def _build_stall(policy: HangPolicy, timer: StallTimer) -> Stall:
+def build_stall(policy: HangPolicy, timer: StallTimer) -> Stall:
+    """Describe a rank, whether or not it has reached a limit."""
     busy = not policy.spinning and timer.sample.cpu_seconds - timer.cpu_before > timer.stalled_seconds / 2
     heartbeat = _get_heartbeat(timer)
     stopped = timer.sample.state == "T"
@@ -257,7 +275,7 @@ def _build_stall(policy: HangPolicy, timer: StallTimer) -> Stall:
 
 
 def is_hung(policy: HangPolicy, stall: Stall, seconds_since_transfer: float = math.inf) -> bool:
-    """Return whether a stalled rank should be killed.
+    """Return whether a stalled rank is hung, whatever the other ranks do.
 
     That is the case if it is not waiting for a peer, or has waited too long.
     `seconds_since_transfer` is the time since any rank of the group last made progress in moving state.
@@ -282,6 +300,18 @@ def compute_step_limit(heartbeat: HeartbeatRecord) -> float:
         return max(WARMUP_SECONDS, WARMUP_FACTOR * max(heartbeat.durations))
     ordered = sorted(heartbeat.durations)
     return max(FLOOR_SECONDS, PERCENTILE_FACTOR * ordered[math.ceil(0.99 * len(ordered)) - 1])
+
+
+def compute_typical_step(heartbeat: HeartbeatRecord | None) -> float:
+    """Return the median duration of the recent steps in seconds, or 0 if none has been timed."""
+    return statistics.median(heartbeat.durations) if heartbeat is not None and heartbeat.durations else 0.0
+
+
+def is_pause(heartbeat: HeartbeatRecord | None, seconds: float) -> bool:
+    """Return whether a rank has stood still for long enough to be part of `Report.pause`."""
+    return (
+        heartbeat is not None and seconds >= PAUSE_SECONDS and seconds >= PAUSE_STEPS * compute_typical_step(heartbeat)
+    )
 
 
 def _has_progressed(before: StallTimer, sample: RankSample) -> bool:

@@ -1,10 +1,10 @@
-"""The watchdog loop: samples the ranks several times a second, and dumps stacks and kills a rank that hangs.
+"""The watchdog loop: samples the ranks several times a second, and reports stalls with their stacks.
 
 If all local ranks are waiting, the cause may be a slow or hung rank in another pod, or a deadlock, and only the
 operator can tell which. The watchdog then dumps their stacks once, and publishes the dump only if the group ends before
 any rank has made progress.
 
-The stall of an unchanged script is only reported, with its stack; see `scripts`.
+The limits are in `detection` for tasks and in `scripts` for unchanged scripts. Only the operator ends a hang.
 """
 
 from __future__ import annotations
@@ -14,30 +14,40 @@ import math
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from disttrain_contract.messages import Failure
-from disttrain_contract.stall import Stall, blame_key
+from disttrain_contract.stall import Phase, Severity, Stall, blame_key
 from disttrain_runtime.agent.rank_process import RankProcess
 from disttrain_runtime.agent.volume_monitor import VolumeMonitor
 from disttrain_runtime.agent.watchdog import detection, report, scripts, stacks, traffic
-from disttrain_runtime.agent.watchdog.detection import POLL_SECONDS, HangPolicy, RankSample, StallTimer
+from disttrain_runtime.agent.watchdog.detection import POLL_SECONDS, HangPolicy, RankSample, StallTimer, TreeUsage
 from disttrain_runtime.system import procfs, sockets
 
 TREE_CPU_SECONDS = 1.0
 """The interval at which the CPU time of a pausing script is measured, which reads all of /proc."""
+INJECTED_HANG_SECONDS = 3.0
+"""The limit for a hang that `disttrain verify` has injected."""
+EXIT_SECONDS = 90.0
+"""The longest time from the timeout of a wait to the exit of the rank. NCCL's watchdog may take a minute."""
 
 
 @dataclass(frozen=True, slots=True)
 class WatchdogCallbacks:
     """The watchdog's callbacks. They run on the event loop."""
 
-    on_stacks: Callable[[str], str]
-    """Stores a stack dump and returns a description of its location."""
-    on_hang: Callable[[RankProcess, Failure], None]
-    """Receives a hung rank and its failure. The rank is killed right afterwards."""
+    on_stacks: Callable[[str], None]
+    """Stores a stack dump."""
     on_killed: Callable[[RankProcess], None]
     """Receives a rank that is dying of SIGKILL but cannot be reaped yet."""
     on_stall: Callable[[], None]
-    """Called when `Watchdog.stall`, `waiting`, `is_idle` or the whole `transfer_seconds` have changed."""
+    """Called when `Watchdog.stall`, `pause`, `waiting`, `is_idle` or the whole `transfer_seconds` have changed."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Pause:
+    """A period in which no rank of the pod made progress, entered a collective or left one."""
+
+    stall: Stall
+    seconds: float
+    seen_at: float
 
 
 class Watchdog:
@@ -52,23 +62,29 @@ class Watchdog:
     ) -> None:
         self._volume = volume
         self._is_near_limit = False
-        self._policy = policy
+        self._policy = self._job_policy = policy
         self._ranks = ranks
         self._callbacks = callbacks
         self._loop = asyncio.get_running_loop()
         self._timers: dict[int, StallTimer] = {}
         self._script_timers: dict[int, scripts.ScriptTimer] = {}
+        self._longest_idle = self._unconfirmed_idle = scripts.IdleRecord()
+        """A pause outlives a restart only if a step has followed it, because an error may have ended it."""
+        self._longest_pause: _Pause | None = None
+        """Since the last step."""
         self._meters: dict[int, traffic.TrafficMeter] = {}
         """By PID, for the ranks that may be in a transfer. Each lasts until the rank's next heartbeat."""
         self._sampled_at = self._measured_at = self._metered_at = self._loop.time()
         self._dump_task: asyncio.Task[None] | None = None
         """The task that is dumping stacks."""
         self._dump: report.StackDump | None = None
-        """Taken when all ranks wait, and discarded when one makes progress."""
+        """Discarded when a stalled rank makes progress."""
         self._dump_stored = False
-        """Whether a stack dump of this incarnation has been stored."""
+        """Whether the stacks of the current stall have been stored."""
         self.stall: Stall | None = None
-        """If all ranks are stalled, the stall of the one that is furthest behind, as it was first observed."""
+        """See `Report.stall`."""
+        self.pause: Stall | None = None
+        """See `Report.pause`."""
         self.waiting: bool | None = None
         """Whether all ranks are waiting for other pods, or None if no rank has a heartbeat."""
         self.is_idle = False
@@ -93,9 +109,30 @@ class Watchdog:
             self._transferred_at = self._loop.time()
         self._group_transfer_minutes = minutes
 
-    def end_group(self) -> None:
+    def expect_snapshot(self) -> None:
+        """Note that the next ranks continue from a snapshot, so that their set-up is known to end."""
+        self._policy = replace(self._policy, is_resuming=True)
+
+    def find_last_pause(self) -> Stall | None:
+        """Return the wait that a rank's failure may have ended, with the time from its start until now."""
+        if (pause := self._longest_pause) is None:
+            return None
+        return replace(pause.stall, seconds=pause.stall.seconds + self._loop.time() - pause.seen_at)
+
+    def _end_hung_rank(self) -> None:
+        """Kill the hung rank of a group that the operator has abandoned, because it would not handle SIGTERM."""
+        if (dump := self._dump) is None or dump.stall.severity is not Severity.HUNG:
+            return
+        for rank in [rank for rank in self._ranks() if rank.spec.rank == dump.stall.rank]:
+            if dump.stall.stopped and (stack := stacks.dump_and_terminate(rank)):
+                self._dump = replace(dump, stacks={**dump.stacks, rank.spec.rank: stack})
+            rank.kill()
+
+    def end_group(self, *, is_abandoned: bool = False) -> None:
         """Store the pending stack dump if no rank has made progress since. It shows where the group was stuck."""
         self._discard_stale_dump(self._ranks())
+        if is_abandoned:
+            self._end_hung_rank()
         if self._dump is not None and not self._dump_stored:
             self._callbacks.on_stacks(self._dump.text)
         self._dump = None
@@ -105,7 +142,9 @@ class Watchdog:
         self.end_group()
         self.transfer_seconds = 0.0
         self._timers = {}
-        self.stall = None
+        self.stall = self.pause = self._longest_pause = None
+        self._policy = self._job_policy
+        self._unconfirmed_idle = self._longest_idle
         self._dump_stored = False
         self._script_timers = {}
         self.is_idle = False
@@ -121,23 +160,8 @@ class Watchdog:
             rank.watch_for_kill(self._callbacks.on_killed)
         self._update_timers(ranks, elapsed)
         self._probe_before_limit()
-        candidates = {pid: detection.detect_stall(self._policy, timer) for pid, timer in self._timers.items()}
-        stalls = {pid: stall for pid, stall in candidates.items() if stall is not None}
-        hung = {
-            pid: stall
-            for pid, stall in stalls.items()
-            if detection.is_hung(self._policy, stall, now - self._transferred_at)
-        }
-        # No peer waits for these ranks, so allow more time.
-        if self.is_whole_group and len(hung) == len(ranks):
-            hung = {
-                pid: stall for pid, stall in hung.items() if stall.stopped or stall.seconds > detection.WARMUP_SECONDS
-            }
-        if hung and self._dump_task is None:
-            pid = min(hung, key=lambda pid: blame_key(hung[pid]))
-            self._start_dump(self._kill_hung_rank(ranks[pid], hung[pid], list(ranks.values())))
-        find_stall = self._find_script_stall if self._script_timers else self._find_pod_stall
-        self._publish(find_stall(ranks, stalls), self._are_all_waiting())
+        stall = self._find_stall(ranks)
+        self._publish(stall, self._find_pause(ranks, stall), self._are_all_waiting())
 
     def _probe_before_limit(self) -> None:
         """Ask whether the volume responds, because the limit of a step may end before the next periodic probe."""
@@ -157,16 +181,28 @@ class Watchdog:
         if self._volume is not None and self._volume.may_be_blocking():
             samples = {pid: replace(sample, is_volume_blocking=True) for pid, sample in samples.items()}
         self._count_transfer(samples, elapsed)
-        if any(_has_stepped(self._timers.get(pid), sample) for pid, sample in samples.items()):
-            self.stepped_at = self._sampled_at
+        has_stepped = any(_has_stepped(self._timers.get(pid), sample) for pid, sample in samples.items())
         self._timers = {
             pid: detection.update_timer(self._timers.get(pid), sample, elapsed) for pid, sample in samples.items()
         }
-        self._script_timers = {
-            pid: scripts.update_timer(self._script_timers.get(pid), sample, elapsed)
-            for pid, sample in samples.items()
-            if detection.is_script(self._policy, sample.heartbeat)
-        }
+        self._update_script_timers(samples, elapsed)
+        if has_stepped:
+            self.stepped_at = self._sampled_at
+            self._longest_idle = self._unconfirmed_idle
+            self._longest_pause = None
+            self._policy = self._job_policy
+        if any(sample.heartbeat is not None and sample.heartbeat.has_injected_hang for sample in samples.values()):
+            self._policy = replace(self._policy, timeout=INJECTED_HANG_SECONDS)
+
+    def _update_script_timers(self, samples: Mapping[int, RankSample], elapsed: float) -> None:
+        before, self._script_timers = self._script_timers, {}
+        for pid, sample in samples.items():
+            is_script = detection.is_script(self._policy, sample.heartbeat)
+            if is_script or pid in before:
+                timer = scripts.update_timer(before.get(pid), sample, elapsed)
+                self._unconfirmed_idle = self._unconfirmed_idle.merge(timer.longest_idle)
+                if is_script:
+                    self._script_timers[pid] = replace(timer, longest_idle=self._unconfirmed_idle)
 
     def _measure_traffic(self, samples: Mapping[int, RankSample]) -> list[int]:
         """Return the PIDs of the ranks whose downloads or uploads have made progress."""
@@ -199,7 +235,7 @@ class Watchdog:
             self._callbacks.on_stall()
 
     def _needs_tree_cpu(self, timer: scripts.ScriptTimer) -> bool:
-        can_stall = timer.sample.heartbeat is not None or self._policy.timeout is not None
+        can_stall = timer.sample.heartbeat is not None or self._policy.timeout is not None or self._policy.is_resuming
         return can_stall and timer.stalled_seconds >= TREE_CPU_SECONDS
 
     def _are_all_waiting(self) -> bool | None:
@@ -208,39 +244,63 @@ class Watchdog:
         answers |= {detection.are_all_waiting(self._policy, others)} if others or not answers else set()
         return False if False in answers else None if None in answers else True
 
-    def _find_script_stall(self, ranks: Mapping[int, RankProcess], others: Mapping[int, Stall]) -> Stall | None:
-        """Return the stall of the rank that is most likely stuck, if all are stalled and their stacks are dumped.
+    def _find_hung_rank(self, stalls: Mapping[int, Stall]) -> dict[int, Stall]:
+        """Return the stall of at most one rank, by PID."""
+        since_transfer = self._sampled_at - self._transferred_at
+        hung = [pid for pid, stall in stalls.items() if detection.is_hung(self._policy, stall, since_transfer)]
+        if self.is_whole_group and len(hung) == len(self._timers):  # No peer waits for them, so allow more time.
+            hung = [pid for pid in hung if stalls[pid].stopped or stalls[pid].seconds > detection.WARMUP_SECONDS]
+        hung.sort(key=lambda pid: blame_key(stalls[pid]))
+        return {pid: replace(stalls[pid], severity=Severity.HUNG) for pid in hung[:1]}
 
-        `others` has the stalls of ranks that are in the runtime's own code, such as a transfer of state.
-        """
-        candidates: dict[int, Stall | None] = {
-            pid: replace(stall, observed=True, in_collective=True) for pid, stall in others.items() if stall.is_waiting
-        }
-        candidates |= {pid: scripts.detect_stall(self._policy, timer) for pid, timer in self._script_timers.items()}
-        stalls = {pid: stall for pid, stall in candidates.items() if stall is not None}
-        if len(stalls) < len(ranks):
-            self._dump = None
-            return None
-        _, stall = _select_stall(stalls)
-        is_current = self._dump is not None and _get_verdict(self._dump.stall) == _get_verdict(stall)
-        if not is_current and self._dump_task is None:
-            self._start_dump(self._dump_stalled_ranks(ranks, stalls))
-        return self._dump.stall if self._dump is not None else None
+    def _detect_stalls(self) -> dict[int, Stall]:
+        """Return the stall of a hung rank, or else the stalls of all ranks if all are stalled, by PID."""
+        policy = self._policy
+        stalls = {pid: stall for pid, timer in self._timers.items() if (stall := detection.detect_stall(policy, timer))}
+        if hung := self._find_hung_rank(stalls):
+            return hung
+        if self._script_timers:  # The other ranks are in the runtime's own code, such as a transfer of state.
+            stalls = {pid: replace(s, observed=True, in_collective=True) for pid, s in stalls.items() if s.is_waiting}
+            stalls |= {pid: s for pid, t in self._script_timers.items() if (s := scripts.detect_stall(policy, t))}
+        return stalls if len(stalls) == len(self._timers) else {}
 
-    def _find_pod_stall(self, ranks: Mapping[int, RankProcess], stalls: Mapping[int, Stall]) -> Stall | None:
-        """Return the stall of the rank that is furthest behind, if all ranks are stalled.
-
-        A wait is reported only once the stacks are dumped, because the operator may end the group in response.
-        """
+    def _find_stall(self, ranks: Mapping[int, RankProcess]) -> Stall | None:
+        """Return the pod's stall. One that can end the group is returned only once the stacks are dumped."""
         self._discard_stale_dump(ranks.values())
-        if self._dump is None and self._dump_task is None:
-            self._dump_early(ranks)
-        if not stalls or len(stalls) < len(ranks):
+        if not (stalls := self._detect_stalls()):
+            if self._script_timers or (self._dump is not None and not self._dump.cause.is_waiting):
+                self._dump = None
+            elif self._dump is None and self._dump_task is None:
+                self._dump_early(ranks)
+            self._dump_stored = self._dump_stored and self._dump is not None
             return None
-        worst = min(stalls.values(), key=blame_key)
-        if not worst.is_waiting:
-            return worst
-        return replace(self._dump.stall, seconds=worst.seconds) if self._dump is not None else None
+        stall = _select_stall(ranks, stalls)
+        if not (stall.observed or stall.is_waiting or stall.severity is Severity.HUNG):
+            return stall
+        if (dump := self._dump) is None or _get_verdict(dump.cause) != _get_verdict(stall):
+            if self._dump_task is None:
+                self._start_dump(self._dump_stalled_ranks(ranks, stalls))
+            return self.stall if dump is not None else None
+        # Nobody may ever end this group, and the user needs the stacks now. A stopped rank has none until it is ended.
+        if not (self._dump_stored or stall.is_waiting or stall.stopped):
+            self._callbacks.on_stacks(dump.text)
+            self._dump_stored = True
+        return replace(dump.stall, seconds=stall.seconds)
+
+    def _find_pause(self, ranks: Mapping[int, RankProcess], stall: Stall | None) -> Stall | None:
+        """Return the pod's pause, and remember the longest, because a rank may pause again between error and exit."""
+        if self._longest_pause is not None and self._sampled_at - self._longest_pause.seen_at > EXIT_SECONDS:
+            self._longest_pause = None
+        seconds = {pid: timer.stalled_seconds for pid, timer in self._timers.items()}
+        seconds |= {pid: timer.settled_seconds for pid, timer in self._script_timers.items()}
+        if not ranks or not all(detection.is_pause(self._timers[pid].sample.heartbeat, seconds[pid]) for pid in ranks):
+            return None
+        stalls = {pid: detection.build_stall(self._policy, timer) for pid, timer in self._timers.items()}
+        stalls |= {pid: scripts.build_stall(self._policy, timer) for pid, timer in self._script_timers.items()}
+        pause = _select_stall(ranks, stalls)
+        if self._longest_pause is None or min(seconds.values()) >= self._longest_pause.seconds:
+            self._longest_pause = _Pause(stall or pause, min(seconds.values()), self._sampled_at)
+        return pause
 
     def _dump_early(self, ranks: Mapping[int, RankProcess]) -> None:
         """Dump the stacks if all ranks are waiting. Once their group has ended, it is too late."""
@@ -257,52 +317,36 @@ class Watchdog:
         if any(rank.pid in before and before[rank.pid] != rank.heartbeat_page.read() for rank in ranks):
             self._dump = None
 
-    def _publish(self, stall: Stall | None, waiting: bool | None) -> None:
+    def _publish(self, stall: Stall | None, pause: Stall | None, waiting: bool | None) -> None:
         is_idle = bool(self._timers) and all(map(detection.is_idle, self._timers.values()))
-        if (_get_verdict(stall), waiting, is_idle) != (_get_verdict(self.stall), self.waiting, self.is_idle):
+        before = (_get_verdict(self.stall), _get_verdict(self.pause), self.waiting, self.is_idle)
+        if (_get_verdict(stall), _get_verdict(pause), waiting, is_idle) != before:
             self.is_idle = is_idle
             self.stall = stall
+            self.pause = pause
             self.waiting = waiting
             self._callbacks.on_stall()
 
-    async def _kill_hung_rank(self, rank: RankProcess, stall: Stall, ranks: list[RankProcess]) -> None:
-        """Dump all stacks, report the hung rank and kill it. The other ranks are evaluated again afterwards."""
-        heartbeat = rank.heartbeat_page.read()
-        if self._policy.spinning and not (stall.stopped or stall.is_waiting):
-            await stacks.query_collectives([rank])
-            if detection.waits_for_gpu_collective(rank.heartbeat_page.read()):
-                return
-        dumps = await stacks.dump_stacks(ranks)
-        if rank.heartbeat_page.read() != heartbeat or rank not in self._ranks():
-            return  # It made progress or exited in the meantime.
-        if stall.stopped and not report.extract_main_frames(dumps[rank.pid]):
-            dumps[rank.pid] = stacks.dump_and_terminate(rank) or dumps[rank.pid]
-        failure = report.build_hang_failure(rank.spec.rank, rank.spec.local_rank, stall, dumps[rank.pid])
-        by_rank = {r.spec.rank: dumps[r.pid] for r in ranks}
-        location = self._callbacks.on_stacks(report.format_stacks(by_rank, rank.spec.rank, failure.message))
-        self._dump_stored = True
-        self._callbacks.on_hang(rank, report.add_stack_location(location, failure))
-        rank.kill_group()  # A hung rank would not handle SIGTERM.
-
     async def _dump_stalled_ranks(self, ranks: Mapping[int, RankProcess], stalls: Mapping[int, Stall]) -> None:
-        """Dump the stacks and read the flight recorders without pausing any rank.
+        """Dump the stacks and read the flight recorders. Unless a rank is hung, none is paused for that.
 
-        If a rank makes progress meanwhile, the next sample discards the dump.
+        If a rank makes progress meanwhile or turns out to wait for its GPU, the next sample discards the dump.
         """
-        heartbeats = {r.pid: r.heartbeat_page.read() for r in ranks.values()}
+        heartbeats = {pid: ranks[pid].heartbeat_page.read() for pid in stalls}
+        cause = _select_stall(ranks, stalls)
+        is_hung = cause.severity is Severity.HUNG
+        may_wait = not is_hung or (self._policy.spinning and not cause.stopped)
         dumps, _ = await asyncio.gather(
-            stacks.dump_stacks(ranks.values(), pause=False), stacks.query_collectives(ranks.values())
+            stacks.dump_stacks(ranks.values(), pause=is_hung),
+            stacks.query_collectives(ranks[pid] for pid in stalls if may_wait),
         )
-        pid, stall = _select_stall(
-            {pid: _add_collective(stall, ranks[pid], dumps[pid]) for pid, stall in stalls.items()}
-        )
+        if not stalls.keys() <= self._timers.keys():
+            return
+        stall = _select_stall(ranks, {pid: _add_collective(s, ranks[pid], dumps[pid]) for pid, s in stalls.items()})
         by_rank = {r.spec.rank: dumps[r.pid] for r in ranks.values()}
-        self._dump = report.build_stack_dump(ranks[pid].spec.rank, stall, by_rank, heartbeats)
-        if (
-            stall.observed and not stall.is_waiting
-        ):  # Nobody may ever end this group, and the user needs the stacks now.
-            self._callbacks.on_stacks(self._dump.text)
-            self._dump_stored = True
+        blocked = {ranks[pid].spec.rank for pid in stalls if self._timers[pid].sample.state == "D"}
+        stall = report.add_stack(stall, by_rank, is_blocked=stall.rank in blocked)
+        self._dump = report.StackDump(heartbeats, cause, stall, by_rank)
 
     def _start_dump(self, work: Coroutine[None, None, None]) -> None:
         """Start a task that dumps stacks. Only one may run at a time, because each rank has one dump buffer."""
@@ -315,17 +359,35 @@ class Watchdog:
 
 
 def _add_collective(stall: Stall, rank: RankProcess, stack: str) -> Stall:
+    if stall.phase is Phase.RENDEZVOUS:
+        return replace(stall, is_absent=report.is_connecting(stack))
     heartbeat = rank.heartbeat_page.read()
     collective = heartbeat.collective if heartbeat is not None else None
     is_absent = collective == "" and not report.is_in_send_or_receive(stack)
     return replace(stall, collective=collective or "", is_absent=is_absent)
 
 
-def _select_stall(stalls: Mapping[int, Stall]) -> tuple[int, Stall]:
-    """Return the PID of the rank that is most likely the cause, and its stall as that of the whole pod."""
+def _select_stall(ranks: Mapping[int, RankProcess], stalls: Mapping[int, Stall]) -> Stall:
+    """Return the stall of the rank that is most likely the cause, as the stall of the whole pod."""
     pid = min(stalls, key=lambda pid: blame_key(stalls[pid]))
-    collective = next((stall.collective for stall in stalls.values() if stall.collective), "")
-    return pid, replace(stalls[pid], busy=any(stall.busy for stall in stalls.values()), collective=collective)
+    return replace(
+        stalls[pid],
+        rank=ranks[pid].spec.rank,
+        severity=min(stall.severity for stall in stalls.values()),
+        busy=any(stall.busy for stall in stalls.values()),
+        collective=next((stall.collective for stall in stalls.values() if stall.collective), ""),
+    )
+
+
+def _read_usage(rank: RankProcess, program: int, tree_cpu_seconds: float) -> TreeUsage:
+    foreground = procfs.read_foreground_io_bytes(program)  # It includes the stack dumps that the agent has asked for.
+    return TreeUsage(
+        cpu_seconds=tree_cpu_seconds,
+        child_cpu_seconds=tree_cpu_seconds - procfs.read_cpu_seconds([program]).get(program, 0.0),
+        io_bytes=procfs.read_io_bytes(program),
+        foreground_io_bytes=foreground and foreground - rank.heartbeat_page.dumped_bytes,
+        output_bytes=rank.output_bytes,
+    )
 
 
 def _read_sample(rank: RankProcess, tree_cpu_seconds: float | None) -> RankSample:
@@ -342,7 +404,7 @@ def _read_sample(rank: RankProcess, tree_cpu_seconds: float | None) -> RankSampl
         starved_seconds=thread.starved_seconds if thread else 0.0,
         paused=rank.paused,
         output_bytes=rank.output_bytes,
-        tree_cpu_seconds=tree_cpu_seconds,
+        usage=_read_usage(rank, pid, tree_cpu_seconds) if tree_cpu_seconds is not None else None,
     )
 
 
@@ -351,8 +413,8 @@ def _has_stepped(before: StallTimer | None, sample: RankSample) -> bool:
     return sample.heartbeat is not None and sample.heartbeat.step not in (0, last.step if last is not None else 0)
 
 
-def _get_verdict(stall: Stall | None) -> tuple[bool, ...] | None:
+def _get_verdict(stall: Stall | None) -> tuple[object, ...] | None:
     """Return the parts of a stall whose change the operator must learn of."""
     if stall is None:
         return None
-    return (stall.busy, stall.is_waiting) if stall.observed else ()
+    return (stall.severity, stall.observed and stall.busy, stall.is_waiting, stall.stopped)

@@ -10,89 +10,90 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import PurePath
 
-from disttrain_contract.exits import from_signal
-from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import MAX_TRACEBACK, Failure
-from disttrain_contract.stall import HANG_TIMEOUT_HINT, Phase, Stall
+from disttrain_contract.messages import MAX_TRACEBACK
+from disttrain_contract.stall import HANG_TIMEOUT_HINT, Severity, Stall
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 
-_SIGKILL_EXIT_CODE = from_signal(9)
 _FRAME_PATTERNS = (
     re.compile(r'^  File "(?P<file>.*)", line (?P<line>\d+) in (?P<name>.*)$'),
     re.compile(r"^    (?P<name>\S+) \((?P<file>.*):(?P<line>\d+)\)$"),
 )
 """A stack frame as faulthandler and py-spy print it. Both print the innermost frame first."""
-_SEND_OR_RECEIVE = re.compile(r"\b_wait_batch_p2p\b|pipeline/prefetch\.py|^(?=.*distributed_c10d).*\b(?:send|recv)\b")
+_SEND_OR_RECEIVE = re.compile(
+    r"\b_wait_batch_p2p\b|pipeline/prefetch\.py|/distributed/link|recovery/coordinator\.py"
+    r"|^(?=.*distributed_c10d).*\b(?:send|recv)\b"
+)
+_CONNECTING = re.compile(r"\b(?:_connect_to_store|init_default_group)\b")
+_DEBUGGER = re.compile(r"\b(?:[bp]db|pydevd)\.py\b|/debugpy/")
+_PACKAGE_FILES = re.compile(r"/(?:site|dist)-packages/")
+_SYSTEM_FILES = re.compile(r"^<frozen |/disttrain_runtime/|/lib(?:64)?/python3[^/]*/(?!(?:site|dist)-packages/)")
 
 
 @dataclass(frozen=True, slots=True)
 class StackDump:
-    """The stacks of a pod's ranks at a moment when all of them were waiting."""
+    """The stacks of a pod's ranks at a moment when one of them was hung or all were stalled."""
 
     heartbeats: Mapping[int, HeartbeatRecord | None]
-    """The heartbeats at that moment, by PID."""
+    """The heartbeats of the stalled ranks at that moment, by PID."""
+    cause: Stall
+    """The stall for which the dump was taken."""
     stall: Stall
-    """The stall to report to the operator."""
-    text: str
-    """The content of the stacks file."""
+    """The stall to report to the operator, with what the stacks have added."""
+    stacks: Mapping[int, str]
+    """The stack text by rank."""
+
+    @property
+    def text(self) -> str:
+        """The content of the stacks file: the reason, then the stack of each local rank, starting with the cause."""
+        stall = self.stall
+        line = stall.message or (
+            f"waited for other ranks after step {stall.step} in its {stall.phase.label} phase"
+            f"{_format_location(stall.traceback.splitlines())}, as did all ranks of its pod"
+        )
+        order = sorted(self.stacks, key=lambda rank: (rank != stall.rank, rank))
+        parts = [f"---- rank {rank}\n{self.stacks[rank].rstrip()}" for rank in order]
+        return "\n\n".join([f"rank {stall.rank}: {line}", *parts]) + "\n"
 
 
-def build_stack_dump(
-    rank: int, stall: Stall, stacks: Mapping[int, str], heartbeats: Mapping[int, HeartbeatRecord | None]
-) -> StackDump:
-    """Build the dump of a pod whose ranks are all stalled, and none of which is killed.
+def add_stack(stall: Stall, stacks: Mapping[int, str], *, is_blocked: bool = False) -> Stall:
+    """Add the stack, the location and a message to the stall that represents a pod.
 
     Args:
-        rank: The rank that is furthest behind, which represents the pod.
-        stall: Its stall.
-        stacks: The stack text by rank.
-        heartbeats: The heartbeats by PID.
+        stall: The stall, with its rank.
+        stacks: The stack text of each rank of the pod.
+        is_blocked: Whether the rank is in uninterruptible sleep.
     """
-    if stall.observed:
-        reported = describe_script_stall(rank, stall, stacks[rank])
-        return StackDump(heartbeats, reported, format_stacks(stacks, rank, reported.message))
-    frames = extract_main_frames(stacks[rank])
-    line = (
-        f"waited for other ranks after step {stall.step} in its {stall.phase.label} phase{_format_location(frames)}, "
-        "as did all ranks of its pod"
-    )
-    reported = replace(stall, rank=rank, traceback="\n".join(frames)[-MAX_TRACEBACK:])
-    return StackDump(heartbeats, reported, format_stacks(stacks, rank, line))
+    assert stall.rank is not None
+    frames = extract_main_frames(stacks[stall.rank])
+    is_blocked = is_blocked and not frames
+    if any(map(_DEBUGGER.search, stacks.values())):
+        stall = replace(stall, severity=Severity.WARNING, message=f"waits for a debugger after step {stall.step}")
+    elif stall.observed or stall.severity is Severity.HUNG:
+        place = ", blocked in the kernel (state D), as by a dead mount" if is_blocked else _format_location(frames)
+        stall = replace(stall, message=(_describe_script_stall if stall.observed else _describe_hang)(stall, place))
+    location = "" if stall.stopped or is_blocked else find_pause_location(frames, is_busy=stall.busy)
+    return replace(stall, traceback="\n".join(frames)[-MAX_TRACEBACK:], location=location)
+
+
+def find_pause_location(frames: list[str], *, is_busy: bool = False) -> str:
+    """Return the program's innermost line, in a form that is equal in all pods and restarts.
+
+    The line at which a package waits is added, because one call such as `trainer.train()` contains many waits.
+    """
+    matches = [m for m in map(_parse_frame, frames) if m is not None and not _SYSTEM_FILES.search(m["file"])]
+    own = [match for match in matches if not _PACKAGE_FILES.search(match["file"])][-1:]
+    chosen = own if own and is_busy else own + matches[-1:]
+    return " > ".join(dict.fromkeys(f"{PurePath(m['file']).name}:{m['line']}" for m in chosen)) or "an unknown line"
+
+
+def is_connecting(stack: str) -> bool:
+    """Return whether a rank in a rendezvous tries to reach another one, instead of waiting for the rest to arrive."""
+    return bool(_CONNECTING.search(stack))
 
 
 def is_in_send_or_receive(stack: str) -> bool:
     """Return whether the main thread waits for one peer, as a pipeline stage does. gloo does not record such waits."""
     return any(map(_SEND_OR_RECEIVE.search, extract_main_frames(stack)))
-
-
-def describe_script_stall(rank: int, stall: Stall, stack: str) -> Stall:
-    """Add the rank, its stack and a message to the stall of an unchanged script."""
-    frames = extract_main_frames(stack)
-    position = f"after step {stall.step}" if stall.phase is not Phase.STARTING else "before its first step"
-    symptom = "has waited for other ranks" if stall.is_waiting and not stall.is_absent else "has made no progress"
-    busy = "; it is still computing, printing or waiting for a disk" if stall.busy else ""
-    message = f"{symptom} for {stall.seconds:.0f} s {position}{_format_location(frames)}{busy}"
-    return replace(stall, rank=rank, traceback="\n".join(frames)[-MAX_TRACEBACK:], message=message)
-
-
-def build_hang_failure(rank: int, local_rank: int, stall: Stall, stack: str) -> Failure:
-    """Build the failure of a hung rank from its stall and its stack text."""
-    frames = extract_main_frames(stack)
-    return Failure(
-        rank=rank,
-        local_rank=local_rank,
-        exit_code=_SIGKILL_EXIT_CODE,
-        failure_class=FailureClass.HANG,
-        message=_format_message(stall, frames),
-        traceback="\n".join(frames)[-MAX_TRACEBACK:],
-        step=stall.step,
-        stall=stall,
-    )
-
-
-def add_stack_location(location: str, failure: Failure) -> Failure:
-    """Add the location of all stacks to the message, because the status has room for only one."""
-    return replace(failure, message=f"{failure.message}; the stacks of all ranks of its pod are in {location}")
 
 
 def extract_main_frames(stack: str) -> list[str]:
@@ -107,16 +108,15 @@ def extract_main_frames(stack: str) -> list[str]:
     return frames[::-1]
 
 
-def format_stacks(stacks: Mapping[int, str], culprit: int, line: str) -> str:
-    """Return the content of the stacks file: the reason, then the stack of each local rank, starting with `culprit`."""
-    order = sorted(stacks, key=lambda rank: (rank != culprit, rank))
-    parts = [f"rank {culprit}: {line}"] + [f"---- rank {rank}\n{stacks[rank].rstrip()}" for rank in order]
-    return "\n\n".join(parts) + "\n"
+def _describe_script_stall(stall: Stall, location: str) -> str:
+    position = f"after step {stall.step}" if stall.step else "before its first step"
+    symptom = "has waited for other ranks" if stall.is_waiting and not stall.is_absent else "has made no progress"
+    busy = "; it is still computing, printing or waiting for a disk" if stall.busy else ""
+    return f"{symptom} for {stall.seconds:.0f} s {position}{location}{busy}"
 
 
-def _format_message(stall: Stall, frames: list[str]) -> str:
+def _describe_hang(stall: Stall, location: str) -> str:
     prefix = f"hung after step {stall.step}"
-    location = _format_location(frames)
     if stall.stopped:
         return f"{prefix}: stopped (state T) for {stall.seconds:.1f} s{location}; the process received SIGSTOP"
     if stall.is_waiting:
@@ -127,5 +127,9 @@ def _format_message(stall: Stall, frames: list[str]) -> str:
 
 
 def _format_location(frames: list[str]) -> str:
-    match = next((m for pattern in _FRAME_PATTERNS if frames and (m := pattern.match(frames[-1]))), None)
+    match = _parse_frame(frames[-1]) if frames else None
     return f", in {match['name']} ({PurePath(match['file']).name}:{match['line']})" if match else ""
+
+
+def _parse_frame(frame: str) -> re.Match[str] | None:
+    return next((match for pattern in _FRAME_PATTERNS if (match := pattern.match(frame))), None)

@@ -97,8 +97,7 @@ async def _dump_stack(rank: DumpTarget, pause: bool) -> str:
         and procfs.has_signal_handler(pid, STACK_SIGNAL)
     ):
         rank.heartbeat_page.clear_stacks()
-        with suppress(ProcessLookupError):
-            os.kill(pid, STACK_SIGNAL)
+        process.signal_main_thread(pid, STACK_SIGNAL)  # If it is blocked in the kernel, no other thread may answer.
         if text := await _read_dump(rank.heartbeat_page):
             return text
     return (pause and await _run_py_spy(pid, stopped=thread.state == "T")) or _describe_kernel_state(pid)

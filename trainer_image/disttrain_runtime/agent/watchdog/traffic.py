@@ -20,7 +20,7 @@ def may_be_transferring(timer: StallTimer) -> bool:
     if heartbeat is None or uses_storage(heartbeat) or heartbeat.phase is Phase.LOADING:
         return timer.stalled_seconds >= SAMPLE_SECONDS
     is_outside_step = heartbeat.phase in (Phase.BETWEEN_STEPS, Phase.EVALUATING, Phase.STATE_TRANSFER)
-    return is_outside_step and timer.stalled_seconds >= WAITING_SECONDS
+    return (is_outside_step or heartbeat.is_observed) and timer.stalled_seconds >= WAITING_SECONDS
 
 
 class TrafficMeter:

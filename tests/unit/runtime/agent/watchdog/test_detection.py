@@ -126,13 +126,13 @@ def test_wait_in_collective_is_not_hang(phase: Phase) -> None:
 
 
 @pytest.mark.parametrize("step", [0.01, 0.36, 0.5, 2.0, 60.0])
-def test_early_dump_precedes_kill_of_hung_peer(step: float) -> None:
+def test_early_dump_precedes_report_of_hung_peer(step: float) -> None:
     """Both have the same limit, and the hung rank may have stalled a whole step before its peer began to wait."""
     steps = tuple(step for _ in range(100))
-    kill_time = compute_step_limit(heartbeat(durations=steps)) - POLL_SECONDS
+    hang_time = compute_step_limit(heartbeat(durations=steps)) - POLL_SECONDS
     waiter = StallTimer(
         sample=RankSample(heartbeat=heartbeat(Phase.BACKWARD, durations=steps)),
-        stalled_seconds=kill_time - step - POLL_SECONDS,
+        stalled_seconds=hang_time - step - POLL_SECONDS,
     )
     assert detect_stall(DEFAULT, waiter) is None
     assert detect_stall(DEFAULT, waiter, EARLY_DUMP_FRACTION) is not None
@@ -300,7 +300,7 @@ def test_slow_sync_point_is_not_hang() -> None:
 GPU = HangPolicy(spinning=True)
 
 
-def find_kill_time(policy: HangPolicy, samples: Iterable[RankSample]) -> int | None:
+def find_hang_time(policy: HangPolicy, samples: Iterable[RankSample]) -> int | None:
     timer = None
     for index, sample in enumerate(samples):
         timer = update_timer(timer, sample, POLL_SECONDS)
@@ -318,13 +318,13 @@ def test_new_gpu_group_has_time_to_connect(phase: Phase) -> None:
 
 def test_forward_pass_behind_nccl_collective_is_not_hang() -> None:
     sample = RankSample(heartbeat=replace(heartbeat(), collective="nccl:broadcast (sequence number 3)"))
-    assert find_kill_time(GPU, [sample] * 200) is None
+    assert find_hang_time(GPU, [sample] * 200) is None
 
 
-@pytest.mark.parametrize(("bytes_per_sample", "kill_time"), [(2**20, None), (1000, 600)])
-def test_save_is_hung_only_without_progress(bytes_per_sample: int, kill_time: int | None) -> None:
+@pytest.mark.parametrize(("bytes_per_sample", "hang_time"), [(2**20, None), (1000, 600)])
+def test_save_is_hung_only_without_progress(bytes_per_sample: int, hang_time: int | None) -> None:
     samples = (RankSample(heartbeat=heartbeat(Phase.SAVING), io_bytes=i * bytes_per_sample) for i in range(4000))
-    assert find_kill_time(DEFAULT, samples) == kill_time
+    assert find_hang_time(DEFAULT, samples) == hang_time
 
 
 @pytest.mark.parametrize("phase", [Phase.SAVING, Phase.REPORTING])

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from disttrain_contract.stall import Phase
+from disttrain_contract.stall import Phase, Severity
 from disttrain_runtime.agent.watchdog import monitor
 from disttrain_runtime.agent.watchdog.detection import HangPolicy
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
@@ -21,8 +21,8 @@ STACK = 'Stack (most recent call first):\n  File "train.py", line 9 in inner\n  
 class FakeRank:
     """A fake rank, without a process, that waits for its peers after step 7."""
 
-    paused = False
-    output_bytes = 0
+    paused = is_killed = False
+    output_bytes = dumped_bytes = 0
     is_answer_pending = False
 
     def __init__(self, number: int) -> None:
@@ -37,7 +37,8 @@ class FakeRank:
 
     def request_collective(self) -> None: ...
 
-    def kill_group(self) -> None: ...
+    def kill(self) -> None:
+        self.is_killed = True
 
 
 @dataclass
@@ -48,9 +49,8 @@ class Pod:
     dump_count: int = 0
     files: list[str] = field(default_factory=list)
 
-    def store(self, text: str) -> str:
+    def store(self, text: str) -> None:
         self.files.append(text)
-        return "a file"
 
     async def dump_stacks(self, ranks: list[FakeRank], *, pause: bool = True) -> dict[int, str]:
         assert not pause, "healthy ranks must not be paused"
@@ -69,9 +69,7 @@ def pod(monkeypatch: pytest.MonkeyPatch) -> Pod:
 
 @pytest.fixture
 async def watchdog(pod: Pod) -> AsyncIterator[monitor.Watchdog]:
-    callbacks = monitor.WatchdogCallbacks(
-        pod.store, lambda *_: pytest.fail("no rank is hung"), lambda _: None, lambda: None
-    )
+    callbacks = monitor.WatchdogCallbacks(pod.store, lambda _: None, lambda: None)
     watchdog = monitor.Watchdog(HangPolicy(timeout=1.0), lambda: pod.ranks, callbacks)  # type: ignore[arg-type,return-value]
     yield watchdog
     watchdog.close()
@@ -95,7 +93,7 @@ async def test_dump_is_stored_when_group_ends(pod: Pod, watchdog: monitor.Watchd
 
 
 async def test_dump_is_stored_when_group_fails_first(pod: Pod, watchdog: monitor.Watchdog) -> None:
-    """The rank that they waited for hung in another pod, whose agent killed it."""
+    """The rank that they waited for hung in another pod, and the group has ended."""
     await until(lambda: watchdog.stall)
     pod.ranks.clear()
     await until(lambda: watchdog.stall is None)
@@ -118,21 +116,32 @@ async def test_dump_is_discarded_after_progress(pod: Pod, watchdog: monitor.Watc
     assert pod.dump_count == 3, "each stall gets a new dump"
 
 
-async def test_hang_message_names_stack_location(pod: Pod, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def dump_stacks(ranks: list[FakeRank]) -> dict[int, str]:
-        return {rank.pid: STACK for rank in ranks}
-
-    monkeypatch.setattr(monitor.stacks, "dump_stacks", dump_stacks)
-    causes: list[str] = []
-    callbacks = monitor.WatchdogCallbacks(
-        lambda _: "stacks.txt", lambda _, failure: causes.append(failure.message), lambda _: None, lambda: None
-    )
+async def test_hung_rank_lives_until_group_is_abandoned(
+    pod: Pod, watchdog: monitor.Watchdog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(monitor.stacks, "dump_stacks", lambda ranks, pause: pod.dump_stacks(ranks, pause=False))
     pod.ranks[1].phase = Phase.FORWARD
-    watchdog = monitor.Watchdog(HangPolicy(timeout=1.0), lambda: pod.ranks, callbacks)  # type: ignore[arg-type,return-value]
-    await until(lambda: causes)
-    watchdog.close()
-    assert "hung after step 7" in causes[0]
-    assert causes[0].endswith("; the stacks of all ranks of its pod are in stacks.txt")
+    await until(lambda: watchdog.stall)
+    stall = watchdog.stall
+    assert stall is not None and (stall.rank, stall.severity, stall.location) == (1, Severity.HUNG, "train.py:9")
+    assert "hung after step 7" in stall.message and not pod.ranks[1].is_killed
+    watchdog.end_group(is_abandoned=True)
+    assert [rank.is_killed for rank in pod.ranks] == [False, True] and len(pod.files) == 1
+
+
+@pytest.mark.parametrize("has_stepped", [True, False])
+async def test_pause_outlives_restart_if_step_followed(
+    pod: Pod, watchdog: monitor.Watchdog, monkeypatch: pytest.MonkeyPatch, has_stepped: bool
+) -> None:
+    monkeypatch.setattr(
+        FakeRank, "read", lambda r: HeartbeatRecord(step=r.step, phase=r.phase, since=1.0, is_observed=True)
+    )
+    await until(lambda: watchdog.stall)
+    pod.ranks[0].step, pod.ranks[0].phase = 7 + has_stepped, Phase.BETWEEN_STEPS
+    await until(lambda: watchdog.stall is None)
+    watchdog.begin_incarnation()
+    await until(lambda: watchdog._script_timers)
+    assert {timer.longest_idle.training >= 1.0 for timer in watchdog._script_timers.values()} == {has_stepped}
 
 
 async def test_script_and_runtime_wait_for_each_other(

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
-from disttrain_contract.stall import Phase, Stall, blame_key, is_deadlocked
+import pytest
+
+from disttrain_contract.stall import Phase, Severity, Stall, blame_key, is_deadlocked
 from disttrain_runtime.agent.watchdog import detection
-from disttrain_runtime.agent.watchdog.detection import POLL_SECONDS, HangPolicy, RankSample
+from disttrain_runtime.agent.watchdog.detection import POLL_SECONDS, HangPolicy, RankSample, TreeUsage
 from disttrain_runtime.agent.watchdog.scripts import ScriptTimer, detect_stall, is_waiting, update_timer
-from disttrain_runtime.instrumentation.activity import is_collective_wait, is_moving
+from disttrain_runtime.instrumentation.activity import is_collective_wait, is_moving, is_runtime_wait
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 
 DEFAULT, TIMEOUT = HangPolicy(scripts=True), HangPolicy(scripts=True, timeout=10.0)
@@ -25,14 +28,26 @@ def pause(
     cpu: float = 0.005,
     moves: bool = False,
     prints: bool = False,
+    in_background: bool = False,
+    child_cpu: float = 0.0,
+    io: int = 0,
+    state: str = "S",
     timer: ScriptTimer | None = None,
 ) -> ScriptTimer:
     """Return the timer of a rank that takes no step for `seconds`, and uses the fraction `cpu` of a core."""
     for i in range(round(seconds / POLL_SECONDS) + 1):
+        printed = i // 20 if prints else 0
+        usage = TreeUsage(
+            cpu_seconds=round(7.0 + (cpu + child_cpu) * i * POLL_SECONDS, 2),
+            child_cpu_seconds=child_cpu * i * POLL_SECONDS,
+            io_bytes=round(io * i * POLL_SECONDS),
+            foreground_io_bytes=1 if in_background else 1 + printed,
+            output_bytes=printed,
+        )
         sample = RankSample(
             heartbeat=replace(heartbeat, moves=i // 10) if heartbeat and moves else heartbeat,
-            tree_cpu_seconds=round(7.0 + cpu * i * POLL_SECONDS, 2) if i % 5 == 0 else None,
-            output_bytes=i // 20 if prints else 0,
+            usage=usage if i % 5 == 0 else None,
+            state=state,
         )
         timer = update_timer(timer, sample, POLL_SECONDS)
     assert timer is not None
@@ -108,10 +123,10 @@ def test_rank_that_does_not_wait_is_blamed() -> None:
     assert [is_waiting(timer) for timer in (pause(1), pause(6), pause(6, WAITING))] == [False, None, True]
 
 
-def test_agent_kills_script_only_if_stopped() -> None:
-    for state, is_killed in (("S", False), ("T", True)):
+def test_phase_limits_apply_only_to_stopped_script() -> None:
+    for state, is_hung in (("S", False), ("T", True)):
         timer = detection.StallTimer(sample=RankSample(heartbeat=STEPPED, state=state), stalled_seconds=1e6)
-        assert (detection.detect_stall(TIMEOUT, timer) is not None) == is_killed
+        assert (detection.detect_stall(TIMEOUT, timer) is not None) == is_hung
 
 
 def test_stack_classification() -> None:
@@ -119,3 +134,50 @@ def test_stack_classification() -> None:
     assert is_collective_wait("train.py", "work.wait()") and not is_collective_wait("train.py", "time.sleep(5)")
     a, b = (("train.py", 1),), (("train.py", 2),)
     assert is_moving([a, b, a, b]) and not is_moving([a, a, b, a]) and not is_moving([a, b, a, b, b])
+    lock = ("/lib/python3.12/threading.py", 1)
+    assert is_runtime_wait((lock, ("/disttrain_runtime/recovery/coordinator.py", 1), *a))
+    assert not is_runtime_wait((lock, *a))
+
+
+def is_overdue(policy: HangPolicy, timer: ScriptTimer) -> bool:
+    stall = detect_stall(policy, timer)
+    return stall is not None and stall.severity is Severity.OVERDUE
+
+
+GPU = replace(DEFAULT, spinning=True)
+LIMITS = {
+    "idle": (DEFAULT, STEPPED, {}, 120),
+    "waiting": (DEFAULT, WAITING, {}, 120),
+    "timeout": (TIMEOUT, STEPPED, {}, 10),
+    "dead mount": (DEFAULT, STEPPED, {"state": "D"}, 120),
+    "progress bar": (DEFAULT, STEPPED, {"prints": True, "in_background": True, "io": 500}, 120),
+    "printing": (DEFAULT, STEPPED, {"prints": True}, 600),
+    "busy loop": (DEFAULT, STEPPED, {"cpu": 1.0}, 600),
+    "saving": (DEFAULT, replace(STEPPED, phase=Phase.SAVING), {}, 600),
+    "slow steps": (DEFAULT, replace(WAITING, durations=(100.0,)), {}, 300),
+    "set-up of a restart": (replace(DEFAULT, is_resuming=True), None, {}, 120),
+    "restored": (DEFAULT, replace(STARTING, step=20), {}, 120),
+    "implicit GPU wait": (GPU, replace(STEPPED, collective="nccl:all_reduce"), {"cpu": 1.0}, 120),
+    "GPU computes": (GPU, replace(WAITING, collective=""), {"cpu": 1.0}, 600),
+}
+
+
+@pytest.mark.parametrize("name", LIMITS)
+def test_limit_for_hang(name: str) -> None:
+    policy, heartbeat, options, limit = LIMITS[name]
+    assert [is_overdue(policy, pause(limit + extra, heartbeat, **options)) for extra in (-1, 1)] == [False, True]
+
+
+@pytest.mark.parametrize("options", [{"moves": True}, {"child_cpu": 0.5}, {"io": 50_000, "state": "D"}, {"state": "t"}])
+def test_work_has_no_limit(options: dict[str, Any]) -> None:
+    assert detect_stall(DEFAULT, pause(700, **options)) is None
+
+
+def test_pause_after_training_only_warns() -> None:
+    assert stall_of(DEFAULT, pause(700, replace(STEPPED, has_finished_training=True))).severity is Severity.WARNING
+
+
+def test_only_own_pause_raises_limit_for_hang() -> None:
+    later = replace(STEPPED, step=26, durations=(1.0,))
+    assert not is_overdue(DEFAULT, pause(290, later, timer=pause(100)))
+    assert is_overdue(DEFAULT, pause(121, later, timer=pause(100, WAITING)))

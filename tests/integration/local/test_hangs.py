@@ -1,0 +1,75 @@
+"""Runs a loop in which rank 1 pauses after step 8, and checks which pauses count as a hang."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.cases import more
+from tests.support.harness.local_run import ONE_POD, LocalRun, assert_restored
+
+pytestmark = pytest.mark.torch
+
+SCRIPT = """
+import datetime, os, subprocess, sys, threading, time
+import torch
+
+def print_forever():
+    while True:
+        print("still here", flush=True)
+        time.sleep(0.5)
+
+def pause():
+    {pause}
+
+torch.distributed.init_process_group("gloo", timeout=datetime.timedelta(seconds={timeout}))
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for step in range(12):
+    if (step, os.environ["RANK"], os.environ["TORCHELASTIC_RESTART_COUNT"]) == (8, "1", "0"):
+        pause()
+    optimizer.zero_grad()
+    model(torch.randn(2, 4)).square().mean().backward()
+    optimizer.step()
+"""
+
+
+def run_loop(folder: Path, pause: str, size: dict[str, int], timeout: int = 1800, **recovery: Any) -> dict[str, Any]:
+    (folder / "train.py").write_text(SCRIPT.format(pause=pause, timeout=timeout))
+    recovery["resumeLoops"] = True
+    with LocalRun(folder, ["python", "train.py"], recovery=recovery, snapshot_steps=5, **size) as run:
+        job = run.wait()
+    assert job["status"]["state"] == "Succeeded", run.log
+    return job
+
+
+@pytest.mark.parametrize("size", [{"workers": 2}, *more(ONE_POD)])
+def test_timeout_of_torch_names_absent_rank(tmp_path: Path, size: dict[str, int]) -> None:
+    job = run_loop(tmp_path, "time.sleep(3600)", size, timeout=20)
+    last = job["status"]["recovery"]["last"]
+    assert (last["class"], last["rank"], last["lostSteps"]) == ("Hang", 1, 3)
+    assert "until rank 0 gave up waiting" in last["cause"]
+    assert_restored(job, repeated_steps=3)
+
+
+@pytest.mark.more
+def test_printing_thread_does_not_hide_hang(tmp_path: Path) -> None:
+    """The pause ends before the limit for a rank that prints by itself."""
+    pause = "threading.Thread(target=print_forever, daemon=True).start(); time.sleep(90)"
+    last = run_loop(tmp_path, pause, ONE_POD, hangTimeoutSeconds=10)["status"]["recovery"]["last"]
+    assert (last["class"], last["rank"], last["lostSteps"]) == ("Hang", 1, 3)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(
+    "pause",
+    [
+        "subprocess.run('for i in $(seq 25); do head -c 200000 /dev/zero >/dev/null; sleep 1; done', shell=True)",
+        "sys.stdin = os.popen('sleep 25; echo continue'); breakpoint()",
+    ],
+    ids=["slow copy", "debugger"],
+)
+def test_pause_is_no_hang(tmp_path: Path, pause: str) -> None:
+    assert run_loop(tmp_path, pause, ONE_POD, hangTimeoutSeconds=10)["status"]["incarnation"] == 1
