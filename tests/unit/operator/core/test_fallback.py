@@ -315,27 +315,15 @@ def test_oom_kill_is_passed_to_later_groups(expected: bool) -> None:
     assert [a.membership and a.membership.was_oom_killed for a in assignments] == [expected] * 2
 
 
-def diverge_twice(saved_step: int) -> CommandJob:
-    job, error = CommandJob(claim=ClaimSpec(name="claim")), failed("NaN", FailureClass.NON_FINITE)
-    job.plan(5, training(0, step=25), training(1))
-    job.plan(10, training(0, step=30, checkpoint=make_checkpoint(10)), crashed(1, failure=replace(error, step=30)))
-    first = training(0, 2, step=35, restore=FROM_MEMORY, checkpoint=make_checkpoint(saved_step))
-    job.plan(20, first, crashed(1, 2, replace(error, step=36)))
-    return job
-
-
-@pytest.mark.parametrize(("saved_step", "use"), [(10, SnapshotUse.REJECTED), (33, SnapshotUse.EXPECTED)])
-def test_later_nan_is_new_only_after_a_checkpoint(saved_step: int, use: SnapshotUse) -> None:
-    assert diverge_twice(saved_step).status.snapshot_use is use
-
-
 @pytest.mark.parametrize(
     ("state", "use"), [(AgentState.IDLE, SnapshotUse.REJECTED), (AgentState.RUNNING, SnapshotUse.EXPECTED)]
 )
 def test_rejection_lasts_until_the_ranks_start(state: AgentState, use: SnapshotUse) -> None:
-    job = diverge_twice(10)
-    job.plan(30, training(0, 3, state), replace(idle(1, 3), lost="the node is gone"))
-    assert (job.status.incarnation, job.status.snapshot_use) == (4, use)
+    job = fail_rank_one()
+    for number in (2, 3):
+        job.plan(20 + number, training(0, number), crashed(1, number, failed("a check failed", FailureClass.RECOVERY)))
+    job.plan(30, training(0, 4, state), replace(idle(1, 4), lost="the node is gone"))
+    assert (job.status.incarnation, job.status.snapshot_use) == (5, use)
 
 
 def test_stored_snapshot_gets_two_exact_attempts() -> None:

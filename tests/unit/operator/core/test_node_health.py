@@ -136,20 +136,19 @@ def test_trusted_nodes_have_no_score(trusted: str, count: int) -> None:
 
 # Recorded failures
 def plan_with_pod(broken: Pod, job: Job | None = None) -> Plan:
-    return run_plan(job or make_job(status=running()), broken, active(1), active(2))
+    """Plan for a failure, and for the new step that follows the restart."""
+    job = job or make_job(status=running())
+    status = run_plan(job, broken, active(1), active(2)).status
+    return run_plan(replace(job, status=status), active(0, 2, step=9, node="bad"), active(1, 2), active(2, 2))
 
 
-@pytest.mark.parametrize(
-    "kind", [FailureClass.SIGNAL, FailureClass.HANG, FailureClass.STORAGE, FailureClass.DIVERGENCE]
-)
+@pytest.mark.parametrize("kind", [FailureClass.SIGNAL, FailureClass.HANG, FailureClass.STORAGE, FailureClass.DEVICE])
 def test_suspicious_failure_is_recorded(kind: FailureClass) -> None:
-    decision = plan_with_pod(crashed(0, failure=failed(kind=kind, code=139), node="bad"))
+    decision = plan_with_pod(crashed(0, failure=failed(kind=kind, code=139, ago=1.0), node="bad"))
     assert recorded_failures(decision) == [("bad", str(kind))]
 
 
-@pytest.mark.parametrize(
-    "kind", [FailureClass.CODE, FailureClass.ENTRYPOINT, FailureClass.OOM, FailureClass.NON_FINITE, FailureClass.IMAGE]
-)
+@pytest.mark.parametrize("kind", [FailureClass.CODE, FailureClass.ENTRYPOINT, FailureClass.OOM, FailureClass.IMAGE])
 def test_program_failure_is_not_recorded(kind: FailureClass) -> None:
     assert recorded_failures(plan_with_pod(crashed(0, failure=failed(kind=kind), node="bad"))) == []
 

@@ -48,7 +48,7 @@ class CheckedJob(CommandJob):
 
     def check(self, measure: Callable[[set[int], int], PreflightResult]) -> Condition | JobWarning:
         """Answer each request with the result for its pods and its round, until there is a verdict."""
-        self.job = replace(self.job, status=replace(self.status, replacing=()))
+        self.job = replace(self.job, status=replace(self.status, replacement=None))
         self.reports = {}
         while True:
             self.seconds += 100
@@ -148,7 +148,7 @@ def test_only_hardware_fault_repeats_check(kind: FailureClass) -> None:
     job = CheckedJob(2)
     job.check(lambda *_: FAST)
     job.plan(job.seconds, active(0), crashed(1, failure=failed(kind=kind)))
-    job.job = replace(job.job, status=replace(job.status, replacing=()))
+    job.job = replace(job.job, status=replace(job.status, replacement=None))
     assert job.is_started() == (kind is FailureClass.CODE)
 
 

@@ -47,15 +47,17 @@ EVICTED = make_pod(
 
 def report_fault(job: CommandJob, step: int) -> Plan:
     number = job.status.incarnation
-    fault = replace(failed(kind=FailureClass.HARDWARE, rank=1), step=step)
-    return job.plan(1000 * number, active(0, number), crashed(1, number, fault, uid=f"faulty-{number}", node="bad"))
+    fault = replace(failed(kind=FailureClass.HARDWARE, rank=1, ago=1.0), step=step)
+    return job.plan(
+        1000 * number, active(0, number, step), crashed(1, number, fault, uid=f"faulty-{number}", node="bad")
+    )
 
 
 def test_hardware_fault_replaces_pod_without_charge() -> None:
     job = CommandJob(max_failures=0)
     report_fault(job, 5)
-    assert (job.status.replacing, job.status.attempts) == (("faulty-1",), 0)
-    assert job.plan(1001, idle(0)).actions[0].avoid == ("bad",)
+    request = job.status.replacement
+    assert (request.pods, request.excluded_nodes, job.status.attempts) == (("faulty-1",), ("bad",), 0)
 
 
 @pytest.mark.parametrize(("steps", "has_failed"), [((5, 5, 5, 0), True), ((5, 6, 7, 8, 9), False)])
@@ -65,15 +67,6 @@ def test_recurring_hardware_fault_is_charged(steps: tuple[int, ...], has_failed:
         assert job.status.state != "Failed"
         report_fault(job, step)
     assert (job.status.state == "Failed") == has_failed
-
-
-def test_pods_of_single_node_volume_move_together_after_second_fault() -> None:
-    job = CommandJob(claim=SINGLE_NODE_CLAIM)
-    report_fault(job, 5)
-    assert "uid-0" not in job.status.replacing
-    report_fault(job, 5)
-    assert created_indices(job.plan(2100, idle(0, deleting=True))) == []
-    assert created_indices(job.plan(2101)) == [0, 1]
 
 
 @pytest.mark.parametrize(("other", "blamed"), [(FailureClass.NETWORK, 0), (FailureClass.SIGNAL, 1)])

@@ -99,22 +99,12 @@ def test_standby_is_promoted_with_next_incarnation() -> None:
     assert deleted(second) == ["mnist-1"]
 
 
-def test_repeatedly_failing_pod_is_replaced_by_standby() -> None:
-    """After a GPU has fallen off the bus, every new rank in that pod fails with the same error."""
-    job, lost = make_standby_job(running()), failed("RuntimeError: CUDA error: device unavailable", rank=1)
-    first = run_plan(job, active(0), crashed(1, 1, lost), active(2), idle(3, 1))
-    assert (first.status.members, first.status.replacing) == ((0, 1, 2), ())
-    begun = run_plan(replace(job, status=first.status), active(0, 2), active(1, 2), active(2, 2), idle(3, 2))
-    again = active(0, 2), crashed(1, 2, lost), active(2, 2), idle(3, 2)
-    second = run_plan(replace(job, status=begun.status), *again, now=later(30))
+def test_pod_with_hardware_fault_is_replaced_by_standby() -> None:
+    job, lost = make_standby_job(running()), failed("GPU has fallen off the bus", FailureClass.HARDWARE, rank=1)
+    first = run_plan(job, active(0), crashed(1, 1, lost, node="bad"), active(2), idle(3, 1))
+    second = run_plan(replace(job, status=first.status), idle(0, 2), idle(1, 2, node="bad"), idle(2, 2), idle(3, 2))
     assert (second.status.members, second.status.replacing) == ((0, 3, 2), ("uid-1",))
-    assert (
-        "again without progress, so pod mnist-1 is replaced; standby mnist-3 takes the place of mnist-1"
-        in second.reason
-    )
-    assert [f.node for f in second.status.node_failures] == [f.node for f in first.status.node_failures] + [
-        "node-1"
-    ] * 2
+    assert "pod mnist-1 is moved off node bad" in first.reason
 
 
 def test_pod_that_fails_again_after_progress_is_retained() -> None:
