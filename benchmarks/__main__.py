@@ -18,11 +18,15 @@ class Benchmark:
 
     command: str
     summary: str
-    needs_cluster: bool = False
+    nodes: int = 0
+    """The size of the local cluster that it needs."""
+    image: str = "stock"
+    """The image of its jobs on that cluster."""
 
 
 BENCHMARKS = {
     "goodput": Benchmark("goodput", "Useful steps under random kills, against tuned torchrun and torchft"),
+    "faults": Benchmark("faults", "Healing of twelve faults, and false actions without any", nodes=3, image="trainer"),
     "first-run": Benchmark("first_run", "The first `make demo` and `make test`, against version 0.3.0"),
     "data-position": Benchmark("data_position", "Loaded batches of a recovery late in an epoch"),
     "snapshots": Benchmark("snapshots", "Time and memory of snapshots, against torchrun"),
@@ -38,10 +42,10 @@ BENCHMARKS = {
     "no-harm": Benchmark("no_harm", "Results, files and growing resources without faults, against torchrun"),
     "script-throughput": Benchmark("scripts.throughput", "Speed of a Trainer without faults, against torchrun"),
     "fsdp-throughput": Benchmark("scripts.throughput fsdp", "The same with FSDP2"),
-    "storm": Benchmark("recovery.storm", "Identical weights after random faults", needs_cluster=True),
-    "partition": Benchmark("recovery.partition", "Fencing of a partitioned node", needs_cluster=True),
-    "bucket-run-time": Benchmark("scripts.bucket_run_time", "A bucket against a volume", needs_cluster=True),
-    "edit-to-step": Benchmark("startup.edit_to_step", "Time from an edit to the first step", needs_cluster=True),
+    "storm": Benchmark("recovery.storm", "Identical weights after random faults", nodes=2),
+    "partition": Benchmark("recovery.partition", "Fencing of a partitioned node", nodes=2),
+    "bucket-run-time": Benchmark("scripts.bucket_run_time", "A bucket against a volume", nodes=2),
+    "edit-to-step": Benchmark("startup.edit_to_step", "Time from an edit to the first step", nodes=2),
     "local-start": Benchmark("startup.local_start", "Time to the first step of a local run, against torchrun"),
     "save-share": Benchmark("checkpoint.save_share", "The share of a simulated day that default saves take"),
     "rounding": Benchmark("recovery.rounding", "By how much the losses of two correct runs differ"),
@@ -68,9 +72,9 @@ def main(arguments: Sequence[str]) -> None:
     if name not in BENCHMARKS:
         raise SystemExit(f"There is no benchmark named {name!r}. `make bench` lists the names.")
     benchmark = BENCHMARKS[name]
-    if benchmark.needs_cluster and "--help" not in options:
-        subprocess.run([sys.executable, "-m", "dev.cluster", "image-build", "stock"], check=True)
-        subprocess.run(["make", "--no-print-directory", "install", "NODES=2"], check=True)
+    if benchmark.nodes and "--help" not in options:
+        subprocess.run([sys.executable, "-m", "dev.cluster", "image-build", benchmark.image], check=True)
+        subprocess.run(["make", "--no-print-directory", "install", f"NODES={benchmark.nodes}"], check=True)
     command = [sys.executable, "-m", *f"benchmarks.{benchmark.command}".split(), *options]
     os.execve(sys.executable, command, build_environment(REPOSITORY))
 

@@ -364,13 +364,13 @@ def create_endless_job(cluster: Cluster, name: str, pod_spec: Wire | None = None
     return cluster.job(name)
 
 
-def run_torchrun(cluster: Cluster, image_name: str, *command: str, path: str = "") -> str:
-    """Return the digest of an undisturbed run with two ranks in a plain pod that has `CODE_VOLUME`."""
+def run_torchrun(cluster: Cluster, image_name: str, *command: str, path: str = "", ranks: int = 2) -> str:
+    """Return the digest of an undisturbed run in a plain pod that has `CODE_VOLUME`."""
     security = {"runAsNonRoot": True, "runAsUser": 1000, "seccompProfile": {"type": "RuntimeDefault"}}
     container: Wire = {
         "name": "torchrun",
         "image": image_name,
-        "command": [f"{path}torchrun", "--nproc-per-node=2", *command, "--output-dir=/tmp/out"],
+        "command": [f"{path}torchrun", f"--nproc-per-node={ranks}", *command, "--output-dir=/tmp/out"],
         "env": [{"name": "USER", "value": "user"}, {"name": "HOME", "value": "/tmp"}],
         "volumeMounts": [{"name": "code", "mountPath": "/code"}],
         "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},

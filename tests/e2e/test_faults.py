@@ -1,0 +1,52 @@
+"""Tests that a loop with default settings survives faults that a restart of its ranks does not heal.
+
+The jobs and the faults come from `make bench NAME=faults`. They need two nodes of the local cluster.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from benchmarks.faults import jobs
+from benchmarks.faults.cases import FAULTS
+from dev.cluster import local
+from dev.cluster.paths import current_paths
+from support.cases import chosen
+from support.harness.cluster import Cluster
+
+pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(1200)]
+
+EXPECTED = {
+    "nan-node": {"class": "NonFinite", "response": "LeaveNode", "verdict": "Node"},
+    "no-device": {"class": "Hardware", "response": "LeaveNode", "verdict": "Node"},
+    "throttled-node": {"class": "Straggler", "response": "LeaveNode", "verdict": "Node"},
+    "dead-mount": {"class": "Storage", "response": "ReplacePods", "verdict": "Pod"},
+    "cut-link": {"response": "ReplacePods", "verdict": "Pod"},
+    "frozen-volume": {"source": "memory"},
+}
+"""Fields of the last recovery from each fault."""
+
+
+@pytest.mark.parametrize("fault", chosen(EXPECTED, "nan-node"))
+def test_lasting_fault_is_healed(cluster: Cluster, fault: str, tmp_path: Path) -> None:
+    paths = current_paths()
+    if cluster.kubeconfig != paths.kubeconfig or len(local.node_names(paths)) < 2:
+        pytest.skip("two nodes of the local cluster are needed: make cluster-up NODES=2")
+    case = replace(FAULTS[fault], steps=40, fault_step=10) if fault == "nan-node" else FAULTS[fault]
+    jobs.upload_scripts(cluster)
+    jobs.clear_node_records()
+    try:
+        outcome = jobs.run_case(cluster, case, jobs.run_control(cluster, case), tmp_path)
+    finally:
+        jobs.clear_node_records()
+
+    assert outcome.state == "Succeeded", cluster.describe()
+    assert outcome.has_occurred
+    assert outcome.has_same_weights
+    assert not outcome.has_started_over
+    assert EXPECTED[fault].items() <= outcome.recoveries[-1].items()
+    assert not outcome.blamed_healthy_nodes
+    assert ((outcome.victim_node, "Confirmed") in outcome.node_failures) == case.is_node_faulty
