@@ -117,6 +117,8 @@ class StepComparison:
     Args:
         earlier: The consecutive steps that followed the restored state.
         restored: The weights in that state, from which their movement is measured.
+        was_damaged: Whether the earlier steps have ended with damaged state. The fault may have begun in any of them,
+            so the first one that is not equal ends the comparison without a verdict.
 
     Attributes:
         num_equal: How many steps were equal. Steps without a loss other than zero do not count.
@@ -125,9 +127,12 @@ class StepComparison:
         difference: The first value beyond the tolerance.
     """
 
-    def __init__(self, earlier: Iterable[StepOutcome], restored: Sample = EMPTY_SAMPLE) -> None:
+    def __init__(
+        self, earlier: Iterable[StepOutcome], restored: Sample = EMPTY_SAMPLE, *, was_damaged: bool = False
+    ) -> None:
         self._earlier = {outcome.step: outcome for outcome in earlier}
         self._restored = restored
+        self._was_damaged = was_damaged
         self._first_step = min(self._earlier, default=0)
         self._last_step = max(self._earlier, default=0)
         self.num_equal = 0
@@ -149,6 +154,9 @@ class StepComparison:
         """Compare the next step."""
         if (earlier := self._earlier.get(repeated.step)) is not None:
             self._compare_step(earlier, repeated)
+        if self._was_damaged and self.doubt is not None:
+            self.doubt = self.difference = None
+            self._earlier = {}
         is_last = repeated.step >= self._last_step or self._num_rounded >= ROUNDED_STEPS + _LATE_STEPS
         if self.difference is not None or is_last:
             self._earlier = {}

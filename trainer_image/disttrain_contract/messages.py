@@ -378,18 +378,8 @@ class Finding:
     message: str
     is_waiting: bool = False
     """Whether the ranks have an intact state to return to, and wait for a restart or for `Assignment.tolerated`."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NonFinite:
-    """A rank's finding that the weights of a script are NaN or infinite."""
-
-    rank: int
-    step: int
-    """The step after which they were found. They are not checked after every step."""
-    message: str
-    resolved: bool = False
-    """Set by a rank whose weights are finite again. The agent then drops the finding, so no report has this set."""
+    is_resolved: bool = False
+    """Set by a rank whose state is finite again. The agent then drops the finding, so no report has this set."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -567,7 +557,6 @@ class Report:
     """The latest message of the lowest local rank that has sent one."""
     has_snapshot: bool = False
     """Whether the agent's memory holds a part of a snapshot. Only the next ranks can tell whether that is complete."""
-    non_finite: NonFinite | None = None
     finding: Finding | None = None
     rank_times: tuple[RankTimes, ...] = ()
     """Set only for a script that is only observed."""
@@ -608,6 +597,9 @@ class Membership:
     """Whether the snapshot has been given up, so that it is dropped from memory and skipped on the volume."""
     uses_plain_resume: bool = False
     """Whether the ranks leave resuming to the framework or the script, or else start the interrupted epoch again."""
+    damaged_step: int = 0
+    """The step of the `Finding` whose steps the ranks repeat, or 0. They then look for the rank on which a NaN begins,
+    and trust neither the earlier losses nor the script's own saves up to that step."""
     was_oom_killed: bool = False
     """Whether the job's recorded failures include an OOM kill. Its ranks then take no snapshots."""
     secret: str = field(default="", repr=False)
@@ -665,7 +657,7 @@ class RankEvent(StrEnum):
     RESTORE = "restore"
     RECOVERY = "recovery"
     INSTRUMENTATION = "instrumentation"
-    NON_FINITE = "nonFinite"
+    FINDING = "finding"
     TIMES = "times"
     FAILURE = "failure"
     """The rank cannot continue and is about to exit."""
@@ -680,7 +672,7 @@ RankBody = (
     | Restore
     | RecoveryReport
     | Instrumentation
-    | NonFinite
+    | Finding
     | RankTimes
     | Failure
 )
@@ -694,7 +686,7 @@ BODY_TYPES: dict[RankEvent, type[RankBody]] = {
     RankEvent.RESTORE: Restore,
     RankEvent.RECOVERY: RecoveryReport,
     RankEvent.INSTRUMENTATION: Instrumentation,
-    RankEvent.NON_FINITE: NonFinite,
+    RankEvent.FINDING: Finding,
     RankEvent.TIMES: RankTimes,
     RankEvent.FAILURE: Failure,
 }
@@ -800,7 +792,7 @@ def truncate_report(report: Report) -> Report:
         failure=failure,
         stall=_truncate_stall(report.stall),
         pause=_truncate_stall(report.pause),
-        non_finite=report.non_finite and replace(report.non_finite, message=report.non_finite.message[:MAX_TEXT]),
+        finding=_truncate_finding(report.finding),
     )
 
 
@@ -836,6 +828,10 @@ def _truncate_recovery(recovery: RecoveryReport | None, findings: int) -> Recove
         difference=recovery.difference[:MAX_FINDING],
         unchecked=merge_findings(recovery.unchecked)[:findings],
     )
+
+
+def _truncate_finding(finding: Finding | None) -> Finding | None:
+    return finding and replace(finding, ranks=finding.ranks[:MAX_SUSPECTS], message=finding.message[:MAX_TEXT])
 
 
 def _truncate_stall(stall: Stall | None) -> Stall | None:
@@ -893,7 +889,7 @@ def _shrink_report(report: Report) -> Iterator[Report]:
         activity=report.activity and replace(report.activity, stalls=()),
         recovery=reduced.recovery,
         failure=reduced.failure,
-        non_finite=report.non_finite if reduced.failure is None else None,
+        finding=report.finding if reduced.failure is None else None,
         file_warning=report.file_warning if reduced.failure is None else None,
         terminating=report.terminating,
         runtime_digest=report.runtime_digest,

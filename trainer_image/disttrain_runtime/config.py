@@ -59,6 +59,8 @@ class JobIdentity:
     """See `Membership.rejects_snapshot`."""
     uses_plain_resume: bool = False
     """See `Membership.uses_plain_resume`."""
+    damaged_step: int = 0
+    """See `Membership.damaged_step`."""
     record: RunRecord | None = field(default=None, compare=False)
     """What the job runs. It belongs here because a spare learns the image digest only when it joins a group."""
 
@@ -100,6 +102,7 @@ def from_env(env: Mapping[str, str]) -> WorkerConfig:
             incarnation=int(env.get(contract.INCARNATION, "1")),
             rejects_snapshot=env.get(contract.REJECTS_SNAPSHOT) == "1",
             uses_plain_resume=env.get(contract.PLAIN_RESUME) == "1",
+            damaged_step=int(env.get(contract.DAMAGED_STEP, "0")),
             record=build_record(job_uid, run, env),
         ),
         run=run,

@@ -163,7 +163,7 @@ class TrainingStopped(SystemExit):
 
 
 class NonFiniteError(WorkerError):
-    """The loss or the parameters are NaN or infinite."""
+    """An update is NaN or infinite, so a privacy mechanism cannot bound it."""
 
     failure_class = FailureClass.NON_FINITE
 

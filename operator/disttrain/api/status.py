@@ -366,6 +366,7 @@ class RecoveryChecksStatus(ApiModel):
         None, description="The first repeated step that was only close, which may be rounding or lost state."
     )
     difference: Text | None = Field(None, description="The first repeated step that differed beyond the tolerance.")
+    move: Text | None = Field(None, description="The change of a node that preceded that step, and may explain it.")
 
 
 class TrainingStatus(ApiModel):

@@ -9,16 +9,21 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import datetime
 
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import REGISTER_STATE_FIX, RecoveryReport, Restore, merge_findings
-from disttrain_operator.core import finish, program, progress
+from disttrain_operator.core import finish, group, node_health, program, progress
 from disttrain_operator.core.conditions import ConditionType, remove_condition
-from disttrain_operator.core.model import CheckResults, JobSnapshot, Status
+from disttrain_operator.core.model import CheckResults, JobSnapshot, NodeFailure, Status
 from disttrain_operator.core.status import CHECKS_PENDING, NO_REPEATED_STEPS, STEPS_CLOSE, set_job_condition
 
 SCRIPT_STATE = "the state that the program loaded with its own code"
 _ONLY_CLOSE = (
     "That is within the tolerance, but noise in the backward passes does not explain it. Either other kernels are not "
     "deterministic, or some state was lost. To find out, run `disttrain verify` with deterministic algorithms"
+)
+_CHECK_NODES = (
+    "The old or the new node may compute wrongly, or their devices may differ. Test both nodes, and run "
+    "`disttrain verify` to rule out lost state"
 )
 _NOT_CONFIRMED = (
     "the restored state matches, but fewer than two repeated steps could be compared, which is normal after a planned "
@@ -29,12 +34,36 @@ _NOT_CONFIRMED = (
 def update_exactness(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
     """Return the status with the reported checks and the condition that follows from them."""
     kind = ConditionType.RECOVERY_EXACT
+    had_difference = bool(status.checks.difference)
     status = replace(status, checks=_merge_reports(snapshot, status))
+    if status.checks.difference and not (had_difference or status.checks.not_restored):
+        status = _suspect_left_node(snapshot, status, now)
     report = progress.find_recovery_report(snapshot)
     is_comparing = report is not None and report.is_comparing and not finish.is_finished(status)
     if (outcome := _describe_checks(status, is_comparing=is_comparing)) is None:
         return replace(status, conditions=remove_condition(status.conditions, kind))
     return set_job_condition(snapshot, status, kind, *outcome, now)
+
+
+def _suspect_left_node(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+    """Record that the differing steps have first run on another node, if the recovery has moved a rank.
+
+    The step may differ on any rank, because all of them share the gradients of the moved one.
+    """
+    last = status.last_recovery
+    if last is None or last.node is None:
+        return status
+    pod = group.find_pod_of_rank(snapshot, last.rank) if last.rank is not None else None
+    nodes = {each.node for each in ([pod] if pod is not None else group.member_pods(snapshot).values())}
+    if not nodes or last.node in nodes:
+        return status
+    move = f"A worker had left node {last.node}"
+    if pod is not None:
+        move = f"Rank {last.rank} had moved from node {last.node} to node {pod.node}"
+    failures = node_health.record_failure(
+        status.node_failures, NodeFailure(last.node, FailureClass.DIVERGENCE, now), now
+    )
+    return replace(status, checks=replace(status.checks, move=move), node_failures=failures)
 
 
 def _merge_reports(snapshot: JobSnapshot, status: Status) -> CheckResults:
@@ -113,7 +142,8 @@ def _describe_checks(status: Status, *, is_comparing: bool) -> tuple[bool | None
     message = "; ".join(f"{label}: {', '.join(items)}" for label, items in lists.items() if items)
     if checks.difference:
         causes = f"; not restored: {', '.join(checks.not_restored)}" if checks.not_restored else ""
-        return False, "StepsDiffer", f"{checks.difference}{causes}. {REGISTER_STATE_FIX}"
+        advice = f"{checks.move}. {_CHECK_NODES}" if checks.move else REGISTER_STATE_FIX
+        return False, "StepsDiffer", f"{checks.difference}{causes}. {advice}"
     if checks.not_restored:
         return False, "StateNotRestored", "; ".join(filter(None, [message, _describe_repeated_steps(checks)]))
     if checks.unchecked:

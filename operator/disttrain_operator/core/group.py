@@ -317,8 +317,16 @@ def build_membership(snapshot: JobSnapshot, completed_launches: int = 0) -> Memb
         expects_snapshot=job.status.snapshot_use is SnapshotUse.EXPECTED,
         rejects_snapshot=job.status.snapshot_use is SnapshotUse.REJECTED,
         uses_plain_resume=job.status.last_recovery is not None and job.status.last_recovery.uses_plain_resume,
+        damaged_step=_find_damaged_step(job.status),
         was_oom_killed=drops_memory(job),
     )
+
+
+def _find_damaged_step(status: Status) -> int:
+    """Return the value for `Membership.damaged_step`. Another failure may have interrupted the repeated steps."""
+    recoveries = filter(None, [status.last_recovery, *status.earlier_recoveries])
+    classes = FailureClass.NON_FINITE, FailureClass.DIVERGENCE
+    return max((each.step or 0 for each in recoveries if each.failure_class in classes and not each.verdict), default=0)
 
 
 # Actions

@@ -361,6 +361,8 @@ class CheckResults:
     rounding: float | None = None
     doubt: str | None = None
     difference: str | None = None
+    move: str | None = None
+    """Says which rank had changed its node before `difference`, if that may be the cause."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -218,7 +218,7 @@ def test_loop_ends_during_write(tmp_path, kind):
 
 @pytest.mark.more
 def test_nan_in_one_shard_is_not_saved(tmp_path):
-    spec = {"checkpoint": {"everySteps": 8}, "recovery": {"resumeLoops": True}}
+    spec = {"checkpoint": {"everySteps": 8}, "recovery": {"resumeLoops": True, "warnOnly": True}}
     with start(tmp_path, "", "large_loop.py", "fsdp", "--nan-step=16", **spec) as run:
         assert run.wait()["status"]["incarnation"] == 1
     assert list_steps(run) == [8] and "NaN or infinite" in run.log and len(run.digests) == 2

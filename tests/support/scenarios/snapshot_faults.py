@@ -230,7 +230,7 @@ class _Incarnation:
         heartbeat = Heartbeat()
         heartbeat.read_seconds_left = read_seconds_left
         run = RunConfig(entrypoint="task:build", snapshot_every_steps=1)
-        config = Unused(run=run, identity=Unused(incarnation=self._job.incarnation))
+        config = Unused(run=run, identity=Unused(incarnation=self._job.incarnation, damaged_step=0))
         return Unused(config=config, heartbeat=heartbeat, clock=time.monotonic, stop_requested=False)
 
     def _train(self, group: LinkedGroup, steps: int) -> None:
@@ -250,7 +250,10 @@ class _Incarnation:
         call = Unused(num_shards=layout.shards, obstacle="")
         own = Snapshots(runtime, group, call, checkpoints, Unused(pack=lambda: ({}, {})), memory)
         own.num_shards = layout.shards
-        saver, reviewer = Unused(write_seconds=0, is_reading=False), Unused(review=lambda *_: True)
+        saver, reviewer = (
+            Unused(write_seconds=0, is_reading=False),
+            Unused(review=lambda *_: True, is_finite=True, finding_seconds=0),
+        )
         status = Unused(add_note=lambda note, *_: job.notes.add(note))
         points = SyncPoints(runtime, group, checkpoints, own, saver, reviewer, status)
         job.loss = memory.loss

@@ -28,6 +28,7 @@ from disttrain_contract.env import (
     compute_stop_seconds,
 )
 from disttrain_contract.exits import ExitCode, describe
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import (
     AgentState,
     Assignment,
@@ -158,6 +159,7 @@ class App:
         self._activity: ActivityLog | None = None
         self._pause_at_failure: Stall | None = None
         self._exited_step = self._previous_step = 0
+        self._tolerated: set[FailureClass] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._exit_code: asyncio.Future[int] = self._loop.create_future()
         self._client: OperatorClient | None = None
@@ -293,6 +295,16 @@ class App:
     def _on_assignment(self, assignment: Assignment) -> None:
         self._is_terminating |= assignment.stop is not None
         self._handle(sm.Assigned(assignment))
+        self._announce_tolerated()
+
+    def _announce_tolerated(self) -> None:
+        """Pass `Assignment.tolerated` on to the ranks of its incarnation."""
+        assignment = self._agent.assignment
+        if self._config.standalone or assignment is None or assignment.incarnation != self._agent.incarnation:
+            return
+        self._tolerated.update(assignment.tolerated)
+        for rank in self._supervisor.ranks:
+            rank.heartbeat_page.set_tolerated(self._tolerated)
 
     def _update_file_sync(self) -> None:
         """Exchange files with the other pods once the old ranks have exited, and then let the new ones start."""
@@ -438,6 +450,7 @@ class App:
 
     def _begin_incarnation(self) -> None:
         self._previous_step = self._exited_step
+        self._tolerated.clear()
         self._rank_reports = self._rank_reports.next_incarnation()
         self._activity = None
         self._watchdog.begin_incarnation()  # First, so that a pending stack dump is filed under the old incarnation.
@@ -565,6 +578,7 @@ class App:
         if failure is not None:
             self._handle(sm.RankExited(failure.local_rank, failure))
             return
+        self._announce_tolerated()
         self._peak.measure()
         logger.info("start %d: started %d of the group's ranks", members.incarnation, len(live))
         self._notify_operator()
@@ -681,6 +695,7 @@ class App:
             self._history.record(body, self._agent.incarnation)
 
     def _on_rank_mode(self, local_rank: int, attached: Instrumentation) -> None:
+        self._announce_tolerated()  # A command that was parked behind its launcher may have missed it.
         takes_snapshots = attached.recovery is RecoveryMode.MEMORY
         self._integration = attached.integration if takes_snapshots else self._integration
         took_snapshots = bool(self._agent.snapshot_ranks)

@@ -44,7 +44,7 @@ _RESTART_COUNT = "TORCHELASTIC_RESTART_COUNT"
 _INCARNATION_VARIABLES = frozenset(
     {"MASTER_ADDR", "MASTER_PORT", "PET_MASTER_ADDR", "PET_MASTER_PORT", _RESTART_COUNT}
     | {env.ASSIGNED_ADDRESS, env.INCARNATION, env.IMAGE_DIGEST, env.JOB_SECRET, env.SPARE}
-    | {env.REJECTS_SNAPSHOT, env.WAS_OOM_KILLED, env.PLAIN_RESUME}
+    | {env.REJECTS_SNAPSHOT, env.WAS_OOM_KILLED, env.PLAIN_RESUME, env.DAMAGED_STEP}
 )
 """The variables in which a script's spare may differ from the rank that it becomes."""
 _VARIABLE_REFERENCE = re.compile(r"(\$)?\$\(([A-Za-z_][\w.-]*)\)")
@@ -227,6 +227,7 @@ def build_position_environment(
     incarnation = {env.INCARNATION: str(members.incarnation)}
     incarnation[env.REJECTS_SNAPSHOT] = str(int(members.rejects_snapshot))
     incarnation[env.PLAIN_RESUME] = str(int(members.uses_plain_resume))
+    incarnation[env.DAMAGED_STEP] = str(members.damaged_step)
     if members.was_oom_killed:
         incarnation[env.WAS_OOM_KILLED] = "1"
     secret = {env.JOB_SECRET: members.secret}  # Even an empty one must replace a spare's.

@@ -8,14 +8,15 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 
 from disttrain_contract.env import LaunchMode, RunConfig
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import (
     AgentState,
     Checkpoint,
     CheckpointProblem,
     Failure,
+    Finding,
     Instrumentation,
     LoggedMetrics,
-    NonFinite,
     Progress,
     RankBody,
     RecoveryMode,
@@ -50,8 +51,8 @@ class RankReports:
     recovery: RecoveryReport | None = None
     instrumentation: dict[int, Instrumentation] = field(default_factory=dict)
     """By local rank. An entry outlives its rank, so that the final report still has it."""
-    non_finite: dict[int, NonFinite] = field(default_factory=dict)
-    """By local rank."""
+    findings: dict[tuple[int, FailureClass], Finding] = field(default_factory=dict)
+    """By local rank and class."""
     times: dict[int, RankTimes] = field(default_factory=dict)
     """By local rank."""
     failures: dict[int, Failure] = field(default_factory=dict)
@@ -81,15 +82,31 @@ class RankReports:
                 if body.not_recoverable is None and (known := self.instrumentation.get(local_rank)) is not None:
                     body = replace(body, not_recoverable=known.not_recoverable)
                 return replace(self, instrumentation={**self.instrumentation, local_rank: body})
-            case NonFinite():
-                findings = {**self.non_finite, local_rank: body}
-                return replace(self, non_finite={r: found for r, found in findings.items() if not found.resolved})
+            case Finding():
+                return self._with_finding(local_rank, body)
             case RankTimes():
                 return replace(self, times={**self.times, local_rank: body})
             case LoggedMetrics():
                 return self
             case Failure():
                 return replace(self, failures={local_rank: body, **self.failures})
+
+    def _with_finding(self, local_rank: int, finding: Finding) -> RankReports:
+        key = local_rank, finding.failure_class
+        if finding.is_resolved:
+            return replace(self, findings={other: each for other, each in self.findings.items() if other != key})
+        if key in self.findings and not (finding.is_waiting or self.findings[key].is_waiting):
+            return self  # The first report knows best where the damage began.
+        return replace(self, findings={**self.findings, key: finding})
+
+    @property
+    def finding(self) -> Finding | None:
+        """The finding for which the ranks wait, or else the earliest one. NaN precedes differing replicas."""
+        return min(
+            self.findings.values(),
+            key=lambda each: (not each.is_waiting, each.failure_class is not FailureClass.NON_FINITE, each.step),
+            default=None,
+        )
 
     def with_speed(self, previous: Progress | None, now: float) -> RankReports:
         """Return a copy whose progress, which has just replaced `previous`, includes the steps per second."""
@@ -203,7 +220,7 @@ def build_report(
         restore=rank_reports.restore,
         recovery=rank_reports.recovery,
         failure=failure,
-        non_finite=min(rank_reports.non_finite.values(), key=lambda found: found.step, default=None),
+        finding=rank_reports.finding,
         stall=stall if state is AgentState.RUNNING else None,
         waiting=waiting if state is AgentState.RUNNING else None,
         instrumentation=replace(attached[0], not_recoverable=not_recoverable) if attached else None,

@@ -30,7 +30,7 @@ def get_history_path(job_dir: Path, rank: int) -> Path:
 
 
 def send_row(pipe: str, rank: int, offset: int, row: bytes) -> None:
-    """Have the agent write a row, or empty the file if `row` is empty. The row is dropped if the pipe is full."""
+    """Have the agent write a row. The row is dropped if the pipe is full."""
     message = _HEADER.pack(rank, offset, len(row)) + row
     assert len(message) <= select.PIPE_BUF, "longer messages of different ranks could be interleaved"
     with suppress(OSError):
@@ -80,7 +80,7 @@ class StepRowWriter:
     def _write_row(self, path: Path, offset: int, row: bytes) -> None:
         if not path.exists():
             create_parents(path, self._job_dir)
-        fd = os.open(path, os.O_WRONLY | os.O_CREAT | (0 if row else os.O_TRUNC), 0o666)
+        fd = os.open(path, os.O_WRONLY | os.O_CREAT, 0o666)
         try:
             os.pwrite(fd, row, offset)
         finally:

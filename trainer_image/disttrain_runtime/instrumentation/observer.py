@@ -25,7 +25,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from disttrain_contract import env
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import PROGRESS_SECONDS, NonFinite, Progress
+from disttrain_contract.messages import PROGRESS_SECONDS, Finding, Progress
 from disttrain_contract.stall import Phase
 from disttrain_contract.step_times import MIN_STEPS
 from disttrain_runtime.errors import FAILED
@@ -90,9 +90,8 @@ class WeightMonitor:
             self._report(broken, "NaN" if any(summary.with_nan for summary, _ in summaries) else "infinite")
         elif not broken and self._is_repaired():
             self._broken = None
-            finding = NonFinite(
-                rank=records.get_rank(), step=self._connection.heartbeat.step, message="", resolved=True
-            )
+            step = self._connection.heartbeat.step
+            finding = Finding(failure_class=FailureClass.NON_FINITE, step=step, message="", is_resolved=True)
             self._connection.reporter.report_observation(finding)
         return [] if broken else [summary.fingerprint for summary, _ in summaries]
 
@@ -103,13 +102,13 @@ class WeightMonitor:
         return values is not None and bool(values.isfinite().all())
 
     def _report(self, broken: list[Tensor], kind: str) -> None:
-        rank = records.get_rank()
         step = self._connection.heartbeat.step
         reporter = self._connection.reporter
         count = "a parameter" if len(broken) == 1 else f"{len(broken)} parameters, the first"
         message = f"the weights are {kind} after step {step}: {count} of shape {list(broken[0].shape)}"
-        reporter.report_observation(NonFinite(rank=rank, step=step, message=message))
-        if self._is_fatal:
+        reporter.report_observation(Finding(failure_class=FailureClass.NON_FINITE, step=step, message=message))
+        # The restart that the rule asks for would come after the script has saved these weights.
+        if self._is_fatal and not self._connection.heartbeat.is_tolerated(FailureClass.NON_FINITE):
             exit_rank(FailureClass.NON_FINITE, FAILED, message, step)
         print_message(message)
 
@@ -175,10 +174,11 @@ class ScriptObserver:
     @guarded(WEIGHTS)
     def check_before_save(self) -> None:
         """Check the weights, and record their step so that a later incarnation recognizes them."""
-        if self._has_unsaved_update:  # One checkpoint often consists of several files.
+        # One checkpoint often consists of several files. A session has its own checks, and can repeat the steps.
+        if self._has_unsaved_update and not self.connection.is_taken_over:
             self._has_unsaved_update = False
             fingerprints = self._check_weights()
-            if self._is_step_absolute and not self.connection.is_taken_over:
+            if self._is_step_absolute:
                 self._records.add(fingerprints[:MAX_RECORDED_OPTIMIZERS], self._heartbeat.step)
 
     def discard(self, optimizer: Optimizer) -> None:

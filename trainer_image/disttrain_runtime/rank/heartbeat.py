@@ -9,6 +9,7 @@ in this order:
 - a semaphore with which the agent asks for the pending collective, and the answer;
 - the time at which the agent of a terminating pod kills the rank;
 - the peak of the rank's anonymous memory, which the agent samples;
+- the classes of finding on which the operator acts;
 - after the page, the stack that the rank dumps when it receives `STACK_SIGNAL`.
 
 The liveness lock is a robust mutex; see pthread_mutexattr_setrobust(3) and futex(2). A parent receives SIGCHLD only
@@ -29,13 +30,14 @@ import os
 import signal
 import struct
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from threading import Thread, current_thread, main_thread
 
 from disttrain_contract.compat import IntEnum
 from disttrain_contract.env import HEARTBEAT_FILE
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.stall import Phase
 from disttrain_runtime.system import syscalls
 from disttrain_runtime.torch_compat.flight_recorder import find_pending_collective
@@ -73,6 +75,8 @@ _PEAK_OFFSET = _DEADLINE_OFFSET + _DURATION.size
 _SIZE = struct.Struct("=q")
 _TRAINED_OFFSET = _PEAK_OFFSET + _SIZE.size
 _INJECTED_OFFSET = _TRAINED_OFFSET + 1
+_FINDING_OFFSETS = {FailureClass.NON_FINITE: PAGE - 2, FailureClass.DIVERGENCE: PAGE - 1}
+"""Each byte is set if the operator acts on that class, so a rank without an operator tolerates both."""
 _MAX_ENDED_CALLS = 127
 _PTHREAD_PROCESS_SHARED = _PTHREAD_MUTEX_ROBUST = 1
 _libc = ctypes.CDLL(None)
@@ -198,6 +202,10 @@ class Heartbeat:
         """Return the time until this rank is killed, or None unless its pod is terminating."""
         deadline: float = _DURATION.unpack_from(self._page, _DEADLINE_OFFSET)[0]
         return max(0.0, deadline - self._clock()) if deadline else None
+
+    def is_tolerated(self, failure_class: FailureClass) -> bool:
+        """Return whether the rank continues with a `Finding` of this class."""
+        return not self._page[_FINDING_OFFSETS[failure_class]]
 
     def read_anonymous_peak(self) -> int:
         """Return `HeartbeatPage.anonymous_peak` in bytes, or 0 without an agent."""
@@ -328,6 +336,12 @@ class HeartbeatPage:
         """Tell the rank when it will be killed because its pod terminates, on CLOCK_MONOTONIC."""
         if not self._page.closed:
             _DURATION.pack_into(self._page, _DEADLINE_OFFSET, at)
+
+    def set_tolerated(self, tolerated: Collection[FailureClass]) -> None:
+        """Tell the rank that the operator acts on each `Finding` of another class."""
+        if not self._page.closed:
+            for failure_class, offset in _FINDING_OFFSETS.items():
+                self._page[offset] = failure_class not in tolerated
 
     def record_anonymous_bytes(self, size: int) -> None:
         """Update `anonymous_peak` with a sample. Memory that grows may go on doing so until just before the next."""

@@ -22,9 +22,9 @@ from disttrain_contract.messages import (
     Checkpoint,
     CheckpointProblem,
     Failure,
+    Finding,
     Instrumentation,
     LoggedMetrics,
-    NonFinite,
     Progress,
     RankBody,
     RankEvent,
@@ -78,8 +78,8 @@ class Reporter:
         not_recoverable = merge_not_recoverable([instrumentation])  # The agent drops a line that is too long.
         self._send(RankEvent.INSTRUMENTATION, replace(instrumentation, not_recoverable=not_recoverable))
 
-    def report_observation(self, body: Progress | RankTimes | Restore | NonFinite) -> None:
-        """Report what the optimizer hooks have observed, without adding to the script's output."""
+    def report_observation(self, body: Progress | RankTimes | Restore | Finding) -> None:
+        """Report what the optimizer hooks or a review have observed, without adding to the script's output."""
         self._send(next(event for event, kind in BODY_TYPES.items() if isinstance(body, kind)), body)
 
     def report_restore(self, restore: Restore) -> None:

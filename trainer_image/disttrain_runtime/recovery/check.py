@@ -2,31 +2,40 @@
 
 The ranks review their state together after the first steps of a process, and before each snapshot and checkpoint. They
 test that it can be saved and loaded, and compare it between the replicas instead of assuming that it is equal. Where it
-differs, each rank gets files of its own in a checkpoint.
+has always differed, each rank gets files of its own in a checkpoint. NaN, and a difference between replicas that had
+agreed, are findings for the operator; see `damage`.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 import xxhash
 
+from disttrain_contract.messages import Finding
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.errors import InexactRecoveryError, WorkerError
+from disttrain_runtime.errors import InexactRecoveryError
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import SessionClient, TrainingCall, WeightReview
 from disttrain_runtime.recovery.comparison import start_comparison
+from disttrain_runtime.recovery.damage.detector import Damage, DamageDetector
+from disttrain_runtime.recovery.damage.handler import FindingHandler
 from disttrain_runtime.recovery.repeats.check import RepeatCheck
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.status import CallStatus
 from disttrain_runtime.recovery.weights import digest_weights
 from disttrain_runtime.serialization.digests import digest_state
-from disttrain_runtime.torch_compat.ddp import has_hook_state
+from disttrain_runtime.torch_compat.ddp import has_hook_state, has_skipped_reduction
 
 MAX_TIME_FRACTION = 0.004
 """The fraction of the time that periodic reviews may take in a job without snapshots."""
+MAX_LOSS_REVIEW_FRACTION = 0.01
+"""The fraction of the time for the reviews that losses request because they are not finite, which may be harmless."""
+EXTRA_TRACED_STEPS = 20
+"""For how many steps after `Membership.damaged_step` the gradients are still traced."""
 
 _WEIGHTS, _RATES, _OPTIMIZER = "weights", "learning rates", "optimizer state"
 _MAX_PROBLEMS = 5
@@ -37,6 +46,8 @@ class Reviewer:
 
     Attributes:
         repeats: Compares the steps that a recovery repeats.
+        detector: Finds damaged state.
+        finding_seconds: How long the last check has waited for the operator, which is not part of its cost.
         num_shards: Rank r is a replica of rank r modulo this number.
     """
 
@@ -48,6 +59,7 @@ class Reviewer:
         state: CheckedState,
         repeats: RepeatCheck,
         status: CallStatus,
+        handler: FindingHandler,
     ) -> None:
         self._runtime = runtime
         self._group = group
@@ -59,6 +71,28 @@ class Reviewer:
         self._next_review = 0.0
         self._digest: int | None = None
         self._num_reported = -1
+        self._handler = handler
+        self.detector = DamageDetector(group, state)
+        self._non_finite: Finding | None = None
+        """The finding with which training has continued, until the values are finite again."""
+        self._next_loss_review = self.finding_seconds = 0.0
+        self._has_seen_suspect_loss = False
+        self._intact_step = 0
+        """The last step after which the state was checked or restored, and was finite."""
+
+    def record_start(self, client: SessionClient, step: int) -> None:
+        """Take the restored state as intact, and trace the next steps if they have led to a finding before."""
+        if self._state.restored_attempt:
+            self._intact_step = step
+            self.detector.check_values(client)
+        damaged_step = self._runtime.config.identity.damaged_step
+        if step < damaged_step and (step or self._call.is_task) and self._call.compares_steps:
+            self.detector.trace.start(damaged_step + EXTRA_TRACED_STEPS)
+
+    @property
+    def is_finite(self) -> bool:
+        """Whether the last check has found no damaged values on any rank, so that the state may be saved."""
+        return self._non_finite is None
 
     def publish_checks(self) -> None:
         """Report what the restore has verified. Collective."""
@@ -76,12 +110,17 @@ class Reviewer:
         """Whether this rank has found something that the status does not say yet."""
         return len(self._status.problems) > self._num_reported or self._runtime.checks.has_news
 
+    @property
+    def has_suspect_loss(self) -> bool:
+        """Whether this rank should request a review because of a loss that was not finite."""
+        return bool(self.repeats.non_finite_step) and self._runtime.clock() >= self._next_loss_review
+
     def is_due(self, at: float) -> bool:
         """Return whether a periodic review is due at this reading of the clock."""
         return at >= self._next_review
 
     def review(self, client: SessionClient, step: int) -> bool:
-        """Test the state and compare it between the replicas. Return whether all weights are finite. Collective.
+        """Test the state and compare it between the replicas. Return `is_finite`. Collective.
 
         Raises:
             InexactRecoveryError: Some state would be lost, and the job has set `spec.recovery.requireExact`.
@@ -97,21 +136,22 @@ class Reviewer:
                 checks.add_not_restored(lost)
         for lost, fix in self._state.find_problems(step):
             self._status.add_problem(lost, fix)
-        weights, has_news = self.compare_replicas(client, step)
-        if has_news:
+        if self.check_state(client, step):
             if not checks.is_pending:
                 checks.publish(self._group)
             self._publish_problems()
         now = self._runtime.clock()
-        self._next_review = now + (now - began) / MAX_TIME_FRACTION
-        return weights.are_all_finite
+        self._next_review = now + (now - began - self.finding_seconds) / MAX_TIME_FRACTION
+        if self._has_seen_suspect_loss:
+            self._next_loss_review = now + (now - began - self.finding_seconds) / MAX_LOSS_REVIEW_FRACTION
+        return self.is_finite
 
-    def compare_replicas(
-        self, client: SessionClient, step: int, *, is_final: bool = False
-    ) -> tuple[WeightReview, bool]:
-        """Record what differs between the replicas. Return that, and whether any rank `has_news`. Collective."""
+    def check_state(self, client: SessionClient, step: int, *, is_final: bool = False) -> bool:
+        """Look for damaged values and differing replicas, and return whether any rank `has_news`. Collective.
+
+        After a finding, this returns only if training continues with it.
+        """
         state = self._state
-        checks = self._runtime.checks
         weights = client.list_weights()
         digest, is_finite = digest_weights(weights)
         checksums: dict[str, object] = {}
@@ -120,27 +160,83 @@ class Reviewer:
             if state.optimizers is not None:
                 checksums[_RATES] = _hash(digest_state(state.optimizers.list_learning_rates()))
                 checksums[_OPTIMIZER] = _hash(state.optimizers.compute_checksums())
-        numbers = [not is_finite, digest != self._digest, self.has_news]
+        own = self.detector.check_values(client, are_weights_finite=is_finite)
+        numbers = [own, digest != self._digest, self.has_news, self.repeats.non_finite_step]
         self._digest = digest
         agreed = start_comparison(self._group, numbers, checksums, self.num_shards)()
-        is_not_finite, has_changed, has_news = map(bool, agreed.numbers)
-        names = " and ".join(sorted(agreed.differing - {_OPTIMIZER}))
-        review = WeightReview(
-            step=step,
-            digest=digest,
-            is_finite=is_finite,
-            are_all_finite=not is_not_finite,
-            has_changed=has_changed,
-            are_replicas_equal=not names,
+        has_changed, has_news, self._has_seen_suspect_loss = map(bool, agreed.numbers[1:])
+        self.finding_seconds = 0.0
+        self._judge_values(Damage(agreed.numbers[0]), step)
+        self.repeats.non_finite_step = 0
+        self._status.report_weights(is_finite=self.is_finite)
+        if not self.is_finite:
+            return has_news
+        differing = {name: checksums.get(name) for name in (_WEIGHTS, _RATES, _OPTIMIZER) if name in agreed.differing}
+        if (finding := self._find_divergence(client, step, differing, is_final=is_final)) is not None:
+            self._handle(finding)
+        else:
+            self._status.verified_step = step
+        self._intact_step = step
+        self.detector.trace.clear()
+        are_equal = agreed.differing <= {_OPTIMIZER}
+        client.check_weights(
+            WeightReview(step=step, has_changed=has_changed, are_replicas_equal=are_equal, finding=finding)
         )
-        try:
-            client.check_weights(review)
-        except WorkerError:
-            self.repeats.clear()
-            raise
-        self._status.report_weights(is_finite=is_finite)
-        state.are_optimizers_equal &= _OPTIMIZER not in agreed.differing
-        if names:
+        if checksums or differing:
+            self._record_replicas(agreed.differing, step, is_final=is_final)
+        return has_news
+
+    def _judge_values(self, damage: Damage, step: int) -> None:
+        """Report damaged values when they appear, and when they are gone or have proved harmless. Collective."""
+        known = self._non_finite
+        if known is None:
+            if damage:
+                are_replicas = self._intact_step and self._state.are_replicas_equal
+                num_shards = self.num_shards if are_replicas else self._group.world_size
+                found = self.detector.describe_non_finite(damage, step, self.repeats.non_finite_step, num_shards)
+                self._handle(found)
+                self._non_finite = found
+                self._status.add_note(
+                    "the state has been NaN or infinite, and gets no snapshot or checkpoint while it is"
+                )
+            return
+        # A moment that has overflowed, or a mask that was set late, must not cost a working model its checkpoints.
+        is_harmless = damage is Damage.OPTIMIZER or (
+            damage is Damage.INFINITE_WEIGHTS and not self._has_seen_suspect_loss
+        )
+        if not damage or (is_harmless and step > known.step):
+            self.detector.allow_values()
+            self._non_finite = None
+            self._runtime.reporter.report_observation(replace(known, is_resolved=True))
+
+    def _find_divergence(
+        self, client: SessionClient, step: int, differing: Mapping[str, object], *, is_final: bool
+    ) -> Finding | None:
+        """Return a finding if the replicas differ in a part in which they had agreed. Collective."""
+        state = self._state
+        if not differing or not state.are_replicas_equal:
+            return None
+        # After the check of the last step, a final hook may change the weights of one rank.
+        had_agreed = self._intact_step > 0 and not (is_final and step == self._intact_step)
+        expected = {_WEIGHTS: had_agreed or self._call.is_task, _OPTIMIZER: had_agreed and state.are_optimizers_equal}
+        if not (parts := {name: checksum for name, checksum in differing.items() if expected.get(name)}):
+            return None
+        has_local_steps = any(has_skipped_reduction(each) or has_hook_state(each) for each in client.list_wrappers())
+        has_own_updates = has_local_steps or _RATES in differing or not state.are_optimizers_equal
+        may_intend = not self._call.is_task and (is_final or has_own_updates)
+        return self.detector.describe_divergence(client, step, parts, self.num_shards, may_intend=may_intend)
+
+    def _handle(self, finding: Finding) -> None:
+        began = self._runtime.clock()
+        finding = replace(finding, verified_step=self._intact_step)
+        with self._status.progress.paused():
+            self._handler.handle(finding, is_restored=bool(self._state.restored_attempt))
+        self.finding_seconds = self._runtime.clock() - began
+
+    def _record_replicas(self, differing: frozenset[str], step: int, *, is_final: bool) -> None:
+        state, checks = self._state, self._runtime.checks
+        state.are_optimizers_equal &= _OPTIMIZER not in differing
+        if names := " and ".join(sorted(differing - {_OPTIMIZER})):
             checks.add_failed(Check.REPLICAS)
             # A script may intend this, as in local SGD, and a final hook may change the weights of one rank.
             if state.are_replicas_equal and not is_final:
@@ -149,9 +245,8 @@ class Reviewer:
                     "the script does not intend that, check its synchronization and the hardware"
                 )
             state.are_replicas_equal = False
-        elif checksums:
+        else:
             checks.add_passed(Check.REPLICAS)
-        return review, has_news
 
     def _publish_problems(self) -> None:
         self._num_reported = len(self._status.problems)

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from disttrain_contract.messages import Finding
 from disttrain_runtime.checkpoint.framework import CallIdentity
 from disttrain_runtime.checkpoint.manager import StartingPoint
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft, TakenSnapshot
@@ -43,6 +44,7 @@ class TrainingCall:
         num_shards: The number of shards, if a group of any size that has as many can continue from a snapshot.
         plain_resume: The last method of recovery.
         compares_steps: False if the losses depend on timing, or must not leave the process.
+        is_task: Whether the runtime owns the loop, so that the replicas must agree and a start at step 0 is exact.
     """
 
     identity: CallIdentity
@@ -55,6 +57,7 @@ class TrainingCall:
     num_shards: int | None = None
     plain_resume: PlainResume = PlainResume.FRAMEWORK
     compares_steps: bool = True
+    is_task: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,17 +123,14 @@ class WeightReview:
     """What the ranks have found out about the results of `SessionClient.list_weights`.
 
     Attributes:
-        digest: That of this rank.
-        is_finite: Whether those of this rank are finite.
         has_changed: Whether those of any rank differ from the previous review.
+        finding: The new difference between the replicas, if training may continue with one.
     """
 
     step: int
-    digest: int
-    is_finite: bool
-    are_all_finite: bool
     has_changed: bool
     are_replicas_equal: bool
+    finding: Finding | None
 
 
 class SessionClient(ABC):
@@ -171,6 +171,14 @@ class SessionClient(ABC):
     def list_wrappers(self) -> Sequence[torch.nn.Module]:
         """Return the modules that are or contain a wrapper of DDP."""
         return ()
+
+    def list_drifting_weights(self) -> Sequence[Tensor]:
+        """Return the weights outside `list_weights` that differ between the replicas, but must be finite too."""
+        return ()
+
+    def list_untracked_optimizer_state(self) -> Mapping[str, Tensor]:
+        """Return the tensors of the optimizers that `StateRoots` leaves out, by names that do not change."""
+        return {}
 
     def prepare_review(self) -> None:  # noqa: B027 - Optional.
         """Bring the tracked objects up to date, before a review and the snapshot or checkpoint that may follow it."""

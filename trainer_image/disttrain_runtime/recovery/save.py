@@ -26,8 +26,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from torch import Tensor
-
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.checkpoint.manifest import FileEntry
@@ -47,7 +45,6 @@ from disttrain_runtime.recovery.job_directory import JobDirectory
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.snapshot.watchers import Hashes, reuse_hashes
-from disttrain_runtime.recovery.weights import digest_tensors
 from disttrain_runtime.system.volume_state import is_volume_hanging
 
 logger = logging.getLogger(__name__)
@@ -154,9 +151,7 @@ class CheckpointSaver:
         checkpoints: CheckpointManager,
         state: CheckedState,
         directory: JobDirectory,
-        list_replicated: Callable[[], Sequence[Tensor]],
     ) -> None:
-        """Prepare the saves. `list_replicated` returns the weights that must be finite."""
         self._owns_job_dir = directory.is_owner
         self._sharded: _ShardedSave | None = None
         self._write = _Write(_NO_FILES)
@@ -167,7 +162,6 @@ class CheckpointSaver:
         self._group = group
         self._checkpoints = checkpoints
         self._state = state
-        self._list_replicated = list_replicated
         self._transfer = directory.transfer
         self._write_error: Exception | None = None
         self._failed_upload: MirrorResponse | None = None
@@ -238,7 +232,6 @@ class CheckpointSaver:
         checkpoints = self._checkpoints
         self.is_spread = any(each.is_spread for each in gathered)
         if group.is_rank_zero:
-            self.check_weights(self._list_replicated())
             self._record_script_checkpoint(save, source)
         if self.is_spread and (group.is_rank_zero or any(each.kept for each in gathered)):
             names = None if group.is_rank_zero else gathered[0].kept
@@ -287,7 +280,7 @@ class CheckpointSaver:
         Args:
             step: The number of completed steps.
             snapshot: That of this step. Without one, this returns when the files are written.
-            build: Returns this rank's files. It may use `catch_write_errors` and `check_weights`.
+            build: Returns this rank's files. It may use `catch_write_errors`.
             is_finished: Whether this is the result of a script's call.
         """
         group = self._group
@@ -501,11 +494,6 @@ class CheckpointSaver:
         if self._transfer is not None and self._owns_job_dir:
             for path in draft.parent.glob(f"{WRITING}*"):
                 shutil.rmtree(path, ignore_errors=True)
-
-    def check_weights(self, weights: Sequence[Tensor]) -> None:
-        """Fail the current save unless these tensors are finite."""
-        if self._write_error is None and not digest_tensors(weights)[1]:
-            self._write_error = ValueError("the weights are NaN or infinite")
 
     @contextmanager
     def catch_write_errors(self) -> Iterator[None]:

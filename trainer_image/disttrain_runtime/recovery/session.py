@@ -47,6 +47,7 @@ from disttrain_runtime.rank.step_timer import TIMER, Part
 from disttrain_runtime.rank.training_start import StartKind
 from disttrain_runtime.recovery.check import Reviewer
 from disttrain_runtime.recovery.client import PlainResume, SaveReason, SessionClient, Start, TrainingCall
+from disttrain_runtime.recovery.damage.handler import FindingHandler
 from disttrain_runtime.recovery.find import StateFinder
 from disttrain_runtime.recovery.job_directory import JobDirectory
 from disttrain_runtime.recovery.load import StateRestorer
@@ -179,13 +180,10 @@ class TrainingSession:
         snapshots = self._snapshots = Snapshots(runtime, group, call, checkpoints, state, memory)
         self.status = CallStatus(connection, group, call.identity.framework, snapshots.describe, checkpoints)
         self._repeats = _create_repeat_check(runtime, group, call, state.attempt)
-        self._reviewer = Reviewer(runtime, group, call, state, self._repeats, self.status)
         self.directory = JobDirectory(runtime, group, checkpoints)
-        # A reference cycle would keep the script's model in memory after the call, until a full garbage collection.
-        session: TrainingSession = weakref.proxy(self)
-        self._saver = CheckpointSaver(
-            runtime, group, checkpoints, state, self.directory, lambda: session._list_replicated()
-        )
+        self._saver = CheckpointSaver(runtime, group, checkpoints, state, self.directory)
+        handler = FindingHandler(runtime, group, call, snapshots, checkpoints, self._saver)
+        self._reviewer = Reviewer(runtime, group, call, state, self._repeats, self.status, handler)
         self._points = SyncPoints(runtime, group, checkpoints, snapshots, self._saver, self._reviewer, self.status)
         self._is_finished = False
         if isinstance(group, LinkedGroup):  # After the collectives above, no rank is in an earlier call.
@@ -231,6 +229,7 @@ class TrainingSession:
                     runtime, self.group, self._call, self._checkpoints, self._snapshots, self.directory.share
                 )
                 found = finder.find(client, named_checkpoint, read_step, own_step, repeatable_steps)
+                # A reference cycle would keep the model in memory after the call, until a full garbage collection.
                 client = weakref.proxy(client)
                 self._restorer = StateRestorer(runtime, self.group, self._state, self._snapshots, client, found)
                 self._points.begin(client, found.step)
@@ -316,6 +315,7 @@ class TrainingSession:
 
     def _release(self) -> None:
         self._saver.cancel()  # After an error, nothing would commit the shards, and the exit would wait for them.
+        self._reviewer.detector.trace.stop()
         TIMER.stop()
         self._heartbeat.mark_ended_call()
         if self._is_finished:  # After an error, the snapshot is still the source of a recovery.
@@ -330,9 +330,6 @@ class TrainingSession:
     def _wait_for_writes(self) -> None:
         with suppress(Exception):
             self._checkpoints.wait_unless_hanging()
-
-    def _list_replicated(self) -> Sequence[Tensor]:
-        return [] if self._call.is_sharded else self._points.client.list_weights()
 
     # Restoring
 
@@ -369,7 +366,9 @@ class TrainingSession:
         script_files.current.roll_back(self._state.restored_file_mark, self.group)
         is_plain = self._runtime.config.identity.uses_plain_resume  # The next steps then have other batches.
         attempt = "" if is_plain else self._state.restored_attempt
-        self._repeats.start_comparison(attempt, self.step, self._points.client.list_weights)
+        was_damaged = self.step < self._runtime.config.identity.damaged_step
+        self._repeats.start_comparison(attempt, self.step, self._points.client.list_weights, was_damaged=was_damaged)
+        self._reviewer.record_start(self._points.client, self.step)
         self._note_changed_settings(self._snapshots.changed_settings)
 
     def pack_counters(self) -> bytes:
@@ -411,6 +410,7 @@ class TrainingSession:
         optimizers = self._state.optimizers
         rates = optimizers.list_learning_rates() if optimizers is not None else ()
         self._repeats.end_step(step, rates, self._points.client.list_weights)
+        self._reviewer.detector.end_step(self._points.client, step)
         self._heartbeat.enter(Phase.COORDINATING, step)
         self._heartbeat.announce_step(step)
 
@@ -444,6 +444,8 @@ class TrainingSession:
         """
         if is_exhausted:
             self._checkpoints.mark_exhausted()
+        if reason is SaveReason.RESULT and not self._is_finished:
+            self.check_last_step()
         self._points.save(reason)
 
     def save_with_script(self, source: Path) -> AbstractContextManager[Draft | None]:
@@ -462,14 +464,18 @@ class TrainingSession:
         """
         self._points.stop()
 
+    def check_last_step(self) -> None:
+        """Look for damage before the final hooks, which may change the weights of a single rank. Collective."""
+        self.group.wait_for_device()
+        self._reviewer.check_state(self._points.client, self.step, is_final=True)
+
     def finish_steps(self) -> None:
         """Check and report the last step, after which the script may change the weights. Collective."""
         if self._is_finished:
             return
+        self.check_last_step()
         self.status.report(self.step, is_final=True)
-        self.group.wait_for_device()
         self._repeats.report_progress(is_final=True)
-        self._reviewer.compare_replicas(self._points.client, self.step, is_final=True)
         self._reviewer.publish_checks()
         self._is_finished = True
         self._heartbeat.enter(Phase.BETWEEN_STEPS)

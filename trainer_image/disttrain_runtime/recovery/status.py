@@ -23,6 +23,7 @@ class CallStatus:
     Attributes:
         progress: Takes the loss and the number of samples of each step from the client.
         extend: Adds the client's fields to a report, given whether that is the last. It runs on all ranks.
+        verified_step: The value for `Progress.verified_step`.
         problems: The sentences that `add_problem` has made.
     """
 
@@ -37,6 +38,7 @@ class CallStatus:
         self._checkpoints = checkpoints
         self._describe_snapshots = describe_snapshots
         self._sending: BackgroundTransfer | None = None
+        self.verified_step = 0
         self.problems: dict[str, None] = {}
         self._connection = connection
         self._runtime = connection.runtime
@@ -64,7 +66,7 @@ class CallStatus:
         self._connection.heartbeat.enter(phase)
 
     def report_weights(self, *, is_finite: bool) -> None:
-        """Let the observer of a script name weights that are NaN or infinite, and apply the job's rule for them."""
+        """Let the observer of a script follow damaged weights, which the script may replace after the call."""
         self._connection.on_review(not is_finite)
 
     def add_problem(self, lost: str, fix: str) -> None:
@@ -113,6 +115,7 @@ class CallStatus:
             add_measurements = self.progress.start_collecting(waits=is_final)
             known = Progress(
                 step=step,
+                verified_step=self.verified_step,
                 total_steps=self._total_steps,
                 epoch=self._epoch,
                 metrics=dict(self._metrics),

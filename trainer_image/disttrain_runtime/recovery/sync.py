@@ -167,6 +167,8 @@ class SyncPoints:
         has_barrier = self._barriers.advance()
         must_report = self._reports.advance()
         fixed = Request.REVIEW if self.count in FIRST_REVIEWS or is_last else _NOTHING
+        if self._synced_step < runtime.config.identity.damaged_step <= self.step:  # This shows whether it is healed.
+            fixed |= Request.REVIEW
         if needs_snapshot and self._group.all_reduce_max([self._saver.is_reading])[0]:
             self._saver.wait_for_files()
         needs_snapshot |= script_saves and self._is_script_save_slow  # A drain could not wait for the end of that save.
@@ -192,7 +194,7 @@ class SyncPoints:
 
     def _plan_next(self, at: float, *, script_saves: bool) -> None:
         """Ask for what will be due at the next sync point, which is expected at this reading of the clock."""
-        if self._reviewer.has_news:
+        if self._reviewer.has_news or self._reviewer.has_suspect_loss:
             self.request(Request.REVIEW)
         if self._saver.has_shards and not self._is_commit_requested and not self._saver.poll_shards():
             self._is_commit_requested = True
@@ -213,6 +215,8 @@ class SyncPoints:
 
     def _is_save_due(self) -> bool:
         is_due = self._checkpoints.is_due(self.step)
+        if not self._reviewer.is_finite:
+            return False
         return (is_due and bool(self._save_steps)) or ((is_due or self._is_save_put_off) and not self._saver.is_busy)
 
     def _reduce_requests(self, own: Request) -> tuple[Request, bool]:
@@ -296,9 +300,10 @@ class SyncPoints:
         self._group.wait_for_device()
         began = self._runtime.clock()
         with reuse_hashes() as hashes:
-            if not self._reviewer.review(self.client, self.step):
+            is_finite = self._reviewer.review(self.client, self.step)
+            began += self._reviewer.finding_seconds
+            if not is_finite:
                 snapshots.postpone(began)
-                self._status.add_note("some weights have been NaN or infinite, and no snapshot is taken while they are")
             elif snapshots.is_enabled and not self._is_snapshot_lent:
                 self._snapshot_put_off_at = None
                 taken = snapshots.take(self.client, self.step, began, can_wait=can_wait, stop_at=stop_at)
@@ -324,6 +329,8 @@ class SyncPoints:
         self._runtime.heartbeat.enter(phase)
 
     def _write_checkpoint(self, reason: SaveReason, taken: TakenSnapshot | None) -> None:
+        if not self._reviewer.is_finite:
+            return
         # The save may fail, and it may need the memory. Storing the snapshot needs none.
         if self._has_outdated_snapshot and self._snapshots.store():
             self._snapshots.drop()
@@ -349,6 +356,12 @@ class SyncPoints:
         """See `TrainingSession.save_with_script`."""
         phase = self._runtime.heartbeat.phase
         self._is_commit_requested = False
+        if self.count:  # The script's save may delete its last intact one.
+            self._group.wait_for_device()
+            self._reviewer.check_state(self.client, self.step)
+        if not self._reviewer.is_finite:
+            yield None
+            return
         with self._saver.save(self.step, source=source) as draft:
             began = self._runtime.clock()
             yield draft

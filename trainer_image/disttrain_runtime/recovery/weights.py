@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Sequence
 
 import torch
@@ -11,7 +10,6 @@ import xxhash
 from torch import Tensor
 
 from disttrain_contract.messages import UNCHANGED_STEPS_THRESHOLD
-from disttrain_runtime.errors import NonFiniteError
 from disttrain_runtime.recovery.snapshot.watchers import hash_contents
 from disttrain_runtime.serialization.digests import split_into_chunks
 from disttrain_runtime.serialization.host_copy import HostCopy
@@ -74,27 +72,6 @@ def digest_weights(weights: Sequence[Tensor]) -> tuple[int, bool]:
         digest.update(hash_contents([tensor])[0])
         is_finite &= math.isfinite(tensor.sum().item())
     return digest.intdigest() % _PRIME, is_finite
-
-
-def find_minority(digests: Sequence[int]) -> frozenset[int] | None:
-    """Return the ranks whose digest differs from that of an absolute majority, or None if there is no majority."""
-    (common, votes), *_ = Counter(digests).most_common(1)
-    if 2 * votes <= len(digests):
-        return None
-    return frozenset(rank for rank, value in enumerate(digests) if value != common)
-
-
-def require_finite(loss: Tensor, step: int, rank: int) -> None:
-    """Raise `NonFiniteError` if the loss is not finite. Call this before gradients are reduced.
-
-    No replica is then affected. On a GPU this does nothing, because it would synchronize in every step, and
-    the comparison of the replicas catches the problem in the parameters instead.
-    """
-    if loss.device.type == "cpu" and not math.isfinite(value := loss.item()):
-        raise NonFiniteError(
-            f"the loss of rank {rank} is {value} in step {step}. Lower the learning rate, clip gradients, or inspect "
-            "the data of this step. If a batch can consist of padding only, set Task.weight"
-        )
 
 
 def _flatten_to_real(tensor: Tensor) -> Tensor:

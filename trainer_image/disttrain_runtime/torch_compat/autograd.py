@@ -67,6 +67,18 @@ def _wrap_backward() -> None:
     torch.autograd.backward = backward
 
 
+def list_accumulators(tensors: object) -> list[Any]:
+    """Return the nodes that receive the gradients of the leaves, given the argument of a `BackwardListener`."""
+    roots = tensors if isinstance(tensors, list | tuple) else [tensors]
+    nodes: list[Any] = [each.grad_fn for each in roots if isinstance(each, Tensor) and each.grad_fn is not None]
+    seen = set(nodes)
+    for node in nodes:
+        inputs = {each for each, _ in node.next_functions if each is not None} - seen
+        seen |= inputs
+        nodes += inputs
+    return [node for node in nodes if type(node).__name__ == "AccumulateGrad"]
+
+
 def has_reduced_precision(loss: Tensor) -> bool:
     """Return whether any operation behind a tensor has fewer than 32 bits. This walks its graph."""
     nodes: list[Any] = [loss.grad_fn] if loss.grad_fn is not None else []

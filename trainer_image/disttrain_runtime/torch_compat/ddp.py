@@ -30,6 +30,11 @@ def find_ddp(model: nn.Module | None) -> DistributedDataParallel | None:
     return model if isinstance(model, DistributedDataParallel) else None
 
 
+def has_skipped_reduction(model: nn.Module) -> bool:
+    """Return whether the last forward pass of a DDP wrapper has prepared no all-reduce, as inside `no_sync`."""
+    return (ddp := find_ddp(model)) is not None and not ddp.require_forward_param_sync
+
+
 def read_bucket_layout(ddp: DistributedDataParallel) -> BucketLayout | None:
     """Return the buckets of all later steps, or None if they never change. Collective.
 

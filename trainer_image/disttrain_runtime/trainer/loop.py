@@ -134,6 +134,7 @@ class TaskTrainer:
             checks_data_position=True,
             num_shards=strategy.num_shards,
             plain_resume=PlainResume.NOBODY,
+            is_task=True,
             compares_steps=not strategy.sync.is_asynchronous and strategy.privacy is None,
         )
         session = self._session = TrainingSession(call, TaskConnection(runtime), state.checkpoints)

@@ -22,10 +22,13 @@ from disttrain_runtime.checkpoint.task.checkpoints import TaskCheckpoints
 from disttrain_runtime.checkpoint.task.files import TaskFiles, make_static_files
 from disttrain_runtime.checkpoint.task.lazy import read_tensors
 from disttrain_runtime.checkpoint.tensor_source import TensorSource
+from disttrain_runtime.errors import DivergedError
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import Capture, SaveReason, SaveRequest, SessionClient, WeightReview
 from disttrain_runtime.recovery.save import CheckpointSaver
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+from disttrain_runtime.recovery.weights import WeightChanges
+from disttrain_runtime.serialization.digests import iterate_leaves
 from disttrain_runtime.serialization.frozen import digest_each
 from disttrain_runtime.strategies.combined_optimizer import list_optimizers
 from disttrain_runtime.strategies.strategy import Strategy
@@ -36,7 +39,6 @@ from disttrain_runtime.torch_compat.pytree import tree_map_only
 from disttrain_runtime.trainer.checkpointing import TaskSaver
 from disttrain_runtime.trainer.evaluations import Evaluations
 from disttrain_runtime.trainer.stream import Stream
-from disttrain_runtime.trainer.weight_check import WeightCheck
 
 _STRATEGY, _STREAM, _RESULTS, _DUE_STEP, _RANK = "strategy", "stream", "results", "due_step", "rank"
 _RANK_LOCAL = "rank_local"
@@ -55,7 +57,7 @@ class TaskState(SessionClient):
         is_tracked: Whether the session keeps the optimizers, and what training changes outside the state dicts.
             Otherwise the strategy loads all that it has.
         session_loads_optimizers: The value of `Start.loads_optimizers`.
-        weight_check: Acts on the reviews of the weights.
+        changes: Whether the weights still change.
         before_review: Called on all ranks before each review, and therefore before each snapshot and checkpoint.
     """
 
@@ -79,7 +81,7 @@ class TaskState(SessionClient):
         # With privacy, an attribute may hold activations, which must not leave this rank without noise.
         self.is_tracked = not (strategy.is_sharded or sync.has_local_steps or sync.owns_update or strategy.privacy)
         self.session_loads_optimizers = False
-        self.weight_check = WeightCheck(strategy)
+        self.changes = WeightChanges()
         self.before_review: Callable[[], None] = lambda: None
         self._built = {} if strategy.is_sharded else digest_each(strategy.frozen_tensors()[MODEL])
         """The digests of the frozen parameters that every process has without loading them."""
@@ -133,6 +135,16 @@ class TaskState(SessionClient):
         return self._strategy.replicated_tensors()
 
     @override
+    def list_drifting_weights(self) -> Sequence[Tensor]:
+        return self._strategy.rank_local_tensors()
+
+    @override
+    def list_untracked_optimizer_state(self) -> Mapping[str, Tensor]:
+        optimizers = () if self.is_tracked else list_optimizers(self._strategy.optimizer)
+        leaves = iterate_leaves([list(optimizer.state.values()) for optimizer in optimizers])
+        return {name: value for name, value in leaves if isinstance(value, Tensor)}
+
+    @override
     def capture(self) -> Capture:
         state = dict(self._strategy.state_dict())
         if self.is_tracked:
@@ -173,7 +185,17 @@ class TaskState(SessionClient):
 
     @override
     def check_weights(self, review: WeightReview) -> None:
-        self.weight_check.run(review)
+        self.changes.add(review.step, is_new=review.has_changed)
+        if review.are_replicas_equal:
+            return
+        finding, group = review.finding, self._strategy.group
+        if finding is not None and finding.ranks and group.rank not in finding.ranks:
+            group.barrier()  # The suspects never join it, so the failure is reported as theirs.
+        problem = finding.message if finding else f"the learning rates of the replicas differ after step {review.step}"
+        raise DivergedError(
+            f"{problem}. A task's checkpoint holds one replica, so it cannot continue. Look for code that changes "
+            "the parameters or the optimizer on some ranks only"
+        )
 
     @override
     def prepare_save(self, saver: CheckpointSaver, reason: SaveReason) -> bool:

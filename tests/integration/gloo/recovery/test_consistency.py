@@ -1,4 +1,4 @@
-"""Tests that a group with NaN or diverged replicas fails before it saves them, and blames the right rank."""
+"""Tests that a task without an operator reports NaN and differing replicas, and saves neither."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ import pytest
 
 pytest.importorskip("torch")
 
-from disttrain_contract.env import CheckpointConfig, RunConfig
-from disttrain_contract.messages import Failure
+from disttrain_contract.env import DAMAGED_STEP, CheckpointConfig, RunConfig
+from disttrain_contract.messages import Failure, Finding
 from support.harness.gloo_ranks import Ranks
+from support.scenarios.jobs import run_job
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -27,12 +28,20 @@ def list_failure_classes(ranks: Ranks) -> list[str]:
     return [str(ranks.reports.failure(rank).failure_class) for rank in range(ranks.world)]
 
 
-def test_nan_loss_fails_only_its_rank(tmp_path: Path) -> None:
-    ranks = run_until_failure(tmp_path, 3, "--fault=nan", "--rank=1", "--trigger_step=34")
-    assert list_failure_classes(ranks) == ["Network", "NonFinite", "Network"]
-    failure = ranks.reports.failure(1)
-    assert failure.step == 34 and "the loss of rank 1 is nan in step 34" in failure.message
-    assert [c.step for c in ranks.reports.checkpoints] == [10, 20, 30]
+def run_with_nan(tmp_path: Path, fault: str, step: int, damaged_step: int = 0) -> tuple[Finding, list[int]]:
+    """Return the finding and the saved steps."""
+    args = (f"--fault={fault}", "--rank=1", f"--trigger_step={step}", "--steps=50")
+    checkpoint = CheckpointConfig(every_steps=10, asynchronous=False)
+    run = RunConfig(entrypoint="support.tasks.faulty:build", args=args, checkpoint=checkpoint)
+    reports = run_job(tmp_path, "job", run, 3, env={DAMAGED_STEP: str(damaged_step)}).reports
+    (finding,) = reports.of(Finding, 0)
+    assert not finding.is_waiting and reports.progress.verified_step == finding.verified_step <= step
+    return finding, [checkpoint.step for checkpoint in reports.checkpoints]
+
+
+def test_nan_loss_is_reported(tmp_path: Path) -> None:
+    finding, saved = run_with_nan(tmp_path, "nan", 34)
+    assert "the loss of rank 1 was not finite in step 35" in finding.message and saved == [10, 20, 30]
 
 
 @pytest.mark.parametrize("rank", [0, 2])
@@ -41,7 +50,7 @@ def test_majority_identifies_diverged_replica(tmp_path: Path, rank: int) -> None
     expected = ["Network"] * 3
     expected[rank] = "Divergence"
     assert list_failure_classes(ranks) == expected
-    assert f"the replica of rank {rank} differs from the 2 that agree" in ranks.reports.failure(rank).message
+    assert f"most replicas disagree with the weights of rank {rank}" in ranks.reports.failure(rank).message
     assert rank != 0 or all(c.step < 38 for c in ranks.reports.checkpoints), "rank 0 never saves a diverged replica"
 
 
@@ -51,8 +60,8 @@ def test_two_diverged_ranks_have_no_majority(tmp_path: Path) -> None:
     assert "no majority" in ranks.reports.of(Failure)[0].message
 
 
-def test_nan_parameters_are_never_saved(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("damaged_step", "suspects"), [(0, ()), (30, (1,))], ids=["first", "repeated"])
+def test_nan_parameters_are_never_saved(tmp_path: Path, damaged_step: int, suspects: tuple[int, ...]) -> None:
     """The loss is finite, but its gradient is not."""
-    ranks = run_until_failure(tmp_path, 2, "--fault=nan_gradient", "--rank=1", "--trigger_step=29", every=10)
-    assert "NonFinite" in list_failure_classes(ranks)
-    assert [c.step for c in ranks.reports.checkpoints] == [10, 20]
+    finding, saved = run_with_nan(tmp_path, "nan_gradient", 29, damaged_step)
+    assert (finding.failure_class, finding.ranks, saved) == ("NonFinite", suspects, [10, 20])

@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
-from disttrain_contract.messages import FailureClass
+from disttrain_contract.messages import FailureClass, Finding
 from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
 from disttrain_runtime.strategies.parallel.pipeline.trace import Tracer
 from disttrain_runtime.trainer.evaluate import evaluate
@@ -119,10 +119,10 @@ def test_layer_error_is_reported_unwrapped(tmp_path: Path) -> None:
     assert failure.message == "ValueError: the layer failed" and "in forward" in failure.traceback
 
 
-def test_nan_loss_fails_before_update(tmp_path: Path) -> None:
+def test_nan_is_not_saved(tmp_path: Path) -> None:
     config = replace(TWO_STAGES, checkpoint=CheckpointConfig(every_steps=1, asynchronous=False))
-    failure = run_failing_job(tmp_path, with_args(config, "--nan-loss=true")).reports.failure(1)
-    assert failure.failure_class == FailureClass.NON_FINITE and "the loss of rank 1 is nan in step 3" in failure.message
+    (finding,) = run_job(tmp_path, "job", with_args(config, "--nan-loss=true"), 2).reports.of(Finding, 1)
+    assert (finding.failure_class, finding.step) == (FailureClass.NON_FINITE, 4)
     assert checkpoint_digests(tmp_path / "job", 3), "the checkpoint of the previous step is the newest"
     assert not (tmp_path / "job" / "checkpoints" / "step-00000004").exists()
 

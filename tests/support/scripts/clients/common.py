@@ -8,6 +8,8 @@ from torch import nn
 
 if "PAUSES" in os.environ:
     import pauses  # noqa: F401
+if "DAMAGE" in os.environ:
+    import damage  # noqa: F401
 
 EPOCHS = 4
 BATCH_SIZE = 4

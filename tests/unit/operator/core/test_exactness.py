@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from disttrain.api.status import DistTrainJobStatus
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import (
     MAX_FINDING,
     MAX_FINDINGS,
@@ -21,7 +22,7 @@ from disttrain_contract.messages import (
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.exactness import SCRIPT_STATE
-from disttrain_operator.core.model import Status
+from disttrain_operator.core.model import Recovery, Status
 from disttrain_operator.manifests.status import from_wire, to_wire
 from disttrain_runtime.agent.reports import RankReports
 from support.snapshots import NOW, make_checkpoint, make_job, make_pod, make_report, run_plan, running
@@ -49,6 +50,18 @@ def restart(decision: Plan) -> Status:
 def get_outcome(decision: Plan) -> tuple[str, str] | None:
     found = find(decision.status.conditions, ConditionType.RECOVERY_EXACT)
     return (found.status, found.reason) if found is not None else None
+
+
+@pytest.mark.parametrize(("node", "suspects"), [("old", []), ("new", ["old"])])
+def test_difference_after_move_names_the_node(node: str, suspects: list[str]) -> None:
+    last = Recovery(incarnation=1, cause="lost", failure_class=FailureClass.POD, failed_at=NOW, rank=0, node="old")
+    status = replace(running(), incarnation=2, last_recovery=last)
+    pod = make_pod(0, make_report(2, restore=RESTORE, recovery=replace(EXACT, difference="step 9 differs")))
+    for _ in range(2):
+        status = from_wire(to_wire(run_plan(make_job(workers=1, status=status), replace(pod, node=node)).status))
+    exact = find(status.conditions, ConditionType.RECOVERY_EXACT)
+    assert exact is not None and [failure.node for failure in status.node_failures] == suspects
+    assert ("from node old to node new" in exact.message) == bool(suspects) != ("register_state" in exact.message)
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,9 @@ from __future__ import annotations
 from pathlib import Path, PurePosixPath
 
 from disttrain_contract import paths
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.history import build_curves, encode_record
-from disttrain_contract.messages import LoggedMetrics, NonFinite, Progress, Restore
+from disttrain_contract.messages import Finding, LoggedMetrics, Progress, Restore
 from disttrain_runtime.agent.history import HistoryWriter, append_to_history, build_history_record
 from support.snapshots import make_checkpoint
 
@@ -19,7 +20,7 @@ def test_messages_become_curves_after_a_torn_line(tmp_path: Path) -> None:
     writer.record(Restore(step=0, source="none", call=1), 1)
     writer.record(Progress(step=1, loss=0.0, samples_per_second=8.0, metrics={"lr": 0.1}), 1)
     writer.record(LoggedMetrics(step=2, values={"accuracy": 0.5}), 1)
-    writer.record(NonFinite(rank=0, step=2, message=""), 1)
+    writer.record(Finding(failure_class=FailureClass.NON_FINITE, step=2, message=""), 1)
     writer.record(make_checkpoint(2, size=100), 1)
     writer.drain(10)
 

@@ -35,13 +35,13 @@ def recorder():
         yield recorder
 
 
-def train(history, losses, *, is_first=False, scope="job"):
+def train(history, losses, *, is_first=False, scope="job", was_damaged=False):
     """Make the steps after step 10, whose snapshot the first attempt has taken, and return the report."""
     checks = RecoveryChecks(reporter := Mock(), require_exact=False)
     checks.set_restored_step(10)
     repeats = RepeatCheck(checks, history, None, "first" if is_first else "later", scope)
     with repeats.record_steps():
-        repeats.note_snapshot(10) if is_first else repeats.start_comparison("first", 10, list)
+        repeats.note_snapshot(10) if is_first else repeats.start_comparison("first", 10, list, was_damaged=was_damaged)
         for step, loss in enumerate(losses, 11):
             repeats.begin_step()
             run_backward(loss)
@@ -50,6 +50,13 @@ def train(history, losses, *, is_first=False, scope="job"):
     repeats.report_progress(is_final=True)
     checks.publish(Mock(rank=0, is_rank_zero=True, all_gather_bytes=lambda own: [own]))
     return reporter.report_recovery.call_args[0][0]
+
+
+@pytest.mark.parametrize("was_damaged", [False, True])
+def test_damaged_steps_are_no_reference(history, was_damaged):
+    train(history, [1, 2, 3, 40, 50], is_first=True)
+    report = train(history, [1, 2, 3, 4, 5], was_damaged=was_damaged)
+    assert (report.repeated_steps, bool(report.difference), report.doubt) == (3, not was_damaged, "")
 
 
 @pytest.mark.parametrize(("num_steps", "expected"), [(1, 0), (2, 2), (100, 16)])

@@ -1,4 +1,4 @@
-"""Tests the digests, the detection of non-finite values and the majority vote."""
+"""Tests the digests and the detection of non-finite values."""
 
 from __future__ import annotations
 
@@ -11,13 +11,10 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.messages import UNCHANGED_STEPS_THRESHOLD
-from disttrain_runtime.errors import NonFiniteError, classify_failure
 from disttrain_runtime.recovery.weights import (
     WeightChanges,
     digest_tensors,
     digest_weights,
-    find_minority,
-    require_finite,
 )
 
 pytestmark = pytest.mark.torch
@@ -72,24 +69,6 @@ def test_non_finite_value_is_detected(value: float) -> None:
     tensors[1][999] = value
     assert not is_finite(tensors)
     assert is_finite([]) and is_finite([torch.empty(0)])
-
-
-@pytest.mark.parametrize(
-    ("digests", "outliers"),
-    [
-        ([5, 5, 7], {2}), ([7, 5, 5], {0}), ([5, 5, 5, 7, 9], {3, 4}), ([5, 7], None), ([5, 5, 7, 7], None),
-        ([5, 6, 7], None), ([5, 5, 5], set()),
-    ],
-)  # fmt: skip
-def test_outlier_needs_a_majority(digests: list[int], outliers: set[int] | None) -> None:
-    assert find_minority(digests) == outliers
-
-
-def test_non_finite_loss_error_has_step_and_advice() -> None:
-    require_finite(torch.tensor(0.5), 41, 1)
-    with pytest.raises(NonFiniteError, match="the loss of rank 1 is nan in step 41. Lower the learning rate") as caught:
-        require_finite(torch.tensor(math.nan), 41, 1)
-    assert classify_failure(caught.value).failure_class == "NonFinite"
 
 
 def test_unchanged_weights_are_detected() -> None:

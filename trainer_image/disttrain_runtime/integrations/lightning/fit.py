@@ -305,7 +305,9 @@ class FitCall(SessionClient):
                 self._point = None
         if not self._is_finished:
             trainer.should_stop = False
-            run()
+            with ExitStack() as patches:
+                _hook(patches, trainer.fit_loop, "on_run_end", self._end_training)
+                run()
         elif support.has_script_hook(self._package, trainer, "on_train_start"):  # It may create what the result fills.
             trainer.fit_loop.setup_data()
             trainer.fit_loop.on_run_start()
@@ -321,6 +323,10 @@ class FitCall(SessionClient):
         session.finish_steps()
         if not self._is_finished:
             session.save(SaveReason.RESULT)
+
+    def _end_training(self, on_run_end: Callable[[], None]) -> None:
+        self._session.check_last_step()
+        on_run_end()
 
     def _start_training(self, point: ResumePoint | None, on_run_start: Callable[[], None]) -> None:
         """Run the last of the set-up hooks, and let the session track the objects that they have created."""

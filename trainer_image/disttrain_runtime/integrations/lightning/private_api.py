@@ -24,6 +24,7 @@ _TRAINER: Requirements = {
     "_signal_connector.register_signal_handlers": "",
     "fit_loop.run": "",
     "fit_loop.on_run_start": "",
+    "fit_loop.on_run_end": "",
     "fit_loop.setup_data": "",
     "fit_loop.epoch_progress": None,
     "fit_loop._combined_loader": None,

@@ -294,8 +294,6 @@ class LoopCall(SessionClient):
         built = {}
         with saver.catch_write_errors():
             captured = request.snapshot or self.capture()
-            if request.snapshot is None:
-                saver.check_weights(self.list_weights())
             built[files.POSITION_FILE.format(rank)] = SnapshotFile([to_bytes(captured.position["loops"])])
             if rank == 0 or self._shard is not None:
                 built[files.name_weights_file(self._shard)] = source.build_file(captured.state)

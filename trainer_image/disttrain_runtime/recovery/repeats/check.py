@@ -6,6 +6,7 @@ the same state in the same way. So each snapshot and each checkpoint names its a
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
@@ -33,6 +34,9 @@ class RepeatCheck:
         volume: The history that outlives the pod, if there is one.
         attempt: Identifies this process's call in the state that it saves.
         scope: Steps are comparable only if this text is the same, such as within one job and one size of the group.
+
+    Attributes:
+        non_finite_step: The first step with a loss that was not finite, or 0. The reader resets it.
     """
 
     def __init__(
@@ -48,18 +52,21 @@ class RepeatCheck:
         self._recorder = OutcomeRecorder()
         self._comparison = StepComparison(())
         self._is_between_steps = False
+        self.non_finite_step = 0
 
     def record_steps(self) -> AbstractContextManager[None]:
         """Record the backward passes and the updates inside the block."""
         return self._recorder.attach() if self._memory is not None else nullcontext()
 
-    def start_comparison(self, attempt: str, step: int, list_weights: Callable[[], Sequence[Tensor]]) -> None:
+    def start_comparison(
+        self, attempt: str, step: int, list_weights: Callable[[], Sequence[Tensor]], *, was_damaged: bool = False
+    ) -> None:
         """Compare the next steps with those that this attempt had made after the restored one."""
         self._recorder.discard_step()
         found = (history.read(f"{self._scope} {attempt}", step) for history in self._last_steps if attempt)
         longest = max([[], *found], key=len)
         self._recorder.sampled_steps = min(len(longest), SAMPLED_STEPS)
-        self._comparison = StepComparison(longest, self._recorder.sample(list_weights).read())
+        self._comparison = StepComparison(longest, self._recorder.sample(list_weights).read(), was_damaged=was_damaged)
         self._checks.is_comparing = not self._comparison.is_finished
 
     def note_snapshot(self, step: int) -> None:
@@ -92,6 +99,8 @@ class RepeatCheck:
         """Store and compare the steps that the device has completed."""
         comparison = self._comparison
         for outcome in self._recorder.pop_outcomes():
+            if not all(map(math.isfinite, outcome.losses)):
+                self.non_finite_step = self.non_finite_step or outcome.step
             for history, last_step in self._last_steps.items():
                 if outcome.step <= last_step:
                     history.write(f"{self._scope} {self._attempt}", outcome)
@@ -105,8 +114,3 @@ class RepeatCheck:
         self.read_outcomes()
         if is_final or self._comparison.doubt or self._comparison.num_equal >= ROUNDED_STEPS:
             self._checks.set_repeated_steps(self._comparison)
-
-    def clear(self) -> None:
-        """Forget the recorded steps, because they were computed from damaged weights."""
-        for history in self._last_steps:
-            history.clear()

@@ -72,11 +72,6 @@ class StepHistory:
                 break
         return outcomes
 
-    def clear(self) -> None:
-        """Forget all steps."""
-        with suppress(OSError):
-            os.truncate(self._path, 0)
-
 
 class VolumeHistory(StepHistory):
     """A rank's history on the volume, for which neither a step nor a recovery may wait. The agent writes it."""
@@ -94,10 +89,6 @@ class VolumeHistory(StepHistory):
         found: list[bytes] = []
         run_or_defer(lambda: found.append(self._path.read_bytes()))
         return b"".join(found)
-
-    @override
-    def clear(self) -> None:
-        self._write_row(b"", 0)
 
 
 def _encode_outcome(outcome: StepOutcome) -> bytes:

@@ -39,7 +39,7 @@ from disttrain_runtime.recovery.snapshot.graph import MISSING, ObjectGraph
 from disttrain_runtime.recovery.snapshot.kinds import SCALAR_TYPES, Kind, classify_type
 from disttrain_runtime.recovery.snapshot.tracker import StateRoots
 from disttrain_runtime.recovery.snapshot.watchers import compute_checksums, have_same_items, list_parts, summarize_part
-from disttrain_runtime.serialization.digests import list_dense_parts, summarize_names
+from disttrain_runtime.serialization.digests import iterate_leaves, list_dense_parts, summarize_names
 from disttrain_runtime.serialization.packed import PackedState
 from disttrain_runtime.torch_compat.optimizers import has_state_dict_hooks, is_bookkeeping
 
@@ -242,6 +242,12 @@ class OptimizerState:
             else:
                 values += _list_items(name, read_attributes(value) if is_plain_object(value) else value)
         return tensors
+
+    def list_state_tensors(self) -> dict[str, Tensor]:
+        """Return the tensors in the `state` of the optimizers. Their attributes may hold gradients that overflow."""
+        self._refresh()
+        leaves = iterate_leaves({piece.name: list(piece.value.values()) for piece in self._list_state()})
+        return {name: value for name, value in leaves if isinstance(value, Tensor)}
 
     def list_learning_rates(self) -> list[float | Tensor]:
         """Return the learning rate of each group that has one."""

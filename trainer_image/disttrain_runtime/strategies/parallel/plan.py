@@ -26,7 +26,6 @@ from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.mesh import DP_SHARD
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.weights import require_finite
 from disttrain_runtime.strategies.batch_norm import BatchNormCheck
 from disttrain_runtime.strategies.hooks import StrategyHooks
 from disttrain_runtime.strategies.materialize.materializer import Materializer
@@ -203,23 +202,19 @@ class ParallelPlan(metaclass=ABCMeta):
 
         Returns:
             This rank's mean loss, detached.
-
-        Raises:
-            NonFiniteError: The loss is NaN or infinite.
         """
         scale = batch.loss_weight * self.num_averaged_ranks / total if total else 0.0
         losses: list[Tensor] = []
         for microbatch in self.split_batch(batch):
             with nullcontext() if microbatch.is_last else self.no_sync():
-                loss = self.backward_microbatch(microbatch, microbatch.loss_fraction * scale, batch.share.step)
+                loss = self.backward_microbatch(microbatch, microbatch.loss_fraction * scale)
             losses.append(_multiply(loss, microbatch.loss_fraction).float())
         self.finish_backward()
         return sum(losses[1:], losses[0])
 
-    def backward_microbatch(self, microbatch: Microbatch, scale: float, step: int) -> Tensor:
+    def backward_microbatch(self, microbatch: Microbatch, scale: float) -> Tensor:
         """Add the gradients of `scale` times a microbatch's mean loss, and return that mean loss detached."""
         loss = self.compute_loss(microbatch)
-        require_finite(loss, step, self.group.rank)
         if not self._is_autotuning:
             self.hooks.enter(Phase.BACKWARD)
         torch.autograd.backward(self.precision.scale_loss(_multiply(loss, scale)))

@@ -120,10 +120,10 @@ class Replicated(ParallelPlan):
         attach_ddp(self.ddp)
 
     @override
-    def backward_microbatch(self, microbatch: Microbatch, scale: float, step: int) -> Tensor:
+    def backward_microbatch(self, microbatch: Microbatch, scale: float) -> Tensor:
         if self._completer is not None:
             self._completer.begin_pass()
-        return super().backward_microbatch(microbatch, scale, step)
+        return super().backward_microbatch(microbatch, scale)
 
     @override
     def finish_backward(self) -> None:

@@ -21,7 +21,6 @@ from typing_extensions import override
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.stall import Phase
 from disttrain_runtime.errors import TaskError, classify_failure
-from disttrain_runtime.recovery.weights import require_finite
 from disttrain_runtime.strategies.blocks import is_recomputing
 from disttrain_runtime.strategies.parallel.plan import ParallelPlan
 from disttrain_runtime.strategies.privacy.validation import check_buffers_unchanged
@@ -91,7 +90,6 @@ class PerSampleClipper:
 
         Raises:
             TaskError: The per-sample gradients are incomplete, or a buffer changes.
-            NonFiniteError: The loss is NaN or infinite.
         """
         plan = self._plan
         params = self._opacus.params
@@ -101,7 +99,6 @@ class PerSampleClipper:
         for microbatch in plan.split_batch(batch) if batch.share.num_samples else ():
             _reset_hooks(plan.model)
             loss = plan.compute_loss(microbatch)
-            require_finite(loss, batch.share.step, plan.group.rank)
             plan.hooks.enter(Phase.BACKWARD)
             torch.autograd.backward(loss)
             _complete_sample_gradients(plan.model, microbatch.samples)

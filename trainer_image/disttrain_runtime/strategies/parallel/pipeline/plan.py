@@ -31,7 +31,6 @@ from disttrain_contract.strategy import NONE
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.mesh import DATA, DP_SHARD, STAGE, TENSOR, Mesh, get_coordinate
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.weights import require_finite
 from disttrain_runtime.strategies.blocks import apply_activation_checkpointing
 from disttrain_runtime.strategies.compression import make_half_cast
 from disttrain_runtime.strategies.microbatch import Microbatch, split_batch
@@ -313,7 +312,6 @@ class Pipeline(ShardedPlan):
         weights = [m.loss_fraction * batch.loss_weight / total if total else 0.0 for m in microbatches]
         self._run_schedule(microbatches, weights)
         loss = _sum_weighted(self._losses) if self._losses else torch.zeros((), device=self.device)
-        require_finite(loss, batch.share.step, self.group.rank)  # One check is enough, as nothing was updated yet.
         self.finish_backward()
         return loss * (total / batch.loss_weight) if batch.loss_weight else loss
 
