@@ -140,6 +140,7 @@ nav:
       - reference/checkpoints.md
       - reference/caches.md
       - reference/failures.md
+      - reference/damaged-state.md
       - reference/kai.md
       - reference/pod-replacement.md
       - reference/recovery-limits.md

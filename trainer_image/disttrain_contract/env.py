@@ -225,7 +225,7 @@ class RunConfig:
     """Whether the agent starts processes in advance, so that the ranks restart quickly."""
     instrumentation: str = InstrumentationLevel.FULL
     fails_on_non_finite: bool = False
-    """Whether a recovery rule makes NaN weights in a script a failure. By default they are only reported."""
+    """Whether a recovery rule ends a script without snapshots at NaN weights, so that it cannot save them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

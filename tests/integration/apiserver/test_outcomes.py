@@ -11,7 +11,8 @@ import pytest
 import yaml
 
 from dev.cluster.paths import current_paths
-from disttrain_contract.messages import AgentState, NonFinite, Progress, Report
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import AgentState, Finding, Progress, Report
 from disttrain_contract.stall import Phase, Stall
 from disttrain_operator.kube.kinds import PODS
 from support.documentation import DOCS, list_code_blocks
@@ -23,12 +24,12 @@ pytestmark = [pytest.mark.server, pytest.mark.more, pytest.mark.timeout(300)]
 
 PAGE = DOCS / "guides" / "pipelines.md"
 JOB, WORKFLOW = list_code_blocks(PAGE, "yaml")
-NAN = NonFinite(rank=0, step=1, message="the weights are NaN after step 1")
+NAN = Finding(failure_class=FailureClass.NON_FINITE, step=1, message="the weights are NaN after step 1")
 
 
-def finish(agents: list[SimulatedAgent], incarnation: int, non_finite: NonFinite | None = None) -> None:
+def finish(agents: list[SimulatedAgent], incarnation: int, non_finite: Finding | None = None) -> None:
     for agent in agents:
-        agent.send_report(Report(incarnation=incarnation, state=AgentState.FINISHED, non_finite=non_finite))
+        agent.send_report(Report(incarnation=incarnation, state=AgentState.FINISHED, finding=non_finite))
 
 
 def write_chart(folder: Path, manifest: str) -> str:
@@ -40,7 +41,7 @@ def write_chart(folder: Path, manifest: str) -> str:
 
 @pytest.mark.parametrize(("non_finite", "code"), [(None, 0), (NAN, 1)], ids=["succeeded", "failed"])
 async def test_kubectl_waits_for_outcome(
-    harness: OperatorHarness, tmp_path: Path, non_finite: NonFinite | None, code: int
+    harness: OperatorHarness, tmp_path: Path, non_finite: Finding | None, code: int
 ) -> None:
     config = yaml.safe_load(harness.server.kubeconfig("admin").read_text())
     config["contexts"][0]["context"]["namespace"] = "team"

@@ -142,7 +142,7 @@ def test_evaluation_longer_than_timeout_is_no_hang(tmp_path: Path) -> None:
 def test_nan_is_reported(tmp_path: Path) -> None:
     with LocalRun(tmp_path, with_fault("nan", 1, 40, "ddp_loop.py"), workers=2, snapshot_steps=1) as run:
         job = run.wait()
-    assert re.match(r"rank 1 .*the weights are NaN after step 40", find_warning(job, "Learning")["message"])
+    assert re.search(r"the weights are NaN after step 40 on rank 1", find_warning(job, "NonFinite")["message"])
 
 
 @pytest.mark.more
@@ -163,7 +163,7 @@ def test_steps_of_many_optimizers(tmp_path: Path) -> None:
         job = run.wait()
     counts = dict(re.findall(r"case (\w+): (\d+) steps", run.log))
     assert counts == dict.fromkeys(counts, "5") and len(counts) == 10 and " is off" not in run.log
-    assert "the weights are NaN after step 50" in find_warning(job, "Learning")["message"]
+    assert "the weights are NaN after step 50" in find_warning(job, "NonFinite")["message"]
     assert job["status"]["progress"]["step"] == 50 and "archive named/" in run.log
 
 

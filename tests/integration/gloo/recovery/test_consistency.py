@@ -1,15 +1,17 @@
-"""Tests that a task without an operator reports NaN and differing replicas, and saves neither."""
+"""Tests that a task reports NaN and differing replicas, and saves neither."""
 
 from __future__ import annotations
 
+import signal
 from pathlib import Path
 
 import pytest
 
 pytest.importorskip("torch")
 
-from disttrain_contract.env import DAMAGED_STEP, CheckpointConfig, RunConfig
+from disttrain_contract.env import DAMAGED_STEP, HEARTBEAT_FILE, CheckpointConfig, RunConfig
 from disttrain_contract.messages import Failure, Finding
+from disttrain_runtime.rank.heartbeat import HeartbeatPage
 from support.harness.gloo_ranks import Ranks
 from support.scenarios.jobs import run_job
 
@@ -42,6 +44,22 @@ def run_with_nan(tmp_path: Path, fault: str, step: int, damaged_step: int = 0) -
 def test_nan_loss_is_reported(tmp_path: Path) -> None:
     finding, saved = run_with_nan(tmp_path, "nan", 34)
     assert "the loss of rank 1 was not finite in step 35" in finding.message and saved == [10, 20, 30]
+
+
+@pytest.mark.parametrize(("is_stopped", "codes"), [(True, [1, 143]), (False, [0, 0])], ids=["stopped", "tolerated"])
+def test_wait_ends_without_a_save(tmp_path: Path, is_stopped: bool, codes: list[int]) -> None:
+    args = ("--fault=nan_gradient", "--trigger_step=14", "--steps=30")
+    run = RunConfig(entrypoint="support.tasks.faulty:build", args=args, checkpoint=CheckpointConfig(every_steps=10))
+    pages = [HeartbeatPage(), HeartbeatPage()]
+    for page in pages:
+        page.set_tolerated(())
+    env = {rank: {HEARTBEAT_FILE: page.path} for rank, page in enumerate(pages)}
+    with Ranks(tmp_path / "logs", run, 2, job_dir=tmp_path / "job", rank_env=env) as ranks:
+        finding = ranks.wait_for(lambda _, body: isinstance(body, Finding) and body.is_waiting)
+        ranks.kill(1, signal.SIGTERM) if is_stopped else pages[1].set_tolerated([finding.failure_class])
+        assert ranks.wait_for_exit() == codes, ranks.output(0)
+    assert ranks.reports.of(Finding, 0)[-1].is_waiting == is_stopped
+    assert [checkpoint.step for checkpoint in ranks.reports.checkpoints] == [10]
 
 
 @pytest.mark.parametrize("rank", [0, 2])
