@@ -183,8 +183,9 @@ class App:
         )
         self._command = CommandController(worker, environment, self._processes, self._supervisor, command_callbacks)
         self._processes = self._command.program.processes  # A torchrun command may ask for another number.
-        interpreter = find_interpreter(self._command.program.worker.run)
-        self._preflight = PreflightRunner(interpreter, environment, self._memory, self._notify_operator)
+        self._preflight = PreflightRunner(
+            find_interpreter(self._command.program.worker.run), environment, self._memory, self._notify_operator
+        )
         self._stop_deadline = 0.0
         self._early_save: asyncio.Task[None] | None = None
         self._peak = PeakMonitor(self._memory, self._measure_added_memory, self._is_setting_up)

@@ -105,7 +105,8 @@ class WeightMonitor:
         step = self._connection.heartbeat.step
         reporter = self._connection.reporter
         count = "a parameter" if len(broken) == 1 else f"{len(broken)} parameters, the first"
-        message = f"the weights are {kind} after step {step} on rank {records.get_rank()}: {count} of shape {list(broken[0].shape)}"
+        rank = records.get_rank()
+        message = f"the weights are {kind} after step {step} on rank {rank}: {count} of shape {list(broken[0].shape)}"
         reporter.report_observation(Finding(failure_class=FailureClass.NON_FINITE, step=step, message=message))
         # The restart that the rule asks for would come after the script has saved these weights.
         if self._is_fatal and not self._connection.heartbeat.is_tolerated(FailureClass.NON_FINITE):

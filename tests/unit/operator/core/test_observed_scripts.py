@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Instrumentation, NonFinite, RecoveryMode, Restore
+from disttrain_contract.messages import AgentState, Finding, Instrumentation, RecoveryMode, Restore
 from disttrain_contract.stall import Phase, Stall
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.model import ClaimSpec, ContainerExit, Pod, Rule, RuleAction, TimeBucket
@@ -22,7 +22,7 @@ STUCK = Stall(
     traceback='  File "train.py", line 7 in load_batch',
 )  # fmt: skip
 WAITING = replace(STUCK, rank=0, in_collective=True, traceback='  File "train.py", line 9 in backward')
-NAN = NonFinite(rank=1, step=25, message="the weights are NaN after step 25")
+NAN = Finding(failure_class=FailureClass.NON_FINITE, ranks=(1,), step=25, message="the weights are NaN after step 25")
 
 
 def script(index: int, incarnation: int = 1, state: AgentState = AgentState.RUNNING, **fields: Any) -> Pod:
@@ -150,7 +150,7 @@ def test_job_opts_in_to_acting_on_hangs(spec: dict[str, Any], state: str) -> Non
 
 def test_success_with_nan_weights_is_reported() -> None:
     job = CommandJob()
-    job.plan(10, script(0, step=25), finished(1, non_finite=NAN))
+    job.plan(10, script(0, step=25), finished(1, finding=NAN))
     assert (job.status.state, list_warnings(job)) == ("NonFiniteWeights", ["NonFiniteWeights"])
     job.plan(11, script(0, step=30))  # The finished pod was removed.
     succeeded = condition(job.plan(20, finished(0, step=40)), ConditionType.SUCCEEDED)
@@ -160,19 +160,19 @@ def test_success_with_nan_weights_is_reported() -> None:
 
 def test_finite_weights_clear_the_condition() -> None:
     job = CommandJob()
-    job.plan(10, script(0, step=25), script(1, non_finite=NAN))
+    job.plan(10, script(0, step=25), script(1, finding=NAN))
     job.plan(20, finished(0, step=40), finished(1))
     assert job.status.state == "Succeeded"
 
 
 def test_rule_fails_a_job_that_finished_with_nan_weights() -> None:
     job = CommandJob(rules=(Rule(action=RuleAction.FAIL, reason=FailureClass.NON_FINITE),))
-    assert condition(job.plan(10, finished(0), finished(1, non_finite=NAN)), ConditionType.FAILED).reason == "NonFinite"
+    assert condition(job.plan(10, finished(0), finished(1, finding=NAN)), ConditionType.FAILED).reason == "NonFinite"
 
 
 def test_rule_for_nan_weights_applies_while_volume_hangs() -> None:
     job = CommandJob(rules=(Rule(action=RuleAction.FAIL, reason=FailureClass.NON_FINITE),))
-    plan = job.plan(10, script(0, is_volume_hanging=True), finished(1, non_finite=NAN))
+    plan = job.plan(10, script(0, is_volume_hanging=True), finished(1, finding=NAN))
     assert condition(plan, ConditionType.FAILED).reason == "NonFinite"
 
 

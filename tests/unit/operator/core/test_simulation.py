@@ -21,7 +21,7 @@ from disttrain_contract.messages import (
     Checkpoint,
     EarlyTermination,
     Failure,
-    NonFinite,
+    Finding,
     Progress,
     Report,
     Restore,
@@ -85,7 +85,7 @@ class SimPod:
             progress=step,
             checkpoint=save,
             restore=self.restore,
-            non_finite=sim.non_finite if self.joined else None,
+            finding=sim.finding if self.joined else None,
         )
 
     def observe(self, sim: Sim) -> Pod:
@@ -111,7 +111,7 @@ class Sim:
         self.step, self.trained_by, self.saved, self.fence = 0, 0, None, 0
         self.faults = 0
         self.ended: EarlyTermination | None = None
-        self.non_finite: NonFinite | None = None
+        self.finding: Finding | None = None
         self.waiting: tuple[str, str] | None = None
 
     # The operator's actions
@@ -299,14 +299,14 @@ def test_job_always_finishes(seed: int, fault_rate: float, spec: dict[str, objec
     pytest.fail(f"seed {seed}: still {job.status.state} in incarnation {job.status.incarnation}; pods {sim.pods}")
 
 
-NAN = NonFinite(rank=0, step=1, message="the weights are NaN")
+NAN = Finding(failure_class=FailureClass.NON_FINITE, ranks=(0,), step=1, message="the weights are NaN")
 FAIL_ON_NAN = (Rule(action=RuleAction.FAIL, reason=FailureClass.NON_FINITE),)
 ENDINGS: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
     # The expected reason: the outcome, fields of the job, and attributes of the simulation.
     "WorkersFinished": ("Succeeded", {}, {"waiting": ("Failed", "a kubelet may give any reason")}),
     "EarlyStop": ("Succeeded", {}, {"ended": EarlyTermination(reason="EarlyStop", message="no improvement")}),
-    "NonFiniteWeights": ("Succeeded", {}, {"non_finite": NAN}),
-    "NonFinite": ("Failed", {"rules": FAIL_ON_NAN}, {"non_finite": NAN}),
+    "NonFiniteWeights": ("Succeeded", {}, {"finding": NAN}),
+    "NonFinite": ("Failed", {"rules": FAIL_ON_NAN}, {"finding": NAN}),
     "BudgetExhausted": ("Failed", {"max_failures": 0}, {"steps": 10**9, "max_faults": 10**9}),
     "DeadlineExceeded": ("Failed", {"active_deadline": timedelta(seconds=20)}, {"steps": 10**9}),
     "StartFailed": ("Failed", {"invalid": "spec.command: wrong size"}, {}),
@@ -356,7 +356,7 @@ def test_job_ends_in_one_final_outcome(seed: int, reason: str) -> None:
     assert outcome is not None and outcome[:2] == (state, reason)
 
     for _ in range(20):  # Neither edits nor late reports and faults change the outcome.
-        sim.non_finite = sim.random.choice([NAN, None])
+        sim.finding = sim.random.choice([NAN, None])
         sim.advance()
         job = run_round(sim, toggle_suspension(job), lag)
         assert read_outcome(job) == outcome
