@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from dev.access import environment
+from disttrain.cli import main
 from support.harness.cluster import RUN_ID, RUN_LABEL, Cluster, fresh_namespaces
 from support.harness.project import Project
 from support.suppressed_errors import record_from_output
@@ -52,7 +53,8 @@ def project(cluster: Cluster, tmp_path: Path) -> Project:
 
 
 @pytest.fixture
-def system(request: pytest.FixtureRequest, kubeconfig: Path, kubectl_path: str) -> Cluster:
-    """The operator's namespace."""
+def system(request: pytest.FixtureRequest, kubeconfig: Path, kubectl_path: str) -> Iterator[Cluster]:
+    """The operator's namespace. Its node records are cleared afterwards, or later tests would avoid a lost node."""
     assert request.node.get_closest_marker("disruptive"), "Mark a test that disturbs the operator as `disruptive`."
-    return Cluster(kubeconfig, "disttrain-system", kubectl_path)
+    yield Cluster(kubeconfig, "disttrain-system", kubectl_path)
+    main.run(["nodes", "clear", "--all", f"--kubeconfig={kubeconfig}"])

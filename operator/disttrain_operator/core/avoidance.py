@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from disttrain_operator.core import gang, group, node_health, timing
+from disttrain_operator.core import gang, group, node_health, replacement, timing
 from disttrain_operator.core.actions import Action, CreatePod, DeletePod, Event, Plan
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.members import member_indices
@@ -42,7 +42,7 @@ def bar_nodes(snapshot: JobSnapshot, decision: Plan, now: datetime) -> Plan:
     outdated = [pod for pod in pending if _is_barred_from_more(pod, barred)]
     actions += (DeletePod(pod.name, pod.uid) for pod in outdated if pod.uid not in deleted)
     # An overdue pod is checked again, because records expire and are cleared.
-    checks = (at if (at := _compute_deadline(pod, now)) > now else now + TIMEOUT for pod in pending)
+    checks = (at if (at := _compute_deadline(snapshot, pod, now)) > now else now + TIMEOUT for pod in pending)
     decision = replace(decision, actions=tuple(actions), requeue_at=timing.earliest(decision.requeue_at, *checks))
     if outdated or gang.expects_node(snapshot, now):
         return decision
@@ -95,8 +95,10 @@ def _list_pending_pods(snapshot: JobSnapshot) -> list[Pod]:
 
 def _list_overdue_pods(snapshot: JobSnapshot, now: datetime) -> list[Pod]:
     unscheduled = (pod for pod in _list_pending_pods(snapshot) if gang.is_unscheduled(snapshot.job, pod))
-    return [pod for pod in unscheduled if _compute_deadline(pod, now) <= now]
+    return [pod for pod in unscheduled if _compute_deadline(snapshot, pod, now) <= now]
 
 
-def _compute_deadline(pod: Pod, now: datetime) -> datetime:
-    return (pod.created or now) + TIMEOUT
+def _compute_deadline(snapshot: JobSnapshot, pod: Pod, now: datetime) -> datetime:
+    # A successor must get its waiver before `replacement` concludes that there is no room.
+    is_successor = snapshot.job.status.replacement is not None and pod.index not in member_indices(snapshot.job)
+    return (pod.created or now) + (replacement.ROOM_TIME / 2 if is_successor else TIMEOUT)

@@ -16,6 +16,7 @@ from disttrain_operator.core.model import (
     NodeHistory,
     NodeRecord,
     Pod,
+    Replacement,
     Status,
     Waiver,
 )
@@ -56,6 +57,13 @@ def test_left_node_is_allowed_last() -> None:
         status = waived.status
         assert DeletePod(pod.name, pod.uid) in plan_third_pod(status, pod, gang=KAI, now=later(30)).actions
         assert list_barred(plan_third_pod(status, gang=KAI, now=later(30))) == [barred[:-1]]
+
+
+def test_record_does_not_keep_successor_from_starting() -> None:
+    request = Replacement(pods=(idle(2).uid,), failure_class=FailureClass.STORAGE, reason="", requested_at=NOW)
+    pods = idle(2), replace(make_pending(3, "known"), ip=None)
+    status = plan_third_pod(starting(replacement=request), *pods, gang=KAI, now=later(15)).status
+    assert (status.waiver, status.replacement) == (Waiver.RECORDS, request)
 
 
 def test_pod_waits_for_announced_node() -> None:
