@@ -85,6 +85,7 @@ nav:
           - Prometheus and Grafana: guides/monitoring.md
       - Recover:
           - Failure recovery: guides/recovery.md
+          - Hangs, NaN and bad nodes: guides/faults.md
           - Snapshots: guides/snapshots.md
           - Verify your script: guides/verify.md
           - Tested libraries: compatibility.md

@@ -62,7 +62,7 @@ def test_hardware_fault_replaces_pod_without_charge() -> None:
 
 @pytest.mark.parametrize(("steps", "has_failed"), [((5, 5, 5, 0), True), ((5, 6, 7, 8, 9), False)])
 def test_recurring_hardware_fault_is_charged(steps: tuple[int, ...], has_failed: bool) -> None:
-    job = CommandJob(max_failures=0)
+    job = CommandJob(max_failures=0, runs_task=True)
     for step in steps:
         assert job.status.state != "Failed"
         report_fault(job, step)
