@@ -372,7 +372,7 @@ class Finding:
     verified_step: int = 0
     """The last step after which the state was known to be intact, which may be the restored one."""
     ranks: tuple[int, ...] = ()
-    """Up to `MAX_SUSPECTS` ranks on which it began. Empty if that is unknown, or if it began on most ranks."""
+    """Up to `MAX_SUSPECTS` ranks on which it began. Empty if that is unknown, or if it began on all ranks."""
     is_ambiguous: bool = False
     """Whether only one of `ranks` is the cause, as when two replicas differ."""
     message: str

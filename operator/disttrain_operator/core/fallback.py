@@ -153,7 +153,9 @@ def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> s
     if stall is not None and _has_paused_before(status):
         return None  # The program has also paused without a recovery, so `findings` decides.
     timeout = compute_timeout(snapshot)
-    if is_restored and not all(pod.report is not None and pod.report.is_idle for pod in pods):
+    if is_waiting_for_pause(snapshot, status):
+        timeout *= BUSY_FACTOR
+    elif is_restored and not all(pod.report is not None and pod.report.is_idle for pod in pods):
         # The next method would repeat that work, and lose steps. A task's agents find its hangs by themselves.
         if status.snapshot_use is not SnapshotUse.EXPECTED or snapshot.job.spec.runs_task:
             return None
@@ -163,6 +165,20 @@ def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> s
         return None
     problem = "the ranks made no new step" if is_restored else "the state was not restored"
     return f"{problem} within {timeout.total_seconds():.0f} s (spec.recovery.timeoutSeconds)"
+
+
+def is_waiting_for_pause(snapshot: JobSnapshot, status: Status) -> bool:
+    """Return whether the last attempt with a snapshot gets more time, because the program may pause by itself."""
+    if (
+        status.snapshot_use is not SnapshotUse.RETRIED
+        or snapshot.job.spec.recovery_timeout
+        or _has_paused_before(status)
+    ):
+        return False
+    report, stall = _get_first_report(snapshot), hangs.find_stall(snapshot)
+    if report is None or report.restore is None or stall is None or stall.is_deadlock or stall.stall.busy:
+        return False
+    return find_pending_method(snapshot, status) is RecoveryMode.MEMORY
 
 
 def _has_paused_before(status: Status) -> bool:

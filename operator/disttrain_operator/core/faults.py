@@ -13,7 +13,8 @@ from dataclasses import replace
 from datetime import datetime
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import MAX_SUSPECTS
+from disttrain_contract.messages import MAX_SUSPECTS, Progress
+from disttrain_contract.step_times import LENIENT, MIN_EXCESS
 from disttrain_operator.core import budget, escalation, failure, group, node_health, program, progress
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.escalation import Conclusion, Experiment
@@ -52,6 +53,8 @@ _SUSPICIOUS_CLASSES = frozenset({
     FailureClass.NON_FINITE,
 })  # fmt: skip
 """How bad hardware, a bad driver or a bad mount appears from inside a pod."""
+_COMPUTE_CLASSES = frozenset({FailureClass.CODE, FailureClass.DEVICE, FailureClass.NON_FINITE, FailureClass.DIVERGENCE})
+"""Faults that are far more likely to come from a node's device than from a pod."""
 _VARIABLE_TEXT = re.compile(
     r"(?P<code>\b(?:code|status|signal|errno|error):? \d+)|0x[0-9a-f]+|(?<![\w.])\d+(?:\.\d+)?(?:e[-+]?\d+)?(?!\w)"
     r"|'[^']*/[^']*'",
@@ -266,6 +269,12 @@ def close_ended_faults(snapshot: JobSnapshot, status: Status, now: datetime, ste
         now: The current time.
         step: The step of a new failure, which can be ahead of the last report.
     """
+    if is_true(status.conditions, ConditionType.SUSPENDED):
+        # The job gets new pods, and the user may repair the program or make room on other nodes.
+        kept = tuple(each for each in status.tolerances if each.failure_class is not FailureClass.NON_FINITE)
+        return replace(_cancel_experiment(status, FailureClass.STRAGGLER), occurrences=(), tolerances=kept)
+    if _is_move_called_off(snapshot, status):
+        status = _cancel_experiment(status, FailureClass.STRAGGLER)
     for failure_class in (FailureClass.CODE, *_SEPARATE_CLASSES) if status.occurrences else ():
         history = list_history(status, failure_class)
         if history and _has_ended(snapshot, status, history[-1], now, step):
@@ -273,25 +282,51 @@ def close_ended_faults(snapshot: JobSnapshot, status: Status, now: datetime, ste
     return status
 
 
+def _is_move_called_off(snapshot: JobSnapshot, status: Status) -> bool:
+    """Return whether a straggler still has its pod, although the request to replace it is gone."""
+    uids = {target.uid for each in list_history(status, FailureClass.STRAGGLER) for target in each.targets}
+    if not uids or (status.replacement is not None and status.replacement.failure_class is FailureClass.STRAGGLER):
+        return False
+    return any(pod.uid in uids and not pod.deleting and pod.uid not in status.replacing for pod in snapshot.pods)
+
+
 def _has_ended(snapshot: JobSnapshot, status: Status, last: Occurrence, now: datetime, step: int | None) -> bool:
     spec, recovery = snapshot.job.spec, status.last_recovery
     if recovery is None or max(last.incarnation, recovery.incarnation) >= snapshot.job.status.incarnation:
         return False
-    reported = progress.find_progress(snapshot)
+    reported, start = progress.find_progress(snapshot), progress.find_restore(snapshot)
     if last.symptom is Symptom.SLOWNESS:
-        return status.replacement is None and reported is not None and reported.is_balanced
-    if last.failure_class in _SEPARATE_CLASSES:
-        if findings := [report.finding for report in list_current_reports(snapshot) if report.finding is not None]:
-            return findings[0].verified_step >= (last.step or 1)
-        if reported is not None and reported.step >= (last.step or 0) and not status.completion_time:
-            return reported.verified_step >= (last.step or 1)
+        return status.replacement is None and reported is not None and _has_regained_speed(snapshot, last, reported)
+    if start is not None and program.precedes_training(start, status):
+        return False
+    findings = [report.finding for report in list_current_reports(snapshot) if report.finding is not None]
+    if last.failure_class in _SEPARATE_CLASSES and findings:
+        return min(findings[0].verified_step, findings[0].step - 1) >= (last.step or 1)
     if is_true(status.conditions, ConditionType.SUCCEEDED):
         return True
+    if reported is not None and reported.step >= (last.step or 0):
+        if last.failure_class in _SEPARATE_CLASSES:
+            return reported.verified_step > (last.step or 0)
+        if reported.step == last.step:  # This may be the last step, which completes a recovery.
+            return (step or 0) > reported.step + 1
     if not program.reports_steps(spec, status):  # A set-up can take long before it fails again.
         return budget.has_run_for(status, budget.REFILL_RUN_TIME, now)
     reached = max(step or 0, reported.step if reported is not None else 0)
     is_behind = recovery.incarnation > last.incarnation and (recovery.step or 0) <= reached <= (last.step or 0)
     return not is_behind and budget.has_progressed(spec, status, now, step)
+
+
+def _has_regained_speed(snapshot: JobSnapshot, last: Occurrence, reported: Progress) -> bool:
+    """Return whether the moved worker is no longer slow. Another one may be."""
+    if (straggler := reported.straggler) is None:
+        return reported.is_balanced
+    members = group.member_pods(snapshot)
+    moved = [members.get(target.group_rank) for target in last.targets]
+    times = {each.rank: each.busy_seconds for each in reported.step_times if each.rank is not None}
+    own = [seconds for rank, seconds in times.items() if group.find_pod_of_rank(snapshot, rank) in moved]
+    normal_seconds = times.get(straggler.rank, 0.0) / max(straggler.factor, 1.0)
+    # A large job reports only its slowest ranks, so the others are at most as slow as the last of them.
+    return max(own, default=min(times.values(), default=0.0)) < (1 + LENIENT * MIN_EXCESS) * normal_seconds
 
 
 def _judge(snapshot: JobSnapshot, status: Status, history: Sequence[Occurrence], now: datetime) -> Status:
@@ -300,10 +335,19 @@ def _judge(snapshot: JobSnapshot, status: Status, history: Sequence[Occurrence],
     recovery = next((each for each in _list_recoveries(status) if each.incarnation == last.incarnation), None)
     if recovery is not None and recovery.verdict is Verdict.PROGRAM:
         return status
+    if last.symptom is Symptom.LONG_PAUSE:  # New pods have ended it, so it was not the program's after all.
+        allowed = [each for each in status.tolerances if each.failure_class is FailureClass.HANG]
+        status = replace(status, tolerances=tuple(each for each in status.tolerances if each not in allowed[-1:]))
     pods = group.member_pods(snapshot).values()
     in_use = {pod.node for pod in pods}
     left = set(_list_nodes_to_leave(last.response, last.targets)) - in_use
     has_new_pods = last.response is not Response.RESTART_RANKS and not (recovery and recovery.obstacle)
+    # A full node has no room for the new pod, so the second stage has left the node too.
+    is_of_node = last.failure_class in _COMPUTE_CLASSES and not (last.may_be_mount or last.is_ambiguous)
+    displaced = {t.node for t in last.targets if t.node and last.response is Response.REPLACE_PODS} - in_use
+    if has_new_pods and is_of_node and len(displaced) == 1:
+        status = _set_verdict(_revise_left_nodes(status, history, {}), history, Verdict.NODE)
+        return add_node_failure(status, NodeFailure(displaced.pop(), last.failure_class, now, Evidence.CONFIRMED), now)
     verdict = Verdict.TRANSIENT
     if has_new_pods and last.failure_class is not FailureClass.OUTAGE:  # An outage ends by itself at some time.
         verdict = Verdict.NODE if left else Verdict.POD
@@ -316,7 +360,7 @@ def _judge(snapshot: JobSnapshot, status: Status, history: Sequence[Occurrence],
         return _revise_left_nodes(status, history, dict.fromkeys(left, evidence))
     status = _revise_left_nodes(status, history, {})
     nodes = {suspect.node for each in history if not each.is_ambiguous for suspect in each.suspects}
-    node = nodes.pop() if len(nodes) == 1 else None
+    node = nodes.pop() if len(nodes) == 1 and last.symptom is not Symptom.PAUSE else None  # It may be the program's.
     # A new pod that works on the same node clears that node.
     if node is None or last.failure_class not in _SUSPICIOUS_CLASSES or (verdict is Verdict.POD and node in in_use):
         return status
@@ -331,10 +375,9 @@ def blame_program(status: Status, failure_class: FailureClass) -> Status:
     return _revise_left_nodes(status, history, {})
 
 
-def cancel_experiment(status: Status, failure_class: FailureClass) -> Status:
-    """Withdraw a replacement that has not begun."""
+def _cancel_experiment(status: Status, failure_class: FailureClass) -> Status:
     status = _revise_left_nodes(status, list_history(status, failure_class), {})
-    return replace(drop_history(status, failure_class), replacement=None)
+    return drop_history(status, failure_class)
 
 
 def drop_history(status: Status, failure_class: FailureClass) -> Status:

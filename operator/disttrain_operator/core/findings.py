@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Assignment, Finding
-from disttrain_operator.core import faults, group, hangs, memory, program, progress, relocation
+from disttrain_operator.core import fallback, faults, group, hangs, memory, program, progress, relocation
 from disttrain_operator.core.actions import Assign, Event, Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType, find
 from disttrain_operator.core.escalation import Conclusion, Experiment
@@ -24,6 +24,8 @@ LONG_PAUSE = timedelta(minutes=30)
 """A pause that has never been seen to end is allowed for this long, which is the default timeout of torch's groups."""
 SLOWER_FACTOR = 1.5
 """After a move that has not helped, only a rank that is this much slower again is moved."""
+MAX_SUSPECT_NODES = 2
+"""Damage that may have begun on more nodes than this is not worth a move off each of them."""
 MAX_TOLERANCES = 32
 
 
@@ -105,21 +107,24 @@ def _find_damage(snapshot: JobSnapshot) -> MemberFailure | None:
         return None
     members = list(group.member_pods(snapshot).values())
     pods = _list_pods(snapshot, finding)
-    is_located = bool(pods) and not finding.is_ambiguous
+    places = {pod.node or pod.uid for pod in pods}
+    is_located = bool(pods) and (not finding.is_ambiguous or len(pods) == 1)
+    if len(places) > MAX_SUSPECT_NODES:
+        pods = []
     if not pods and not may_be_intended and len({pod.node for pod in members}) == 1 and members[0].node:
         pods = members  # Whichever rank is the cause, it is on this node.
     cause = MemberFailure.from_pod((pods or members)[0], finding.failure_class, finding.message)
     speed = snapshot.steps_per_second
     return replace(
         cause if is_located else replace(cause, pod="", node=None),
-        rank=finding.ranks[0] if is_located else None,
+        rank=finding.ranks[0] if is_located and not finding.is_ambiguous else None,
         step=finding.step,
         is_step_exact=finding.is_waiting,
         # Every step since the last intact one may have been damaged.
         seconds_ago=max(0, finding.step - finding.verified_step) / speed if speed and finding.verified_step else 0.0,
         symptom=None if has_rule else Symptom.WRONG_STATE,
         suspects=tuple(pod.uid for pod in pods),
-        is_ambiguous=finding.is_ambiguous and len(pods) > 1,
+        is_ambiguous=finding.is_ambiguous and len(places) > 1,
     )
 
 
@@ -143,6 +148,8 @@ def _find_hang(snapshot: JobSnapshot, now: datetime) -> MemberFailure | None:
         return None
     if hang.pause_location is None or _is_timeout_enforced(snapshot):
         return hang
+    if fallback.is_waiting_for_pause(snapshot, progress.apply_reports(snapshot, now)):
+        return None
     if snapshot.job.status.find_tolerance(FailureClass.HANG, hang.pause_location) is None:
         return replace(hang, symptom=Symptom.PAUSE)
     deadline = compute_pause_deadline(snapshot.job.status)
@@ -186,7 +193,7 @@ def respond_to_straggler(snapshot: JobSnapshot, now: datetime) -> Plan | MemberF
         has_begun = not staying.issuperset(request.pods)
         if request.failure_class is not kind or has_begun or not (reported.is_balanced or job.spec.only_warns_of(kind)):
             return None
-        return Plan(status=faults.cancel_experiment(job.status, kind), requeue_at=now, reason="the move is called off")
+        return Plan(status=replace(job.status, replacement=None), requeue_at=now, reason="the move is called off")
     if straggler is None or not straggler.is_lasting or job.spec.only_warns_of(kind):
         return None
     tolerance = job.status.find_tolerance(kind)
@@ -198,7 +205,7 @@ def respond_to_straggler(snapshot: JobSnapshot, now: datetime) -> Plan | MemberF
     cause = replace(cause, rank=straggler.rank, step=reported.step, symptom=Symptom.SLOWNESS)
     if job.spec.fails_on(kind):
         return cause
-    status = progress.apply_reports(snapshot, now)
+    status = faults.close_ended_faults(snapshot, progress.apply_reports(snapshot, now), now)
     current, response = faults.choose_response(snapshot, status, cause, now)
     if response is Conclusion.TOLERATE:
         return tolerate(status, cause, now, straggler.factor)

@@ -9,6 +9,8 @@ import pytest
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Finding, Instrumentation, Progress, RecoveryMode, Report, Restore
+from disttrain_contract.stall import Phase, Stall
+from disttrain_contract.step_times import StepTimes, Straggler
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.model import Rule, RuleAction, SnapshotUse
@@ -67,6 +69,16 @@ class LoopJob(CommandJob):
 
     def find(self, finding: Finding) -> Plan:
         return self.report(finding.step, {"finding": finding}, verified_step=finding.verified_step)
+
+    def pause(self, step: int, location: str = "train.py:7", **progress: Any) -> Plan:
+        stall = Stall(step=step, phase=Phase.BETWEEN_STEPS, seconds=5.0, observed=True, rank=1, location=location)
+        waiting = replace(stall, rank=0, in_collective=True)
+        return self.report(step, {"stall": waiting}, {"stall": stall}, **progress)
+
+    def compare_times(self, step: int, *seconds: float) -> Plan:
+        times = [StepTimes(rank=r, data_seconds=0, compute_seconds=s, wait_seconds=0) for r, s in enumerate(seconds)]
+        slow = Straggler(rank=seconds.index(3), factor=3, is_lasting=True) if 3 in seconds else None
+        return self.report(step, step_times=tuple(times), straggler=slow, is_balanced=slow is None)
 
     def list_responses(self) -> list[str | None]:
         return [each.response for each in (*self.status.earlier_recoveries, self.status.last_recovery) if each]
@@ -181,3 +193,86 @@ def test_end_of_outage_blames_no_node() -> None:
         job.crash(30, FailureClass.OUTAGE)
     job.report(31)
     assert (job.recovery.verdict, job.list_evidence()) == ("Transient", [])
+
+
+def test_node_without_room_for_the_new_pod_is_recorded() -> None:
+    job = LoopJob()
+    job.find(NAN)
+    job.find(NAN)
+    job.pods[1] = replace(job.pods[1], node="c")
+    job.report(41, verified_step=41)
+    assert (job.recovery.verdict, job.list_evidence()) == ("Node", [("b", "Confirmed")])
+
+
+def test_damage_after_the_last_check_is_not_repeated_forever() -> None:
+    job = LoopJob()
+    for _ in range(3):
+        job.report(30, verified_step=30, total_steps=30)
+        job.find(replace(NAN, verified_step=30, ranks=()))
+    assert (job.list_responses(), job.recovery.verdict) == (STAGES[:1], "Program")
+
+
+def test_earlier_training_call_does_not_end_a_fault() -> None:
+    job = LoopJob()
+    job.find(NAN)
+    job.report(99, {"restore": Restore(step=0, source="none", is_earlier_call=True)}, verified_step=99)
+    job.find(NAN)
+    assert job.list_responses() == STAGES[:2]
+
+
+@pytest.mark.parametrize("total_steps", [30, 100])
+def test_returning_pause_is_allowed(total_steps: int) -> None:
+    job = LoopJob(max_failures=0)
+    for _ in range(3):
+        job.pause(30, total_steps=total_steps)
+    assert (job.list_responses(), job.recovery.verdict, job.list_evidence()) == (STAGES[:1], "Program", [])
+
+
+def test_allowed_pause_hides_no_other_hang() -> None:
+    job = LoopJob()
+    for step in (30, 30, 60, 60):
+        job.pause(step)
+    job.seconds += 3600
+    assert job.pause(60).status.recoveries == 1
+    assert job.pause(70, "data.py:3").status.recoveries == 2
+
+
+def test_pause_that_never_ends_replaces_the_pod() -> None:
+    job = LoopJob()
+    for _ in range(3):
+        job.pause(30)
+    job.seconds += 1800
+    job.pause(30)
+    job.report(31)
+    assert (job.list_responses(), job.recovery.verdict, job.status.tolerances) == (STAGES[:2], "Pod", ())
+
+
+def test_pause_in_first_repeated_step_keeps_the_snapshot() -> None:
+    job = LoopJob()
+    job.crash(25, FailureClass.SIGNAL)
+    for _ in range(30):
+        job.pause(25)
+    assert job.status.snapshot_use is SnapshotUse.RETRIED
+
+
+@pytest.mark.parametrize(
+    ("seconds", "evidence", "is_tolerated"),
+    [((1, 1), [("b", "Confirmed")], False), ((1, 3), [], True), ((3, 1), [("b", "Confirmed"), ("a", "Left")], False)],
+)
+def test_straggler_is_moved_once(seconds: tuple[int, int], evidence: list[Any], is_tolerated: bool) -> None:
+    job = LoopJob()
+    job.report(20)
+    job.compare_times(30, 1, 3)
+    job.crash(30, FailureClass.POD)
+    job.pods[1] = replace(job.pods[1], uid="moved", node="c")
+    for step in (90, 91):
+        job.compare_times(step, *seconds)
+    assert (job.list_evidence(), bool(job.status.tolerances)) == (evidence, is_tolerated)
+
+
+def test_move_is_called_off_when_the_rank_is_fast_again() -> None:
+    job = LoopJob()
+    job.report(20)
+    assert job.compare_times(30, 1, 3).status.replacement is not None
+    job.compare_times(60, 1, 1)
+    assert (job.status.replacement, job.status.occurrences, job.list_evidence()) == (None, (), [])

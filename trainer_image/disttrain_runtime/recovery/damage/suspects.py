@@ -39,7 +39,7 @@ def find_minority(digests: Sequence[Hashable], num_shards: int, ranks_per_pod: i
 def find_nan_origin(
     is_damaged: Sequence[bool], has_finite_gradients: Sequence[bool | None], num_shards: int
 ) -> list[int]:
-    """Return the ranks on which a NaN may have begun, or nothing if that is unknown or true of most ranks.
+    """Return the ranks on which a NaN may have begun, or nothing if that is unknown or true of all ranks.
 
     Args:
         is_damaged: For each rank, whether its state was damaged after the first step for which that is known of any.
@@ -51,4 +51,4 @@ def find_nan_origin(
     # A shard that is damaged on all of its replicas may have received the NaN from any rank.
     if not suspects and not any(all(is_damaged[shard::num_shards]) for shard in range(num_shards)):
         suspects = [rank for rank in ranks if is_damaged[rank]]
-    return suspects if 2 * len(suspects) <= len(ranks) else []
+    return suspects if len(suspects) < len(ranks) else []
