@@ -120,7 +120,9 @@ def _run_own_loop(net: Net, rows: Any, device: torch.device, *, waits: bool = Tr
         scaler.step(optimizer)
         scaler.update()
         average.update(net)
-        log_metrics(loss=loss, error=loss.sqrt())
+        log_metrics(error=loss.sqrt())
+        if not waits:  # Otherwise the runtime takes the loss from the backward pass, and removes its scale.
+            log_metrics(loss=loss)
     dist.destroy_process_group()
 
 

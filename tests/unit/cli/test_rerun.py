@@ -7,7 +7,10 @@ from typing import Any
 
 import pytest
 
-from disttrain.sdk import Client
+from disttrain.sdk import Client, Job
+from disttrain.sdk.check import check
+from disttrain.sdk.run.draft import draft_job
+from disttrain.sdk.run.options import JobOptions
 from disttrain.sdk.tune.search import Search
 from support.api_objects import condition, event, job
 from support.cli import Cli
@@ -80,3 +83,18 @@ def test_trials_do_not_resume_an_earlier_search() -> None:
     assert trial["spec"]["checkpoint"] == VOLUME | {"resume": "Never"}
     with pytest.raises(ValueError, match="resume: Always"):
         Search.model_validate(search | {"job": build_task(VOLUME | {"resume": "Always"})})
+
+
+@pytest.mark.parametrize("step", [None, 7])
+def test_chosen_step_is_not_inherited(step: int | None) -> None:
+    previous = Job(build_task(VOLUME | {"resumeFromStep": 20}))
+    draft = draft_job(JobOptions(resume_job="mnist", from_step=step), "ml", previous, print)
+    assert draft.job["spec"]["checkpoint"].get("resumeFromStep") == step
+
+
+def test_chosen_step_excludes_privacy_and_fresh() -> None:
+    chosen = VOLUME | {"resumeFromStep": 20}
+    privacy = {"noiseMultiplier": 1.0, "maxGradNorm": 1.0, "delta": 1e-5}
+    assert check(build_task(chosen)) == []
+    assert "spent twice" in str(check(build_task(chosen, strategy={"privacy": privacy})))
+    assert "Remove one of them" in str(check(build_task(chosen | {"resume": "Never"})))

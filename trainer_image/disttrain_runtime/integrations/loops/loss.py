@@ -39,7 +39,7 @@ class StepLoss:
                 for name, listener in (("scale", self._note_scaler), ("update", self._drop_skipped_update)):
                     if (original := vars(kind).get(name)) is not None:
                         stack.callback(setattr, kind, name, original)
-                        setattr(kind, name, _add_listener(original, disable_dynamo(listener)))
+                        setattr(kind, name, _add_listener(original, listener))
             yield
 
     def _note_scaler(self, scaler: GradScaler) -> None:
@@ -77,9 +77,13 @@ class StepLoss:
 
 
 def _add_listener(method: Callable[..., Any], listener: Callable[[GradScaler], None]) -> Callable[..., Any]:
+    @disable_dynamo
+    def notify(scaler: GradScaler) -> None:
+        listener(scaler)
+
     @functools.wraps(method)
     def call(scaler: GradScaler, *args: Any, **kwargs: Any) -> Any:
-        listener(scaler)
+        notify(scaler)
         return method(scaler, *args, **kwargs)
 
     return call
