@@ -10,8 +10,7 @@ from __future__ import annotations
 import os
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, partial
 from itertools import pairwise
 from statistics import fmean, median_low
@@ -25,6 +24,7 @@ from disttrain_contract.step_times import MIN_STEPS, RankTimes
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.torch_compat import waits
 from disttrain_runtime.torch_compat.autograd import is_backward_running, is_capturing_graph
+from disttrain_runtime.torch_compat.compiler import disable_dynamo, skip_compilation
 
 T = TypeVar("T")
 
@@ -35,8 +35,8 @@ MAX_DELAY_SECONDS = 0.1
 """How much a step counts above the median. A CPU limit pauses for up to this long, and an evaluation takes longer."""
 MAX_MARKS = 10_000
 """A step with more changes between its parts is not measured."""
-SECONDS_PER_EVENT = 0.005
-"""Steps on a GPU are skipped so that events, which take some microseconds each, are this far apart on average."""
+MARKS_PER_SECOND = 250
+"""Limits the cost. After consecutive steps with this many changes, steps are skipped to keep this rate."""
 
 
 class Part(IntEnum):
@@ -71,8 +71,8 @@ class StepTimer:
         self.stage = 0
         self._device: torch.device | None = None
         self._stream: Any = None
-        self._thread = self._step = 0
-        self._began_at = self._skip_until = 0.0
+        self._thread = self._step = self._num_marks = 0
+        self._counted_since = 0.0
         self._marks: _Marks = []
         """Empty unless the current step is measured."""
         self._unread: deque[tuple[_Marks, int]] = deque(maxlen=MAX_STEPS)
@@ -101,7 +101,10 @@ class StepTimer:
         """Stop measuring. This releases no event, so a forked process may call it."""
         self._device = None
 
-    @guarded(FEATURE)
+    def is_measuring(self) -> bool:
+        """Return whether the current step is measured."""
+        return self._device is not None and bool(self._marks)
+
     def switch(self, part: Part) -> Part | None:
         """Begin a part and return the previous one, or return None if nothing has changed."""
         marks = self._marks
@@ -109,18 +112,18 @@ class StepTimer:
             return None
         if get_ident() != self._thread and not is_backward_running():
             return None
-        if len(marks) > MAX_MARKS or (self._stream is not None and is_capturing_graph()):
+        start = time.monotonic() if self._stream is None else _record_event(self._stream)
+        if start is None or len(marks) > MAX_MARKS:
             self._marks = []
             return None
-        marks.append((part, self._read_clock()))
+        marks.append((part, start))
         return previous
 
-    @contextmanager
-    def measure(self, part: Part) -> Iterator[None]:
-        """Count the block as this part."""
+    def run(self, part: Part, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+        """Call a function, and count its time as this part."""
         previous = self.switch(part)
         try:
-            yield
+            return function(*args, **kwargs)
         finally:
             if previous is not None:
                 self.switch(previous)
@@ -145,11 +148,13 @@ class StepTimer:
         if marks and count > 0:
             marks.append((Part.COMPUTE, self._read_clock()))
             self._unread.append((marks, count))
-            self._skip_until = self._began_at + len(marks) * SECONDS_PER_EVENT
+            self._num_marks += len(marks)
         while self._unread and (not is_gpu or self._unread[0][0][-1][1].query()):
             self._steps.append(_read_step(*self._unread.popleft(), is_gpu=is_gpu))
-        self._began_at = time.monotonic()
-        if not is_gpu or self._began_at >= self._skip_until:
+        now = time.monotonic()
+        if self._num_marks <= (now - self._counted_since) * MARKS_PER_SECOND:
+            self._num_marks, self._counted_since = 0, now
+        if self._num_marks < MARKS_PER_SECOND:
             self._thread = get_ident()
             self._stream = torch.cuda.current_stream(self._device) if is_gpu else None
             self._marks = [(Part.COMPUTE, self._read_clock())]
@@ -166,19 +171,25 @@ class StepTimer:
         return summarize_steps(recent, rank, self.stage)
 
     def _read_clock(self) -> Any:
-        if self._stream is None:
-            return time.monotonic()
-        event: Any = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
-        event.record(self._stream)
-        return event
+        return time.monotonic() if self._stream is None else _record_event(self._stream)
+
+
+@disable_dynamo
+@guarded(FEATURE)
+def _record_event(stream: Any) -> Any:
+    if is_capturing_graph():
+        return None
+    event: Any = torch.cuda.Event(enable_timing=True)  # type: ignore[no-untyped-call]
+    event.record(stream)
+    return event
 
 
 def _read_step(marks: _Marks, count: int, *, is_gpu: bool) -> MeasuredStep:
     seconds = [0.0, 0.0, 0.0]
-    loads = 0
+    loads, data = 0, Part.DATA
     for (part, start), (_, end) in pairwise(marks):
         seconds[part] += (start.elapsed_time(end) / 1000 if is_gpu else end - start) / count
-        loads += part is Part.DATA
+        loads += part is data
     return MeasuredStep(seconds[0], seconds[1], seconds[2], loads)
 
 
@@ -210,12 +221,14 @@ TIMER = StepTimer()
 def _install_wrappers() -> None:
     from disttrain_runtime.distributed.linked_group import LinkedGroup
 
-    switch = torch.compiler.disable(TIMER.switch)
+    for function in (StepTimer.switch, StepTimer.is_measuring, is_backward_running):
+        skip_compilation(function)
+    switch = TIMER.switch
     own_collectives = [(LinkedGroup, name) for name in ("all_reduce_max", "all_gather_bytes", "broadcast_bytes")]
     for place in (*waits.list_waits(), *own_collectives):
         waits.wrap_function(place, switch, Part.WAIT)
     waits.wrap_function(waits.NEXT_BATCH, switch, Part.DATA)
-    waits.wrap_backward(switch, Part.WAIT)
+    waits.wrap_backward(switch, Part.WAIT, TIMER.is_measuring)
     waits.watch_pipeline_stage(partial(setattr, TIMER, "stage"))
     os.register_at_fork(after_in_child=TIMER.stop)
 
@@ -223,4 +236,4 @@ def _install_wrappers() -> None:
 @cache
 def _install_device_wrappers() -> None:
     for place in waits.list_device_waits():
-        waits.wrap_function(place, torch.compiler.disable(TIMER.switch), Part.WAIT)
+        waits.wrap_function(place, TIMER.switch, Part.WAIT)

@@ -428,8 +428,10 @@ class TrainingSession:
             TrainingStopped: See `stop`.
             PeerStoppedError: Likewise.
         """
-        with TIMER.measure(Part.WAIT):  # The work for snapshots and checkpoints differs between the ranks.
-            self._points.run(script_saves=script_saves, is_last=is_last, needs_snapshot=needs_snapshot)
+        # The work for snapshots and checkpoints differs between the ranks, so it must not count as computing.
+        TIMER.run(
+            Part.WAIT, self._points.run, script_saves=script_saves, is_last=is_last, needs_snapshot=needs_snapshot
+        )
 
     def request_save(self, *, is_snapshot_enough: bool = False) -> None:
         """Ask for a checkpoint at one of the next sync points, after one of the script's. A single rank may do so."""

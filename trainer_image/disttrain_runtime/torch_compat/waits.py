@@ -59,7 +59,7 @@ def wrap_function(place: Place, switch: Callable[[T], T | None], state: T) -> No
     setattr(owner, name, call)
 
 
-def wrap_backward(switch: Callable[[T], T | None], state: T) -> None:
+def wrap_backward(switch: Callable[[T], T | None], state: T, is_needed: Callable[[], bool]) -> None:
     """Do as `wrap_function` for the final callbacks of each backward pass, in which DDP and FSDP wait for gradients.
 
     The callbacks run in the order in which they were queued, so one that the first node queues precedes all others.
@@ -80,7 +80,7 @@ def wrap_backward(switch: Callable[[T], T | None], state: T) -> None:
     @functools.wraps(original)
     def run_backward(outputs: Any, *args: Any, **kwargs: Any) -> Any:
         is_traced = torch.compiler.is_compiling() or compiled_autograd.compiled_autograd_enabled
-        node = getattr(outputs[0], "grad_fn", None) if not is_traced and outputs else None
+        node = getattr(outputs[0], "grad_fn", None) if not is_traced and is_needed() and outputs else None
         if node is None or not kwargs.get("accumulate_grad"):
             return original(outputs, *args, **kwargs)
         hook = node.register_prehook(begin_pass)

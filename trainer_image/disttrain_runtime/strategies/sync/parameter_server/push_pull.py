@@ -138,8 +138,8 @@ class SyncInterval:
 
     def _wait_until(self, condition: Callable[[], bool]) -> None:
         """Wait for the threads to fulfill a condition, and raise the error of any."""
-        with TIMER.measure(Part.WAIT), self._changed:
-            self._changed.wait_for(lambda: self._error or condition())
+        with self._changed:
+            TIMER.run(Part.WAIT, self._changed.wait_for, lambda: self._error or condition())
             if self._error is not None:
                 raise self._error
 
