@@ -311,7 +311,7 @@ def _print_last_failure(
     ended = f", exit code {last.exit_code}" if last.exit_code is not None else ""
     when = f", {formatting.format_age(parse_time(last.failed_at), now)} ago" if last.failed_at else ""
     console.print(
-        Text(f"{last.failure_class}: {rank}{last.pod}{node}{ended}{when}"),
+        Text(f"{last.failure_class}: {rank}{last.pod or 'origin unknown'}{node}{ended}{when}"),
         soft_wrap=True,
     )
     if last.fallback:

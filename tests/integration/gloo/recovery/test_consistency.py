@@ -46,7 +46,7 @@ def test_nan_loss_is_reported(tmp_path: Path) -> None:
     assert "the loss of rank 1 was not finite in step 35" in finding.message and saved == [10, 20, 30]
 
 
-@pytest.mark.parametrize(("is_stopped", "codes"), [(True, [1, 143]), (False, [0, 0])], ids=["stopped", "tolerated"])
+@pytest.mark.parametrize(("is_stopped", "codes"), [(True, [143, 143]), (False, [0, 0])], ids=["stopped", "tolerated"])
 def test_wait_ends_without_a_save(tmp_path: Path, is_stopped: bool, codes: list[int]) -> None:
     args = ("--fault=nan_gradient", "--trigger_step=14", "--steps=30")
     run = RunConfig(entrypoint="support.tasks.faulty:build", args=args, checkpoint=CheckpointConfig(every_steps=10))
