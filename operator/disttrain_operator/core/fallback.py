@@ -148,7 +148,8 @@ def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> s
     stall = hangs.find_stall(snapshot)
     if _precedes_second_load(snapshot, status, stall.stall.step if stall is not None else None):
         return None
-    if stall is not None and stall.is_deadlock:
+    may_be_pause = stall is not None and stall.stall.is_outside_collectives and _has_paused_before(status)
+    if stall is not None and stall.is_deadlock and not may_be_pause:
         return stall.message
     if stall is not None and _has_paused_before(status):
         return None  # The program has also paused without a recovery, so `findings` decides.

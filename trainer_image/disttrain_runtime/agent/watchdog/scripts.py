@@ -223,7 +223,8 @@ def _has_moved(before: HeartbeatRecord | None, now: HeartbeatRecord | None) -> b
 def _has_worked(timer: ScriptTimer, usage: TreeUsage | None) -> bool:
     if usage is None or (before := timer.window_usage) is None:
         return False
-    if usage.child_cpu_seconds - before.child_cpu_seconds >= CHILD_SHARE * MAX_CHUNK_SECONDS:
+    has_computed = usage.child_cpu_seconds - before.child_cpu_seconds >= CHILD_SHARE * MAX_CHUNK_SECONDS
+    if has_computed and not _is_in_collective(timer.sample):  # They may be further ranks, which poll their GPUs.
         return True
     return usage.io_bytes - before.io_bytes - (usage.output_bytes - before.output_bytes) >= MIN_PROGRESS_BYTES
 

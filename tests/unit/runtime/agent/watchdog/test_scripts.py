@@ -158,6 +158,7 @@ LIMITS = {
     "set-up of a restart": (replace(DEFAULT, is_resuming=True), None, {}, 120),
     "restored": (DEFAULT, replace(STARTING, step=20), {}, 120),
     "implicit GPU wait": (GPU, replace(STEPPED, collective="nccl:all_reduce"), {"cpu": 1.0}, 120),
+    "spawned GPU ranks": (GPU, WAITING, {"cpu": 1.0, "child_cpu": 1.0}, 120),
     "GPU computes": (GPU, replace(WAITING, collective=""), {"cpu": 1.0}, 600),
 }
 
