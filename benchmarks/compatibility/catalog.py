@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from dev.overlays import NATIVE_LIBRARIES, ensure_overlay
-from disttrain_contract.verification import PlannedFault
+from disttrain_contract.verification import DEFAULT_FAULTS, PlannedFault
 
 SCRIPTS = Path(__file__).parent / "recipes"
 RUN_SECONDS = 900
@@ -142,7 +142,9 @@ def list_cells(report: dict[str, Any]) -> list[dict[str, Any]]:
     conditions = {key: report[key] for key in ("recoveryExact", "recoveryMessage", "recoverable", "recoverableMessage")}
     rows = {row["fault"]: row for row in report["faults"]}
     missing = {"verdict": "Inconclusive", "detail": "the fault was not injected", "method": None, "lostSteps": 0}
-    cells = [rows.get(fault, {"fault": fault, **missing}) | conditions for fault in PlannedFault]
+    cells = [
+        rows.get(fault, {"fault": fault, **missing}) | conditions for fault in (*DEFAULT_FAULTS, PlannedFault.SIGTERM)
+    ]
     return json.loads(json.dumps(cells).replace(report["directory"], "."))
 
 

@@ -29,6 +29,13 @@ class PlannedFault(StrEnum):
     """In a later epoch."""
     SIGTERM = "sigterm"
     """It repeats no step, so only an undisturbed run can judge it."""
+    HANG = "hang"
+    """Rank 0 stops inside a step, and the agents use a short limit."""
+    NAN = "nan"
+    """A parameter of rank 0 becomes NaN after a step."""
+
+
+DEFAULT_FAULTS = (PlannedFault.KILL_RANK, PlannedFault.KILL_ALL, PlannedFault.KILL_RANK_ZERO)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

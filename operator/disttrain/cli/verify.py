@@ -37,6 +37,16 @@ Baseline = Annotated[
         "be deterministic.",
     ),
 ]
+Faults = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--fault",
+        metavar="NAME",
+        help="A fault to inject: kill-rank, kill-all, kill-rank-0, hang, nan, or with --baseline sigterm. Can be "
+        "repeated. Defaults to the three kills.",
+        show_default=False,
+    ),
+]
 Workers = Annotated[
     int | None,
     typer.Option(
@@ -65,6 +75,7 @@ def verify(
     local: run.Local = False,
     steps: Steps = 20,
     baseline: Baseline = False,
+    faults: Faults = None,
     workers: Workers = None,
     processes_per_worker: run.Processes = None,
     gpus: run.Gpus = None,
@@ -111,10 +122,13 @@ def verify(
     from disttrain.sdk.errors import BadInput
     from disttrain.sdk.run.options import MAX_UPLOAD_BYTES, JobOptions
     from disttrain.sdk.verify.runner import MIN_STEPS, Verdict, verify_program
-    from disttrain_contract.verification import VerificationPlan
+    from disttrain_contract.verification import PlannedFault, VerificationPlan
 
     if steps < MIN_STEPS:
         raise BadInput(f"--steps is {steps}, which leaves no room for the faults", hint=f"use at least {MIN_STEPS}")
+    known = [fault for fault in PlannedFault if baseline or fault is not PlannedFault.SIGTERM]
+    if unknown := [name for name in faults or () if name not in known]:
+        raise BadInput(f"--fault {unknown[0]} is unknown or needs --baseline", hint=f"use one of {', '.join(known)}")
     job = JobOptions(
         filename=filename,
         command=tuple(command or ()),
@@ -153,7 +167,8 @@ def verify(
         directory = create_default_directory("verify", session.now())
         show_notice(f"the logs are in {directory}")
         show_notice("the script starts several times, so switch off its uploads, such as push_to_hub")
-        plan = VerificationPlan(steps=steps, writable=tuple(writable or ()))
+        chosen = tuple(fault for fault in known if fault in (faults or ()))
+        plan = VerificationPlan(steps=steps, faults=chosen, writable=tuple(writable or ()))
         report = verify_program(make_run, plan, directory, has_baseline=baseline)
     _print_report(report, directory, output)
     if report.verdict in (Verdict.IDENTICAL, Verdict.EQUIVALENT):

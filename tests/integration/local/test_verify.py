@@ -57,6 +57,14 @@ def test_unseeded_nondeterministic_loop_passes(tmp_path: Path) -> None:
     assert {row["fault"]: row["method"] for row in report["faults"]} == METHODS
 
 
+def test_hang_and_nan_are_healed(tmp_path: Path) -> None:
+    shutil.copy(SCRIPTS / "ddp_loop.py", tmp_path / "train.py")
+    arguments = ("--fault=hang", "--fault=nan", "--resume-loops", "-o", "json", "--", "python", "train.py")
+    report = json.loads(run_verify(tmp_path, *arguments, code=0).stdout)
+    assert {row["fault"]: row["method"] for row in report["faults"]} == {"hang": "Memory", "nan": "Memory"}
+    assert report["verdict"] == "Identical"
+
+
 @pytest.mark.more
 def test_unseeded_compiled_script_with_own_resume_passes(tmp_path: Path) -> None:
     compiled = ("Parallel(model)", "Parallel(torch.compile(model, backend='eager', fullgraph=True))")

@@ -1,12 +1,12 @@
 from benchmarks.compatibility.catalog import RECIPES, SCRIPTS
 from benchmarks.compatibility.table import CellCounts, count_cells, format_page
-from disttrain_contract.verification import PlannedFault
+from disttrain_contract.verification import DEFAULT_FAULTS, PlannedFault
 
 
 def make_result(*cells):
     faults = [
         {"fault": fault, "verdict": verdict, "recoveryExact": exact, "method": "Memory", "lostSteps": 0}
-        for fault, (verdict, exact) in zip(PlannedFault, cells, strict=True)
+        for fault, (verdict, exact) in zip((*DEFAULT_FAULTS, PlannedFault.SIGTERM), cells, strict=True)
     ]
     return {"commit": "abc", "versions": {"torch": "2"}, "faults": faults}
 

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from disttrain_contract.verification import PlannedFault
+from disttrain_contract.verification import DEFAULT_FAULTS, PlannedFault
 from disttrain_runtime.verification.placement import FaultPlacement
+
+FAULTS = (*DEFAULT_FAULTS, PlannedFault.SIGTERM)
 
 
 def place_faults(limit: int, save_steps: int, epoch_steps: int, *, can_request: bool) -> list[tuple[int, int]]:
     """Return the restored and the last completed step of each fault, in the order of `PlannedFault`."""
-    placement = FaultPlacement(limit, list(PlannedFault))
+    placement = FaultPlacement(limit, list(FAULTS))
     found = {}
     step = saved = 0
     while placement.pending and step < limit:
@@ -29,7 +31,7 @@ def place_faults(limit: int, save_steps: int, epoch_steps: int, *, can_request: 
             placement.saves.add(step)
         if step in placement.saves or (can_request and saved < earliest <= step):
             saved = step
-    return [found[fault] for fault in PlannedFault]
+    return [found[fault] for fault in FAULTS]
 
 
 @pytest.mark.parametrize(

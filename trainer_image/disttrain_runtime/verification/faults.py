@@ -6,6 +6,7 @@ thread of each rank follows those records and carries the fault out.
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import threading
@@ -31,11 +32,15 @@ from disttrain_runtime.verification.files import RecordFiles, get_world_size, wa
 from disttrain_runtime.verification.placement import FaultPlacement
 
 if TYPE_CHECKING:
+    from torch import Tensor
+
     from disttrain_runtime.recovery.sync import SyncPoints
 
 _REQUEST_SECONDS = 0.1
 """The ranks agree on a request in the background, and with short steps could make several in the meantime."""
 _SIGNAL_SECONDS = 2.0
+_HANG_SECONDS = 60.0
+"""If the job has not restarted by then, it only warns of hangs, and the program continues."""
 
 
 class FaultTrigger:
@@ -89,8 +94,13 @@ class FaultTrigger:
         if saved > self._saved:
             self._saved, self._has_requested = saved, False
 
-    def advance(self, *, is_step_end: bool) -> None:
-        """Inject the next fault if it is due, or ask for the snapshot or the checkpoint that it needs."""
+    def advance(self, *, is_step_end: bool, weights: Sequence[Tensor] = ()) -> None:
+        """Inject the next fault if it is due, or ask for the snapshot or the checkpoint that it needs.
+
+        Args:
+            is_step_end: Whether a step has just ended. Otherwise its backward pass begins.
+            weights: The parameters that the ended step has updated.
+        """
         if self._plan.faults and (get_rank(), get_incarnation(), len(self._steps)) == (0, 1, 0):
             self._request_save(PlannedFault.KILL_RANK)
         if not self._placement.pending:
@@ -101,7 +111,7 @@ class FaultTrigger:
             nearest, checkpoint = self._calls[-1].find_saved_steps()
             saved = bisect_right(self._steps, checkpoint if fault is PlannedFault.KILL_ALL else nearest)
         if self._placement.is_due(len(self._steps), saved, is_step_end=is_step_end):
-            self._inject(fault)
+            self._inject(fault, weights)
         # A request at the end of a step comes too late for some ranks, so it is left to steps without `backward`.
         elif saved < earliest <= len(self._steps) + (-2 if is_step_end else 1):
             self._request_save(fault)
@@ -112,14 +122,21 @@ class FaultTrigger:
             self._calls[-1].request_save(is_snapshot_enough=fault is not PlannedFault.KILL_ALL)
             time.sleep(_REQUEST_SECONDS)
 
-    def _inject(self, fault: PlannedFault) -> None:
+    def _inject(self, fault: PlannedFault, weights: Sequence[Tensor]) -> None:
         self._placement.pending.clear()
         phase = self._heartbeat.phase
         self._heartbeat.enter(Phase.SAVING)  # In other phases, the agent would soon take the wait for a hang.
         report_step(self._steps[-1])
         self._files.append(RecordKind.FAULT, step=self._steps[-1], fault=fault)
         wait_until(lambda: self._files.has_all_markers(fault))
-        time.sleep(_SIGNAL_SECONDS)
+        if fault is PlannedFault.HANG:
+            self._heartbeat.enter(Phase.FORWARD)
+            time.sleep(_HANG_SECONDS)
+        elif fault is PlannedFault.NAN:
+            next(weight for weight in weights if weight.requires_grad and weight.numel()).detach().mul_(math.nan)
+            self._request_save(fault)  # It stands for the periodic snapshots, before which the state is checked.
+        else:
+            time.sleep(_SIGNAL_SECONDS)
         self._heartbeat.enter(phase)
 
     def _carry_out(self) -> None:
@@ -130,7 +147,11 @@ class FaultTrigger:
         if order.fault is PlannedFault.KILL_ALL and self._calls:
             self._calls[-1].discard_snapshot()  # It would outlive the ranks, and be used instead of the checkpoint.
         self._files.wait_for_ranks(order.fault)
-        if order.fault is PlannedFault.SIGTERM:
+        if order.fault is PlannedFault.NAN:
+            return
+        if order.fault is PlannedFault.HANG:
+            self._heartbeat.mark_injected_hang()
+        elif order.fault is PlannedFault.SIGTERM:
             if os.environ.get("LOCAL_RANK", "0") == "0":
                 os.kill(agent, signal.SIGTERM)  # As the kubelet does.
         elif order.fault is PlannedFault.KILL_ALL:

@@ -33,6 +33,8 @@ class FaultPlacement:
         latest = max(self.limit - 2 * REPEATED_STEPS, 1)  # A run may have neither a save nor a second epoch.
         earliest = {
             PlannedFault.KILL_RANK: 1,
+            PlannedFault.HANG: 1,
+            PlannedFault.NAN: 1,
             PlannedFault.KILL_ALL: min({latest, *self.saves}),
             PlannedFault.KILL_RANK_ZERO: min({latest, *self.epochs}),
             PlannedFault.SIGTERM: self.limit,
@@ -51,7 +53,7 @@ class FaultPlacement:
         fault, earliest = self.choose_next()
         if fault is PlannedFault.SIGTERM:
             return completed >= self.last_fault + is_step_end
-        if completed <= self.last_fault:
+        if completed <= self.last_fault or (fault is PlannedFault.NAN and not is_step_end):
             return False
         if completed >= self.limit - len(self.pending):
             return True

@@ -214,7 +214,7 @@ class StepRecorder:
         self._steps.append(step)
         if activity.begins_epoch:
             self._trigger.note_epoch()
-        self._trigger.advance(is_step_end=True)
+        self._trigger.advance(is_step_end=True, weights=weights)
 
     def _begin_process(self, step: int, before_update: str, heartbeat: Heartbeat) -> None:
         earlier = self._files.read()

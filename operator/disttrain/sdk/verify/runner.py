@@ -15,13 +15,24 @@ from disttrain.sdk.run.options import DEFAULT_VOLUME, JobOptions, Manifest, appl
 from disttrain.sdk.verify.compare import RankComparison, compare_ends, compare_repeated_steps, compare_with_baseline
 from disttrain_contract.env import InstrumentationLevel
 from disttrain_contract.losses import MIN_EQUAL_STEPS
-from disttrain_contract.verification import PLAN_VARIABLE, PlannedFault, RankRecord, RecordKind, VerificationPlan
+from disttrain_contract.verification import (
+    DEFAULT_FAULTS,
+    PLAN_VARIABLE,
+    PlannedFault,
+    RankRecord,
+    RecordKind,
+    VerificationPlan,
+)
 
 MIN_STEPS = 8
 """Leaves room for a save, the steps that are repeated, and a new step after each fault."""
 LOG_FILE = "output.log"
 _NEVER = 1_000_000
 """An interval in steps. The ranks ask for the snapshots and checkpoints that the faults need."""
+_NOT_RESTARTED = (
+    "the ranks were not restarted, because there was no snapshot or the job asks for warnings only; add "
+    "--resume-loops, or change spec.recovery"
+)
 _REMOVED_FIELDS = ("suspend", "ttlSecondsAfterFinished", "elastic")
 
 
@@ -124,7 +135,7 @@ def verify_program(
 
     Args:
         make_run: Makes one run.
-        plan: The plan, without faults.
+        plan: The plan. Without faults, it gets the kills, and SIGTERM if there is a baseline.
         directory: Receives a subdirectory for each run.
         has_baseline: Whether all steps and the final weights must also equal those of an undisturbed run.
 
@@ -133,11 +144,12 @@ def verify_program(
     """
     baseline = None
     if has_baseline:
-        baseline = make_run(plan, directory / "baseline")
+        baseline = make_run(replace(plan, faults=()), directory / "baseline")
         _check_run(baseline, directory / "baseline" / LOG_FILE)
         plan = replace(plan, steps=len(baseline.steps))
-    plan = replace(plan, faults=tuple(each for each in PlannedFault if baseline or each is not PlannedFault.SIGTERM))
-    run = make_run(plan, directory / "faults")
+    if not plan.faults:
+        plan = replace(plan, faults=(*DEFAULT_FAULTS, PlannedFault.SIGTERM) if baseline else DEFAULT_FAULTS)
+    run = _drop_damaged_steps(make_run(plan, directory / "faults"))
     _check_run(run, directory / "faults" / LOG_FILE)
     undisturbed = [record for record in run.select(RecordKind.STEP) if record.incarnation == 1]
     if baseline and (noise := next(compare_with_baseline(baseline.select(RecordKind.STEP), undisturbed), "")):
@@ -182,6 +194,13 @@ def apply_plan(job: Manifest, plan: VerificationPlan) -> Manifest:
     return apply_options(job | {"spec": spec | {"checkpoint": checkpoint, "recovery": recovery}}, options)
 
 
+def _drop_damaged_steps(run: RecordedRun) -> RecordedRun:
+    """Leave out the steps between an injected NaN and its detection, which a recovery must not reproduce."""
+    last = {record.incarnation: record.step for record in run.records if record.fault is PlannedFault.NAN}
+    kept = [r for r in run.records if r.kind is not RecordKind.STEP or r.step <= last.get(r.incarnation, r.step)]
+    return replace(run, records=kept)
+
+
 def _judge_fault(
     run: RecordedRun, fault: RankRecord, following: RankRecord | None, baseline: RecordedRun | None
 ) -> FaultResult:
@@ -199,6 +218,8 @@ def _judge_fault(
         differences += () if run.failure else compare_ends(baseline.records, run.records)  # Any fault may be the cause.
     if any(record.step == run.steps[0] for record in after):
         verdict, detail = Verdict.FAILED, _explain_new_start(run, fault)
+    elif fault.fault in (PlannedFault.HANG, PlannedFault.NAN) and not after and not run.failure:
+        verdict, detail = Verdict.FAILED, _NOT_RESTARTED
     elif differences:
         verdict, detail = Verdict.DIFFERENT, differences[0]
     elif run.failure and not following:
