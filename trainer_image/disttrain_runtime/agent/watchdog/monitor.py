@@ -172,7 +172,7 @@ class Watchdog:
 
     def _update_timers(self, ranks: Mapping[int, RankProcess], elapsed: float) -> None:
         work = {}
-        is_due = self._sampled_at - self._measured_at >= TREE_CPU_SECONDS
+        is_due = self._sampled_at - self._measured_at >= TREE_CPU_SECONDS and self._dump_task is None
         if is_due and any(self._needs_tree_cpu(timer) for timer in self._script_timers.values()):
             work = procfs.read_tree_cpu_seconds(ranks)
             self._measured_at = self._sampled_at
@@ -355,6 +355,8 @@ class Watchdog:
 
     def _on_dump_done(self, task: asyncio.Task[None]) -> None:
         self._dump_task = None
+        # A rank may read megabytes of torch's code from the disk to answer, which is no work of the script.
+        self._script_timers = {pid: replace(timer, window_usage=None) for pid, timer in self._script_timers.items()}
         task.result()  # Pass an exception on to the event loop's handler.
 
 

@@ -155,3 +155,13 @@ async def test_script_and_runtime_wait_for_each_other(
         monkeypatch.setattr(rank, "read", lambda record=record: record)
     await until(lambda: watchdog.stall)
     assert watchdog.stall is not None and watchdog.stall.observed and watchdog.stall.is_waiting
+
+
+async def test_reads_for_stack_dump_are_no_work(
+    pod: Pod, watchdog: monitor.Watchdog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(FakeRank, "read", lambda r: HeartbeatRecord(step=7, phase=r.phase, since=1.0, is_observed=True))
+    monkeypatch.setattr(monitor, "TREE_CPU_SECONDS", 0.0)
+    monkeypatch.setattr(monitor.procfs, "read_io_bytes", lambda _: pod.dump_count * 2**20)
+    await until(lambda: watchdog.stall)
+    assert pod.dump_count == 1
