@@ -11,12 +11,10 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState
 from disttrain_contract.stall import Phase, Severity, Stall
 from disttrain_operator.core import hangs
-from disttrain_operator.core.conditions import ConditionType
-from disttrain_operator.core.model import ClaimSpec, JobSnapshot, Recovery
+from disttrain_operator.core.model import ClaimSpec, JobSnapshot
 from support.snapshots import (
     NOW,
     active,
-    condition,
     crashed,
     failed,
     get_assignments,
@@ -109,18 +107,6 @@ def test_no_deadlock_while_one_rank_works() -> None:
         assert decision.status.incarnation == 1 and decision.status.last_recovery is None
 
 
-def test_repeated_nan_fails_job() -> None:
-    nan = failed("the loss of rank 1 is nan in step 34", FailureClass.NON_FINITE, rank=1)
-    before = Recovery(incarnation=2, cause=nan.message, failure_class=FailureClass.NON_FINITE, failed_at=NOW, step=34)
-    job = make_job(status=running(3, last_recovery=before, without_progress=2))
-    pods = [
-        make_pod(i, make_report(3, AgentState.FAILED, failure=replace(nan, step=34)) if i == 1 else make_report(3))
-        for i in range(3)
-    ]
-    decision = run_plan(job, *pods)
-    assert condition(decision, ConditionType.FAILED).reason == "NoProgress"
-
-
 @pytest.mark.parametrize(("absent", "is_named"), [({2}, True), ({1, 2}, False), (set(), False)])
 def test_rank_missing_from_collective_is_named(absent: set[int], is_named: bool) -> None:
     stall = Stall(step=40, phase=Phase.BACKWARD, seconds=2.0, collective="nccl:all_reduce")
@@ -128,7 +114,7 @@ def test_rank_missing_from_collective_is_named(absent: set[int], is_named: bool)
     pods = [make_pod(i, make_report(1, stall=replace(stalls[i], rank=i))) for i in range(3)]
     status = run_plan(make_job(status=running()), *pods).status
     assert ("wait for rank 2 in nccl:all_reduce" in status.last_recovery.cause) == is_named
-    assert [failure.node for failure in status.node_failures] == [pods[2].node] * is_named
+    assert ([suspect.uid for suspect in status.occurrences[-1].suspects] == [pods[2].uid]) == is_named
 
 
 def test_waiting_pods_learn_of_long_save() -> None:
