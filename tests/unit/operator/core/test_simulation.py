@@ -25,10 +25,14 @@ from disttrain_contract.messages import (
     Progress,
     Report,
     Restore,
+    TransferAction,
+    TransferResult,
+    TransferState,
 )
 from disttrain_operator.core import finish
 from disttrain_operator.core.actions import Assign, CreateClaim, CreatePod, CreateService, DeleteJob, DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType, is_true
+from disttrain_operator.core.group import is_active
 from disttrain_operator.core.model import (
     AgentView,
     ContainerExit,
@@ -47,7 +51,7 @@ from disttrain_operator.core.plan import plan
 from disttrain_operator.core.pod_problems import classify_wait
 from disttrain_operator.manifests.status import to_wire
 from support.cases import chosen
-from support.snapshots import NOW, make_job
+from support.snapshots import NOW, failed, make_job
 
 STEPS = 30
 SAVE_EVERY = 5
@@ -73,6 +77,10 @@ class SimPod:
     state: AgentState = AgentState.IDLE
     failure: Failure | None = None
     restore: Restore | None = None
+    part: int | None = None
+    """The group rank whose part of a snapshot the pod has."""
+    port: int | None = None
+    copy: TransferResult | None = None
 
     def report(self, sim: Sim) -> Report:
         is_rank_zero = self.rank == 0 and self.joined == self.accepted == sim.trained_by
@@ -86,6 +94,9 @@ class SimPod:
             checkpoint=save,
             restore=self.restore,
             finding=sim.finding if self.joined else None,
+            has_snapshot=self.part is not None,
+            snapshot_port=self.port,
+            transfer=self.copy,
         )
 
     def observe(self, sim: Sim) -> Pod:
@@ -400,6 +411,52 @@ def test_node_scores_affect_only_placement(seed: int) -> None:
     assert steered >= 4
 
 
+class DeadMountSim(Sim):
+    """After step 3, the first pods have the only snapshot and can no longer train. A port stands for a part."""
+
+    broken: frozenset[str] = frozenset()
+
+    def _assign(self, uid: str, assignment) -> None:
+        pod = next((p for p in self.pods.values() if p.uid == uid), None)
+        if pod is not None and pod.connected:
+            transfer = assignment.transfer
+            if transfer is not None and transfer.action is TransferAction.COPY:
+                pod.part, pod.copy = transfer.port, TransferResult(key=transfer.key, state=TransferState.COMPLETE)
+            else:
+                pod.part = pod.part if assignment.group_rank is not None else None
+                pod.port, pod.copy = pod.part if transfer else None, None
+        super()._assign(uid, assignment)
+
+    def _pod(self, pod: SimPod, passed: float) -> None:
+        super()._pod(pod, 0.0)  # No pod is silent for long enough to be lost with its part.
+
+    def _step(self, n: int, ranks: list[SimPod]) -> None:
+        if self.step >= 3 and len(ranks) == 3 and not self.broken:
+            self.broken = frozenset(pod.uid for pod in ranks)
+            for pod in ranks:
+                pod.part = pod.rank
+        assert not self.broken or {pod.part for pod in ranks} == {0, 1, 2}
+        if self.broken.isdisjoint(pod.uid for pod in ranks):
+            super()._step(n, ranks)
+            return
+        for pod in ranks:
+            kind = FailureClass.STORAGE if pod.uid in self.broken else FailureClass.NETWORK
+            pod.state, pod.failure = AgentState.FAILED, failed("OSError", kind, rank=pod.rank, ago=5.0)
+
+
+@pytest.mark.parametrize("seed", chosen(range(10), 0, 1))
+@pytest.mark.parametrize("spec", SPECS.values(), ids=SPECS.keys())
+def test_snapshot_survives_replacement_of_all_pods(seed: int, spec: dict[str, object]) -> None:
+    sim, lag, job = DeadMountSim(seed, 0.1, steps=10**9, max_faults=0), {}, make_job(**spec)
+    for _ in range(400):
+        job = run_round(sim, job, lag)
+        if sim.broken and not any(pod.uid in sim.broken for pod in sim.pods.values()):
+            sim.steps = sim.step
+        if finish.is_finished(job.status):
+            break
+    assert job.status.state == "Succeeded"
+
+
 def maybe_rescale(sim: Sim, job: Job) -> Job:
     """Occasionally change spec.workers of an elastic job."""
     if job.spec.min_workers is None or sim.random.random() > 0.03:
@@ -413,8 +470,9 @@ def check(snapshot: JobSnapshot, decision: Plan) -> None:
     assert new.attempts in (old.attempts, old.attempts + 1)
     if new.incarnation != old.incarnation:
         assert decision.actions == (), "a plan that changes the incarnation has no actions"
-    else:
-        assert new.members == old.members, "members change only with the incarnation"
+    elif new.members != old.members:
+        assert old.replacement and not decision.actions, "members change only with the incarnation or a replacement"
+        assert not any(is_active(pod, old.incarnation) for pod in snapshot.pods), "the group has already formed"
     if finish.is_finished(new):
         return  # The failure that ends a job is recorded without a recovery.
     if new.attempts != old.attempts:
