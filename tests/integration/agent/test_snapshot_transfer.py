@@ -11,21 +11,27 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Assignment, SnapshotTransfer, TransferAction, TransferState
 from disttrain_runtime.agent import snapshot_transfer
 from disttrain_runtime.agent.snapshot_memory import SnapshotMemory
 from tests.support.harness.agent_process import AgentProcess, make_assignment, members, python, until
 from tests.support.harness.agent_server import Rig
-from tests.support.harness.hanging_disk import HangingDisk
+from tests.support.harness.hanging_disk import HangingDisk, dead_mount
 
 UID = "uid-of-a"
-OFFER = SnapshotTransfer(action=TransferAction.OFFER, key="2/old", host="127.0.0.1", secret="secret")
-WAITING = replace(make_assignment(2), membership=None, group_rank=0)
+OFFER = SnapshotTransfer(action=TransferAction.OFFER, key="3/old", host="127.0.0.1", secret="secret")
+WAITING = replace(make_assignment(3), membership=None, group_rank=0)
 RANK = """
 import mmap, os, pathlib, time
 from disttrain_contract import env
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.memory_file import TASK_CALL, Label
+if os.environ["TORCHELASTIC_RESTART_COUNT"] != "0":
+    time.sleep(1)
+    import package_on_the_volume
+if os.environ["LOCAL_RANK"] != "0":
+    time.sleep(3600)
 part, unfinished, *_, history = map(pathlib.Path, os.environ[env.SHARD_FILES].split(os.pathsep))
 label = Label(incarnation=1, step=7, call=TASK_CALL, total_bytes=3_000_000)
 part.write_bytes(label.encode().ljust(mmap.PAGESIZE, bytes(1)) + b"abc" * 1_000_000)
@@ -85,6 +91,19 @@ async def test_snapshot_is_copied_and_stored(
     assert list(tmp_path.glob("**/snapshot-00000007-*/part+0/state"))
     rig.hub.assign(UID, WAITING)
     await until(lambda: rig.hub.report_of(UID).report.snapshot_port is None)
+
+
+@pytest.mark.timeout(180)
+async def test_restart_on_dead_mount_keeps_snapshot(
+    tmp_path: Path, connected_agent: Callable[..., AgentProcess], rig: Rig
+) -> None:
+    await start_old_pod(connected_agent, rig)
+    with dead_mount(tmp_path / "volume"):
+        await until(lambda: rig.hub.report_of(UID).report.failure, seconds=60)
+        rig.hub.assign(UID, replace(make_assignment(2), membership=members(2)))
+        await until(lambda: (r := rig.hub.report_of(UID).report).incarnation == 2 and r.failure, seconds=60)
+        assert rig.hub.report_of(UID).report.failure.failure_class is FailureClass.STORAGE
+        assert_complete(await copy_snapshot(rig))
 
 
 @pytest.mark.more

@@ -1,7 +1,8 @@
-"""A file system that a test can freeze."""
+"""A file system that a test can freeze, and a mount that has died."""
 
 from __future__ import annotations
 
+import ctypes
 import os
 import subprocess
 from collections.abc import Iterator
@@ -9,6 +10,21 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+
+
+@contextmanager
+def dead_mount(path: Path) -> Iterator[None]:
+    """Cover a directory with a FUSE mount whose daemon has ended."""
+    if not os.access("/dev/fuse", os.W_OK):
+        pytest.skip("/dev/fuse is not available")
+    with Path("/dev/fuse").open("r+b", buffering=0) as device:
+        options = f"fd={device.fileno()},rootmode=40000,user_id=0,group_id=0,allow_other"
+        if ctypes.CDLL(None).mount(b"dead", bytes(path), b"fuse", 0, options.encode()):
+            pytest.skip("a mount needs more rights")
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", str(path)], check=True)
 
 
 class HangingDisk:

@@ -413,7 +413,7 @@ class App:
     def _handle(self, event: sm.AgentEvent) -> None:
         """Apply one event to the state machine and perform the resulting actions."""
         before = self._agent
-        self._agent, actions = sm.transition(self._config, before, event, self._loop.time())
+        self._agent, actions = sm.transition(self._config, before, self._explain_event(event), self._loop.time())
         if self._agent.incarnation != before.incarnation:
             self._begin_incarnation()
         failure = self._agent.failure
@@ -448,6 +448,11 @@ class App:
             self._schedule_tick()
             self._notify_operator()
         self._update_file_sync()
+
+    def _explain_event(self, event: sm.AgentEvent) -> sm.AgentEvent:
+        if isinstance(event, sm.RankFailed | sm.RankExited) and event.failure is not None:
+            return replace(event, failure=self._volume.explain_failure(event.failure))
+        return event
 
     def _begin_incarnation(self) -> None:
         self._previous_step = self._exited_step

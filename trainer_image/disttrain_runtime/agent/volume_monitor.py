@@ -7,16 +7,19 @@ loses the snapshot. So the agent and the operator suspend their time limits whil
 from __future__ import annotations
 
 import asyncio
+import errno
 import logging
 import math
 import os
 import threading
 import time
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from disttrain_contract import env, paths
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import Failure
 from disttrain_contract.stall import VOLUME_HANG_SECONDS
 from disttrain_runtime.system import procfs, syscalls
 from disttrain_runtime.system.durable import create_parents
@@ -31,6 +34,17 @@ SLOW_SECONDS = 0.2
 """A probe that has waited this long may be the beginning of a hang."""
 SETTLE_SECONDS = 30.0
 """How long other requests may stay blocked after a hang, because each one is retried on its own schedule."""
+_DEAD_MOUNT_ERRNOS = frozenset({errno.ENOTCONN, errno.ECONNABORTED, errno.ESTALE})
+_DEAD_MOUNT_CLASSES = frozenset(
+    {
+        FailureClass.CODE,
+        FailureClass.ENTRYPOINT,
+        FailureClass.UNUSABLE_IMAGE,
+        FailureClass.RECOVERY,
+        FailureClass.SIGNAL,
+    }
+)
+"""How a rank fails whose script, packages or mapped files are on a dead mount."""
 
 
 class VolumeMonitor:
@@ -63,6 +77,7 @@ class VolumeMonitor:
         self._probed_at = 0.0
         self._polled_at = self._unblocked_at = time.monotonic()
         self._hung_at = -math.inf
+        self._mount_error: str | None = None
         self.environment: dict[str, str] = {}
         self.is_hanging = False
         self.hung_seconds = 0.0
@@ -80,6 +95,13 @@ class VolumeMonitor:
     def may_be_blocking(self) -> bool:
         """Return whether the volume could be the reason why a process makes no progress."""
         return self._measure_probe() >= SLOW_SECONDS or time.monotonic() - self._hung_at < SETTLE_SECONDS
+
+    def explain_failure(self, failure: Failure) -> Failure:
+        """Attribute a failure to the mount if that is dead, so that neither the program nor its snapshot is blamed."""
+        if (error := self._mount_error) is None or failure.failure_class not in _DEAD_MOUNT_CLASSES:
+            return failure
+        message = f"the mount of the job's volume has failed in this pod ({error}): {failure.message}"
+        return replace(failure, failure_class=FailureClass.STORAGE, message=message, has_lost_position=False)
 
     def _measure_probe(self) -> float:
         return time.monotonic() - began if (began := self._probed_at) else 0.0
@@ -108,9 +130,12 @@ class VolumeMonitor:
             self._requested.wait(PROBE_SECONDS)
             self._requested.clear()
             self._publish_start(time.monotonic())
-            with suppress(OSError):  # An error is an answer, and the next save reports it.
+            try:
                 self._job_dir = self._job_dir.resolve()  # /proc shows real paths.
                 self._write_byte(self._job_dir / paths.LOGS / paths.AGENT_LOGS / f".disttrain-probe-{worker}")
+                self._mount_error = None
+            except OSError as error:  # An error is an answer, and the next save reports it.
+                self._mount_error = error.strerror if error.errno in _DEAD_MOUNT_ERRNOS else None
             self._publish_start(0.0)
 
     def _publish_start(self, at: float) -> None:
