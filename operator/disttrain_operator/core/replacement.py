@@ -153,7 +153,7 @@ def _describe_lack_of_room(snapshot: JobSnapshot) -> str:
         return f"a new pod cannot start ({pod.waiting.message.rstrip('. ') or pod.waiting.reason})"
     if snapshot.pod_create_error is not None:
         return f"a new pod was refused ({snapshot.pod_create_error})"
-    return "no new pod has become ready"
+    return "no suitable pod has become ready"
 
 
 # The snapshot
@@ -170,6 +170,9 @@ def _build_transfer(status: Status, old: Pod, action: TransferAction) -> Snapsho
 def _have_buddies(snapshot: JobSnapshot, lost: Collection[str]) -> bool:
     """Return whether the snapshot stays as complete as it is without the memory of the pods with these UIDs."""
     members = group.member_pods(snapshot)
+    builds = versions.index_by_build(members.values())
+    if lost and any(versions.get_build(pod) not in builds for pod in group.ready_standbys(snapshot)):
+        return False  # A new pod would have another version, so `upgrade` would replace the buddies too.
     size = len(member_indices(snapshot.job))
     holders = {rank for rank, pod in members.items() if memory.has_snapshot(pod) and pod.uid not in lost}
     # The next pod holds the copy of a pod's own parts, and the previous pod may depend on this one.

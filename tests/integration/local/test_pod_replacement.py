@@ -13,14 +13,14 @@ SCRIPT = "loop_with_dead_mount.py"
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize(("workers", "processes"), [(2, 1), (1, 2)])
+@pytest.mark.parametrize(("workers", "processes"), [(1, 2), (2, 1)])
 def test_snapshot_survives_replacement_of_all_pods_without_volume(tmp_path: Path, workers: int, processes: int) -> None:
-    pod = {"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}
+    pod = {"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.uid"}}}
     with LocalRun(
         tmp_path,
         ["python", str(SCRIPTS / SCRIPT)],
         snapshot_steps=7,
-        env={"BROKEN_PODS": " ".join(f"job-{index}" for index in range(workers)), "MARKERS": str(tmp_path)},
+        env={"MARKERS": str(tmp_path)},
         workers=workers,
         processesPerWorker=processes,
         checkpoint=None,

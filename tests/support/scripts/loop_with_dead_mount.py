@@ -1,4 +1,4 @@
-"""A plain loop whose data cannot be read after step 10, for as long as one of the pods in BROKEN_PODS exists."""
+"""A plain loop whose data cannot be read after step 10, in the pods that have made step 1."""
 
 import hashlib
 import os
@@ -10,12 +10,14 @@ import torch.distributed as dist
 
 
 def read_batch(step):
-    if os.environ.get("POD") in os.environ.get("BROKEN_PODS", "").split():
-        marker = pathlib.Path(os.environ["MARKERS"], os.environ["POD"])
-        if step > 10 or marker.exists():
-            marker.touch()
-            raise OSError(107, "Transport endpoint is not connected", "/data/shard.tar")
     time.sleep(0.1)
+    if "POD" in os.environ:
+        old, dead = (pathlib.Path(os.environ["MARKERS"], name) for name in (os.environ["POD"], "dead"))
+        if step == 1:
+            old.touch()
+        if old.exists() and (step > 10 or dead.exists()):
+            dead.touch()
+            raise OSError(107, "Transport endpoint is not connected", "/data/shard.tar")
     return torch.randn(32, 16)
 
 

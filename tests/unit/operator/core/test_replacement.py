@@ -173,6 +173,12 @@ def test_pod_that_has_the_copy_of_a_lost_pod_is_kept() -> None:
     assert job.status.last_recovery.obstacle
 
 
+def test_only_copy_is_kept_if_new_pods_have_another_version() -> None:
+    job = ReplacingJob()
+    job.plan(5, old(0), old(1), new(2, runtime_digest="newer"))
+    assert job.status.last_recovery.obstacle and not job.status.replacing
+
+
 def test_failed_copy_falls_back_on_volume() -> None:
     job = ReplacingJob(BOTH, workers=1, claim=VOLUME)
     successor = new(1, transfer=result(0, TransferState.FAILED))
