@@ -49,6 +49,7 @@ class CaseRunner:
         self._stagger_seconds = stagger_seconds
         self._start_lock = threading.Lock()
         self._controls: dict[tuple[object, ...], str] = {}
+        self._control_locks: dict[tuple[object, ...], threading.Lock] = {}
         self._free_nodes: SimpleQueue[str] = SimpleQueue()
         for node in NODES:
             self._free_nodes.put(node)
@@ -85,8 +86,9 @@ class CaseRunner:
                 return Outcome(state="Cancelled")
         with create_namespace(f"faults-{name.replace('/', '-')}") as cluster:
             jobs.upload_scripts(cluster)
-            if key not in self._controls:
-                self._controls[key] = jobs.run_control(cluster, case)
+            with self._control_locks.setdefault(key, threading.Lock()):
+                if key not in self._controls:
+                    self._controls[key] = jobs.run_control(cluster, case)
             return jobs.run_case(cluster, case, self._controls[key], output, nodes, self.cancelled)
 
 
