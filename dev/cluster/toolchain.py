@@ -169,7 +169,7 @@ def _build_tool(paths: Paths, tool: Tool, target: Path) -> None:
 
 def _locate_module(tool: Tool, cache_dir: Path) -> Path:
     """Return the folder of the tool's module in Go's cache, where a capital letter such as K is written as !k."""
-    escaped = "".join(f"!{letter.lower()}" if letter.isupper() else letter for letter in tool.module)
+    escaped = "".join(f"!{char.lower()}" if char.isupper() else char for char in tool.module)
     return cache_dir / "pkg" / "mod" / f"{escaped}@v{tool.version}"
 
 
