@@ -233,7 +233,8 @@ def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[
         message = f"{_describe_repetition(status, cause)}; last: {message}"
         return finish.fail(snapshot, faults.blame_program(status, cause.failure_class), now, "NoProgress", message)
 
-    delay = timing.restart_delay(status.without_progress, charged=charged, progressed=progressed)
+    was_training = progressed or cause.failure_class is FailureClass.STRAGGLER
+    delay = timing.restart_delay(status.without_progress, charged=charged, progressed=was_training)
     if choice is not None:
         experiment = choice if isinstance(choice, Experiment) else escalation.RESTART
         status = faults.start_experiment(snapshot, status, cause, current, experiment, now)
