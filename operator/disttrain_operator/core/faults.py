@@ -15,7 +15,7 @@ from datetime import datetime
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import MAX_SUSPECTS, Progress
 from disttrain_contract.step_times import LENIENT, MIN_EXCESS
-from disttrain_operator.core import budget, escalation, failure, group, node_health, program, progress
+from disttrain_operator.core import admission, budget, escalation, failure, group, node_health, program, progress
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.escalation import Conclusion, Experiment
 from disttrain_operator.core.failure import MemberFailure
@@ -186,19 +186,38 @@ def start_experiment(
     pods = [pod for pod in list_target_pods(snapshot, experiment) if not (pod.exit or pod.lost or pod.deleting)]
     if not pods:
         return status
-    is_precaution = (
-        current.symptom in (Symptom.ERROR, Symptom.PAUSE) and len(list_history(status, cause.failure_class)) == 1
-    )
     request = Replacement(
         pods=tuple(pod.uid for pod in pods),
         failure_class=cause.failure_class,
         reason=cause.message[:MAX_CAUSE_LENGTH],
         requested_at=now,
         excluded_nodes=nodes,
-        is_working=cause.failure_class in (*_SEPARATE_CLASSES, FailureClass.OUTAGE) or is_precaution,
+        is_working=_are_pods_working(snapshot, status, current, experiment),
         rank=cause.rank if current.symptom is Symptom.SLOWNESS else None,
     )
     return replace(status, replacement=request)
+
+
+def _are_pods_working(snapshot: JobSnapshot, status: Status, current: Occurrence, experiment: Experiment) -> bool:
+    """Return the value of `Replacement.is_working`. `status` already has the occurrence."""
+    kind = current.failure_class
+    is_first = len(list_history(status, kind)) == 1
+    if kind is FailureClass.NON_FINITE and experiment.response is Response.LEAVE_NODE and not is_first:
+        # These jobs can never start a pod beside the old one, and staying would give a useless model.
+        spec = admission.apply_claim_access_modes(snapshot.job, snapshot.claim).spec
+        return spec.claim is None or (spec.queue is None and "ReadWriteMany" in spec.claim.access_modes)
+    is_precaution = is_first and current.symptom in (Symptom.ERROR, Symptom.PAUSE)
+    return is_precaution or kind in (*_SEPARATE_CLASSES, FailureClass.OUTAGE)
+
+
+def record_failed_move(status: Status, current: Occurrence) -> Status:
+    """Set the obstacle of the last recovery if its new pods have come back to the node that they were to leave."""
+    history, last = list_history(status, current.failure_class), status.last_recovery
+    if not history or last is None or last.obstacle or last.incarnation != history[-1].incarnation:
+        return status
+    left = _list_nodes_to_leave(history[-1].response, history[-1].targets)
+    has_returned = any(suspect.node in left for suspect in current.suspects)
+    return replace(status, last_recovery=replace(last, obstacle="no other node had room")) if has_returned else status
 
 
 def list_target_pods(snapshot: JobSnapshot, experiment: Experiment) -> list[Pod]:

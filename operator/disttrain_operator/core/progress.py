@@ -236,6 +236,8 @@ def _track_recovery(
     if program.is_managed(spec, status):
         is_in_next_call = reported is not None and reported.step < (last.restored_step or 0)
         has_resumed = _has_passed(reported, last.step or 0) or is_in_next_call
+        # A loop reports no total, and may have failed in its last step.
+        has_resumed |= reported is not None and len(status.finished) == len(member_indices(snapshot.job))
     else:
         has_resumed = reported is not None
     if has_resumed:

@@ -214,6 +214,7 @@ def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[
     progressed = faults.has_progressed(snapshot, status, cause, now)
     choice: Experiment | Conclusion | None
     current, choice = faults.choose_response(snapshot, status, cause, now)
+    status = faults.record_failed_move(status, current)
     is_hardware = current.symptom is Symptom.HARDWARE
     if (action is not RuleAction.RESTART_GROUP and not is_hardware) or cause.failure_class in NEVER_CHARGED:
         choice = None

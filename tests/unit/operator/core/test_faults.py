@@ -13,7 +13,7 @@ from disttrain_contract.stall import Phase, Stall
 from disttrain_contract.step_times import StepTimes, Straggler
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
-from disttrain_operator.core.model import Rule, RuleAction, SnapshotUse
+from disttrain_operator.core.model import ClaimSpec, Rule, RuleAction, SnapshotUse
 from support.snapshots import CommandJob, condition, failed, get_assignments, make_pod, warning
 
 LOOP = Instrumentation(integration="Loop", recovery=RecoveryMode.MEMORY)
@@ -276,3 +276,25 @@ def test_move_is_called_off_when_the_rank_is_fast_again() -> None:
     assert job.compare_times(30, 1, 3).status.replacement is not None
     job.compare_times(60, 1, 1)
     assert (job.status.replacement, job.status.occurrences, job.list_evidence()) == (None, (), [])
+
+
+@pytest.mark.parametrize(("mode", "is_kept"), [("ReadWriteMany", True), ("ReadWriteOnce", False)])
+def test_nan_pod_is_given_up_only_if_no_pod_can_be_added(mode: str, is_kept: bool) -> None:
+    job = LoopJob(claim=ClaimSpec(name="claim", access_modes=(mode,)))
+    request = [job.find(NAN) for _ in range(3)][-1].status.replacement
+    assert request is not None and request.is_working == is_kept
+
+
+def test_return_to_the_same_node_gives_no_verdict() -> None:
+    job = LoopJob()
+    for _ in range(4):
+        job.find(NAN)
+        job.pods[1] = replace(job.pods[1], node="b")
+    assert (job.recovery.verdict, job.recovery.obstacle) == (None, "no other node had room")
+
+
+def test_recovery_in_the_last_step_has_a_duration() -> None:
+    job, done = LoopJob(), {"state": AgentState.FINISHED}
+    job.find(NAN)
+    job.report(30, done, done)
+    assert (job.status.state, job.recovery.recover_seconds, job.recovery.verdict) == ("Succeeded", 20, "Transient")
