@@ -170,7 +170,8 @@ def _is_timeout_enforced(snapshot: JobSnapshot) -> bool:
 def _can_restart(snapshot: JobSnapshot, hang: MemberFailure) -> bool:
     """Return whether the user has asked for a restart, or it would lose only the steps since a snapshot."""
     job = snapshot.job
-    if job.spec.runs_task or _is_timeout_enforced(snapshot):
+    is_stopped = hang.stall is not None and hang.stall.stopped  # Like a killed rank, it will not continue by itself.
+    if job.spec.runs_task or is_stopped or _is_timeout_enforced(snapshot):
         return True
     if not job.status.finished and any(map(memory.has_snapshot, group.member_pods(snapshot).values())):
         return True

@@ -91,9 +91,9 @@ def _script_advice(job: Job) -> Iterator[str]:
             "the script has lost steps; to continue its loops where they stopped, without changing it, use "
             "--resume-loops or spec.recovery.resumeLoops"
         )
-    if (stuck := job.warning("Stuck")) is not None and stuck.reason != "NoFirstStep":
+    if (stuck := job.warning("Stuck")) is not None and stuck.reason == FailureClass.HANG:
         yield (
-            "the Stuck warning shows the stack of the stuck rank; to restart a job that hangs, add "
+            "the Stuck warning shows the stack of the stuck rank; to restart it anyway, add "
             "{onReason: Hang, action: RestartGroup} to spec.recovery.rules"
         )
     has_no_save = job.status.progress is not None and job.status.progress.saved_step == 0
