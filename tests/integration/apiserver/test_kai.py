@@ -52,8 +52,19 @@ def operator(harness: OperatorHarness, topology: str, monkeypatch: pytest.Monkey
     for name, value in settings.items():
         monkeypatch.setenv(f"DISTTRAIN_GANG_{name}", value)
     harness.start_operator()
-    container = {"name": "idle", "image": "idle", "resources": {"requests": {"cpu": "1"}}}
-    harness.server.apply(make("v1", "Pod", "neighbor", spec={"nodeName": "node-3", "containers": [container]}))
+    occupy_node(harness.server, "node-3")
+
+
+def occupy_node(server: ApiServer, node: str) -> None:
+    """Create a pod that takes one of the node's cores."""
+    context = {
+        "allowPrivilegeEscalation": False,
+        "capabilities": {"drop": ["ALL"]},
+        "runAsNonRoot": True,
+        "seccompProfile": {"type": "RuntimeDefault"},
+    }
+    container = {"name": "idle", "image": "idle", "resources": {"requests": {"cpu": "1"}}, "securityContext": context}
+    server.apply(make("v1", "Pod", f"neighbor-{node}", spec={"nodeName": node, "containers": [container]}))
 
 
 def create_claim(server: ApiServer, name: str, mode: str) -> Raw:
@@ -119,9 +130,7 @@ async def test_saved_job_that_loses_its_room_frees_the_rest(harness: OperatorHar
     saved = Checkpoint(step=9, digest="d", path="p", incarnation=1, time="2030-01-01T00:00:00Z")
     for agent in await run_job(harness, "full", 2, resources=WHOLE_NODE, checkpoint=volume):
         agent.send_report(Report(incarnation=1, state=AgentState.RUNNING, progress=Progress(step=9), checkpoint=saved))
-    container = {"name": "idle", "image": "idle", "resources": WHOLE_NODE}
-    spec = {"nodeName": await wait_for_node(harness, "full-1"), "containers": [container]}
-    harness.server.apply(make("v1", "Pod", "next", spec=spec))
+    occupy_node(harness.server, await wait_for_node(harness, "full-1"))
     harness.server.kubectl("delete", "pod/full-1", "-n=team", "--wait=false")
     await harness.driver.terminate_pod("full-1", 143)
     assert (await harness.condition("full", "Admitted", "False"))["reason"] == "PodsReleased"
