@@ -80,9 +80,10 @@ def wrap_backward(switch: Callable[[T], T | None], state: T, is_needed: Callable
     @functools.wraps(original)
     def run_backward(outputs: Any, *args: Any, **kwargs: Any) -> Any:
         is_traced = torch.compiler.is_compiling() or compiled_autograd.compiled_autograd_enabled
-        node = getattr(outputs[0], "grad_fn", None) if not is_traced and is_needed() and outputs else None
-        if node is None or not kwargs.get("accumulate_grad"):
+        root = outputs[0] if not is_traced and is_needed() and outputs else None
+        if not isinstance(root, torch.Tensor) or not root.requires_grad or not kwargs.get("accumulate_grad"):
             return original(outputs, *args, **kwargs)
+        node = root.grad_fn or autograd.graph.get_gradient_edge(root).node  # The last pass of a task starts at a leaf.
         hook = node.register_prehook(begin_pass)
         try:
             return original(outputs, *args, **kwargs)

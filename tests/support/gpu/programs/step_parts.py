@@ -43,10 +43,11 @@ def train(method, slow_part, device):
         delay("forward")
         outputs.register_hook(lambda _: delay("backward"))
         if method == "callback" and dist.get_rank() == 0:  # On a GPU, it runs in another thread.
+            outputs = torch.ones((), device=device, requires_grad=True)  # A task ends its step with such a leaf.
             outputs.register_hook(
                 lambda _: torch.autograd.Variable._execution_engine.queue_callback(lambda: time.sleep(0.4))
             )
-        outputs.sum().backward()
+        outputs.backward(torch.ones_like(outputs))
         if method == "all_reduce":
             dist.all_reduce(model[0].weight.grad)
         elif method == "functional":
