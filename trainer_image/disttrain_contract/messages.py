@@ -378,6 +378,8 @@ class Finding:
     message: str
     is_waiting: bool = False
     """Whether the ranks have an intact state to return to, and wait for a restart or for `Assignment.tolerated`."""
+    may_be_harmless: bool = False
+    """Whether a NON_FINITE finding is only about infinite weights or the optimizer state."""
     is_resolved: bool = False
     """Set by a rank whose state is finite again. The agent then drops the finding, so no report has this set."""
 
@@ -631,6 +633,8 @@ class Assignment:
     """The sum of the pods' `Report.transfer_seconds`. While it changes, a rank may wait for others without limit."""
     tolerated: tuple[FailureClass, ...] = ()
     """The classes of `Finding` with which the ranks continue. They add up within an incarnation."""
+    tolerates_harmless: bool = False
+    """Whether they also continue with a finding that `may_be_harmless`, for the rest of the incarnation."""
     preflight: PreflightRequest | None = None
     """A round of `spec.preflight` to run while the pod waits for its group."""
     transfer: SnapshotTransfer | None = None

@@ -326,7 +326,9 @@ class Tolerance(ApiModel):
         alias="class", description="Hang, NonFinite, Divergence or Straggler."
     )
     message: Annotated[str, Field(max_length=1024)] = Field(description="What was tried, and what follows from it.")
-    location: Annotated[str, Field(max_length=1024)] | None = Field(None, description="The code that pauses.")
+    location: Annotated[str, Field(max_length=1024)] | None = Field(
+        None, description="The code that pauses, or the values."
+    )
     factor: float | None = Field(None, description="How many times slower the rank was than the others.")
 
 

@@ -90,6 +90,8 @@ class MemberFailure:
     """The UIDs of the pods in which it may have begun, from the detector. `pod` is empty if none is certain."""
     is_ambiguous: bool = False
     """Whether only one of `suspects` is the cause."""
+    may_be_harmless: bool = False
+    """See `Finding.may_be_harmless`."""
 
     @classmethod
     def from_pod(cls, pod: Pod, failure_class: FailureClass, message: str) -> MemberFailure:

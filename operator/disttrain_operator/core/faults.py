@@ -87,7 +87,7 @@ def build_occurrence(snapshot: JobSnapshot, status: Status, cause: MemberFailure
 
 def compute_signature(cause: MemberFailure) -> str:
     """Return a text that is equal for the same fault on any rank and at any step."""
-    detail = cause.pause_location or ""
+    detail = "harmless" if cause.may_be_harmless else cause.pause_location or ""
     if cause.failure_class is FailureClass.SIGNAL:
         detail = str(cause.exit_code)
     elif cause.failure_class in (FailureClass.CODE, FailureClass.RECOVERY):

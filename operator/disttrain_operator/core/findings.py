@@ -17,7 +17,15 @@ from disttrain_operator.core.actions import Assign, Event, Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType, find
 from disttrain_operator.core.escalation import Conclusion, Experiment
 from disttrain_operator.core.failure import MemberFailure
-from disttrain_operator.core.model import MAX_CAUSE_LENGTH, JobSnapshot, Pod, Status, Symptom, Tolerance
+from disttrain_operator.core.model import (
+    HARMLESS_LOCATION,
+    MAX_CAUSE_LENGTH,
+    JobSnapshot,
+    Pod,
+    Status,
+    Symptom,
+    Tolerance,
+)
 from disttrain_operator.core.warnings import find_warning
 
 LONG_PAUSE = timedelta(minutes=30)
@@ -40,7 +48,8 @@ def tolerate(status: Status, cause: MemberFailure, now: datetime, factor: float 
     why = faults.describe_attempts(status, kind)
     if kind is FailureClass.STRAGGLER:
         why = "a move has not helped, so the slowness follows the rank's work or data, and no node is blamed"
-    new = Tolerance(failure_class=kind, message=why[:MAX_CAUSE_LENGTH], location=cause.pause_location, factor=factor)
+    location = HARMLESS_LOCATION if cause.may_be_harmless else cause.pause_location
+    new = Tolerance(failure_class=kind, message=why[:MAX_CAUSE_LENGTH], location=location, factor=factor)
     kept = (each for each in status.tolerances if (each.failure_class, each.location) != (kind, new.location))
     status = replace(faults.blame_program(status, kind), tolerances=(*kept, new)[-MAX_TOLERANCES:])
     if cause.symptom is not Symptom.PAUSE:  # The escalation continues if the pause does not end.
@@ -56,6 +65,8 @@ def explain_inaction(snapshot: JobSnapshot, status: Status, failure_class: Failu
         location = hang.pause_location if (hang := hangs.find_hang(snapshot)) is not None else None
         if hang is not None and not _can_restart(snapshot, hang):
             why = "there is no snapshot to return to, so the ranks are not restarted unless spec.recovery.rules says so"
+    elif status.find_tolerance(failure_class, HARMLESS_LOCATION) and (finding := find_damage(snapshot)) is not None:
+        location = HARMLESS_LOCATION if finding.may_be_harmless else None
     elif failure_class is FailureClass.STRAGGLER and (obstacle := _describe_move_obstacle(snapshot)):
         why = f"the worker is not moved, because {obstacle}"
     if (tolerance := status.find_tolerance(failure_class, location)) is not None:
@@ -89,8 +100,14 @@ def release_ranks(snapshot: JobSnapshot) -> Iterator[Assign]:
     if (finding := find_damage(snapshot)) is None or not finding.is_waiting or _find_damage(snapshot) is not None:
         return
     job = snapshot.job
-    tolerated = tuple(dict.fromkeys((*group.list_tolerated(job), finding.failure_class)))
-    notice = Assignment(job_uid=job.uid, incarnation=job.status.incarnation, tolerated=tolerated)
+    own = () if finding.may_be_harmless else (finding.failure_class,)
+    tolerated = tuple(dict.fromkeys((*group.list_tolerated(job), *own)))
+    notice = Assignment(
+        job_uid=job.uid,
+        incarnation=job.status.incarnation,
+        tolerated=tolerated,
+        tolerates_harmless=finding.may_be_harmless,
+    )
     for group_rank, pod in group.member_pods(snapshot).items():
         if group.is_active(pod, notice.incarnation):
             yield Assign(pod.uid, replace(notice, group_rank=group_rank))
@@ -99,6 +116,8 @@ def release_ranks(snapshot: JobSnapshot) -> Iterator[Assign]:
 def _find_damage(snapshot: JobSnapshot) -> MemberFailure | None:
     finding = find_damage(snapshot)
     if finding is None or finding.failure_class in group.list_tolerated(snapshot.job):
+        return None
+    if finding.may_be_harmless and group.tolerates_harmless(snapshot.job):
         return None
     has_rule = snapshot.job.spec.has_rule_for(finding.failure_class)
     # A script that lets all replicas differ is healthy, and a restart that loses state would change its result.
@@ -111,7 +130,8 @@ def _find_damage(snapshot: JobSnapshot) -> MemberFailure | None:
     is_located = bool(pods) and (not finding.is_ambiguous or len(pods) == 1)
     if len(places) > MAX_SUSPECT_NODES:
         pods = []
-    if not pods and not may_be_intended and len({pod.node for pod in members}) == 1 and members[0].node:
+    is_fault = not (may_be_intended or finding.may_be_harmless)
+    if not pods and is_fault and len({pod.node for pod in members}) == 1 and members[0].node:
         pods = members  # Whichever rank is the cause, it is on this node.
     cause = MemberFailure.from_pod((pods or members)[0], finding.failure_class, finding.message)
     speed = snapshot.steps_per_second
@@ -125,6 +145,7 @@ def _find_damage(snapshot: JobSnapshot) -> MemberFailure | None:
         symptom=None if has_rule else Symptom.WRONG_STATE,
         suspects=tuple(pod.uid for pod in pods),
         is_ambiguous=finding.is_ambiguous and len(places) > 1,
+        may_be_harmless=finding.may_be_harmless and not has_rule,
     )
 
 

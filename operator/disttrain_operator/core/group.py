@@ -20,7 +20,7 @@ from disttrain_operator.core import admission, node_health, program, relocation,
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.members import all_member_pods, member_indices
-from disttrain_operator.core.model import Job, JobSnapshot, Pod, SnapshotUse, Status
+from disttrain_operator.core.model import HARMLESS_LOCATION, Job, JobSnapshot, Pod, SnapshotUse, Status
 
 # Worker indices
 
@@ -407,6 +407,12 @@ def list_tolerated(job: Job) -> tuple[FailureClass, ...]:
     )
 
 
+def tolerates_harmless(job: Job) -> bool:
+    """Return the value of `Assignment.tolerates_harmless`."""
+    kind = FailureClass.NON_FINITE
+    return job.status.find_tolerance(kind, HARMLESS_LOCATION) is not None and not job.spec.has_rule_for(kind)
+
+
 def assign_agents(snapshot: JobSnapshot, membership: Membership | None) -> Iterator[Assign]:
     """Assign the current incarnation to each connected agent that is not yet running it or standing by for it.
 
@@ -416,10 +422,10 @@ def assign_agents(snapshot: JobSnapshot, membership: Membership | None) -> Itera
     """
     job = snapshot.job
     wait = Assignment(job_uid=job.uid, incarnation=job.status.incarnation, planned=is_planned_restart(job.status))
-    tolerated = list_tolerated(job)
+    start = replace(wait, tolerated=list_tolerated(job), tolerates_harmless=tolerates_harmless(job))
     for group_rank, pod in member_pods(snapshot).items():
         if is_ready(pod) and not is_active(pod, wait.incarnation):
-            yield Assign(pod.uid, replace(wait, group_rank=group_rank, membership=membership, tolerated=tolerated))
+            yield Assign(pod.uid, replace(start, group_rank=group_rank, membership=membership))
     for pod in (*ready_standbys(snapshot), *_find_stopping_surplus(snapshot)):
         has_copy = pod.report is not None and pod.report.transfer is not None
         if has_copy or not has_state(pod, wait.incarnation, AgentState.IDLE):

@@ -446,6 +446,10 @@ class Replacement:
     """The straggler."""
 
 
+HARMLESS_LOCATION = "infinite weights or the optimizer state"
+"""The location of a tolerance that covers only `Finding.may_be_harmless`."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tolerance:
     """A finding that the escalation could not heal, and on which it does not act again."""
@@ -453,7 +457,7 @@ class Tolerance:
     failure_class: FailureClass
     message: str
     location: str | None = None
-    """For a pause, see `MemberFailure.pause_location`."""
+    """For a pause, see `MemberFailure.pause_location`. For NON_FINITE, it may be `HARMLESS_LOCATION`."""
     factor: float | None = None
     """For a straggler, see `Straggler.factor`."""
 

@@ -41,9 +41,9 @@ def list_failures(job):
     return [(each["class"], each.get("rank")) for each in failures]
 
 
-def run_odd_loop(folder, env, **recovery):
+def run_odd_loop(folder, env, checkpoint_steps=7, **recovery):
     command = ["python", SCRIPTS / "odd_numerics.py", "--output-dir", OUT]
-    spec = {"recovery": {"resumeLoops": True, **recovery}, "checkpoint": {"everySteps": 7}, **ONE_POD}
+    spec = {"recovery": {"resumeLoops": True, **recovery}, "checkpoint": {"everySteps": checkpoint_steps}, **ONE_POD}
     with LocalRun(folder, command, snapshot_steps=7, env=env, **spec) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     return run
@@ -85,3 +85,25 @@ def test_nan_of_the_program_is_tolerated(tmp_path):
     assert run.condition("Succeeded")["reason"] == "NonFiniteWeights" and "IOError" not in run.log
     assert [each["class"] for each in run.status["recovery"]["tolerances"]] == ["NonFinite"]
     assert run.status["checkpoint"]["lastCommitted"]["step"] < 24
+
+
+def test_collapsed_loss_scale_is_healed(tmp_path):
+    run = run_odd_loop(tmp_path, {"BAD_GRADIENT_STEP": "16"})
+    assert list_failures(run.job) == [("NonFinite", 1)] and not run.status.get("warnings")
+    assert run.digests == reference_digests("odd_numerics.py")
+
+
+@pytest.mark.more
+@pytest.mark.parametrize(("checkpoint_steps", "is_saved"), [(100, False), (7, True)])
+def test_skipped_steps_are_repeated_or_reported(tmp_path, checkpoint_steps, is_saved):
+    run = run_odd_loop(tmp_path, {"BAD_GRADIENT_STEP": "16", "FUSED": "1"}, checkpoint_steps)
+    assert list_failures(run.job)[-1] == ("NonFinite", 1)
+    exact = run.condition("RecoveryExact")
+    assert ("GradScaler had skipped" in exact["message"]) == is_saved, exact
+
+
+@pytest.mark.more
+def test_nan_after_tolerated_mask_is_healed(tmp_path):
+    run = run_odd_loop(tmp_path, {"MASK_STEP": "12", "NAN_STEP": "33"})
+    assert list_failures(run.job) == [("NonFinite", None)] * 2
+    assert run.condition("Succeeded")["reason"] != "NonFiniteWeights"

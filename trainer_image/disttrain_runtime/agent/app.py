@@ -159,7 +159,7 @@ class App:
         self._activity: ActivityLog | None = None
         self._pause_at_failure: Stall | None = None
         self._exited_step = self._previous_step = 0
-        self._tolerated: set[FailureClass] = set()
+        self._tolerated, self._tolerates_harmless = set[FailureClass](), False
         self._timer: asyncio.TimerHandle | None = None
         self._exit_code: asyncio.Future[int] = self._loop.create_future()
         self._client: OperatorClient | None = None
@@ -304,8 +304,9 @@ class App:
         if self._config.standalone or assignment is None or assignment.incarnation != self._agent.incarnation:
             return
         self._tolerated.update(assignment.tolerated)
+        self._tolerates_harmless |= assignment.tolerates_harmless
         for rank in self._supervisor.ranks:
-            rank.heartbeat_page.set_tolerated(self._tolerated)
+            rank.heartbeat_page.set_tolerated(self._tolerated, tolerates_harmless=self._tolerates_harmless)
 
     def _update_file_sync(self) -> None:
         """Exchange files with the other pods once the old ranks have exited, and then let the new ones start."""
@@ -457,6 +458,7 @@ class App:
     def _begin_incarnation(self) -> None:
         self._previous_step = self._exited_step
         self._tolerated.clear()
+        self._tolerates_harmless = False
         self._rank_reports = self._rank_reports.next_incarnation()
         self._activity = None
         self._watchdog.begin_incarnation()  # First, so that a pending stack dump is filed under the old incarnation.

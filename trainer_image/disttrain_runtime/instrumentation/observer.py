@@ -77,7 +77,7 @@ class WeightMonitor:
 
     def __init__(self, connection: AgentConnection, *, is_fatal: bool) -> None:
         self._connection = connection
-        self._is_fatal = is_fatal
+        self.is_fatal = is_fatal
         self._broken: weakref.ref[Tensor] | None = None
         """The parameter that was reported."""
 
@@ -109,7 +109,7 @@ class WeightMonitor:
         message = f"the weights are {kind} after step {step} on rank {rank}: {count} of shape {list(broken[0].shape)}"
         reporter.report_observation(Finding(failure_class=FailureClass.NON_FINITE, step=step, message=message))
         # The restart that the rule asks for would come after the script has saved these weights.
-        if self._is_fatal and not self._connection.heartbeat.is_tolerated(FailureClass.NON_FINITE):
+        if self.is_fatal and not self._connection.heartbeat.is_tolerated(FailureClass.NON_FINITE):
             exit_rank(FailureClass.NON_FINITE, FAILED, message, step)
         print_message(message)
 
@@ -175,8 +175,9 @@ class ScriptObserver:
     @guarded(WEIGHTS)
     def check_before_save(self) -> None:
         """Check the weights, and record their step so that a later incarnation recognizes them."""
-        # One checkpoint often consists of several files. A session has its own checks, and can repeat the steps.
-        if self._has_unsaved_update and not self.connection.is_taken_over:
+        # One checkpoint often consists of several files. A session has its own checks, and can repeat the steps,
+        # unless a rule fails the job.
+        if self._has_unsaved_update and (self._monitor.is_fatal or not self.connection.is_taken_over):
             self._has_unsaved_update = False
             fingerprints = self._check_weights()
             if self._is_step_absolute:

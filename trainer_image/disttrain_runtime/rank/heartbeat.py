@@ -75,6 +75,7 @@ _PEAK_OFFSET = _DEADLINE_OFFSET + _DURATION.size
 _SIZE = struct.Struct("=q")
 _TRAINED_OFFSET = _PEAK_OFFSET + _SIZE.size
 _INJECTED_OFFSET = _TRAINED_OFFSET + 1
+_HARMLESS_OFFSET = PAGE - 3
 _FINDING_OFFSETS = {FailureClass.NON_FINITE: PAGE - 2, FailureClass.DIVERGENCE: PAGE - 1}
 """Each byte is set if the operator acts on that class, so a rank without an operator tolerates both."""
 _MAX_ENDED_CALLS = 127
@@ -203,9 +204,9 @@ class Heartbeat:
         deadline: float = _DURATION.unpack_from(self._page, _DEADLINE_OFFSET)[0]
         return max(0.0, deadline - self._clock()) if deadline else None
 
-    def is_tolerated(self, failure_class: FailureClass) -> bool:
+    def is_tolerated(self, failure_class: FailureClass, *, may_be_harmless: bool = False) -> bool:
         """Return whether the rank continues with a `Finding` of this class."""
-        return not self._page[_FINDING_OFFSETS[failure_class]]
+        return not self._page[_FINDING_OFFSETS[failure_class]] or bool(may_be_harmless and self._page[_HARMLESS_OFFSET])
 
     def read_anonymous_peak(self) -> int:
         """Return `HeartbeatPage.anonymous_peak` in bytes, or 0 without an agent."""
@@ -337,9 +338,10 @@ class HeartbeatPage:
         if not self._page.closed:
             _DURATION.pack_into(self._page, _DEADLINE_OFFSET, at)
 
-    def set_tolerated(self, tolerated: Collection[FailureClass]) -> None:
+    def set_tolerated(self, tolerated: Collection[FailureClass], *, tolerates_harmless: bool = False) -> None:
         """Tell the rank that the operator acts on each `Finding` of another class."""
         if not self._page.closed:
+            self._page[_HARMLESS_OFFSET] = tolerates_harmless
             for failure_class, offset in _FINDING_OFFSETS.items():
                 self._page[offset] = failure_class not in tolerated
 

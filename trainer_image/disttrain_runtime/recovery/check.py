@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 import xxhash
@@ -23,6 +24,8 @@ from disttrain_runtime.recovery.client import SessionClient, TrainingCall, Weigh
 from disttrain_runtime.recovery.comparison import start_comparison
 from disttrain_runtime.recovery.damage.detector import Damage, DamageDetector
 from disttrain_runtime.recovery.damage.handler import FindingHandler
+from disttrain_runtime.recovery.damage.loss_scale import LossScale, ScaleTrend
+from disttrain_runtime.recovery.damage.suspects import Vote
 from disttrain_runtime.recovery.repeats.check import RepeatCheck
 from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.status import CallStatus
@@ -36,6 +39,8 @@ MAX_LOSS_REVIEW_FRACTION = 0.01
 """The fraction of the time for the reviews that losses request because they are not finite, which may be harmless."""
 EXTRA_TRACED_STEPS = 20
 """For how many steps after `Membership.damaged_step` the gradients are still traced."""
+MAX_UNCHECKED_SKIPS = 8
+"""How many updates `GradScaler` may skip within one step of a loop before its scale is read."""
 
 _WEIGHTS, _RATES, _OPTIMIZER = "weights", "learning rates", "optimizer state"
 _MAX_PROBLEMS = 5
@@ -47,6 +52,7 @@ class Reviewer:
     Attributes:
         repeats: Compares the steps that a recovery repeats.
         detector: Finds damaged state.
+        loss_scale: Follows the `GradScaler`, if there is one.
         finding_seconds: How long the last check has waited for the operator, which is not part of its cost.
         num_shards: Rank r is a replica of rank r modulo this number.
     """
@@ -77,17 +83,62 @@ class Reviewer:
         """The finding with which training has continued, until the values are finite again."""
         self._next_loss_review = self.finding_seconds = 0.0
         self._has_seen_suspect_loss = False
+        self.loss_scale = LossScale()
+        self._initial_digest: int | None = None
+        self._has_begun = self._has_skipped_reduction = False
+        self._compared_step = 0
         self._intact_step = 0
         """The last step after which the state was checked or restored, and was finite."""
 
     def record_start(self, client: SessionClient, step: int) -> None:
         """Take the restored state as intact, and trace the next steps if they have led to a finding before."""
         if self._state.restored_attempt:
-            self._intact_step = step
+            self._intact_step = self._compared_step = step
             self.detector.check_values(client)
+            self.detector.allow_values()
+        if self._call.is_task:  # A script may still change its weights before its first step.
+            self.begin_step(client)
         damaged_step = self._runtime.config.identity.damaged_step
-        if step < damaged_step and (step or self._call.is_task) and self._call.compares_steps:
-            self.detector.trace.start(damaged_step + EXTRA_TRACED_STEPS)
+        if step < damaged_step and (step or self._call.is_task):
+            self._start_trace(damaged_step)
+            if self._state.is_scale_falling:
+                lost = f"the updates that GradScaler had skipped up to step {step}"
+                self._runtime.checks.add_not_restored(lost, Check.WEIGHTS)
+
+    def _start_trace(self, step: int) -> None:
+        if self._call.compares_steps and not self.detector.trace.is_active:
+            self.detector.trace.start(step + EXTRA_TRACED_STEPS)
+
+    def begin_step(self, client: SessionClient) -> None:
+        """Record the weights before their first update. Only that waits for the device."""
+        if not (self._has_begun or self._state.has_trained):
+            self._has_begun = True
+            with suppress(Exception):  # A lazy module has no values yet, so its first check takes this place.
+                self._initial_digest, is_finite = digest_weights(client.list_weights())
+                self.detector.record_masks(client, are_weights_finite=is_finite)
+
+    def end_step(self, client: SessionClient, step: int) -> None:
+        """Record what the next check needs to know about a step. This does not communicate."""
+        self._has_skipped_reduction |= any(map(has_skipped_reduction, client.list_wrappers()))
+        self.loss_scale.num_updates = 0
+        self.detector.end_step(client, step)
+
+    def check_skipped_updates(self, client: SessionClient, step: int) -> None:
+        """See `TrainingSession.check_skipped_updates`."""
+        is_reported = self._non_finite is not None and not self._non_finite.may_be_harmless
+        if self.loss_scale.num_updates <= MAX_UNCHECKED_SKIPS or is_reported:
+            return
+        self.detector.end_step(client, step + 1)
+        if (trend := self.loss_scale.read_trend(step)) is ScaleTrend.BELOW_ONE:
+            self._start_trace(step)
+        elif trend is ScaleTrend.COLLAPSED:
+            self._group.wait_for_device()
+            self.check_state(client, step)
+
+    @property
+    def is_scale_falling(self) -> bool:
+        """Whether the last check has followed a skipped update, which may be the first sign of a fault."""
+        return self._state.is_scale_falling and self.is_finite
 
     @property
     def is_finite(self) -> bool:
@@ -161,10 +212,16 @@ class Reviewer:
                 checksums[_RATES] = _hash(digest_state(state.optimizers.list_learning_rates()))
                 checksums[_OPTIMIZER] = _hash(state.optimizers.compute_checksums())
         own = self.detector.check_values(client, are_weights_finite=is_finite)
-        numbers = [own, digest != self._digest, self.has_news, self.repeats.non_finite_step]
+        trend = self.loss_scale.read_trend(step)
+        own = max(own, Damage.LOSS_SCALE) if trend is ScaleTrend.COLLAPSED else own
+        changes = [digest != self._initial_digest, digest != self._digest]
+        numbers = [own, trend, *changes, self.has_news, self.repeats.non_finite_step]
         self._digest = digest
         agreed = start_comparison(self._group, numbers, checksums, self.num_shards)()
-        has_changed, has_news, self._has_seen_suspect_loss = map(bool, agreed.numbers[1:])
+        has_trained, has_changed, has_news, self._has_seen_suspect_loss = map(bool, agreed.numbers[2:])
+        state.is_scale_falling = bool(agreed.numbers[1])
+        if agreed.numbers[1] == ScaleTrend.BELOW_ONE:
+            self._start_trace(step)
         self.finding_seconds = 0.0
         self._judge_values(Damage(agreed.numbers[0]), step)
         self.repeats.non_finite_step = 0
@@ -174,9 +231,12 @@ class Reviewer:
         differing = {name: checksums.get(name) for name in (_WEIGHTS, _RATES, _OPTIMIZER) if name in agreed.differing}
         if (finding := self._find_divergence(client, step, differing, is_final=is_final)) is not None:
             self._handle(finding)
-        else:
+        elif not state.is_scale_falling:
             self._status.verified_step = step
-        self._intact_step = step
+        if not state.is_scale_falling:
+            self._intact_step = step
+        self._compared_step, self._has_skipped_reduction = step, False
+        state.has_trained |= has_trained
         self.detector.trace.clear()
         are_equal = agreed.differing <= {_OPTIMIZER}
         client.check_weights(
@@ -189,6 +249,9 @@ class Reviewer:
     def _judge_values(self, damage: Damage, step: int) -> None:
         """Report damaged values when they appear, and when they are gone or have proved harmless. Collective."""
         known = self._non_finite
+        if known is not None and known.may_be_harmless and not damage.may_be_harmless:
+            self._runtime.reporter.report_observation(replace(known, is_resolved=True))
+            known = None  # The operator has not decided on this damage yet.
         if known is None:
             if damage:
                 are_replicas = self._intact_step and self._state.are_replicas_equal
@@ -217,14 +280,16 @@ class Reviewer:
         if not differing or not state.are_replicas_equal:
             return None
         # After the check of the last step, a final hook may change the weights of one rank.
-        had_agreed = self._intact_step > 0 and not (is_final and step == self._intact_step)
+        had_agreed = state.has_trained and not (is_final and step == self._compared_step)
         expected = {_WEIGHTS: had_agreed or self._call.is_task, _OPTIMIZER: had_agreed and state.are_optimizers_equal}
         if not (parts := {name: checksum for name, checksum in differing.items() if expected.get(name)}):
             return None
-        has_local_steps = any(has_skipped_reduction(each) or has_hook_state(each) for each in client.list_wrappers())
+        has_local_steps = self._has_skipped_reduction or any(map(has_hook_state, client.list_wrappers()))
         has_own_updates = has_local_steps or _RATES in differing or not state.are_optimizers_equal
-        may_intend = not self._call.is_task and (is_final or has_own_updates)
-        return self.detector.describe_divergence(client, step, parts, self.num_shards, may_intend=may_intend)
+        excused = set(Vote) if not self._call.is_task and (is_final or has_own_updates) else set()
+        if _OPTIMIZER in parts and not has_own_updates:  # Loading the best weights leaves the optimizer as it is.
+            excused.discard(Vote.MAJORITY)
+        return self.detector.describe_divergence(client, step, parts, self.num_shards, excused=excused)
 
     def _handle(self, finding: Finding) -> None:
         began = self._runtime.clock()

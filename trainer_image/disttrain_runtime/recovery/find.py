@@ -63,7 +63,9 @@ class StateFinder:
             [-own_step, self._call.plain_resume is not PlainResume.SCRIPT]
         )
         own_step, self._has_own_resume = -lowest, not lacks_resume
-        if own_step <= self._runtime.config.identity.damaged_step:  # The script may have saved the damage.
+        damaged_step = self._runtime.config.identity.damaged_step
+        if damaged_step and own_step <= damaged_step:  # The script may have saved the damage.
+            self._has_own_resume = False
             repeatable_steps = max(repeatable_steps, own_step)
         # A snapshot follows each save of a script, so it is at most seconds older than the script's own state.
         if (latest := self._snapshots.latest) is not None and self._snapshots.is_enabled:

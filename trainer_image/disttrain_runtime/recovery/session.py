@@ -222,6 +222,7 @@ class TrainingSession:
             cleanup.callback(self._wait_for_writes)
             cleanup.enter_context(patch_attribute(runtime, "on_stop", self._points.request_barrier))
             cleanup.enter_context(self._repeats.record_steps())
+            cleanup.enter_context(self._reviewer.loss_scale.watch())
             try:
                 runtime.handle_sigterm()
                 self._points.announce()
@@ -320,7 +321,8 @@ class TrainingSession:
         self._heartbeat.mark_ended_call()
         if self._is_finished:  # After an error, the snapshot is still the source of a recovery.
             self._points.announce(is_training=False)
-            self._heartbeat.mark_finished_training()
+            if not self._snapshots.has_other_call:  # The snapshot of a later call covers the set-up of that call.
+                self._heartbeat.mark_finished_training()
         self._heartbeat.enter(Phase.BETWEEN_STEPS)
         self._connection.release()
         self._state.release()
@@ -399,6 +401,7 @@ class TrainingSession:
     def begin_step(self) -> None:
         """Start a step, before its data is loaded."""
         self._repeats.begin_step()
+        self._reviewer.begin_step(self._points.client)
         self._heartbeat.enter(Phase.LOADING, self.step)
         self._heartbeat.enter(Phase.SYNCHRONIZING)  # Frameworks communicate while they load data.
 
@@ -410,9 +413,16 @@ class TrainingSession:
         optimizers = self._state.optimizers
         rates = optimizers.list_learning_rates() if optimizers is not None else ()
         self._repeats.end_step(step, rates, self._points.client.list_weights)
-        self._reviewer.detector.end_step(self._points.client, step)
+        self._reviewer.end_step(self._points.client, step)
         self._heartbeat.enter(Phase.COORDINATING, step)
         self._heartbeat.announce_step(step)
+
+    def check_skipped_updates(self) -> None:
+        """Look for a collapsed loss scale, in a client for which a skipped update is not a step and has no sync point.
+
+        Collective once the scale has collapsed. Ranks that count the same steps also skip the same updates.
+        """
+        self._reviewer.check_skipped_updates(self._points.client, self.step)
 
     def sync(self, *, script_saves: bool = False, is_last: bool = False, needs_snapshot: bool = False) -> None:
         """Pass a point at which training could resume. Take a snapshot, save, report or stop there if that is due.
@@ -466,10 +476,10 @@ class TrainingSession:
         """
         self._points.stop()
 
-    def check_last_step(self) -> None:
-        """Look for damage before the final hooks, which may change the weights of a single rank. Collective."""
+    def check_last_step(self, *, is_final: bool = True) -> None:
+        """Look for damage after the last step. If `is_final`, a hook may have changed a single rank. Collective."""
         self.group.wait_for_device()
-        self._reviewer.check_state(self._points.client, self.step, is_final=True)
+        self._reviewer.check_state(self._points.client, self.step, is_final=is_final)
 
     def finish_steps(self) -> None:
         """Check and report the last step, after which the script may change the weights. Collective."""

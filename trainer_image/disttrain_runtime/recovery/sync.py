@@ -175,7 +175,7 @@ class SyncPoints:
         if needs_snapshot or self._has_passed(self._snapshot_steps) or (is_last and self._snapshots.latest is not None):
             fixed |= Request.SNAPSHOT
         if has_barrier or fixed or self._has_passed(self._save_steps):
-            self._run_barrier(fixed, script_saves=script_saves, is_last=is_last)
+            self._run_barrier(fixed, script_saves=script_saves, is_last=is_last, needs_snapshot=needs_snapshot)
         self._reviewer.repeats.read_outcomes()
         if must_report:
             self._status.report(self.step, waits=False)
@@ -194,7 +194,7 @@ class SyncPoints:
 
     def _plan_next(self, at: float, *, script_saves: bool) -> None:
         """Ask for what will be due at the next sync point, which is expected at this reading of the clock."""
-        if self._reviewer.has_news or self._reviewer.has_suspect_loss:
+        if self._reviewer.has_news or self._reviewer.has_suspect_loss or self._reviewer.is_scale_falling:
             self.request(Request.REVIEW)
         if self._saver.has_shards and not self._is_commit_requested and not self._saver.poll_shards():
             self._is_commit_requested = True
@@ -237,7 +237,7 @@ class SyncPoints:
         must_stop, *bits = self._group.all_reduce_max([self._runtime.stop_requested, *(own & bit for bit in Request)])
         return Request(sum(bits)), bool(must_stop)
 
-    def _run_barrier(self, fixed: Request, *, script_saves: bool, is_last: bool) -> None:
+    def _run_barrier(self, fixed: Request, *, script_saves: bool, is_last: bool, needs_snapshot: bool) -> None:
         self._runtime.heartbeat.enter(Phase.COORDINATING)
         agreed, must_stop = self._reduce_requests(fixed)
         self._is_snapshot_lent = Request.READING in agreed
@@ -256,7 +256,10 @@ class SyncPoints:
             self.save(SaveReason.PERIODIC)
         elif Request.SNAPSHOT in agreed and self._snapshots.is_enabled and not self._is_snapshot_lent:
             # Only the default interval asks again for a snapshot that has waited for its memory.
-            self._take_snapshot(can_wait=Request.SNAPSHOT not in fixed and not self._snapshot_steps)
+            self._take_snapshot(
+                can_wait=Request.SNAPSHOT not in fixed and not self._snapshot_steps,
+                is_optional=not (is_last or must_stop or needs_snapshot),
+            )
         elif Request.REVIEW in agreed and self.count > 1:
             self._review()
         if self._has_outdated_snapshot and not is_last:
@@ -291,7 +294,9 @@ class SyncPoints:
         self._group.wait_for_device()
         return self._reviewer.review(self.client, self.step)
 
-    def _take_snapshot(self, *, can_wait: bool = False, stop_at: float | None = None) -> TakenSnapshot | None:
+    def _take_snapshot(
+        self, *, can_wait: bool = False, is_optional: bool = False, stop_at: float | None = None
+    ) -> TakenSnapshot | None:
         """Review the state, and copy it unless it may be wrong."""
         snapshots = self._snapshots
         if not self.count:  # The source of the restored state stays until a new step has passed its checks.
@@ -304,6 +309,9 @@ class SyncPoints:
             began += self._reviewer.finding_seconds
             if not is_finite:
                 snapshots.postpone(began)
+            elif is_optional and self._reviewer.is_scale_falling and self._has_earlier_state:
+                self.request(Request.SNAPSHOT)  # If the scale collapses, the skipped updates must be repeated.
+                return None
             elif snapshots.is_enabled and not self._is_snapshot_lent:
                 self._snapshot_put_off_at = None
                 taken = snapshots.take(self.client, self.step, began, can_wait=can_wait, stop_at=stop_at)
@@ -313,6 +321,10 @@ class SyncPoints:
             snapshots.drop()
         self._requests &= ~Request.SNAPSHOT
         return replace(taken, hashes=hashes) if taken else None
+
+    @property
+    def _has_earlier_state(self) -> bool:
+        return self._snapshots.latest is not None or self._runtime.checks.has_restored
 
     def save(self, reason: SaveReason) -> None:
         """Take a snapshot, and have the client write a checkpoint."""

@@ -31,7 +31,10 @@ def find_ddp(model: nn.Module | None) -> DistributedDataParallel | None:
 
 
 def has_skipped_reduction(model: nn.Module) -> bool:
-    """Return whether the last forward pass of a DDP wrapper has prepared no all-reduce, as inside `no_sync`."""
+    """Return whether the last forward pass of a DDP wrapper has prepared no all-reduce, as inside `no_sync`.
+
+    That is also true of an evaluation, so call this at the end of a step.
+    """
     return (ddp := find_ddp(model)) is not None and not ddp.require_forward_param_sync
 
 

@@ -2814,7 +2814,7 @@ spec:
                         location:
                           maxLength: 1024
                           type: string
-                          description: The code that pauses.
+                          description: The code that pauses, or the values.
                         factor:
                           type: number
                           description: How many times slower the rank was than the others.

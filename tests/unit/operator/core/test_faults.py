@@ -125,6 +125,15 @@ def test_nan_of_the_program_continues_and_blames_no_node() -> None:
     assert "on another node, so it is attributed to the program" in warning(decision, WarningType.LEARNING).message
 
 
+def test_tolerated_infinity_does_not_cover_nan() -> None:
+    job = LoopJob()
+    for _ in range(3):
+        decision = job.find(replace(NAN, ranks=(), may_be_harmless=True))
+    assert [(a.tolerated, a.tolerates_harmless) for a in get_assignments(decision).values()] == [((), True)] * 2
+    job.find(replace(NAN, step=60, verified_step=55))
+    assert job.list_responses() == STAGES[:1] * 2
+
+
 def test_program_is_not_blamed_without_another_node() -> None:
     job = LoopJob()
     job.obstacle = "no node has room"

@@ -325,7 +325,7 @@ class FitCall(SessionClient):
             session.save(SaveReason.RESULT)
 
     def _end_training(self, on_run_end: Callable[[], None]) -> None:
-        self._session.check_last_step()
+        self._session.check_last_step(is_final=False)
         on_run_end()
 
     def _start_training(self, point: ResumePoint | None, on_run_start: Callable[[], None]) -> None:

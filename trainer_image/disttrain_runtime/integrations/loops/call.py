@@ -598,6 +598,7 @@ class LoopCall(SessionClient):
         if current is self._step_loop and self._step_part in (_StepPart.UPDATING, _StepPart.UPDATED):
             self._run_sync_point(is_inside=False)
         if self._step_part is _StepPart.COMPUTING and self._step_key in ("", current.loop.key):
+            self._session.check_skipped_updates()
             self._session.begin_step()
 
     def _begin_body(self, current: _OpenLoop, *, is_inside: bool) -> None:

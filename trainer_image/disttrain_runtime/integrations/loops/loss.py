@@ -6,19 +6,18 @@ accumulates gradients divides each loss by their number, so that this sum is the
 
 from __future__ import annotations
 
-import functools
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, suppress
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.amp import GradScaler
 
+from disttrain_runtime.recovery.damage.loss_scale import watch_scalers
 from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.torch_compat.autograd import is_backward_running, is_capturing_graph
-from disttrain_runtime.torch_compat.compiler import disable_dynamo
 
 
 class StepLoss:
@@ -31,16 +30,9 @@ class StepLoss:
         self._applied: Tensor | float | None = None
         """The total at the last update."""
 
-    @contextmanager
-    def watch_scalers(self) -> Iterator[None]:
-        """Notice the use of any `GradScaler` inside the block, also of one that a library keeps to itself."""
-        with ExitStack() as stack:
-            for kind in (GradScaler, *GradScaler.__subclasses__()):
-                for name, listener in (("scale", self._note_scaler), ("update", self._drop_skipped_update)):
-                    if (original := vars(kind).get(name)) is not None:
-                        stack.callback(setattr, kind, name, original)
-                        setattr(kind, name, _add_listener(original, listener))
-            yield
+    def watch_scalers(self) -> AbstractContextManager[None]:
+        """Notice the use of any `GradScaler` inside the block."""
+        return watch_scalers(self._note_scaler, self._drop_skipped_update)
 
     def _note_scaler(self, scaler: GradScaler) -> None:
         self._scaler = scaler
@@ -74,16 +66,3 @@ class StepLoss:
         """Return the loss since the last call, or None if this rank has none, as in an early stage of a pipeline."""
         total, self._total, self._applied = self._total, None, None
         return None if is_capturing_graph() else total
-
-
-def _add_listener(method: Callable[..., Any], listener: Callable[[GradScaler], None]) -> Callable[..., Any]:
-    @disable_dynamo
-    def notify(scaler: GradScaler) -> None:
-        listener(scaler)
-
-    @functools.wraps(method)
-    def call(scaler: GradScaler, *args: Any, **kwargs: Any) -> Any:
-        notify(scaler)
-        return method(scaler, *args, **kwargs)
-
-    return call

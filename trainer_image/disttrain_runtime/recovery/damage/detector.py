@@ -6,7 +6,8 @@ Only the description gathers a row from each rank, so the cost of a healthy revi
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from enum import IntEnum
 
 from torch import Tensor
@@ -30,12 +31,19 @@ class Damage(IntEnum):
     NONE = 0
     OPTIMIZER = 1
     INFINITE_WEIGHTS = 2
-    NAN_WEIGHTS = 3
+    LOSS_SCALE = 3
+    NAN_WEIGHTS = 4
+
+    @property
+    def may_be_harmless(self) -> bool:
+        """Whether a model can train with it, as with a moment that has overflowed or a mask that was set late."""
+        return self < Damage.LOSS_SCALE
 
 
 _DESCRIPTIONS = {
     Damage.OPTIMIZER: "the optimizer state is NaN or infinite",
     Damage.INFINITE_WEIGHTS: "the weights are infinite",
+    Damage.LOSS_SCALE: "GradScaler skips every update, because the gradients are NaN or infinite",
     Damage.NAN_WEIGHTS: "the weights are NaN",
 }
 
@@ -54,6 +62,11 @@ class DamageDetector:
         self._optimizers = ValueCheck(ValueClass.NAN)
         self._damage = Damage.NONE
         self.trace = GradientTrace()
+
+    def record_masks(self, client: SessionClient, *, are_weights_finite: bool) -> None:
+        """Take the infinities that the weights have before the first update as intended."""
+        are_finite = are_weights_finite and not client.list_drifting_weights()
+        self._weights.find_damage(_name_weights(client), are_finite=are_finite)
 
     def check_values(self, client: SessionClient, *, are_weights_finite: bool = False) -> Damage:
         """Check this rank's state. `are_weights_finite` saves a pass over `SessionClient.list_weights`."""
@@ -90,7 +103,9 @@ class DamageDetector:
         trace.read_steps(waits=True)
         first = min(filter(None, self._group.all_gather_int(trace.damaged_step)), default=0)
         own = trace.damaged_step == first if first else bool(self._damage)
-        row = json.dumps([own, trace.has_finite_gradients.get(first), loss_step]).encode()
+        # At the earlier, higher scales, the gradients of healthy ranks may have overflowed too.
+        traced = max(trace.has_finite_gradients, default=0) if damage is Damage.LOSS_SCALE else first
+        row = json.dumps([own, trace.has_finite_gradients.get(traced), loss_step]).encode()
         is_damaged, gradients, loss_steps = zip(*map(json.loads, self._group.all_gather_bytes(row)), strict=True)
         ranks = find_nan_origin(is_damaged, gradients, num_shards)
         message = f"{_DESCRIPTIONS[damage]} after step {step}"
@@ -101,10 +116,17 @@ class DamageDetector:
             seen = [rank for rank, each in enumerate(loss_steps) if each == earliest]
             if len(seen) < len(loss_steps):
                 message += f", and the loss of {_name_ranks(seen)} was not finite in step {earliest}"
-        return _build_finding(FailureClass.NON_FINITE, step, message, ranks, is_ambiguous=len(ranks) > 1)
+        finding = _build_finding(FailureClass.NON_FINITE, step, message, ranks, is_ambiguous=len(ranks) > 1)
+        return replace(finding, may_be_harmless=damage.may_be_harmless)
 
     def describe_divergence(
-        self, client: SessionClient, step: int, checksums: Mapping[str, object], num_shards: int, *, may_intend: bool
+        self,
+        client: SessionClient,
+        step: int,
+        checksums: Mapping[str, object],
+        num_shards: int,
+        *,
+        excused: Collection[Vote],
     ) -> Finding | None:
         """Return the finding for replicas that no longer agree, or None if they train on their own. Collective.
 
@@ -113,12 +135,12 @@ class DamageDetector:
             step: The number of completed steps.
             checksums: This rank's checksum of each part of the state that differs, by its name in a message.
             num_shards: The number of ranks that hold one replica.
-            may_intend: Whether this rank knows a reason for which most tensors could differ.
+            excused: The votes for which this rank knows a reason why most tensors could differ.
         """
         group = self._group
         digests = group.all_gather_bytes(json.dumps(checksums, sort_keys=True).encode())
         vote, ranks = find_minority(digests, num_shards, group.local_world_size)
-        is_widespread, is_explained = group.all_reduce_max([self._is_widespread(client, num_shards), may_intend])
+        is_widespread, is_explained = group.all_reduce_max([self._is_widespread(client, num_shards), vote in excused])
         if is_widespread and is_explained:
             return None
         if vote is Vote.SCATTERED or (vote is Vote.TIE and is_widespread):

@@ -68,7 +68,8 @@ class FindingHandler:
         """Return whether any rank may continue, and whether any must stop. Collective."""
         heartbeat = self.runtime.heartbeat
         heartbeat.enter(Phase.REPORTING)  # Each call counts as progress, so the wait is not taken for a hang.
-        return self.group.all_reduce_max([heartbeat.is_tolerated(finding.failure_class), self.runtime.stop_requested])
+        is_tolerated = heartbeat.is_tolerated(finding.failure_class, may_be_harmless=finding.may_be_harmless)
+        return self.group.all_reduce_max([is_tolerated, self.runtime.stop_requested])
 
     def _has_intact_state(self, *, is_restored: bool) -> bool:
         """Return whether the runtime could repeat the steps. Collective."""

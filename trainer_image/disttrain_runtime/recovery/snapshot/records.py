@@ -57,6 +57,8 @@ class StateRecord:
         layout: What the checksums depend on: the type of device and, for a sharded model, the number of ranks.
         are_replicas_equal: Whether all ranks had the same parameters.
         are_optimizers_equal: See `CheckedState`.
+        has_trained: Likewise.
+        is_scale_falling: Likewise.
         frozen: The weights that are still as the set-up has built them, and that a snapshot leaves out.
         attempt: See `CheckedState`.
         is_optimizer_complete: Whether all of the optimizers' state could be saved.
@@ -72,6 +74,8 @@ class StateRecord:
     job_uid: str
     are_replicas_equal: bool
     are_optimizers_equal: bool = True
+    has_trained: bool = True
+    is_scale_falling: bool = False
     frozen: list[str] = field(default_factory=list)
     attempt: str = ""
     is_optimizer_complete: bool = True
@@ -98,6 +102,8 @@ class CheckedState:
         is_sharded: Whether the ranks hold different parts of the model or of the optimizer.
         are_replicas_equal: Whether the ranks had the same parameters when they were last compared.
         are_optimizers_equal: Whether no comparison has found that the replicas have different optimizer state.
+        has_trained: Whether the weights had changed by the last comparison, so that their agreement means something.
+        is_scale_falling: Whether `GradScaler` had skipped the update before the last check on any rank.
         is_restored: Whether the client has let the session restore and check the state.
         optimizers: The state of the optimizers, after `track`.
         attempt: Identifies this call of this process in the records that it writes.
@@ -131,7 +137,7 @@ class CheckedState:
         self._checks = checks
         self.carried = CarriedState(device)
         self.are_replicas_equal = self.are_optimizers_equal = True
-        self.is_restored = False
+        self.is_restored = self.has_trained = self.is_scale_falling = False
         self.attempt = secrets.token_hex(8)
         self.restored_attempt = self.restored_file_mark = ""
         self.optimizers: OptimizerState | None = None
@@ -202,6 +208,8 @@ class CheckedState:
             job_uid=self._job_uid,
             are_replicas_equal=self.are_replicas_equal,
             are_optimizers_equal=self.are_optimizers_equal,
+            has_trained=self.has_trained,
+            is_scale_falling=self.is_scale_falling,
             frozen=[name for name, checksum in self._frozen.items() if checksums.get(name) == checksum],
             attempt=self.attempt,
             is_optimizer_complete=not lost,
@@ -286,6 +294,7 @@ class CheckedState:
             self._checks.add_failed(Check.OPTIMIZER)
         self.are_replicas_equal = record.are_replicas_equal
         self.are_optimizers_equal = record.are_optimizers_equal
+        self.has_trained, self.is_scale_falling = record.has_trained, record.is_scale_falling
         if self._omits_frozen and record.layout == self._layout:
             self._frozen = {name: record.weights[name] for name in record.frozen}
 
