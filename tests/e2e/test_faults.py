@@ -31,7 +31,7 @@ EXPECTED = {
 
 
 @pytest.mark.parametrize("fault", chosen(EXPECTED, "nan-node"))
-def test_lasting_fault_is_healed(cluster: Cluster, fault: str, tmp_path: Path) -> None:
+def test_job_survives_fault(cluster: Cluster, fault: str, tmp_path: Path) -> None:
     paths = current_paths()
     if cluster.kubeconfig != paths.kubeconfig or len(local.node_names(paths)) < 2:
         pytest.skip("two nodes of the local cluster are needed: make cluster-up NODES=2")
