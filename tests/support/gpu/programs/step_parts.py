@@ -44,7 +44,7 @@ def train(method, slow_part, device):
         outputs.register_hook(lambda _: delay("backward"))
         if method == "callback" and dist.get_rank() == 0:  # On a GPU, it runs in another thread.
             outputs = torch.ones((), device=device, requires_grad=True)  # A task ends its step with such a leaf.
-            outputs.register_hook(
+            outputs.register_post_accumulate_grad_hook(
                 lambda _: torch.autograd.Variable._execution_engine.queue_callback(lambda: time.sleep(0.4))
             )
         outputs.backward(torch.ones_like(outputs))
