@@ -62,7 +62,7 @@ class Straggler:
     """The time that it adds to each step."""
     is_data_slow: bool = False
     """Whether more of that time goes to data than to computing."""
-    is_lasting: bool = False
+    is_persistent: bool = False
     """Whether it has lasted for so long that a move costs less than further waiting."""
 
 

@@ -54,7 +54,8 @@ def tolerate(status: Status, cause: MemberFailure, now: datetime, factor: float 
     status = replace(faults.blame_program(status, kind), tolerances=(*kept, new)[-MAX_TOLERANCES:])
     if cause.symptom is not Symptom.PAUSE:  # The escalation continues if the pause does not end.
         status = faults.drop_history(status, kind)
-    message = f"{cause.message}; {why}. The program continues"
+    origin = f"rank {cause.rank} on {cause.pod}: " if kind is FailureClass.HANG else ""
+    message = f"{origin}{cause.message}; {why}. The program continues"
     return Plan(status=status, events=(Event("Tolerated", message, warning=True),), requeue_at=now, reason=message)
 
 
@@ -216,7 +217,7 @@ def respond_to_straggler(snapshot: JobSnapshot, now: datetime) -> Plan | MemberF
         if request.failure_class is not kind or has_begun or not (reported.is_balanced or job.spec.only_warns_of(kind)):
             return None
         return Plan(status=replace(job.status, replacement=None), requeue_at=now, reason="the move is called off")
-    if straggler is None or not straggler.is_lasting or job.spec.only_warns_of(kind):
+    if straggler is None or not straggler.is_persistent or job.spec.only_warns_of(kind):
         return None
     tolerance = job.status.find_tolerance(kind)
     pod = group.find_pod_of_rank(snapshot, straggler.rank)

@@ -1,7 +1,7 @@
 """Describes a straggler, and finds the straggler of a script that is only observed.
 
 Rank zero of a `TrainingSession` compares the ranks itself. The ranks of a script that is only observed cannot exchange
-their times, so their agents report them and they are compared here. Such a straggler is never lasting.
+their times, so their agents report them and they are compared here. Such a straggler is never persistent.
 """
 
 from __future__ import annotations

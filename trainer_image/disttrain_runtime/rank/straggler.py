@@ -12,7 +12,7 @@ from disttrain_contract.step_times import LENIENT, MIN_STEPS, RankTimes, Straggl
 
 CONFIRMED_SECONDS, CONFIRMED_STEPS = 10.0, MIN_STEPS
 """How long a result must hold before it is reported. By then, other steps have given it a second time."""
-LASTING_SECONDS, LASTING_STEPS = 60.0, 2 * MIN_STEPS
+PERSISTENT_SECONDS, PERSISTENT_STEPS = 60.0, 2 * MIN_STEPS
 MOVE_SECONDS = 20.0
 """An estimate of what a move costs besides the restore and the first step, which are measured."""
 
@@ -78,8 +78,8 @@ class StragglerDetector:
             self._balanced.extend(steps, seconds)
         confirmed = [s for s in suspects if s.rank in self._slow and self._slow[s.rank].is_confirmed]
         slowest = max(confirmed, key=lambda s: self._slow[s.rank].lost_seconds, default=None)
-        self.straggler = slowest and replace(slowest, is_lasting=self._is_lasting(self._slow[slowest.rank]))
+        self.straggler = slowest and replace(slowest, is_persistent=self._is_persistent(self._slow[slowest.rank]))
 
-    def _is_lasting(self, period: _Period) -> bool:
-        is_long = period.steps >= LASTING_STEPS and period.seconds >= LASTING_SECONDS
+    def _is_persistent(self, period: _Period) -> bool:
+        is_long = period.steps >= PERSISTENT_STEPS and period.seconds >= PERSISTENT_SECONDS
         return is_long and period.lost_seconds >= self._move_seconds

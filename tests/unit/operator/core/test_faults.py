@@ -77,7 +77,7 @@ class LoopJob(CommandJob):
 
     def compare_times(self, step: int, *seconds: float) -> Plan:
         times = [StepTimes(rank=r, data_seconds=0, compute_seconds=s, wait_seconds=0) for r, s in enumerate(seconds)]
-        slow = Straggler(rank=seconds.index(3), factor=3, is_lasting=True) if 3 in seconds else None
+        slow = Straggler(rank=seconds.index(3), factor=3, is_persistent=True) if 3 in seconds else None
         return self.report(step, step_times=tuple(times), straggler=slow, is_balanced=slow is None)
 
     def list_responses(self) -> list[str | None]:

@@ -32,12 +32,12 @@ def simulate(compute, *, data=lambda rank, step: (0.0, 1), ranks=3, steps=300, s
 
 
 @pytest.mark.parametrize(("ranks", "slow"), [(2, {1}), (3, {0}), (3, {1, 2}), (16, set(range(8, 16)))])
-def test_slow_ranks_are_reported_and_then_lasting(ranks, slow):
+def test_slow_ranks_are_reported_and_then_persistent(ranks, slow):
     rng = random.Random(0)
     found, is_balanced = simulate(lambda rank, _: (0.6 if rank in slow else 0.2) + rng.random() / 100, ranks=ranks)
     assert found[20] is None and not is_balanced
     assert found[40].rank in slow and not found[40].is_data_slow and found[40].factor == pytest.approx(3, abs=0.15)
-    assert not found[100].is_lasting and found[120].is_lasting
+    assert not found[100].is_persistent and found[120].is_persistent
 
 
 def test_bursts_of_slow_data():
@@ -47,7 +47,7 @@ def test_bursts_of_slow_data():
 
 def test_slow_start_delays_the_move():
     found, _ = simulate(lambda rank, _: 0.6 if rank == 1 else 0.2, start_seconds=80)
-    assert not found[200].is_lasting and found[-1].is_lasting
+    assert not found[200].is_persistent and found[-1].is_persistent
 
 
 def test_report_is_withdrawn_only_well_below_the_threshold():
