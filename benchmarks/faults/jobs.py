@@ -27,7 +27,7 @@ from tests.support.harness.cluster import CODE_VOLUME, Cluster, Job, Wire, job, 
 SHARED_CLAIM = "bench"
 """The claim with the step log and the marker files. It stays writable while the job's own volume is frozen."""
 TIMEOUT_SECONDS = 900
-POLL_SECONDS = 1.0
+POLL_SECONDS = 3.0
 
 
 def upload_scripts(cluster: Cluster) -> None:

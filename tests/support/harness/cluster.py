@@ -22,7 +22,7 @@ from typing import Any
 from dev.access import environment, image
 from dev.demo.__main__ import select_job_target
 from disttrain.sdk.connection import connect
-from disttrain.sdk.errors import NotFound
+from disttrain.sdk.errors import NotFound, Unreachable
 from disttrain.sdk.transport import Request, Transport
 from disttrain_contract import labels
 from disttrain_contract.paths import BUNDLE_PYTHON
@@ -150,7 +150,11 @@ class Cluster:
 
     def _read(self, kind: str, suffix: str = "", **query: str) -> Wire:
         path = API_PATHS[kind].format(namespace=self.namespace) + suffix
-        return _connect(self.kubeconfig).send(Request(method="GET", path=path, query=query)).body
+        request = Request(method="GET", path=path, query=query)
+        try:
+            return _connect(self.kubeconfig).send(request).body
+        except Unreachable:  # The server may have just closed an idle connection of the pool.
+            return _connect(self.kubeconfig).send(request).body
 
     def pods(self, job: str) -> dict[str, Wire]:
         return {p["metadata"]["name"]: p for p in self.list("pods", f"disttrain.dev/job={job}")}
@@ -373,6 +377,7 @@ def run_torchrun(cluster: Cluster, image_name: str, *command: str, path: str = "
         "command": [f"{path}torchrun", f"--nproc-per-node={ranks}", *command, "--output-dir=/tmp/out"],
         "env": [{"name": "USER", "value": "user"}, {"name": "HOME", "value": "/tmp"}],
         "volumeMounts": [{"name": "code", "mountPath": "/code"}],
+        "resources": {"requests": {"cpu": "100m"}},  # Without a request, it gets no time beside running jobs.
         "securityContext": {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
     }
     volumes = [{"name": "code", "configMap": {"name": "code"}}]

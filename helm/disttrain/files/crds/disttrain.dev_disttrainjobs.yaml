@@ -2601,6 +2601,10 @@ spec:
                         maxLength: 32768
                         type: string
                         description: The first repeated step that differed beyond the tolerance.
+                      move:
+                        maxLength: 32768
+                        type: string
+                        description: The change of a node that preceded that step, and may explain it.
                   snapshot:
                     description: The newest snapshot, and what snapshots cost. Absent if the ranks take none.
                     type: object
