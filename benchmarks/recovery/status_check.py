@@ -20,17 +20,22 @@ def find_false_statements(failures: Sequence[Mapping[str, Any]], logs: Mapping[i
     """
     if not any(logs.values()):
         return ["the script has logged no step"]
-    failed = {failure["incarnation"] for failure in failures}
+    failed = {failure["incarnation"]: failure for failure in failures}
     problems = []
     for failure in failures:
         start = failure["incarnation"]
         following = min((n for n in (*logs, *failed) if n > start and (n in failed or logs[n])), default=0)
-        found = _compare(failure, logs.get(start, ()), logs.get(following, ()))
+        found = _compare(failure, logs.get(start, ()), logs.get(following, ()), failed.get(following, {}))
         problems += [f"start {start}: {problem}" for problem in found]
     return problems
 
 
-def _compare(failure: Mapping[str, Any], before: Sequence[StepRecord], after: Sequence[StepRecord]) -> Iterator[str]:
+def _compare(
+    failure: Mapping[str, Any],
+    before: Sequence[StepRecord],
+    after: Sequence[StepRecord],
+    next_failure: Mapping[str, Any],
+) -> Iterator[str]:
     step, restored, lost = (failure.get(name) for name in ("step", "restoredStep", "lostSteps"))
     if ends := {record.rank: record.step for record in before}.values():
         lowest = 0 if failure.get("stepIsLowerBound") else min(ends) - TOLERANCE
@@ -40,5 +45,7 @@ def _compare(failure: Mapping[str, Any], before: Sequence[StepRecord], after: Se
         return  # The next failure came first.
     if after and restored != after[0].step - 1:
         yield f"restoredStep is {restored}, but the script continued after step {after[0].step - 1}"
+    if lost is None and "recoverSeconds" not in failure and next_failure.get("step") == step:
+        return  # The next recovery has taken over the lost steps.
     if step is not None and restored is not None and lost != step - restored:
         yield f"lostSteps is {lost}, but step is {step} and restoredStep is {restored}"

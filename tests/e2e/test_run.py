@@ -171,7 +171,11 @@ def test_too_little_memory_is_fixed_under_limit_range(project: Project) -> None:
     (project.directory / "train.py").write_text("open('model.txt', 'w').write(str(len(b'x' * 400_000_000)))")
     output = project.run("run", "--name=first", "--memory=300Mi", "--", "python", "train.py", code=1)
     assert "run --memory" in output and "NodeAvoided" not in output
-    assert cluster.job("first").status["attempts"] == 3
+    status = cluster.job("first").status
+    assert cluster.job("first").condition("Failed")["reason"] == "NoProgress"
+    # Another node takes an attempt of its own, unless there is none or a new pod has already gone there.
+    responses = [each["response"] for each in status["recovery"]["history"]]
+    assert status["attempts"] == (4 if responses == ["RestartRanks", "ReplacePods", "LeaveNode"] else 3)
     project.run("run", "--name=first", "--memory=1536Mi", "--", "python", "train.py")
     project.run("cp", "first:model.txt", "model.txt")
     assert (project.directory / "model.txt").read_text() == "400000000"

@@ -20,6 +20,7 @@ EXPECTED = {
 }
 
 
+@pytest.mark.usefixtures("system")
 def test_job_recovers_from_each_fault(cluster: Cluster) -> None:
     """The job needs a volume with an enforced size, because fill-disk refuses a shared file system."""
     checkpoint = {"volume": {"size": "24Mi", "storageClassName": "disttrain-sized"}, "everySteps": 10}

@@ -27,6 +27,7 @@ for _ in resumable(range(100000)):
 """
 
 
+@pytest.mark.usefixtures("system")
 def test_workers_leave_faulty_nodes(cluster: Cluster) -> None:
     if len(cluster.kubectl("get", "nodes", "-o", "name").stdout.split()) < 2:
         pytest.skip("two nodes are needed: make cluster-up NODES=2")
@@ -66,17 +67,20 @@ def test_workers_leave_faulty_nodes(cluster: Cluster) -> None:
         cluster.kubectl("patch", f"node/{node}", "--subresource=status", "-p", json.dumps(patch))
 
     train.wait_step(5)
-    faulty = get_nodes()["train-1"]
-    train.sh(1, "touch /dev/shm/faulty")
-    wait_for_recoveries(1, "Hardware")
     node = get_nodes()["train-1"]
-    assert node != faulty
-
     moves = list(get_nodes().values()).count(node)
     set_condition(node, "True")
     try:
-        wait_for_recoveries(1 + moves, "Node")
+        wait_for_recoveries(moves, "Node")
         cluster.until("the node has no worker", lambda: node not in get_nodes().values())
         assert not train.warning("Node")
     finally:
         set_condition(node, "False")
+
+    # The hardware fault comes last, because no working pod moves to a node that the job has left for a fault.
+    worker = train.status["members"][1]
+    faulty = get_nodes()[f"train-{worker}"]
+    train.sh(worker, "touch /dev/shm/faulty")
+    wait_for_recoveries(moves + 1, "Hardware")
+    assert train.status["recovery"]["last"]["response"] == "LeaveNode"
+    cluster.until("the faulty node has no worker", lambda: faulty not in get_nodes().values())

@@ -25,17 +25,20 @@ def assert_replaced(run, finding):
     status = run.wait(300)["status"]
     assert status["state"] == "Succeeded" and not status.get("attempts")
     assert "PreflightPassed" in [event["reason"] for event in run.events]
-    (message,) = (event["message"] for event in run.events if "preflight check failed" in event["message"])
-    assert re.match(f"the preflight check failed: pod job-1: {finding}", message) and "; pod " not in message
+    events = [event for event in run.events if "preflight check failed" in event["message"]]
+    assert sorted(event["reason"] for event in events) == ["Hardware", "PodsReplaced"]
+    (message,) = (event["message"] for event in events if event["reason"] == "Hardware")
+    assert re.match(f"the preflight check failed: pod job-1: {finding}", message)
+    assert re.findall("; (pod [^;]*)", message) == ["pod job-1 is replaced"]
 
 
 @pytest.fixture
 def network():
-    """Return the prefix of the namespaces 0, 1, 2 and slow, which share a bridge. The last one sends 40 Mbit/s."""
+    """Return the prefix of the namespaces 0 to 3 and slow, which share a bridge. The last one sends 40 Mbit/s."""
     if os.geteuid() != 0 or not shutil.which("tc"):
         skip_unless_ci("needs root and tc")
     prefix = f"preflight-{os.getpid()}"
-    names = ("0", "1", "2", "slow")
+    names = ("0", "1", "2", "3", "slow")  # Worker 3 takes the place of worker 1.
     commands = [f"ip netns add {prefix}-hub", f"ip -n {prefix}-hub link add name br0 up type bridge"]
     for number, name in enumerate(names, 1):
         commands += [

@@ -153,8 +153,16 @@ def test_own_state_of_each_rank_is_exact(tmp_path, case):
 
 @pytest.mark.more
 def test_diverged_replicas_recover_as_shards(tmp_path):
-    job = run_exactly(tmp_path, TOY, "drift", "1@17 pod@19", snapshot_steps=1)
+    job = run_exactly(tmp_path, TOY, "drift", "1@17 pod@19", snapshot_steps=1, recovery={"warnOnly": True})
     assert list_recoveries(job) == SOURCES
+
+
+@pytest.mark.more
+def test_intended_difference_is_tolerated(tmp_path):
+    job, digests = run_job(tmp_path, TOY, "drift", snapshot_steps=1)
+    assert (job["status"]["state"], digests) == ("Succeeded", reference_digests(TOY, "drift"))
+    assert list_recoveries(job, "response") == ["RestartRanks", "ReplacePods"]
+    assert [each["class"] for each in job["status"]["recovery"]["tolerances"]] == ["Divergence"]
 
 
 @pytest.mark.more

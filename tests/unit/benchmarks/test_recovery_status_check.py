@@ -40,5 +40,12 @@ def test_later_restore_belongs_to_later_failure() -> None:
     assert not find_false_statements([FAILURE, second], {1: log(1, 30), 3: log(11, 40)})
 
 
+@pytest.mark.parametrize(("step", "is_false"), [(30, False), (24, True)])
+def test_next_failure_must_take_over_lost_steps(step: int, is_false: bool) -> None:
+    first = {"incarnation": 1, "step": 30, "restoredStep": 24}
+    second = FAILURE | {"incarnation": 2, "step": step, "lostSteps": step - 24}
+    assert bool(find_false_statements([first, second], {1: log(1, 30), 3: log(25, 40)})) == is_false
+
+
 def test_empty_log_does_not_pass() -> None:
     assert find_false_statements([FAILURE], {})

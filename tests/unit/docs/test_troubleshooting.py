@@ -31,6 +31,10 @@ NOT_REASONS = {
     # Values of other status fields.
     "Failed", "Resizing", "Stuck", "Succeeded", "Task", "Trainer", "Lightning",
     "Loop", "Script", "Expected", "Retried", "Rejected",
+    # The responses, symptoms, conclusions, verdicts and evidence of the escalation.
+    "Warn", "RestartRanks", "ReplacePods", "LeaveNode",
+    "Error", "Exception", "HungMount", "LongPause", "Pause", "Slowness", "WrongState",
+    "Retry", "Tolerate", "Pod", "Program", "Transient", "Confirmed", "Left", "Suspected",
     # Words in the status of claims and pods.
     "Bound", "Mi", "StorageClass", "ContainerCannotRun", "OOMKilled", "StartError",
     # Reasons in the status of Kueue's Workloads.
