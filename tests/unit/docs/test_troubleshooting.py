@@ -30,7 +30,7 @@ NOT_REASONS = {
     "All", "Always", "Fail", "Ignore", "None", "RestartGroup", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod",
     # Values of other status fields.
     "Failed", "Resizing", "Stuck", "Succeeded", "Task", "Trainer", "Lightning",
-    "Loop", "Script", "Expected", "Retried", "Rejected",
+    "Loop", "Script", "Expected", "Retried", "Rejected", "Records",
     # The responses, symptoms, conclusions, verdicts and evidence of the escalation.
     "Warn", "RestartRanks", "ReplacePods", "LeaveNode",
     "Error", "Exception", "HungMount", "LongPause", "Pause", "Slowness", "WrongState",
