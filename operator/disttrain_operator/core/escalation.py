@@ -13,6 +13,8 @@ from enum import Enum
 from disttrain_contract.failures import FailureClass
 from disttrain_operator.core.model import Occurrence, Response, Suspect, Symptom
 
+LINK_CLASSES = frozenset({FailureClass.NETWORK, FailureClass.HANG})
+"""A broken link appears as either, depending on whose timeout comes first."""
 MAX_HARDWARE_MOVES = 3
 """After this many moves without progress, there is no healthy node or the program causes the hardware error."""
 MAX_SUSPICIONS = 2
@@ -66,6 +68,8 @@ def choose_response(
     if current.symptom is Symptom.PAUSE and same and same[0].step == current.step:
         return Conclusion.TOLERATE
     related = [each for each in history if each in same or _get_places(each.suspects) & _get_places(current.suspects)]
+    if current.is_ambiguous:  # A lost connection may only be the first sign of an error that is already known.
+        related = [each for each in related if each.is_ambiguous or each in same or each.failure_class in LINK_CLASSES]
     if not related and current.symptom is not Symptom.HUNG_MOUNT:
         return move if can_leave_node and suspicions >= MAX_SUSPICIONS else RESTART
     if current.is_ambiguous:

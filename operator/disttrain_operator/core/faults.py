@@ -39,8 +39,6 @@ from disttrain_operator.core.model import (
 MAX_OCCURRENCES = 24
 MAX_LINK_SUSPECTS = 3
 """The number of workers that are tried if the ranks cannot reach each other, and none is known to be the cause."""
-LINK_CLASSES = frozenset({FailureClass.NETWORK, FailureClass.HANG})
-"""A broken link appears as either, depending on whose timeout comes first."""
 
 _SEPARATE_CLASSES = (FailureClass.NON_FINITE, FailureClass.DIVERGENCE, FailureClass.STRAGGLER)
 """Each has a history of its own. All other classes share one, because a bad mount or device can fail in many ways."""
@@ -117,7 +115,7 @@ def _find_suspects(snapshot: JobSnapshot, cause: MemberFailure) -> tuple[list[Po
     others = (f.pod_uid for f in failure.find_failures(snapshot) if f.pod_uid and compute_signature(f) == signature)
     if cause.is_own:
         return [pods[uid] for uid in dict.fromkeys((cause.pod_uid, *others))], False
-    if cause.failure_class not in LINK_CLASSES:
+    if cause.failure_class not in escalation.LINK_CLASSES:
         return [], False
     return [pods[uid] for uid in dict.fromkeys((cause.pod_uid, *pods))][:MAX_LINK_SUSPECTS], len(pods) > 1
 

@@ -65,10 +65,10 @@ from disttrain_operator.core import (
 )
 from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreateService, DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
-from disttrain_operator.core.escalation import Conclusion
+from disttrain_operator.core.escalation import LINK_CLASSES, Conclusion
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import all_member_pods, default_members, find_bucket_problem, member_indices
-from disttrain_operator.core.model import JobSnapshot, Pod, Status
+from disttrain_operator.core.model import JobSnapshot, Pod, Status, Symptom
 from disttrain_operator.core.status import (
     list_events,
     next_claim_warning,
@@ -84,6 +84,8 @@ from disttrain_operator.core.wording import format_count
 
 _KUBELET_REASON_SECONDS = 5.0
 """How long to wait for the kubelet to report why it ended a pod. That takes about a second after the exit."""
+_EXIT_SECONDS = 10.0
+"""How long a process that has closed its connections may need to exit on a busy node."""
 _ROOT_CAUSE_POLL = timedelta(seconds=SECONDARY_FAILURE_DELAY_SECONDS)
 """The requeue interval while the root cause is unknown. The kubelet checks its containers equally often."""
 _WRITE_DELAY = timedelta(seconds=0.1)
@@ -182,7 +184,7 @@ def _check_method(snapshot: JobSnapshot, now: datetime) -> Plan | None:
     if method is None or (obstacle := fallback.describe_obstacle(snapshot, status, now)) is None:
         return None
     pods = list(group.member_pods(snapshot).values())
-    if pods and any(each.failure_class in faults.LINK_CLASSES for each in status.occurrences):
+    if pods and any(each.failure_class in LINK_CLASSES for each in status.occurrences):
         # The ranks have waited for each other before, so the link is more likely the cause than the snapshot.
         cause = MemberFailure.from_pod(pods[-1], FailureClass.NETWORK, obstacle)
         return restart.restart_or_fail(snapshot, cause, _find_pods_to_replace(snapshot, ()), now)
@@ -315,8 +317,11 @@ def _handle_failures(snapshot: JobSnapshot, failures: tuple[MemberFailure, ...],
 
 
 def _find_members_to_compare(snapshot: JobSnapshot, cause: MemberFailure) -> tuple[Pod, ...]:
-    """Return the members on other nodes that may be about to report the same error, if it has occurred before."""
+    """Return the members that may be about to report an error that has occurred before."""
     signatures = {each.signature for each in snapshot.job.status.occurrences}
+    has_program_error = any(each.symptom is Symptom.EXCEPTION for each in snapshot.job.status.occurrences)
+    if has_program_error and cause.failure_class is FailureClass.NETWORK and cause.seconds_ago < _EXIT_SECONDS:
+        return failure.find_running_members(snapshot)
     is_recent = cause.exit_code is not None and cause.seconds_ago < SECONDARY_FAILURE_DELAY_SECONDS
     if not is_recent or faults.compute_signature(cause) not in signatures:
         return ()

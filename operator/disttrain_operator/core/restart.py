@@ -34,7 +34,7 @@ from disttrain_operator.core import (
 )
 from disttrain_operator.core.actions import Event, Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
-from disttrain_operator.core.escalation import Conclusion, Experiment
+from disttrain_operator.core.escalation import LINK_CLASSES, Conclusion, Experiment
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import list_current_reports
 from disttrain_operator.core.model import (
@@ -172,9 +172,15 @@ def _explain_early_exit(snapshot: JobSnapshot, status: Status, cause: MemberFail
 def _has_returned(snapshot: JobSnapshot, status: Status, cause: MemberFailure, now: datetime) -> bool:
     """Return whether the fault that started the recovery is still there, so that the recovery has not caused it."""
     history = faults.list_history(status, cause.failure_class)
-    if cause.failure_class in faults.LINK_CLASSES and any(o.failure_class in faults.LINK_CLASSES for o in history):
+    if cause.failure_class in LINK_CLASSES and any(o.failure_class in LINK_CLASSES for o in history):
         return faults.choose_response(snapshot, status, cause, now)[1] is not Conclusion.RETRY
-    return not cause.is_secondary and faults.compute_signature(cause) in {each.signature for each in history}
+    # A missing device or file gives the same error in the set-up as in a step, but on another line.
+    incarnations = {each.incarnation for each in history}
+    causes = {
+        r.cause for r in (*status.earlier_recoveries, status.last_recovery) if r and r.incarnation in incarnations
+    }
+    is_known = cause.message in causes or faults.compute_signature(cause) in {each.signature for each in history}
+    return is_known and not cause.is_secondary
 
 
 def fall_back(
@@ -255,7 +261,8 @@ def _record_failure(
     usage = budget.charge(spec, status, charged=charged, progressed=progressed, now=now)
     recovery = _build_recovery(status, cause, now)
     last = status.last_recovery
-    has_no_step = last is not None and not progressed and (cause.step or 0) <= (last.restored_step or 0)
+    reached = cause.step if cause.step is not None else recovery.step or 0
+    has_no_step = last is not None and not progressed and reached <= (last.restored_step or 0)
     if last is not None and has_no_step and last.recover_seconds is None and (last.step or 0) > (recovery.step or 0):
         # This recovery has to repeat the steps that the last one has lost.
         recovery = replace(recovery, step=last.step, step_is_lower_bound=last.step_is_lower_bound)

@@ -48,6 +48,9 @@ TABLE = {
     "pod dies each time": ([error("1b"), error("1b+"), error("1c")], "restart, leave b, retry"),
     "unrelated errors": ([error("0a", signature="other"), error("1b"), error("1b")], "restart, restart, replace 1"),
     "different errors in one pod": ([error("1b", signature="other"), error("1b")], "restart, replace 1"),
+    "peer reports a known error first": (
+        [error("0a"), exception("0a"), link("1b 0a+", signature="other"), exception("0a+")],
+        "restart, replace 0, restart, leave a"),
     "no suspect": ([error(), error(), error()], "restart, retry, retry"),
     "mount dies in all pods": ([mount("0a"), mount("1b"), mount("0a+ 1b+")], "restart, replace all, retry"),
     "second dead mount appears late": ([mount("0a"), mount("0a"), mount("1b")], "restart, replace 0, replace all"),

@@ -307,3 +307,18 @@ def test_recovery_in_the_last_step_has_a_duration() -> None:
     job.find(NAN)
     job.report(30, done, done)
     assert (job.status.state, job.recovery.recover_seconds, job.recovery.verdict) == ("Succeeded", 20, "Transient")
+
+
+def test_known_error_on_another_line_keeps_the_snapshot() -> None:
+    job = LoopJob()
+    for step in (30, 25):
+        error = replace(failed("no device", ago=1.0), step=step, traceback=f'  File "train.py", line {step}')
+        job.report(step, None, {"state": AgentState.FAILED, "failure": error})
+    assert (job.list_responses(), job.recovery.fallback) == (STAGES[:2], None)
+
+
+def test_lost_connection_waits_for_the_known_error() -> None:
+    job = LoopJob()
+    for kind in (FailureClass.CODE, FailureClass.CODE, FailureClass.NETWORK):
+        job.crash(30, kind)
+    assert job.list_responses() == STAGES[:2]
