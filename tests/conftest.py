@@ -85,3 +85,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.xdist_group("disruptive"))
         elif item.get_closest_marker("server") and not item.get_closest_marker("cluster"):
             item.add_marker(pytest.mark.xdist_group(item.path.stem))
+
+
+@pytest.fixture
+def without_opacus(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hide Opacus if another test has imported it, because the runtime then treats the program as private."""
+    monkeypatch.delitem(sys.modules, "opacus", raising=False)

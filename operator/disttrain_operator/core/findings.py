@@ -34,6 +34,8 @@ SLOWER_FACTOR = 1.5
 """After a move that has not helped, only a rank that is this much slower again is moved."""
 MAX_SUSPECT_NODES = 2
 """Damage that may have begun on more nodes than this is not worth a move off each of them."""
+NAN_DETECTION_STEPS = 2
+"""NaN weights spoil the next loss, which requests a check after the following step."""
 MAX_TOLERANCES = 32
 
 
@@ -141,13 +143,19 @@ def _find_damage(snapshot: JobSnapshot) -> MemberFailure | None:
         rank=finding.ranks[0] if is_located and not finding.is_ambiguous else None,
         step=finding.step,
         is_step_exact=finding.is_waiting,
-        # Every step since the last intact one may have been damaged.
-        seconds_ago=max(0, finding.step - finding.verified_step) / speed if speed and finding.verified_step else 0.0,
+        seconds_ago=_count_damaged_steps(finding) / speed if speed else 0.0,
         symptom=None if has_rule else Symptom.WRONG_STATE,
         suspects=tuple(pod.uid for pod in pods),
         is_ambiguous=finding.is_ambiguous and len(places) > 1,
         may_be_harmless=finding.may_be_harmless and not has_rule,
     )
+
+
+def _count_damaged_steps(finding: Finding) -> int:
+    """Estimate the steps that the detection took. Damage that spoils no loss may be as old as the last check."""
+    unchecked = max(0, finding.step - finding.verified_step) if finding.verified_step else 0
+    shows_in_loss = finding.failure_class is FailureClass.NON_FINITE and not finding.may_be_harmless
+    return min(unchecked, NAN_DETECTION_STEPS) if shows_in_loss else unchecked
 
 
 def _list_pods(snapshot: JobSnapshot, finding: Finding) -> list[Pod]:

@@ -544,6 +544,7 @@ def test_full_volume_deletes_checkpoint_before_spike_last(tmp_path, caplog):
     assert [record.args[0] for record in caplog.records if "make room" in record.msg] == [20, 10]
 
 
+@pytest.mark.usefixtures("without_opacus")
 def test_chosen_step_applies_once(tmp_path, monkeypatch):
     first = start(tmp_path)
     for step in (10, 20, 30):
@@ -560,6 +561,7 @@ def test_chosen_step_applies_once(tmp_path, monkeypatch):
     assert moved == ["snapshot-00000025-x", "step-00000020", "step-00000030"]
 
 
+@pytest.mark.usefixtures("without_opacus")
 def test_unusable_chosen_step_changes_nothing(tmp_path):
     first = start(tmp_path)
     saved = [first.save(step) for step in (10, 20, 30)]
@@ -579,6 +581,7 @@ def test_unusable_chosen_step_changes_nothing(tmp_path):
 
 
 @pytest.mark.parametrize("is_remote_only", [True, pytest.param(False, marks=pytest.mark.more)])
+@pytest.mark.usefixtures("without_opacus")
 def test_bucket_keeps_spike_and_abandoned_steps(tmp_path, monkeypatch, is_remote_only):
     monkeypatch.setenv("DISTTRAIN_JOB_DIR", str(tmp_path))
     (bucket := tmp_path / "bucket").mkdir()

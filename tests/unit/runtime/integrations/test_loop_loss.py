@@ -12,7 +12,7 @@ import torch
 
 from disttrain_runtime.integrations.loops.loss import StepLoss
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("without_opacus")]
 
 
 @pytest.mark.parametrize("is_compiled", [False, pytest.param(True, marks=pytest.mark.more)])
