@@ -534,7 +534,7 @@ def test_always_failing_job_exhausts_budget() -> None:
             break
         sim.advance()
         for pod in sim.pods.values():
-            if pod.state is AgentState.RUNNING and pod.index == 1:
+            if pod.state is AgentState.RUNNING and pod.rank == 1:
                 pod.state = AgentState.FAILED
                 pod.failure = Failure(
                     rank=1, local_rank=0, exit_code=1, failure_class=FailureClass.CODE, message=f"boom at {sim.now}"
