@@ -10,9 +10,9 @@ import math
 import struct
 from collections import deque
 from collections.abc import Sequence
-from enum import IntEnum
 from itertools import pairwise
 
+from disttrain_contract.compat import IntEnum
 from disttrain_contract.messages import LossSpike
 
 SPIKE_FACTOR = 5.0

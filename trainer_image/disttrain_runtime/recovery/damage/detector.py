@@ -8,10 +8,10 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from enum import IntEnum
 
 from torch import Tensor
 
+from disttrain_contract.compat import IntEnum
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import MAX_SUSPECTS, Finding
 from disttrain_runtime.distributed.group import Group

@@ -9,11 +9,11 @@ import functools
 import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from enum import IntEnum
 from typing import Any
 
 from torch.amp import GradScaler
 
+from disttrain_contract.compat import IntEnum
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.scaler import GROWTH_TRACKER
 

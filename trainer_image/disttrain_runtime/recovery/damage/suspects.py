@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Sequence
-from enum import IntEnum
+
+from disttrain_contract.compat import IntEnum
 
 
 class Vote(IntEnum):

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping
-from enum import IntEnum
 
 import torch
 from torch import Tensor
 
+from disttrain_contract.compat import IntEnum
 from disttrain_runtime.serialization.digests import list_dense_parts, split_into_chunks
 from disttrain_runtime.serialization.host_copy import HostCopy
 
