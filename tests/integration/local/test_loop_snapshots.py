@@ -22,6 +22,8 @@ SCRIPT = SCRIPTS / "loop_snapshots.py"
 
 def run_loop(folder, kind, faults, snapshot_steps, *, seconds=0.05, recovery=None, **spec):
     recovery = {"resumeLoops": True, **(recovery or {})}
+    if kind == "local_steps":  # The faults count the restarts, and replicas that begin to differ would add one.
+        recovery["rules"] = [{"onReason": "Divergence", "action": "Warn"}]
     env = {"FAULTS": faults, "STEP_SECONDS": str(seconds)}
     with LocalRun(
         folder,

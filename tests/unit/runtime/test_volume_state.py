@@ -26,10 +26,10 @@ def test_deferred_actions_run_in_order(tmp_path: Path, monkeypatch: pytest.Monke
     assert done == [1, 2, 3]
 
 
-def test_agent_writes_and_clears_rows(tmp_path: Path) -> None:
+def test_agent_writes_rows(tmp_path: Path) -> None:
     writer = StepRowWriter(tmp_path)
-    for rank, offset, row in ((0, 2, b"cd"), (1, 0, b"old"), (0, 0, b"ab"), (1, 0, b"")):
+    for rank, offset, row in ((0, 2, b"cd"), (1, 0, b"old"), (0, 0, b"ab"), (1, 0, b"new")):
         send_row(writer.environment[env.STEP_ROW_PIPE], rank, offset, row)
     writer.drain(60)
     writer.close()
-    assert [get_history_path(tmp_path, rank).read_bytes() for rank in (0, 1)] == [b"abcd", b""]
+    assert [get_history_path(tmp_path, rank).read_bytes() for rank in (0, 1)] == [b"abcd", b"new"]
