@@ -81,7 +81,7 @@ def measure(name: str) -> dict[str, Any]:
     path = f"{ROOT}/trainer_image:{ROOT}/examples:{ROOT}/operator"
     environment = os.environ | {"PYTHONPATH": path, "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
     sys.path.insert(0, str(ROOT / "examples"))
-    from disttrain_runtime.trainer.entrypoint import build_task
+    from disttrain_runtime.task_loop.entrypoint import build_task
 
     task = build_task(spec["entrypoint"], tuple(spec["args"]))  # This downloads what the ranks cannot.
     parameters = sum(p.numel() for p in task.model.parameters())

@@ -14,7 +14,7 @@ _SWITCHES = {
 
 if __name__ == "__main__":
     function, replacement = _SWITCHES[read_trial().program]
-    patch(f"disttrain_runtime.recovery.snapshot.{function}", replacement).start()
+    patch(f"disttrain_runtime.recovery.tracking.{function}", replacement).start()
     log_outcomes()
     del sys.argv[0]
     runpy.run_path(sys.argv[0], run_name="__main__")

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from disttrain_runtime import Task, ignore_state, log_metrics, resumable
-from disttrain_runtime.recovery.memory.snapshots import Snapshots
+from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 
 BATCH_SIZE = 4
 _counts: list[Counter[str]] = []

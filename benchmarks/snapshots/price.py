@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from disttrain_runtime.recovery.memory.schedule import SnapshotHistory, choose_interval
+from disttrain_runtime.recovery.snapshots.schedule import SnapshotHistory, choose_interval
 
 _MANY_FAILURES = 1000
 

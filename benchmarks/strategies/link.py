@@ -34,7 +34,7 @@ from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import training_batches
 from disttrain_runtime.task.rng import RngStream, reseed
 from disttrain_runtime.task.sampler import SampleOrder
-from disttrain_runtime.trainer.evaluate import evaluate
+from disttrain_runtime.task_loop.evaluate import evaluate
 
 RANKS = 4
 TARGET = 0.95

@@ -23,7 +23,7 @@ from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import Batch
 from disttrain_runtime.task.rng import RngStream, reseed
-from disttrain_runtime.trainer.loop import TaskTrainer
+from disttrain_runtime.task_loop.loop import TaskTrainer
 from disttrain_runtime.worker import make_deterministic
 
 _numbers = count()

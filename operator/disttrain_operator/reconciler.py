@@ -34,7 +34,7 @@ from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.finish import is_finished
 from disttrain_operator.core.gang import may_join_pod_group
 from disttrain_operator.core.members import member_indices
-from disttrain_operator.core.model import AgentView, GangPolicy, Job, JobSnapshot, NodeProblem, Pod
+from disttrain_operator.core.model import AgentView, GangPolicy, Job, NodeProblem, ObservedJob, Pod
 from disttrain_operator.core.plan import plan
 from disttrain_operator.core.pod_problems import PodRefusal
 from disttrain_operator.core.queueing import list_changes
@@ -127,7 +127,7 @@ class Reconciler:
         owned: Maintains the objects beside the pods. A local run has none.
         workloads: The connection to Kueue, or None without a cluster.
         gang: How jobs get all their pods or none.
-        read_scale_ups: Returns `JobSnapshot.scale_ups` for a namespace.
+        read_scale_ups: Returns `ObservedJob.scale_ups` for a namespace.
         read_pod_events: Returns the events of a pod. A local run has none.
         read_evictions: Returns the events with which KAI explains the preemptions of a job's pods.
         trusted_nodes: Nodes that are never avoided.
@@ -296,7 +296,7 @@ class Reconciler:
         if self.workloads is not None:
             self.workloads.forget(key)
 
-    async def _sync_workloads(self, snapshot: JobSnapshot, now: datetime) -> None:
+    async def _sync_workloads(self, snapshot: ObservedJob, now: datetime) -> None:
         if self.workloads is None or snapshot.queue is None:
             return
         self._require_leadership()
@@ -309,7 +309,7 @@ class Reconciler:
             memory.owned = self.owned.start_record(job)
         return memory
 
-    async def _plan(self, snapshot: JobSnapshot, now: datetime) -> Plan:
+    async def _plan(self, snapshot: ObservedJob, now: datetime) -> Plan:
         """Plan a job, after reading its runtime and the autoscalers' events if they are needed."""
         release_at = snapshot.job.status.gang.release_at
         is_overdue = (release_at is not None and release_at <= now) or avoidance.has_overdue_member(snapshot, now)
@@ -351,8 +351,8 @@ class Reconciler:
 
     def _build_snapshot(
         self, job: Job, pods: Sequence[Pod], children: Children | None, memory: JobMemory
-    ) -> JobSnapshot:
-        return JobSnapshot(
+    ) -> ObservedJob:
+        return ObservedJob(
             job=job,
             pods=tuple(replace(pod, agent=self._get_agent_view(job, pod, memory)) for pod in pods),
             claim=children.claim if children is not None else None,

@@ -13,7 +13,7 @@ from typing import Any
 from disttrain_runtime.checkpoint.commit import commit_draft
 from disttrain_runtime.checkpoint.fence import LOCK, Fence, FenceHolder
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, Fingerprint, Manifest, ParameterShape, Sampling
-from disttrain_runtime.checkpoint.sharing import FileWriter, SnapshotFile
+from disttrain_runtime.checkpoint.sharing import CheckpointFile, FileWriter
 from disttrain_runtime.checkpoint.volume import Volume
 
 SAMPLING = Sampling(seed=0, randomness="splitmix64-1", samples=100, batch_size=10)
@@ -32,7 +32,7 @@ class CheckpointDir:
         return ExpectedCheckpoint(job="mnist", sampling=SAMPLING, fingerprint=FINGERPRINT)
 
     def commit(
-        self, step: int, files: Mapping[str, SnapshotFile], writer: FileWriter | None = None, **changes: Any
+        self, step: int, files: Mapping[str, CheckpointFile], writer: FileWriter | None = None, **changes: Any
     ) -> Path:
         """Commit a checkpoint with these files. `changes` are fields of its manifest."""
         draft, holder, writer = self.volume.create_draft(step), self.fence.holder, writer or FileWriter()
@@ -74,7 +74,7 @@ def make_checkpoint_dir(job_dir: Path) -> CheckpointDir:
     return CheckpointDir(volume, fence)
 
 
-def capture(state: Mapping[str, Any], shard: int | None = None) -> dict[str, SnapshotFile]:
+def capture(state: Mapping[str, Any], shard: int | None = None) -> dict[str, CheckpointFile]:
     """Return the files of a state without frozen parameters."""
     from disttrain_runtime.checkpoint.task.files import TaskFiles
 

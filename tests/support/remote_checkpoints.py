@@ -10,7 +10,7 @@ from obstore.store import MemoryStore
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.remote.claim import parse_step
 from disttrain_runtime.checkpoint.remote.store import Store
-from disttrain_runtime.checkpoint.sharing import SnapshotFile
+from disttrain_runtime.checkpoint.sharing import CheckpointFile
 from disttrain_runtime.checkpoint.volume import Volume
 from support.checkpoints import CheckpointDir
 
@@ -22,8 +22,8 @@ def memory_store() -> Store:
 
 def commit_fake_checkpoint(job: CheckpointDir, step: int, header: bytes = b"header") -> Path:
     """Commit a checkpoint with valid digests but fake tensor data."""
-    model = SnapshotFile([header, bytes([step % 256]) * 100_000])
-    return job.commit(step, {"structure.json": SnapshotFile([b"{}"]), "model.safetensors": model})
+    model = CheckpointFile([header, bytes([step % 256]) * 100_000])
+    return job.commit(step, {"structure.json": CheckpointFile([b"{}"]), "model.safetensors": model})
 
 
 def fence_of(job: CheckpointDir, holder: FenceHolder) -> Fence:

@@ -24,7 +24,7 @@ from disttrain_operator.core.model import (
     AgentView,
     ContainerExit,
     Job,
-    JobSnapshot,
+    ObservedJob,
     Pod,
     Recovery,
     Spec,
@@ -149,7 +149,7 @@ def run_plan(job: Job, *pods: Pod, now: datetime = NOW, **fields: Any) -> Plan:
     """Plan for a job with these pods. Keyword arguments set other fields of the snapshot."""
     fields.setdefault("service_exists", True)
     fields.setdefault("pod_refusal", parse_refusal(fields.get("pod_create_error") or ""))
-    return plan(JobSnapshot(job=job, pods=pods, **fields), now)
+    return plan(ObservedJob(job=job, pods=pods, **fields), now)
 
 
 def condition(decision: Plan, kind: ConditionType) -> Condition:

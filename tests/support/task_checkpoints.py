@@ -13,7 +13,7 @@ from typing_extensions import override
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint
-from disttrain_runtime.checkpoint.sharing import SnapshotFile
+from disttrain_runtime.checkpoint.sharing import CheckpointFile
 from disttrain_runtime.checkpoint.task.checkpoints import TaskCheckpoints
 from disttrain_runtime.checkpoint.task.lazy import read_tensors
 from disttrain_runtime.checkpoint.task.restore import read_checkpoint, verify
@@ -62,14 +62,14 @@ class SavingRank(TaskCheckpoints):
         self.events = reporter.events
         super().__init__(config, reporter, expected or job.expected, lambda _: (0, 0), clock)
 
-    def start_save(self, step: int, files: Mapping[str, SnapshotFile] | None = None, stall: float = 0.0) -> None:
+    def start_save(self, step: int, files: Mapping[str, CheckpointFile] | None = None, stall: float = 0.0) -> None:
         """Start saving files in the background. By default they have weights that all equal `step`."""
         draft = self.open_call().draft_path(self.name_draft(step))
         written = self.write_files(draft, files or capture(state_of(step)))
         self.commit(draft, step, written=written.result, stalled_seconds=stall)
 
     def save(
-        self, step: int, files: Mapping[str, SnapshotFile] | None = None, stall: float = 0.0
+        self, step: int, files: Mapping[str, CheckpointFile] | None = None, stall: float = 0.0
     ) -> Checkpoint | CheckpointProblem:
         """Do as `start_save`, and wait for the outcome."""
         self.start_save(step, files, stall)

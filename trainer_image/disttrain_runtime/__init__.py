@@ -15,7 +15,7 @@ from disttrain_runtime.bundle.packages import add_fallback_packages
 
 if TYPE_CHECKING:
     from disttrain_runtime.instrumentation.loops.marks import log_metrics, resumable
-    from disttrain_runtime.recovery.snapshot.adapters import ignore_state, register_state
+    from disttrain_runtime.recovery.tracking.adapters import ignore_state, register_state
     from disttrain_runtime.strategies.extra_state import load_extra_state
     from disttrain_runtime.task import Task
 
@@ -29,11 +29,11 @@ __all__ = [
 ]
 _MODULES = {
     "Task": "task",
-    "ignore_state": "recovery.snapshot.adapters",
+    "ignore_state": "recovery.tracking.adapters",
     "load_extra_state": "strategies.extra_state",
     "log_metrics": "instrumentation.loops.marks",
     "resumable": "instrumentation.loops.marks",
-    "register_state": "recovery.snapshot.adapters",
+    "register_state": "recovery.tracking.adapters",
 }
 _REMOVED = {
     "TrainingContext": "Write a plain training loop, and either mark its loops with disttrain_runtime.resumable() or "

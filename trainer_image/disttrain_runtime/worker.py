@@ -30,8 +30,8 @@ from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.rank.spare import SharedMemoryRefused, refuse_shared_memory
 from disttrain_runtime.system.process import process_name, set_process_name
 from disttrain_runtime.task.rng import RngStream, reseed
-from disttrain_runtime.trainer.entrypoint import build_task
-from disttrain_runtime.trainer.loop import TaskTrainer
+from disttrain_runtime.task_loop.entrypoint import build_task
+from disttrain_runtime.task_loop.loop import TaskTrainer
 
 logger = logging.getLogger("disttrain_runtime.worker")  # This module runs as __main__.
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from disttrain_contract.env import compute_stop_seconds, estimate_handover_seconds
 from disttrain_contract.messages import Checkpoint, Progress, SnapshotReport
-from disttrain_operator.core.model import Claim, Job, JobSnapshot
+from disttrain_operator.core.model import Claim, Job, ObservedJob
 from disttrain_operator.core.wording import format_count
 
 CONTROLLER_NAME = "disttrain.dev/operator"
@@ -28,7 +28,7 @@ class Rejection:
     """Whether the cause is outside the job, so that the job starts once it is fixed."""
 
 
-def find_rejection(snapshot: JobSnapshot) -> Rejection | None:
+def find_rejection(snapshot: ObservedJob) -> Rejection | None:
     """Return the first problem that prevents the job from starting, or None."""
     job = snapshot.job
     claim = snapshot.claim
@@ -89,7 +89,7 @@ def describe_placement(job: Job) -> str | None:
     return f"spec.template.spec.affinity must keep all pods on one node, {cause}"
 
 
-def check_claim_size(snapshot: JobSnapshot, checkpoint: Checkpoint | None) -> str | None:
+def check_claim_size(snapshot: ObservedJob, checkpoint: Checkpoint | None) -> str | None:
     """Return a warning if the claim is too small for `spec.checkpoint.keep` checkpoints of this size plus a new one."""
     claim = snapshot.claim
     keep = snapshot.job.spec.keep

@@ -14,13 +14,13 @@ from disttrain_operator.core import gang, group, node_health, replacement, timin
 from disttrain_operator.core.actions import Action, CreatePod, DeletePod, Event, Plan
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.members import member_indices
-from disttrain_operator.core.model import GangScheduler, JobSnapshot, Pod, Waiver
+from disttrain_operator.core.model import GangScheduler, ObservedJob, Pod, Waiver
 
 TIMEOUT = timedelta(seconds=30)
 """How long a pod waits for another node. An autoscaler announces a new node within that time."""
 
 
-def bar_nodes(snapshot: JobSnapshot, decision: Plan, now: datetime) -> Plan:
+def bar_nodes(snapshot: ObservedJob, decision: Plan, now: datetime) -> Plan:
     """Bar nodes for the decision's new pods, and replace the unscheduled pods that are barred from too many."""
     old, status = snapshot.job.status, decision.status
     is_placed = is_true(status.conditions, ConditionType.RUNNING) and all(pod.node for pod in snapshot.pods)
@@ -49,12 +49,12 @@ def bar_nodes(snapshot: JobSnapshot, decision: Plan, now: datetime) -> Plan:
     return _waive(snapshot, decision, _list_overdue_pods(snapshot, now), now)
 
 
-def has_overdue_member(snapshot: JobSnapshot, now: datetime) -> bool:
-    """Return whether a member is about to get a waiver, unless `JobSnapshot.scale_ups` announces a node."""
+def has_overdue_member(snapshot: ObservedJob, now: datetime) -> bool:
+    """Return whether a member is about to get a waiver, unless `ObservedJob.scale_ups` announces a node."""
     return any(pod.index in member_indices(snapshot.job) for pod in _list_overdue_pods(snapshot, now))
 
 
-def _waive(snapshot: JobSnapshot, decision: Plan, pods: list[Pod], now: datetime) -> Plan:
+def _waive(snapshot: ObservedJob, decision: Plan, pods: list[Pod], now: datetime) -> Plan:
     """Record the smallest waiver that allows one of these pods another node."""
     if not pods or snapshot.job.status.waiver is Waiver.ALL:
         return decision
@@ -68,7 +68,7 @@ def _waive(snapshot: JobSnapshot, decision: Plan, pods: list[Pod], now: datetime
     return decision
 
 
-def _find_barred_nodes(snapshot: JobSnapshot, waiver: Waiver | None, now: datetime) -> dict[int, tuple[str, ...]]:
+def _find_barred_nodes(snapshot: ObservedJob, waiver: Waiver | None, now: datetime) -> dict[int, tuple[str, ...]]:
     """Return the nodes that a new pod may not use, by worker index."""
     avoided = node_health.find_nodes_to_avoid(snapshot, now)
     members = [pod for pod in group.member_pods(snapshot).values() if pod.node and not pod.deleting]
@@ -89,16 +89,16 @@ def _is_barred_from_more(pod: Pod, barred: dict[int, tuple[str, ...]]) -> bool:
     return pod.index in barred and not set(pod.barred_nodes).issubset(barred[pod.index])
 
 
-def _list_pending_pods(snapshot: JobSnapshot) -> list[Pod]:
+def _list_pending_pods(snapshot: ObservedJob) -> list[Pod]:
     return [pod for pod in snapshot.pods if pod.barred_nodes and not (pod.node or pod.foreign or pod.deleting)]
 
 
-def _list_overdue_pods(snapshot: JobSnapshot, now: datetime) -> list[Pod]:
+def _list_overdue_pods(snapshot: ObservedJob, now: datetime) -> list[Pod]:
     unscheduled = (pod for pod in _list_pending_pods(snapshot) if gang.is_unscheduled(snapshot.job, pod))
     return [pod for pod in unscheduled if _compute_deadline(snapshot, pod, now) <= now]
 
 
-def _compute_deadline(snapshot: JobSnapshot, pod: Pod, now: datetime) -> datetime:
+def _compute_deadline(snapshot: ObservedJob, pod: Pod, now: datetime) -> datetime:
     # A successor must get its waiver before `replacement` concludes that there is no room.
     is_successor = snapshot.job.status.replacement is not None and pod.index not in member_indices(snapshot.job)
     return (pod.created or now) + (replacement.ROOM_TIME / 2 if is_successor else TIMEOUT)

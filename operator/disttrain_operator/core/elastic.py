@@ -16,7 +16,7 @@ from disttrain_operator.core import conditions, group, membership, memory, progr
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.members import member_indices
-from disttrain_operator.core.model import JobSnapshot, Pod, Status
+from disttrain_operator.core.model import ObservedJob, Pod, Status
 from disttrain_operator.core.status import set_job_condition
 
 GROW_AFTER = timedelta(seconds=10)
@@ -38,7 +38,7 @@ class Resize:
     at: datetime
 
 
-def propose_resize(snapshot: JobSnapshot, status: Status, now: datetime) -> Resize | None:
+def propose_resize(snapshot: ObservedJob, status: Status, now: datetime) -> Resize | None:
     """Return the next change of members, or None if none is needed or possible."""
     job = snapshot.job
     members = member_indices(snapshot.job)
@@ -57,7 +57,7 @@ def propose_resize(snapshot: JobSnapshot, status: Status, now: datetime) -> Resi
     return None if timing.is_backing_off(status, now) else _propose_partial_start(snapshot, status, now)
 
 
-def start_resize(snapshot: JobSnapshot, status: Status, members: tuple[int, ...], now: datetime) -> Plan:
+def start_resize(snapshot: ObservedJob, status: Status, members: tuple[int, ...], now: datetime) -> Plan:
     """Record the next incarnation with the given members."""
     incarnation = status.incarnation + 1
     message = membership.describe_change(snapshot, members).removeprefix("; ") or "the group forms again"
@@ -76,7 +76,7 @@ def start_resize(snapshot: JobSnapshot, status: Status, members: tuple[int, ...]
     return Plan(status=status, requeue_at=now, reason=message)
 
 
-def _propose_shrink(snapshot: JobSnapshot, status: Status, running: bool, now: datetime) -> Resize | None:
+def _propose_shrink(snapshot: ObservedJob, status: Status, running: bool, now: datetime) -> Resize | None:
     """Follow a reduced `spec.workers`. Ready members are preferred, because they have the training state."""
     spec = snapshot.job.spec
     members = member_indices(snapshot.job)
@@ -92,7 +92,7 @@ def _propose_shrink(snapshot: JobSnapshot, status: Status, running: bool, now: d
     return Resize((*preferred, *(index for index in members if index not in preferred))[: spec.workers], now)
 
 
-def _propose_growth(snapshot: JobSnapshot, status: Status, now: datetime) -> Resize | None:
+def _propose_growth(snapshot: ObservedJob, status: Status, now: datetime) -> Resize | None:
     """Grow to the desired size or, after `GROW_PARTLY_AFTER`, by the pods that are ready."""
     spec = snapshot.job.spec
     members = member_indices(snapshot.job)
@@ -120,7 +120,7 @@ def _propose_growth(snapshot: JobSnapshot, status: Status, now: datetime) -> Res
     return Resize(grown, at)
 
 
-def _propose_partial_start(snapshot: JobSnapshot, status: Status, now: datetime) -> Resize | None:
+def _propose_partial_start(snapshot: ObservedJob, status: Status, now: datetime) -> Resize | None:
     """Start without the members that are not ready: smaller if the job is elastic, and otherwise with standbys."""
     job = snapshot.job
     pods = group.member_pods(snapshot).values()
@@ -150,14 +150,14 @@ def _propose_partial_start(snapshot: JobSnapshot, status: Status, now: datetime)
     return Resize(members, at)
 
 
-def _has_just_synced(snapshot: JobSnapshot, status: Status) -> bool:
+def _has_just_synced(snapshot: ObservedJob, status: Status) -> bool:
     """Return whether the step is newer than the stored status. Such ranks report a step only at sync points."""
     new = status.progress
     old = snapshot.job.status.progress
     return new is not None and (old is None or new.step != old.step)
 
 
-def _has_just_committed(snapshot: JobSnapshot, status: Status) -> bool:
+def _has_just_committed(snapshot: ObservedJob, status: Status) -> bool:
     """Return whether the checkpoint is newer than the stored status, so that a resize repeats the fewest steps."""
     new = status.checkpoint
     old = snapshot.job.status.checkpoint

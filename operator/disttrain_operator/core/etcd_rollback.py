@@ -13,14 +13,14 @@ from disttrain_operator.core import progress
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.members import member_indices
-from disttrain_operator.core.model import JobSnapshot, Pod
+from disttrain_operator.core.model import ObservedJob, Pod
 from disttrain_operator.core.status import set_job_condition
 
 _MAX_INCARNATION = 2**53
 """A report of this value or more is corrupt or forged, and its successor could not be stored reliably as JSON."""
 
 
-def find_pod_ahead(snapshot: JobSnapshot) -> Pod | None:
+def find_pod_ahead(snapshot: ObservedJob) -> Pod | None:
     """Return the pod that has seen the highest incarnation, if that is higher than the one in the status.
 
     A stale cache looks the same. That is harmless, because the resulting status write then fails with a conflict.
@@ -30,7 +30,7 @@ def find_pod_ahead(snapshot: JobSnapshot) -> Pod | None:
     return max(ahead, key=lambda pod: (_get_highest_incarnation(pod), -pod.index), default=None)
 
 
-def skip_incarnations(snapshot: JobSnapshot, pod: Pod, now: datetime) -> Plan:
+def skip_incarnations(snapshot: ObservedJob, pod: Pod, now: datetime) -> Plan:
     """Record the incarnation after the highest that `pod` has seen. Like a resize, this is not a failure."""
     highest = _get_highest_incarnation(pod)
     status = progress.apply_reports(snapshot, now)

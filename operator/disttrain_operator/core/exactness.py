@@ -13,7 +13,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import REGISTER_STATE_FIX, RecoveryReport, Restore, merge_findings
 from disttrain_operator.core import finish, group, node_health, program, progress
 from disttrain_operator.core.conditions import ConditionType, remove_condition
-from disttrain_operator.core.model import CheckResults, JobSnapshot, NodeFailure, Status
+from disttrain_operator.core.model import CheckResults, NodeFailure, ObservedJob, Status
 from disttrain_operator.core.status import CHECKS_PENDING, NO_REPEATED_STEPS, STEPS_CLOSE, set_job_condition
 
 SCRIPT_STATE = "the state that the program loaded with its own code"
@@ -31,7 +31,7 @@ _NOT_CONFIRMED = (
 )
 
 
-def update_exactness(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def update_exactness(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Return the status with the reported checks and the condition that follows from them."""
     kind = ConditionType.RECOVERY_EXACT
     had_difference = bool(status.checks.difference)
@@ -45,7 +45,7 @@ def update_exactness(snapshot: JobSnapshot, status: Status, now: datetime) -> St
     return set_job_condition(snapshot, status, kind, *outcome, now)
 
 
-def _suspect_left_node(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _suspect_left_node(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Record that the differing steps have first run on another node, if the recovery has moved a rank.
 
     The step may differ on any rank, because all of them share the gradients of the moved one.
@@ -66,7 +66,7 @@ def _suspect_left_node(snapshot: JobSnapshot, status: Status, now: datetime) -> 
     return replace(status, checks=replace(status.checks, move=move), node_failures=failures)
 
 
-def _merge_reports(snapshot: JobSnapshot, status: Status) -> CheckResults:
+def _merge_reports(snapshot: ObservedJob, status: Status) -> CheckResults:
     checks = status.checks
     incarnation = snapshot.job.status.incarnation
     restore = progress.find_restore(snapshot)

@@ -9,13 +9,13 @@ import math
 
 from disttrain_operator.core import progress
 from disttrain_operator.core.actions import Action, ExpandClaim
-from disttrain_operator.core.model import JobSnapshot
+from disttrain_operator.core.model import ObservedJob
 
 _HEADROOM = 1.25
 """For the file system's own structures, logs and the final model."""
 
 
-def expand_claim(snapshot: JobSnapshot) -> list[Action]:
+def expand_claim(snapshot: ObservedJob) -> list[Action]:
     """Return the action that enlarges a claim that is full, or too small for the checkpoints that the job keeps."""
     claim = snapshot.claim
     if claim is None or not claim.is_expandable or not claim.capacity_bytes:

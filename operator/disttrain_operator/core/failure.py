@@ -26,7 +26,7 @@ from disttrain_contract.stall import Stall
 from disttrain_operator.core import graceful_stop, group, memory
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.members import all_member_pods, member_indices
-from disttrain_operator.core.model import AgentView, ContainerExit, Job, JobSnapshot, Pod, RuleAction, Symptom
+from disttrain_operator.core.model import AgentView, ContainerExit, Job, ObservedJob, Pod, RuleAction, Symptom
 
 SILENCE_TIMEOUT_SECONDS = 7.0
 """The silence after which a member is lost if its group has failed or is waiting: the 6 s lease plus one second.
@@ -127,7 +127,7 @@ class MemberFailure:
         return self.failure_class is FailureClass.SIGNAL and self.exit_code in (_SIGKILL_EXIT_CODE, _SIGTERM_EXIT_CODE)
 
 
-def find_failures(snapshot: JobSnapshot) -> tuple[MemberFailure, ...]:
+def find_failures(snapshot: ObservedJob) -> tuple[MemberFailure, ...]:
     """Return the failures of members in the current incarnation that the status has not recorded yet."""
     job = snapshot.job
     pods = all_member_pods(snapshot)
@@ -164,14 +164,14 @@ def select_action(job: Job, cause: MemberFailure) -> RuleAction:
     return RuleAction.IGNORE if cause.failure_class in NEVER_CHARGED else RuleAction.RESTART_GROUP
 
 
-def _is_group_running(snapshot: JobSnapshot) -> bool:
+def _is_group_running(snapshot: ObservedJob) -> bool:
     return is_true(snapshot.job.status.conditions, ConditionType.RUNNING)
 
 
 # Silent members
 
 
-def find_lost_members(snapshot: JobSnapshot, timeout: float = SILENCE_TIMEOUT_SECONDS) -> tuple[MemberFailure, ...]:
+def find_lost_members(snapshot: ObservedJob, timeout: float = SILENCE_TIMEOUT_SECONDS) -> tuple[MemberFailure, ...]:
     """Return a failure for each member that has been silent for `timeout` seconds.
 
     Disconnected members on the same node are included. Their last heartbeats differ by up to two seconds, and a group
@@ -184,7 +184,7 @@ def find_lost_members(snapshot: JobSnapshot, timeout: float = SILENCE_TIMEOUT_SE
     return tuple(_from_silent_pod(p) for p in members if p.uid in uids or (p.node in nodes and _is_silent(p, 0.0)))
 
 
-def next_silence_timeout(snapshot: JobSnapshot, now: datetime) -> datetime | None:
+def next_silence_timeout(snapshot: ObservedJob, now: datetime) -> datetime | None:
     """Return when the next disconnected member will count as lost."""
     timeout = _get_silence_timeout(snapshot)
     if timeout == math.inf:
@@ -207,7 +207,7 @@ def _extend_timeout(agent: AgentView, seconds: float) -> float:
     return max(seconds, COMMAND_SILENCE_TIMEOUT_SECONDS) if agent.report.preparation is not None else seconds
 
 
-def _get_silence_timeout(snapshot: JobSnapshot) -> float:
+def _get_silence_timeout(snapshot: ObservedJob) -> float:
     """Return how many seconds a member may be silent while no rank has failed.
 
     Training does not need the connection to the operator, so silence matters only if all connected members are waiting
@@ -233,7 +233,7 @@ def _get_silence_timeout(snapshot: JobSnapshot) -> float:
 # Members that are worth waiting for before a restart
 
 
-def find_suspects(snapshot: JobSnapshot) -> tuple[Pod, ...]:
+def find_suspects(snapshot: ObservedJob) -> tuple[Pod, ...]:
     """Return the members that are disconnected or shutting down but have not exited yet."""
     terminating = {pod.uid for pod in graceful_stop.find_terminating_members(snapshot)}
     return tuple(
@@ -243,7 +243,7 @@ def find_suspects(snapshot: JobSnapshot) -> tuple[Pod, ...]:
     )
 
 
-def find_replaceable_terminating_members(snapshot: JobSnapshot) -> tuple[MemberFailure, ...]:
+def find_replaceable_terminating_members(snapshot: ObservedJob) -> tuple[MemberFailure, ...]:
     """Return failures for the terminating members if the group need not wait until their pods have exited.
 
     That is the case if their ranks have stopped, other members have the snapshot, and the group can continue at once,
@@ -261,7 +261,7 @@ def find_replaceable_terminating_members(snapshot: JobSnapshot) -> tuple[MemberF
     return tuple(_from_dead_pod(pod, job) for pod in leaving)
 
 
-def find_last_saving_members(snapshot: JobSnapshot) -> tuple[Pod, ...]:
+def find_last_saving_members(snapshot: ObservedJob) -> tuple[Pod, ...]:
     """Return the live members if all of them are terminating and still run their ranks.
 
     Their checkpoint is the only copy of the latest steps, and a new incarnation would fence it. The grace period bounds
@@ -272,7 +272,7 @@ def find_last_saving_members(snapshot: JobSnapshot) -> tuple[Pod, ...]:
     return alive if all(pod.deleting and group.is_active(pod, snapshot.job.status.incarnation) for pod in alive) else ()
 
 
-def find_stopped_members(snapshot: JobSnapshot) -> tuple[Pod, ...]:
+def find_stopped_members(snapshot: ObservedJob) -> tuple[Pod, ...]:
     """Return the members that received SIGTERM for an unknown reason.
 
     When the kubelet evicts a pod, it reports the container's exit first and the eviction later.
@@ -287,7 +287,7 @@ def _was_stopped(pod: Pod, incarnation: int) -> bool:
     return group.has_state(pod, incarnation, AgentState.STOPPED)
 
 
-def find_unexplained_kill(snapshot: JobSnapshot, cause: MemberFailure) -> tuple[Pod, ...]:
+def find_unexplained_kill(snapshot: ObservedJob, cause: MemberFailure) -> tuple[Pod, ...]:
     """Return the pod of `cause` if its container was killed with SIGKILL and its phase is not final yet.
 
     The kubelet reports an eviction or a node shutdown only together with the final phase.
@@ -296,7 +296,7 @@ def find_unexplained_kill(snapshot: JobSnapshot, cause: MemberFailure) -> tuple[
     return tuple(p for p in all_member_pods(snapshot) if killed and p.uid == cause.pod_uid and p.outlives_trainer)
 
 
-def find_running_members(snapshot: JobSnapshot) -> tuple[Pod, ...]:
+def find_running_members(snapshot: ObservedJob) -> tuple[Pod, ...]:
     """Return the members whose latest report still shows running ranks."""
     incarnation = snapshot.job.status.incarnation
     return tuple(pod for pod in group.member_pods(snapshot).values() if group.is_active(pod, incarnation))

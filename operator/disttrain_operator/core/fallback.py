@@ -17,7 +17,7 @@ from disttrain_operator.core import group, hangs, program, timing
 from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import find_bucket_problem
-from disttrain_operator.core.model import JobSnapshot, SnapshotUse, Status
+from disttrain_operator.core.model import ObservedJob, SnapshotUse, Status
 from disttrain_operator.core.warnings import find_warning
 
 BASE_TIMEOUT_SECONDS = 120.0
@@ -39,7 +39,7 @@ _FRAMEWORKS = ("Trainer", "Lightning", "Loop")
 _OUTAGES = ("RemoteUnreachable", "RemoteSlow")
 
 
-def find_pending_method(snapshot: JobSnapshot, status: Status) -> RecoveryMode | None:
+def find_pending_method(snapshot: ObservedJob, status: Status) -> RecoveryMode | None:
     """Return the method of the current incarnation, unless it has led to a new step or there is nothing to recover.
 
     Args:
@@ -74,7 +74,7 @@ def choose_next_snapshot_use(status: Status, method: RecoveryMode) -> SnapshotUs
     return SnapshotUse.RETRIED if is_first_attempt else SnapshotUse.REJECTED
 
 
-def find_failed_method(snapshot: JobSnapshot, status: Status, cause: MemberFailure) -> RecoveryMode | None:
+def find_failed_method(snapshot: ObservedJob, status: Status, cause: MemberFailure) -> RecoveryMode | None:
     """Return the method that may have caused a failure, or None if it is a failure of its own, such as a lost pod."""
     method = find_pending_method(snapshot, status)
     last = status.last_recovery
@@ -118,7 +118,7 @@ def would_lose_loop_state(status: Status, method: RecoveryMode) -> bool:
     return is_rejected and status.checkpoint is None
 
 
-def _precedes_second_load(snapshot: JobSnapshot, status: Status, step: int | None) -> bool:
+def _precedes_second_load(snapshot: ObservedJob, status: Status, step: int | None) -> bool:
     """Return whether the second attempt is still in the program's set-up, whose problems are not the snapshot's.
 
     A rank has a step as soon as it has found the snapshot, which is before rank zero reports the restore.
@@ -135,7 +135,7 @@ def _has_loaded_additions(status: Status) -> bool:
     return status.instrumentation is not None and status.instrumentation.integration in _FRAMEWORKS
 
 
-def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> str | None:
+def describe_obstacle(snapshot: ObservedJob, status: Status, now: datetime) -> str | None:
     """Return why the pending method will not lead to a step although no rank has failed, or None if it still may."""
     method = find_pending_method(snapshot, status)
     if method is not RecoveryMode.MEMORY:
@@ -168,7 +168,7 @@ def describe_obstacle(snapshot: JobSnapshot, status: Status, now: datetime) -> s
     return f"{problem} within {timeout.total_seconds():.0f} s (spec.recovery.timeoutSeconds)"
 
 
-def is_waiting_for_pause(snapshot: JobSnapshot, status: Status) -> bool:
+def is_waiting_for_pause(snapshot: ObservedJob, status: Status) -> bool:
     """Return whether the last attempt with a snapshot gets more time, because the program may pause by itself."""
     if (
         status.snapshot_use is not SnapshotUse.RETRIED
@@ -187,7 +187,7 @@ def _has_paused_before(status: Status) -> bool:
     return is_allowed or any(each.failure_class is FailureClass.HANG for each in status.occurrences)
 
 
-def next_timeout_check(snapshot: JobSnapshot, status: Status, now: datetime) -> datetime | None:
+def next_timeout_check(snapshot: ObservedJob, status: Status, now: datetime) -> datetime | None:
     """Return when the pending method may time out."""
     if find_pending_method(snapshot, status) is not RecoveryMode.MEMORY:
         return None
@@ -195,7 +195,7 @@ def next_timeout_check(snapshot: JobSnapshot, status: Status, now: datetime) -> 
     return deadline if deadline is None or deadline > now else now + timedelta(seconds=HEARTBEAT_SECONDS)
 
 
-def find_deadline(snapshot: JobSnapshot, status: Status, timeout: timedelta, now: datetime) -> datetime | None:
+def find_deadline(snapshot: ObservedJob, status: Status, timeout: timedelta, now: datetime) -> datetime | None:
     """Return when a running group has used up `timeout`, without the time in which data was moving."""
     # Scripts often let the first pod download before all others. The sum of all would hide a stall in a large job.
     longest = sorted(group.list_transfer_seconds(snapshot))[-2:]
@@ -210,20 +210,20 @@ def find_deadline(snapshot: JobSnapshot, status: Status, timeout: timedelta, now
     return timing.wait_end(start, timeout, now)
 
 
-def _has_outage(snapshot: JobSnapshot, status: Status) -> bool:
+def _has_outage(snapshot: ObservedJob, status: Status) -> bool:
     """Return whether the bucket of a job without a volume is unavailable, or its return is not recorded yet."""
     sources = (find_bucket_problem(snapshot), find_warning(status, WarningType.REMOTE_COPY))
     return snapshot.job.spec.is_remote_only and any(s is not None and s.reason in _OUTAGES for s in sources)
 
 
-def compute_timeout(snapshot: JobSnapshot) -> timedelta:
+def compute_timeout(snapshot: ObservedJob) -> timedelta:
     """Return how long a new group may take to make a step."""
     job = snapshot.job
     default = BASE_TIMEOUT_SECONDS + STARTUP_FACTOR * (job.status.startup_seconds or 0.0)
     return job.spec.recovery_timeout or timedelta(seconds=default)
 
 
-def _get_first_report(snapshot: JobSnapshot) -> Report | None:
+def _get_first_report(snapshot: ObservedJob) -> Report | None:
     """Return the current report of rank zero's pod, which is the only one that has the restore and the progress."""
     pod = group.member_pods(snapshot).get(0)
     report = pod.report if pod is not None else None

@@ -23,8 +23,8 @@ from disttrain_operator.core.members import all_member_pods, list_current_report
 from disttrain_operator.core.model import (
     MAX_CAUSE_LENGTH,
     Evidence,
-    JobSnapshot,
     NodeFailure,
+    ObservedJob,
     Occurrence,
     Pod,
     Recovery,
@@ -65,7 +65,7 @@ _TRACEBACK_FRAME = re.compile(r'^ *File ".*", line \d+.*$', re.MULTILINE)
 # Occurrences
 
 
-def build_occurrence(snapshot: JobSnapshot, status: Status, cause: MemberFailure, now: datetime) -> Occurrence:
+def build_occurrence(snapshot: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> Occurrence:
     """Describe a failure in the terms of `escalation`. `status` has the latest reports, but not the failure."""
     pods, is_ambiguous = _find_suspects(snapshot, cause)
     members = member_indices(snapshot.job)
@@ -95,7 +95,7 @@ def compute_signature(cause: MemberFailure) -> str:
     return hashlib.sha256(f"{cause.failure_class} {detail}".encode(errors="replace")).hexdigest()[:12]
 
 
-def _classify_error(snapshot: JobSnapshot, status: Status, cause: MemberFailure, now: datetime) -> Symptom:
+def _classify_error(snapshot: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> Symptom:
     if cause.failure_class is FailureClass.HARDWARE:
         return Symptom.HARDWARE
     is_vague = cause.failure_class is FailureClass.CODE and cause.is_inconclusive
@@ -104,7 +104,7 @@ def _classify_error(snapshot: JobSnapshot, status: Status, cause: MemberFailure,
     return Symptom.ERROR if has_progressed(snapshot, status, cause, now) else Symptom.EXCEPTION
 
 
-def _find_suspects(snapshot: JobSnapshot, cause: MemberFailure) -> tuple[list[Pod], bool]:
+def _find_suspects(snapshot: ObservedJob, cause: MemberFailure) -> tuple[list[Pod], bool]:
     """Return the members in which the fault may have begun, and whether only one of them is the cause."""
     pods = {pod.uid: pod for pod in sorted(all_member_pods(snapshot), key=lambda pod: pod.index)}
     if cause.suspects is not None:
@@ -127,7 +127,7 @@ def list_history(status: Status, failure_class: FailureClass) -> tuple[Occurrenc
     return tuple(each for each in status.occurrences if each.failure_class not in _SEPARATE_CLASSES)
 
 
-def has_progressed(snapshot: JobSnapshot, status: Status, cause: MemberFailure, now: datetime) -> bool:
+def has_progressed(snapshot: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> bool:
     """Return whether training has advanced since the last failure. The same damage may be noticed at a later step."""
     if cause.failure_class in _SEPARATE_CLASSES and list_history(status, cause.failure_class):
         return False
@@ -138,7 +138,7 @@ def has_progressed(snapshot: JobSnapshot, status: Status, cause: MemberFailure, 
 
 
 def choose_response(
-    snapshot: JobSnapshot, status: Status, cause: MemberFailure, now: datetime
+    snapshot: ObservedJob, status: Status, cause: MemberFailure, now: datetime
 ) -> tuple[Occurrence, Experiment | Conclusion]:
     """Return the occurrence for a failure, and what `escalation` makes of it."""
     current = build_occurrence(snapshot, status, cause, now)
@@ -166,7 +166,7 @@ def choose_response(
 
 
 def start_experiment(
-    snapshot: JobSnapshot,
+    snapshot: ObservedJob,
     status: Status,
     cause: MemberFailure,
     current: Occurrence,
@@ -196,7 +196,7 @@ def start_experiment(
     return replace(status, replacement=request)
 
 
-def _are_pods_working(snapshot: JobSnapshot, status: Status, current: Occurrence, experiment: Experiment) -> bool:
+def _are_pods_working(snapshot: ObservedJob, status: Status, current: Occurrence, experiment: Experiment) -> bool:
     """Return the value of `Replacement.is_working`. `status` already has the occurrence."""
     kind = current.failure_class
     is_first = len(list_history(status, kind)) == 1
@@ -218,7 +218,7 @@ def record_failed_move(status: Status, current: Occurrence) -> Status:
     return replace(status, last_recovery=replace(last, obstacle="no other node had room")) if has_returned else status
 
 
-def list_target_pods(snapshot: JobSnapshot, experiment: Experiment) -> list[Pod]:
+def list_target_pods(snapshot: ObservedJob, experiment: Experiment) -> list[Pod]:
     """Return the members that an experiment replaces. All pods on a node leave it together."""
     if experiment.response is Response.RESTART_RANKS:
         return []
@@ -227,7 +227,7 @@ def list_target_pods(snapshot: JobSnapshot, experiment: Experiment) -> list[Pod]
     return [pod for rank, pod in group.member_pods(snapshot).items() if not ranks or rank in ranks or pod.node in nodes]
 
 
-def describe_experiment(snapshot: JobSnapshot, experiment: Experiment) -> str:
+def describe_experiment(snapshot: ObservedJob, experiment: Experiment) -> str:
     """Return what happens to the pods as a clause that begins with "; ", or an empty string."""
     if not (pods := list_target_pods(snapshot, experiment)):
         return ""
@@ -277,7 +277,7 @@ def _list_recoveries(status: Status) -> list[Recovery]:
 # Verdicts
 
 
-def close_ended_faults(snapshot: JobSnapshot, status: Status, now: datetime, step: int | None = None) -> Status:
+def close_ended_faults(snapshot: ObservedJob, status: Status, now: datetime, step: int | None = None) -> Status:
     """Record the verdict on each fault that training has passed, and drop its history.
 
     Args:
@@ -299,7 +299,7 @@ def close_ended_faults(snapshot: JobSnapshot, status: Status, now: datetime, ste
     return status
 
 
-def _is_move_called_off(snapshot: JobSnapshot, status: Status) -> bool:
+def _is_move_called_off(snapshot: ObservedJob, status: Status) -> bool:
     """Return whether a straggler still has its pod, although the request to replace it is gone."""
     uids = {target.uid for each in list_history(status, FailureClass.STRAGGLER) for target in each.targets}
     if not uids or (status.replacement is not None and status.replacement.failure_class is FailureClass.STRAGGLER):
@@ -307,7 +307,7 @@ def _is_move_called_off(snapshot: JobSnapshot, status: Status) -> bool:
     return any(pod.uid in uids and not pod.deleting and pod.uid not in status.replacing for pod in snapshot.pods)
 
 
-def _has_ended(snapshot: JobSnapshot, status: Status, last: Occurrence, now: datetime, step: int | None) -> bool:
+def _has_ended(snapshot: ObservedJob, status: Status, last: Occurrence, now: datetime, step: int | None) -> bool:
     spec, recovery = snapshot.job.spec, status.last_recovery
     if recovery is None or max(last.incarnation, recovery.incarnation) >= snapshot.job.status.incarnation:
         return False
@@ -333,7 +333,7 @@ def _has_ended(snapshot: JobSnapshot, status: Status, last: Occurrence, now: dat
     return not is_behind and budget.has_progressed(spec, status, now, step)
 
 
-def _has_regained_speed(snapshot: JobSnapshot, last: Occurrence, reported: Progress) -> bool:
+def _has_regained_speed(snapshot: ObservedJob, last: Occurrence, reported: Progress) -> bool:
     """Return whether the moved worker is no longer slow. Another one may be."""
     if (straggler := reported.straggler) is None:
         return reported.is_balanced
@@ -346,7 +346,7 @@ def _has_regained_speed(snapshot: JobSnapshot, last: Occurrence, reported: Progr
     return max(own, default=min(times.values(), default=0.0)) < (1 + LENIENT * MIN_EXCESS) * normal_seconds
 
 
-def _judge(snapshot: JobSnapshot, status: Status, history: Sequence[Occurrence], now: datetime) -> Status:
+def _judge(snapshot: ObservedJob, status: Status, history: Sequence[Occurrence], now: datetime) -> Status:
     """Attribute a fault that has ended to what the last response has changed."""
     last = history[-1]
     recovery = next((each for each in _list_recoveries(status) if each.incarnation == last.incarnation), None)

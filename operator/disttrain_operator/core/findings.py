@@ -20,7 +20,7 @@ from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.model import (
     HARMLESS_LOCATION,
     MAX_CAUSE_LENGTH,
-    JobSnapshot,
+    ObservedJob,
     Pod,
     Status,
     Symptom,
@@ -39,7 +39,7 @@ NAN_DETECTION_STEPS = 2
 MAX_TOLERANCES = 32
 
 
-def find_failure(snapshot: JobSnapshot, now: datetime) -> MemberFailure | None:
+def find_failure(snapshot: ObservedJob, now: datetime) -> MemberFailure | None:
     """Return damaged state or a hang, if the job acts on it."""
     return _find_damage(snapshot) or _find_hang(snapshot, now)
 
@@ -61,7 +61,7 @@ def tolerate(status: Status, cause: MemberFailure, now: datetime, factor: float 
     return Plan(status=status, events=(Event("Tolerated", message, warning=True),), requeue_at=now, reason=message)
 
 
-def explain_inaction(snapshot: JobSnapshot, status: Status, failure_class: FailureClass) -> str:
+def explain_inaction(snapshot: ObservedJob, status: Status, failure_class: FailureClass) -> str:
     """Return why the job only warns of a finding, as a clause that begins with "; ", or an empty string."""
     location, why = None, None
     if failure_class is FailureClass.HANG:
@@ -80,7 +80,7 @@ def explain_inaction(snapshot: JobSnapshot, status: Status, failure_class: Failu
 # Damaged state
 
 
-def find_damage(snapshot: JobSnapshot) -> Finding | None:
+def find_damage(snapshot: ObservedJob) -> Finding | None:
     """Return the earliest finding of this incarnation, preferring one for which the ranks wait, and then NaN."""
     incarnation = snapshot.job.status.incarnation
     reports = (pod.report for pod in group.member_pods(snapshot).values())
@@ -91,14 +91,14 @@ def find_damage(snapshot: JobSnapshot) -> Finding | None:
     )
 
 
-def describe_damage(snapshot: JobSnapshot, status: Status, finding: Finding) -> str:
+def describe_damage(snapshot: ObservedJob, status: Status, finding: Finding) -> str:
     """Return the message of the warning about a finding."""
     pods = [] if finding.is_ambiguous else _list_pods(snapshot, finding)
     origin = f"rank {finding.ranks[0]} on {pods[0].describe()}: " if pods else ""
     return f"{origin}{finding.message}{explain_inaction(snapshot, status, finding.failure_class)}"
 
 
-def release_ranks(snapshot: JobSnapshot) -> Iterator[Assign]:
+def release_ranks(snapshot: ObservedJob) -> Iterator[Assign]:
     """Let the ranks continue if they wait for the decision on a finding that the job does not act on."""
     if (finding := find_damage(snapshot)) is None or not finding.is_waiting or _find_damage(snapshot) is not None:
         return
@@ -116,7 +116,7 @@ def release_ranks(snapshot: JobSnapshot) -> Iterator[Assign]:
             yield Assign(pod.uid, replace(notice, group_rank=group_rank))
 
 
-def _find_damage(snapshot: JobSnapshot) -> MemberFailure | None:
+def _find_damage(snapshot: ObservedJob) -> MemberFailure | None:
     finding = find_damage(snapshot)
     if finding is None or finding.failure_class in group.list_tolerated(snapshot.job):
         return None
@@ -158,12 +158,12 @@ def _count_damaged_steps(finding: Finding) -> int:
     return min(unchecked, NAN_DETECTION_STEPS) if shows_in_loss else unchecked
 
 
-def _list_pods(snapshot: JobSnapshot, finding: Finding) -> list[Pod]:
+def _list_pods(snapshot: ObservedJob, finding: Finding) -> list[Pod]:
     pods = (group.find_pod_of_rank(snapshot, rank) for rank in finding.ranks)
     return list({pod.uid: pod for pod in pods if pod is not None}.values())
 
 
-def _would_lose_state(snapshot: JobSnapshot) -> bool:
+def _would_lose_state(snapshot: ObservedJob) -> bool:
     recoverable = find(snapshot.job.status.conditions, ConditionType.RECOVERABLE)
     return recoverable is not None and recoverable.status == "False"
 
@@ -171,7 +171,7 @@ def _would_lose_state(snapshot: JobSnapshot) -> bool:
 # Hangs
 
 
-def _find_hang(snapshot: JobSnapshot, now: datetime) -> MemberFailure | None:
+def _find_hang(snapshot: ObservedJob, now: datetime) -> MemberFailure | None:
     spec = snapshot.job.spec
     hang = hangs.find_hang(snapshot)
     if hang is None or spec.only_warns_of(FailureClass.HANG) or not _can_restart(snapshot, hang):
@@ -193,11 +193,11 @@ def compute_pause_deadline(status: Status) -> datetime | None:
     return stuck.since + LONG_PAUSE if stuck is not None and is_open else None
 
 
-def _is_timeout_enforced(snapshot: JobSnapshot) -> bool:
+def _is_timeout_enforced(snapshot: ObservedJob) -> bool:
     return snapshot.job.spec.recovers_from_hangs or snapshot.job.spec.has_rule_for(FailureClass.HANG)
 
 
-def _can_restart(snapshot: JobSnapshot, hang: MemberFailure) -> bool:
+def _can_restart(snapshot: ObservedJob, hang: MemberFailure) -> bool:
     """Return whether the user has asked for a restart, or it would lose only the steps since a snapshot."""
     job = snapshot.job
     is_stopped = hang.stall is not None and hang.stall.stopped  # Like a killed rank, it will not continue by itself.
@@ -212,7 +212,7 @@ def _can_restart(snapshot: JobSnapshot, hang: MemberFailure) -> bool:
 # Stragglers
 
 
-def respond_to_straggler(snapshot: JobSnapshot, now: datetime) -> Plan | MemberFailure | None:
+def respond_to_straggler(snapshot: ObservedJob, now: datetime) -> Plan | MemberFailure | None:
     """Request, cancel or judge the move of a straggler. Return a failure if a rule fails the job instead."""
     job, kind = snapshot.job, FailureClass.STRAGGLER
     reported = progress.find_progress(snapshot)
@@ -246,7 +246,7 @@ def respond_to_straggler(snapshot: JobSnapshot, now: datetime) -> Plan | MemberF
     return Plan(status=status, requeue_at=now, reason=message + faults.describe_experiment(snapshot, response))
 
 
-def _describe_move_obstacle(snapshot: JobSnapshot) -> str | None:
+def _describe_move_obstacle(snapshot: ObservedJob) -> str | None:
     job = snapshot.job
     if not program.is_managed(job.spec, job.status):
         return "the program would go back to its own checkpoint, or start over"

@@ -14,7 +14,7 @@ from disttrain_operator.core import group, program, progress, timing
 from disttrain_operator.core.actions import Action, DeleteJob, DeletePod, Plan, StopPod
 from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
 from disttrain_operator.core.members import all_member_pods, default_members, member_indices
-from disttrain_operator.core.model import CleanPodPolicy, Job, JobSnapshot, Pod, Spec, Status
+from disttrain_operator.core.model import CleanPodPolicy, Job, ObservedJob, Pod, Spec, Status
 from disttrain_operator.core.status import (
     NON_FINITE_WEIGHTS,
     has_non_finite_weights,
@@ -36,7 +36,7 @@ def is_finished(status: Status) -> bool:
     return is_true(status.conditions, ConditionType.SUCCEEDED) or is_true(status.conditions, ConditionType.FAILED)
 
 
-def succeed(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
+def succeed(snapshot: ObservedJob, status: Status, now: datetime) -> Plan:
     """Mark the job as succeeded because all members have exited with code 0."""
     last = status.progress
     count = len(member_indices(snapshot.job))
@@ -69,14 +69,14 @@ def _describe_restarts(spec: Spec, status: Status) -> str:
     return format_count(status.recoveries, "recovery", "recoveries") if has_recovered else restarts
 
 
-def fail(snapshot: JobSnapshot, status: Status, now: datetime, reason: str, message: str) -> Plan:
+def fail(snapshot: ObservedJob, status: Status, now: datetime, reason: str, message: str) -> Plan:
     """Mark the job as failed with the given condition reason and message."""
     status = set_job_condition(snapshot, status, ConditionType.FAILED, True, reason, message, now)
     status = set_job_condition(snapshot, status, ConditionType.SUCCEEDED, False, reason, message, now)
     return _complete(snapshot, status, now, message)
 
 
-def _complete(snapshot: JobSnapshot, status: Status, now: datetime, message: str) -> Plan:
+def _complete(snapshot: ObservedJob, status: Status, now: datetime, message: str) -> Plan:
     was_running = is_true(status.conditions, ConditionType.RUNNING)
     for kind in (ConditionType.RUNNING, ConditionType.WORKERS_READY):
         current = find(status.conditions, kind)
@@ -87,7 +87,7 @@ def _complete(snapshot: JobSnapshot, status: Status, now: datetime, message: str
     return Plan(status=status, requeue_at=now, reason=message)
 
 
-def _describe_nothing_to_train(snapshot: JobSnapshot, status: Status) -> str:
+def _describe_nothing_to_train(snapshot: ObservedJob, status: Status) -> str:
     early_end = status.progress.ended if status.progress is not None else None
     detail = f" ({early_end.message})" if early_end is not None else ""
     if snapshot.is_local:
@@ -115,7 +115,7 @@ def _is_valid_reason(reason: str) -> bool:
     return reason.isascii() and reason.isalnum() and reason[:1].isalpha()
 
 
-def clean_up(snapshot: JobSnapshot, now: datetime) -> Plan:
+def clean_up(snapshot: ObservedJob, now: datetime) -> Plan:
     """Apply `spec.cleanPodPolicy` and `spec.ttlSecondsAfterFinished` to a finished job."""
     job = snapshot.job
     # Final reports may still update the progress and the checkpoint, but not the outcome.
@@ -136,7 +136,7 @@ def clean_up(snapshot: JobSnapshot, now: datetime) -> Plan:
     return Plan(status=status, actions=tuple(_clean_up_pods(snapshot, now)), requeue_at=requeue_at, reason="finished")
 
 
-def _record_lost_steps(snapshot: JobSnapshot, status: Status) -> Status:
+def _record_lost_steps(snapshot: ObservedJob, status: Status) -> Status:
     """Add the last step and the lost steps to a failed job's message, once all members have saved and exited.
 
     The result is the same on every call, so it is written once.
@@ -151,7 +151,7 @@ def _record_lost_steps(snapshot: JobSnapshot, status: Status) -> Status:
     return replace(status, conditions=tuple(conditions), lost_steps=_count_lost_steps(snapshot.job.spec, status))
 
 
-def _clean_up_pods(snapshot: JobSnapshot, now: datetime) -> Iterator[Action]:
+def _clean_up_pods(snapshot: ObservedJob, now: datetime) -> Iterator[Action]:
     job = snapshot.job
     members = all_member_pods(snapshot)
     member_uids = {pod.uid for pod in members}
@@ -191,7 +191,7 @@ def _delete(pod: Pod) -> DeletePod:
     return DeletePod(pod.name, pod.uid, force=pod.deleting)
 
 
-def suspend(snapshot: JobSnapshot, now: datetime) -> Plan:
+def suspend(snapshot: ObservedJob, now: datetime) -> Plan:
     """Delete the job's pods, and set Suspended once they are gone. SIGTERM makes their ranks save a checkpoint."""
     status = record_stop(snapshot, progress.apply_reports(snapshot, now), "Suspending", "Suspended", now)
     if count_remaining_pods(snapshot) and not is_true(status.conditions, ConditionType.SUSPENDED):
@@ -204,18 +204,18 @@ def suspend(snapshot: JobSnapshot, now: datetime) -> Plan:
     return Plan(status=status, actions=delete_pods(snapshot), reason=message)
 
 
-def delete_pods(snapshot: JobSnapshot) -> tuple[DeletePod, ...]:
+def delete_pods(snapshot: ObservedJob) -> tuple[DeletePod, ...]:
     """Delete all pods of the job. Their ranks have the termination grace period to save."""
     pods = (pod for pod in snapshot.pods if not pod.foreign)
     return tuple(_delete(pod) for pod in pods if not pod.deleting or pod.lost is not None)
 
 
-def count_remaining_pods(snapshot: JobSnapshot) -> int:
+def count_remaining_pods(snapshot: ObservedJob) -> int:
     """Return the number of the job's pods, except those that only a finalizer keeps."""
     return sum(not pod.foreign and not group.is_blocked_by_finalizer(pod) for pod in snapshot.pods)
 
 
-def record_stop(snapshot: JobSnapshot, status: Status, stopping: str, stopped: str, now: datetime) -> Status:
+def record_stop(snapshot: ObservedJob, status: Status, stopping: str, stopped: str, now: datetime) -> Status:
     """Update the status of a job that gives up all its pods.
 
     The conditions about pods get the reason `stopping` while pods remain, and then the reason `stopped`.
@@ -239,7 +239,7 @@ def record_stop(snapshot: JobSnapshot, status: Status, stopping: str, stopped: s
     return replace(status, replacement=None)
 
 
-def _describe_stop(snapshot: JobSnapshot) -> str:
+def _describe_stop(snapshot: ObservedJob) -> str:
     return f"waiting for {format_count(count_remaining_pods(snapshot), 'pod')} to save and exit"
 
 
@@ -249,7 +249,7 @@ def was_suspended(status: Status) -> bool:
     return suspended is not None and suspended.reason in ("Suspended", "Suspending")
 
 
-def resume(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
+def resume(snapshot: ObservedJob, status: Status, now: datetime) -> Plan:
     """Record a new incarnation with new pods and the default members. The budget is not charged."""
     message = "resumed"
     status = replace(status, preflight=None)

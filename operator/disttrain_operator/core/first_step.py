@@ -10,10 +10,10 @@ from datetime import datetime, timedelta
 
 from disttrain_operator.core import fallback, group, program, progress
 from disttrain_operator.core.members import list_current_reports
-from disttrain_operator.core.model import JobSnapshot, Status
+from disttrain_operator.core.model import ObservedJob, Status
 
 
-def describe_delay(snapshot: JobSnapshot, status: Status, now: datetime) -> str | None:
+def describe_delay(snapshot: ObservedJob, status: Status, now: datetime) -> str | None:
     """Return a message if the first step of the current incarnation is overdue."""
     if (deadline := _find_deadline(snapshot, status, now)) is None or deadline > now:
         return None
@@ -24,13 +24,13 @@ def describe_delay(snapshot: JobSnapshot, status: Status, now: datetime) -> str 
     )
 
 
-def next_warning(snapshot: JobSnapshot, status: Status, now: datetime) -> datetime | None:
+def next_warning(snapshot: ObservedJob, status: Status, now: datetime) -> datetime | None:
     """Return when the first step will be overdue, if that is in the future."""
     deadline = _find_deadline(snapshot, status, now)
     return deadline if deadline is not None and deadline > now else None
 
 
-def _find_deadline(snapshot: JobSnapshot, status: Status, now: datetime) -> datetime | None:
+def _find_deadline(snapshot: ObservedJob, status: Status, now: datetime) -> datetime | None:
     if status.finished or not program.reports_steps(snapshot.job.spec, status) or _has_trained(snapshot, status):
         return None
     if not progress.has_all_reports(snapshot) or not all(map(group.is_ready, group.member_pods(snapshot).values())):
@@ -38,7 +38,7 @@ def _find_deadline(snapshot: JobSnapshot, status: Status, now: datetime) -> date
     return fallback.find_deadline(snapshot, status, _compute_limit(snapshot, status), now)
 
 
-def _has_trained(snapshot: JobSnapshot, status: Status) -> bool:
+def _has_trained(snapshot: ObservedJob, status: Status) -> bool:
     restore = progress.find_restore(snapshot)
     reported = progress.find_progress(snapshot)
     if restore is None:
@@ -50,7 +50,7 @@ def _has_trained(snapshot: JobSnapshot, status: Status) -> bool:
     return is_later and program.has_resumed(snapshot.job.spec, status)
 
 
-def _compute_limit(snapshot: JobSnapshot, status: Status) -> timedelta:
+def _compute_limit(snapshot: ObservedJob, status: Status) -> timedelta:
     """Give more time to ranks that compute, if their startup time is unknown or they may be skipping data."""
     may_be_slow = status.progress is None or progress.find_restore(snapshot) is not None
     is_preparing = may_be_slow and not all(report.is_idle for report in list_current_reports(snapshot))

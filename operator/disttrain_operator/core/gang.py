@@ -22,7 +22,7 @@ from disttrain_operator.core.model import (
     GangScheduler,
     GangStatus,
     Job,
-    JobSnapshot,
+    ObservedJob,
     Pod,
     Status,
     TimeBucket,
@@ -57,7 +57,7 @@ def may_join_pod_group(pods: Iterable[Pod], scheduler: GangScheduler) -> bool:
     return all(pod.gang == scheduler for pod in pods if _is_alive(pod))
 
 
-def update_timeout(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def update_timeout(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Start the timeout when the job becomes partial, and cancel it when it no longer is."""
     if is_true(status.conditions, ConditionType.RUNNING):
         return replace(status, gang=GangStatus())
@@ -84,7 +84,7 @@ def compute_drain_deadline(status: Status, policy: GangPolicy) -> datetime | Non
     return since + policy.recovery_timeout
 
 
-def release_pods(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
+def release_pods(snapshot: ObservedJob, status: Status, now: datetime) -> Plan:
     """Record that the job gives up its pods, and when it tries again."""
     job = snapshot.job
     releases = status.gang.releases + 1
@@ -99,7 +99,7 @@ def release_pods(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan:
     return waiting.wait(snapshot, status, PODS_RELEASED, message, now)
 
 
-def _select_timeout(snapshot: JobSnapshot, status: Status) -> timedelta:
+def _select_timeout(snapshot: ObservedJob, status: Status) -> timedelta:
     policy = snapshot.gang
     if not group.is_reforming(status):
         return policy.timeout
@@ -111,7 +111,7 @@ def _select_timeout(snapshot: JobSnapshot, status: Status) -> timedelta:
     return policy.recovery_timeout
 
 
-def _is_partial(snapshot: JobSnapshot) -> bool:
+def _is_partial(snapshot: ObservedJob) -> bool:
     """Return whether the job holds quota or nodes, and too few of its pods can be created and scheduled.
 
     Pods that all exist and have no node hold nothing that a job which could start is waiting for.
@@ -127,7 +127,7 @@ def _is_partial(snapshot: JobSnapshot) -> bool:
     return refused + unscheduled > spare and any(pod.node is not None for pod in pods)
 
 
-def expects_node(snapshot: JobSnapshot, now: datetime) -> bool:
+def expects_node(snapshot: ObservedJob, now: datetime) -> bool:
     """Return whether an autoscaler is adding a node for one of the pods."""
     announced = (snapshot.scale_ups.get(pod.uid) for pod in snapshot.pods if _is_alive(pod) and pod.node is None)
     return any(at is not None and now < at + SCALE_UP_TIME for at in announced)

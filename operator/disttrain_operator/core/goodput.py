@@ -19,7 +19,7 @@ from disttrain_operator.core.conditions import ConditionType, WarningType, find,
 from disttrain_operator.core.model import (
     MAX_TIMELINE_ENTRIES,
     GoodputLedger,
-    JobSnapshot,
+    ObservedJob,
     Recovery,
     Spec,
     Status,
@@ -30,7 +30,7 @@ from disttrain_operator.core.warnings import find_warning
 _UNSCHEDULED_REASONS = frozenset({"Unschedulable", "SchedulingGated", "WaitingForScheduler"})
 
 
-def update_ledger(snapshot: JobSnapshot, status: Status, now: datetime) -> GoodputLedger:
+def update_ledger(snapshot: ObservedJob, status: Status, now: datetime) -> GoodputLedger:
     """Return the ledger for the job's next status."""
     job = snapshot.job
     ledger = _move_detection(status.goodput, job.status.last_recovery, status.last_recovery)
@@ -59,7 +59,7 @@ def _record_straggler(ledger: GoodputLedger, status: Status, steps: int, now: da
     return replace(ledger, since=ledger.since + timedelta(seconds=lost)).add(TimeBucket.STALLED, lost)
 
 
-def _catch_up(snapshot: JobSnapshot, status: Status, ledger: GoodputLedger, now: datetime) -> GoodputLedger:
+def _catch_up(snapshot: ObservedJob, status: Status, ledger: GoodputLedger, now: datetime) -> GoodputLedger:
     """Apply the changes of bucket that the agents report and that the operator has missed."""
     if ledger.current in (TimeBucket.STARTING, TimeBucket.RECOVERING, TimeBucket.RECOMPUTING):
         for bucket, time in _list_first_steps(snapshot, status, now):
@@ -76,7 +76,7 @@ def _catch_up(snapshot: JobSnapshot, status: Status, ledger: GoodputLedger, now:
 
 
 def _list_first_steps(
-    snapshot: JobSnapshot, status: Status, now: datetime
+    snapshot: ObservedJob, status: Status, now: datetime
 ) -> Iterator[tuple[TimeBucket, datetime | None]]:
     """Yield when the current incarnation began to repeat lost steps, and when it began to make new ones."""
     if not program.reports_steps(snapshot.job.spec, status):
@@ -97,7 +97,7 @@ def _list_first_steps(
 
 
 def _find_interruption(
-    snapshot: JobSnapshot, status: Status, ledger: GoodputLedger, bucket: TimeBucket | None, now: datetime
+    snapshot: ObservedJob, status: Status, ledger: GoodputLedger, bucket: TimeBucket | None, now: datetime
 ) -> tuple[TimeBucket, datetime] | None:
     """Return the bucket and the start of a standstill that ends the open bucket before `now`."""
     if bucket is TimeBucket.STALLED and (hang := hangs.find_stall(snapshot)) is not None:

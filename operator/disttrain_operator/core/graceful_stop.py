@@ -13,13 +13,13 @@ from disttrain_operator.core import group, memory
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.members import member_indices
-from disttrain_operator.core.model import JobSnapshot, Pod, Status
+from disttrain_operator.core.model import ObservedJob, Pod, Status
 
 _MAY_HAVE_RANKS = (AgentState.RUNNING, AgentState.FAILED)
 """A pod reports FAILED as soon as one rank has failed, while another may still be saving."""
 
 
-def find_terminating_members(snapshot: JobSnapshot) -> tuple[Pod, ...]:
+def find_terminating_members(snapshot: ObservedJob) -> tuple[Pod, ...]:
     """Return the members that were asked to stop in this incarnation.
 
     The agent's report is used rather than the deletion timestamp, which an eviction by the kubelet does not set.
@@ -29,7 +29,7 @@ def find_terminating_members(snapshot: JobSnapshot) -> tuple[Pod, ...]:
     return tuple(pod for pod, r in reports if r is not None and r.terminating and r.incarnation == incarnation)
 
 
-def request_stops(snapshot: JobSnapshot) -> Iterator[Assign]:
+def request_stops(snapshot: ObservedJob) -> Iterator[Assign]:
     """Ask the other members to stop their ranks as soon as one member is terminating."""
     if not find_terminating_members(snapshot):
         return
@@ -44,7 +44,7 @@ def request_stops(snapshot: JobSnapshot) -> Iterator[Assign]:
             yield Assign(pod.uid, stop)
 
 
-def is_restart_graceful(snapshot: JobSnapshot) -> bool:
+def is_restart_graceful(snapshot: ObservedJob) -> bool:
     """Return whether the restart that is being decided must leave the grace period to the running ranks.
 
     A member that disappeared while no operator was watching counts as evicted, because one drain often takes both
@@ -58,7 +58,7 @@ def is_restart_graceful(snapshot: JobSnapshot) -> bool:
     return bool(expected & snapshot.never_seen)
 
 
-def find_saving_pods(snapshot: JobSnapshot) -> tuple[Pod, ...]:
+def find_saving_pods(snapshot: ObservedJob) -> tuple[Pod, ...]:
     """Return the pods whose ranks of an earlier incarnation may still be saving after an orderly stop.
 
     Ranks that started now would load the previous checkpoint. The agents end a save that makes no progress.
@@ -67,7 +67,7 @@ def find_saving_pods(snapshot: JobSnapshot) -> tuple[Pod, ...]:
     return find_pods_with_old_ranks(snapshot) if _is_resuming(status) or group.is_planned_restart(status) else ()
 
 
-def find_pods_with_old_ranks(snapshot: JobSnapshot) -> tuple[Pod, ...]:
+def find_pods_with_old_ranks(snapshot: ObservedJob) -> tuple[Pod, ...]:
     """Return the pods that may still run ranks of an earlier incarnation."""
     alive = (pod for pod in snapshot.pods if not pod.foreign and pod.exit is None and pod.lost is None)
     return tuple(pod for pod in alive if _may_have_old_ranks(pod, snapshot.job.status.incarnation))

@@ -20,12 +20,12 @@ from disttrain_operator.core import admission, node_health, program, relocation,
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.members import all_member_pods, member_indices
-from disttrain_operator.core.model import HARMLESS_LOCATION, Job, JobSnapshot, Pod, SnapshotUse, Status
+from disttrain_operator.core.model import HARMLESS_LOCATION, Job, ObservedJob, Pod, SnapshotUse, Status
 
 # Worker indices
 
 
-def desired_indices(snapshot: JobSnapshot) -> tuple[int, ...]:
+def desired_indices(snapshot: ObservedJob) -> tuple[int, ...]:
     """Return the worker indices that should have a pod: those of the members, then the lowest free ones."""
     spec = snapshot.job.spec
     members = member_indices(snapshot.job)
@@ -33,18 +33,18 @@ def desired_indices(snapshot: JobSnapshot) -> tuple[int, ...]:
     return (*members, *islice(free_indices(snapshot), extra))
 
 
-def list_target_indices(snapshot: JobSnapshot) -> tuple[int, ...]:
+def list_target_indices(snapshot: ObservedJob) -> tuple[int, ...]:
     """Return the worker indices of the pods that are added to take the places of members that leave."""
     return desired_indices(snapshot)[-targets:] if (targets := _count_targets(snapshot)) else ()
 
 
-def _count_targets(snapshot: JobSnapshot) -> int:
+def _count_targets(snapshot: ObservedJob) -> int:
     if old := find_members_to_replace(snapshot):
         return 0 if relocation.describe_obstacle_to_successors(snapshot) else len(old)
     return int(_needs_move_target(snapshot))
 
 
-def _needs_move_target(snapshot: JobSnapshot) -> bool:
+def _needs_move_target(snapshot: ObservedJob) -> bool:
     """Return whether the job gets one more pod, to which a member of a running group can move."""
     job = snapshot.job
     if job.spec.queue is not None or job.status.finished:
@@ -61,13 +61,13 @@ def _needs_move_target(snapshot: JobSnapshot) -> bool:
     )
 
 
-def free_indices(snapshot: JobSnapshot) -> Iterator[int]:
+def free_indices(snapshot: ObservedJob) -> Iterator[int]:
     """Return the worker indices that are available for pods outside the group, in ascending order and without end."""
     used = blocked_indices(snapshot).union(member_indices(snapshot.job))
     return (index for index in count() if index not in used)
 
 
-def blocked_indices(snapshot: JobSnapshot) -> frozenset[int]:
+def blocked_indices(snapshot: ObservedJob) -> frozenset[int]:
     """Return the worker indices whose pod name is blocked by a finalizer.
 
     Such a name may never become free: Kueue removes its finalizer only when a replacement pod exists.
@@ -75,7 +75,7 @@ def blocked_indices(snapshot: JobSnapshot) -> frozenset[int]:
     return frozenset(pod.index for pod in snapshot.pods if is_blocked_by_finalizer(pod))
 
 
-def missing_indices(snapshot: JobSnapshot) -> list[int]:
+def missing_indices(snapshot: ObservedJob) -> list[int]:
     """Return the worker indices that should have a pod but have none, members first."""
     present = {pod.index for pod in snapshot.pods} | set(snapshot.job.status.finished)
     return [index for index in desired_indices(snapshot) if index not in present]
@@ -101,7 +101,7 @@ def processes_per_worker(members: dict[int, Pod]) -> int:
 # Pods
 
 
-def member_pods(snapshot: JobSnapshot) -> dict[int, Pod]:
+def member_pods(snapshot: ObservedJob) -> dict[int, Pod]:
     """Return the members' pods, keyed and ordered by group rank, except pods that are being replaced."""
     job = snapshot.job
     replacing = frozenset(job.status.replacing)
@@ -110,7 +110,7 @@ def member_pods(snapshot: JobSnapshot) -> dict[int, Pod]:
     return {group_ranks[pod.index]: pod for pod in sorted(pods, key=lambda pod: group_ranks[pod.index])}
 
 
-def standby_pods(snapshot: JobSnapshot) -> list[Pod]:
+def standby_pods(snapshot: ObservedJob) -> list[Pod]:
     """Return the desired pods outside the group, ordered by worker index, except pods that are being replaced."""
     replacing = frozenset(snapshot.job.status.replacing)
     indices = frozenset(desired_indices(snapshot)) - frozenset(member_indices(snapshot.job))
@@ -118,18 +118,18 @@ def standby_pods(snapshot: JobSnapshot) -> list[Pod]:
     return sorted(pods, key=lambda pod: pod.index)
 
 
-def ready_standbys(snapshot: JobSnapshot) -> list[Pod]:
+def ready_standbys(snapshot: ObservedJob) -> list[Pod]:
     """Return the standbys that can join the group now."""
     return [pod for pod in standby_pods(snapshot) if is_ready(pod)]
 
 
-def find_leaving_members(snapshot: JobSnapshot) -> list[Pod]:
+def find_leaving_members(snapshot: ObservedJob) -> list[Pod]:
     """Return the members that must leave their nodes."""
     pods = member_pods(snapshot).values() if snapshot.unhealthy_nodes or snapshot.job.status.replacement else ()
     return [pod for pod in pods if relocation.describe_reason_to_leave(snapshot, pod)]
 
 
-def find_members_to_replace(snapshot: JobSnapshot) -> list[Pod]:
+def find_members_to_replace(snapshot: ObservedJob) -> list[Pod]:
     """Return the members whose replacement the group waits for."""
     if (request := relocation.get_blocking_request(snapshot.job.status)) is None:
         return []
@@ -137,7 +137,7 @@ def find_members_to_replace(snapshot: JobSnapshot) -> list[Pod]:
     return [pod for pod in member_pods(snapshot).values() if pod.uid in uids]
 
 
-def find_evicted_member(snapshot: JobSnapshot) -> Pod | None:
+def find_evicted_member(snapshot: ObservedJob) -> Pod | None:
     """Return the member that is being evicted from a running group, if all others stay and the runtime saves them."""
     job = snapshot.job
     if not any(pod.deleting for pod in snapshot.pods) or not is_true(job.status.conditions, ConditionType.RUNNING):
@@ -149,20 +149,20 @@ def find_evicted_member(snapshot: JobSnapshot) -> Pod | None:
     return deleted[0] if deleted[0].disrupted or deleted[0].node in snapshot.unhealthy_nodes else None
 
 
-def find_starting_targets(snapshot: JobSnapshot) -> list[Pod]:
+def find_starting_targets(snapshot: ObservedJob) -> list[Pod]:
     """Return the pods that were added for a move, if they have a healthy node and are starting normally."""
     targets = list_target_indices(snapshot)
     pods = (pod for pod in standby_pods(snapshot) if pod.index in targets and pod.node and not is_ready(pod))
     return [pod for pod in pods if may_take_over(snapshot, pod)]
 
 
-def may_take_over(snapshot: JobSnapshot, pod: Pod) -> bool:
+def may_take_over(snapshot: ObservedJob, pod: Pod) -> bool:
     """Return whether nothing is known that keeps a standby from starting and replacing a member that leaves."""
     is_misplaced = pod.node in relocation.find_nodes_to_leave(snapshot)
     return not (pod.waiting or pod.deleting or pod.exit or pod.lost or is_misplaced)
 
 
-def find_pod_of_rank(snapshot: JobSnapshot, rank: int) -> Pod | None:
+def find_pod_of_rank(snapshot: ObservedJob, rank: int) -> Pod | None:
     """Return the member that runs a global rank, or None if it is not present."""
     members = member_pods(snapshot)
     if 0 not in members:
@@ -276,7 +276,7 @@ def is_reforming(status: Status) -> bool:
     return status.first_run is not None and (is_restarting or is_planned_restart(status))
 
 
-def describe_process_mismatch(snapshot: JobSnapshot) -> str | None:
+def describe_process_mismatch(snapshot: ObservedJob) -> str | None:
     """Return a message if the ready members have different numbers of ranks and so cannot form a group."""
     counts = {p.name: p.report.processes for p in member_pods(snapshot).values() if p.report and is_ready(p)}
     if len(set(counts.values())) <= 1:
@@ -288,7 +288,7 @@ def describe_process_mismatch(snapshot: JobSnapshot) -> str | None:
     )
 
 
-def build_membership(snapshot: JobSnapshot, completed_launches: int = 0) -> Membership | None:
+def build_membership(snapshot: ObservedJob, completed_launches: int = 0) -> Membership | None:
     """Return the group's size and rendezvous address, or None until all members are ready.
 
     The result depends only on the job and its pods, so a restarted operator computes the same one.
@@ -332,7 +332,7 @@ def _find_damaged_step(status: Status) -> int:
 # Actions
 
 
-def reconcile_pods(snapshot: JobSnapshot, now: datetime) -> Iterator[CreatePod | DeletePod]:
+def reconcile_pods(snapshot: ObservedJob, now: datetime) -> Iterator[CreatePod | DeletePod]:
     """Delete pods that are being replaced or are surplus, and create the missing ones.
 
     A replacement reuses the name of its predecessor, so it is created only after that pod is gone. During a back-off no
@@ -376,7 +376,7 @@ def _place_target(action: CreatePod, old: Pod | None, nodes_to_leave: frozenset[
     return replace(action, preferred=old.node)
 
 
-def _find_stopping_surplus(snapshot: JobSnapshot) -> list[Pod]:
+def _find_stopping_surplus(snapshot: ObservedJob) -> list[Pod]:
     """Return the pods that a resize removes, while their ranks run. The last snapshot may outlast a grace period."""
     status = snapshot.job.status
     running = find(status.conditions, ConditionType.RUNNING)
@@ -388,7 +388,7 @@ def _find_stopping_surplus(snapshot: JobSnapshot) -> list[Pod]:
     return [pod for pod in removed if pod.report is not None and pod.report.state is AgentState.RUNNING]
 
 
-def _is_leaving_shared_node(snapshot: JobSnapshot) -> bool:
+def _is_leaving_shared_node(snapshot: ObservedJob) -> bool:
     """Return whether only old pods are left on the volume's node, to which their affinity would draw the new ones."""
     job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
     last = job.status.last_recovery
@@ -413,7 +413,7 @@ def tolerates_harmless(job: Job) -> bool:
     return job.status.find_tolerance(kind, HARMLESS_LOCATION) is not None and not job.spec.has_rule_for(kind)
 
 
-def assign_agents(snapshot: JobSnapshot, membership: Membership | None) -> Iterator[Assign]:
+def assign_agents(snapshot: ObservedJob, membership: Membership | None) -> Iterator[Assign]:
     """Assign the current incarnation to each connected agent that is not yet running it or standing by for it.
 
     Args:
@@ -432,13 +432,13 @@ def assign_agents(snapshot: JobSnapshot, membership: Membership | None) -> Itera
             yield Assign(pod.uid, wait)
 
 
-def list_transfer_seconds(snapshot: JobSnapshot) -> list[int]:
+def list_transfer_seconds(snapshot: ObservedJob) -> list[int]:
     """Return each member's `Report.transfer_seconds` in the current incarnation."""
     reports = (pod.report for pod in member_pods(snapshot).values())
     return [r.transfer_seconds for r in reports if r is not None and r.incarnation == snapshot.job.status.incarnation]
 
 
-def announce_transfers(snapshot: JobSnapshot) -> Iterator[Assign]:
+def announce_transfers(snapshot: ObservedJob) -> Iterator[Assign]:
     """Tell the agents of waiting ranks that other pods make progress in sending or saving state."""
     if not (minutes := sum(seconds // 60 for seconds in list_transfer_seconds(snapshot))):
         return

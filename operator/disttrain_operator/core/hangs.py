@@ -25,7 +25,7 @@ from disttrain_operator.core import group
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import find_bucket_problem, list_current_reports, member_indices
-from disttrain_operator.core.model import JobSnapshot, Pod
+from disttrain_operator.core.model import ObservedJob, Pod
 
 _TIMEOUT = re.compile(r"time(?:d )?out", re.IGNORECASE)
 
@@ -66,7 +66,7 @@ class GroupStall:
         )
 
 
-def find_stall(snapshot: JobSnapshot) -> GroupStall | None:
+def find_stall(snapshot: ObservedJob) -> GroupStall | None:
     """Return the stall of the group if all running members have stalled, or if one has that waits for nobody."""
     incarnation = snapshot.job.status.incarnation
     pods = [pod for _, pod in sorted(group.member_pods(snapshot).items()) if not group.is_finished(pod, incarnation)]
@@ -85,7 +85,7 @@ def find_stall(snapshot: JobSnapshot) -> GroupStall | None:
     return GroupStall(pod, worst, is_hung, is_deadlock, describe_absence(worst, stalls))
 
 
-def find_hang(snapshot: JobSnapshot) -> MemberFailure | None:
+def find_hang(snapshot: ObservedJob) -> MemberFailure | None:
     """Return the hang of the group as a failure of the rank that is most likely its cause."""
     if (hang := find_stall(snapshot)) is None or not hang.is_hung:
         return None
@@ -101,7 +101,7 @@ def find_hang(snapshot: JobSnapshot) -> MemberFailure | None:
     )
 
 
-def explain_timeout(snapshot: JobSnapshot, cause: MemberFailure) -> MemberFailure:
+def explain_timeout(snapshot: ObservedJob, cause: MemberFailure) -> MemberFailure:
     """Add the wait that a timeout has ended to the failure's age, and blame the rank that was absent, if any."""
     status = snapshot.job.status
     pods = [pod for _, pod in sorted(group.member_pods(snapshot).items())]
@@ -143,7 +143,7 @@ def _select_cause(entries: Sequence[tuple[Pod, Stall]]) -> tuple[Pod, Stall]:
     return min(hung or entries, key=lambda entry: blame_key(entry[1]))
 
 
-def _is_hung(snapshot: JobSnapshot, entries: Sequence[tuple[Pod, Stall]], worst: Stall, *, is_complete: bool) -> bool:
+def _is_hung(snapshot: ObservedJob, entries: Sequence[tuple[Pod, Stall]], worst: Stall, *, is_complete: bool) -> bool:
     # The ranks of a disconnected agent may have continued since its report.
     stalls = [stall for pod, stall in entries if pod.agent is not None and pod.agent.connected]
     if any(stall.severity is Severity.HUNG for stall in stalls):
@@ -175,7 +175,7 @@ def _build_failure(pod: Pod, stall: Stall, message: str) -> MemberFailure:
     )
 
 
-def _describe_stack_location(snapshot: JobSnapshot) -> str:
+def _describe_stack_location(snapshot: ObservedJob) -> str:
     """Return where the agents write the stacks of their ranks when the group is stopped."""
     job = snapshot.job
     if not job.spec.has_storage:

@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from disttrain_contract.messages import Assignment, LaunchState
 from disttrain_operator.core import group
 from disttrain_operator.core.actions import Assign
-from disttrain_operator.core.model import JobSnapshot, Pod, SnapshotUse
+from disttrain_operator.core.model import ObservedJob, Pod, SnapshotUse
 
 
-def count_completed_launches(snapshot: JobSnapshot) -> int:
+def count_completed_launches(snapshot: ObservedJob) -> int:
     """Return how many launchers precede the one whose ranks form the next group.
 
     New pods skip ahead to the launcher whose snapshot is expected. Otherwise all commands start again from the top,
@@ -26,7 +26,7 @@ def count_completed_launches(snapshot: JobSnapshot) -> int:
     return counts.pop() if len(counts) == 1 and not any(state.must_rerun for state in states) else 0
 
 
-def release_launchers(snapshot: JobSnapshot) -> Iterator[Assign]:
+def release_launchers(snapshot: ObservedJob) -> Iterator[Assign]:
     """Let launchers return once their ranks have finished in all pods, so that the next command finds their output."""
     job = snapshot.job
     members = group.member_pods(snapshot)
@@ -44,7 +44,7 @@ def release_launchers(snapshot: JobSnapshot) -> Iterator[Assign]:
             yield Assign(pod.uid, release)
 
 
-def describe_incomplete_group(snapshot: JobSnapshot) -> str | None:
+def describe_incomplete_group(snapshot: ObservedJob) -> str | None:
     """Return a message if a rank waits for the group while another has ended without joining it."""
     status = snapshot.job.status
     members = group.member_pods(snapshot).values()

@@ -16,13 +16,13 @@ from disttrain_operator.core import failure, group, memory, program, progress, r
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.members import all_member_pods, member_indices
-from disttrain_operator.core.model import JobSnapshot, Pod, Status
+from disttrain_operator.core.model import ObservedJob, Pod, Status
 
 WARM_UP_SECONDS = 10.0
 """How long a new pod is assumed to need to pre-start its ranks. If it joined earlier, the group would wait for it."""
 
 
-def choose_members(snapshot: JobSnapshot, pods_to_replace: tuple[str, ...]) -> tuple[int, ...]:
+def choose_members(snapshot: ObservedJob, pods_to_replace: tuple[str, ...]) -> tuple[int, ...]:
     """Return the members of the next incarnation after some pods were lost.
 
     A ready standby takes over the group rank of each lost member. If there is none, an elastic job drops the member as
@@ -54,7 +54,7 @@ def choose_members(snapshot: JobSnapshot, pods_to_replace: tuple[str, ...]) -> t
     return trim_to_replicas(snapshot, extended[: job.spec.workers])
 
 
-def trim_to_replicas(snapshot: JobSnapshot, candidates: tuple[int, ...]) -> tuple[int, ...]:
+def trim_to_replicas(snapshot: ObservedJob, candidates: tuple[int, ...]) -> tuple[int, ...]:
     """Return as many of the candidate worker indices as form complete model replicas.
 
     If some must be left out, intact replicas are preferred, and then workers that have a shard that is still needed. A
@@ -79,14 +79,14 @@ def trim_to_replicas(snapshot: JobSnapshot, candidates: tuple[int, ...]) -> tupl
     return tuple(unassigned.pop(0) if i is None else i for i in chosen)
 
 
-def _find_stateless_workers(snapshot: JobSnapshot) -> set[int]:
+def _find_stateless_workers(snapshot: ObservedJob) -> set[int]:
     """Return the index of the worker that failed last, unless it has a snapshot or has restored its state since."""
     last = snapshot.job.status.last_recovery
     pods = (pod for pod in snapshot.pods if not memory.has_snapshot(pod))
     return {p.index for p in pods if last is not None and last.restored_step is None and p.name == last.pod}
 
 
-def list_compatible_standbys(snapshot: JobSnapshot, members: Collection[Pod]) -> list[int]:
+def list_compatible_standbys(snapshot: ObservedJob, members: Collection[Pod]) -> list[int]:
     """Return the worker indices of the ready standbys that can join `members`.
 
     Standbys on healthy nodes come first, then those with the members' runtime, and then those that have warmed up.
@@ -104,13 +104,13 @@ def list_compatible_standbys(snapshot: JobSnapshot, members: Collection[Pod]) ->
     return [pod.index for pod in pods]
 
 
-def find_member_to_move(snapshot: JobSnapshot, status: Status) -> Pod | None:
+def find_member_to_move(snapshot: ObservedJob, status: Status) -> Pod | None:
     """Return a member that must leave its node, if the group is training and a pod is ready to take its place."""
     leaving = group.find_leaving_members(snapshot)
     return leaving[0] if leaving and _can_move(snapshot, status) and _has_ready_target(snapshot) else None
 
 
-def answer_sigterms(snapshot: JobSnapshot, status: Status) -> Iterator[Assign]:
+def answer_sigterms(snapshot: ObservedJob, status: Status) -> Iterator[Assign]:
     """Let an evicted member train while its replacement starts, and stop every other pod that holds SIGTERM back."""
     job = snapshot.job
     evicted = group.find_evicted_member(snapshot)
@@ -125,7 +125,7 @@ def answer_sigterms(snapshot: JobSnapshot, status: Status) -> Iterator[Assign]:
             yield Assign(pod.uid, replace(answer, stop="the pod is terminating"))
 
 
-def _is_target_starting(snapshot: JobSnapshot, status: Status, evicted: Pod) -> bool:
+def _is_target_starting(snapshot: ObservedJob, status: Status, evicted: Pod) -> bool:
     if not is_true(status.conditions, ConditionType.RUNNING) or not _can_move(snapshot, status, evicted):
         return False
     will_be_created = bool(group.missing_indices(snapshot)) and snapshot.pod_create_error is None
@@ -135,7 +135,7 @@ def _is_target_starting(snapshot: JobSnapshot, status: Status, evicted: Pod) -> 
     return (will_be_created or awaits_name or is_starting) and not _has_ready_target(snapshot)
 
 
-def _can_move(snapshot: JobSnapshot, status: Status, evicted: Pod | None = None) -> bool:
+def _can_move(snapshot: ObservedJob, status: Status, evicted: Pod | None = None) -> bool:
     """Return whether all members are training, and could resume after a move."""
     if relocation.describe_obstacle(snapshot) is not None:
         return False
@@ -151,7 +151,7 @@ def _can_move(snapshot: JobSnapshot, status: Status, evicted: Pod | None = None)
     return all(map(memory.takes_snapshots, pods)) or not program.takes_snapshots(status.instrumentation)
 
 
-def _has_ready_target(snapshot: JobSnapshot) -> bool:
+def _has_ready_target(snapshot: ObservedJob) -> bool:
     standbys = list_compatible_standbys(snapshot, group.member_pods(snapshot).values())
     nodes_to_leave = relocation.find_nodes_to_leave(snapshot)
     pods = (pod for pod in snapshot.pods if pod.index in standbys and pod.node not in nodes_to_leave)
@@ -165,7 +165,7 @@ def may_reconnect(pod: Pod) -> bool:
 
 
 def extend_replacing(
-    snapshot: JobSnapshot, members: tuple[int, ...], pods_to_replace: tuple[str, ...] = ()
+    snapshot: ObservedJob, members: tuple[int, ...], pods_to_replace: tuple[str, ...] = ()
 ) -> tuple[str, ...]:
     """Return the new `status.replacing`: the UIDs of the pods to delete and create again.
 
@@ -177,7 +177,7 @@ def extend_replacing(
     return tuple(dict.fromkeys((*snapshot.job.status.replacing, *pods_to_replace, *unusable)))
 
 
-def describe_change(snapshot: JobSnapshot, members: tuple[int, ...]) -> str:
+def describe_change(snapshot: ObservedJob, members: tuple[int, ...]) -> str:
     """Describe how `members` differs from the current group, in clauses that each begin with "; "."""
     job = snapshot.job
     previous = member_indices(snapshot.job)

@@ -11,7 +11,7 @@ from dataclasses import replace
 from disttrain_contract.messages import AgentState
 from disttrain_operator.core import group, program
 from disttrain_operator.core.members import member_indices
-from disttrain_operator.core.model import JobSnapshot, Pod, SnapshotUse, Status
+from disttrain_operator.core.model import ObservedJob, Pod, SnapshotUse, Status
 
 
 def has_snapshot(pod: Pod) -> bool:
@@ -25,7 +25,7 @@ def takes_snapshots(pod: Pod) -> bool:
 
 
 def choose_snapshot_use(
-    snapshot: JobSnapshot, status: Status, members: tuple[int, ...], pods_to_replace: tuple[str, ...] = ()
+    snapshot: ObservedJob, status: Status, members: tuple[int, ...], pods_to_replace: tuple[str, ...] = ()
 ) -> SnapshotUse | None:
     """Return EXPECTED if a group of `members` should be able to continue from a snapshot, unless it is rejected."""
     if is_rejection_pending(snapshot):
@@ -40,7 +40,7 @@ def choose_snapshot_use(
     return SnapshotUse.EXPECTED if any(map(_may_have_snapshot, pods)) else None
 
 
-def is_rejection_pending(snapshot: JobSnapshot) -> bool:
+def is_rejection_pending(snapshot: ObservedJob) -> bool:
     """Return whether the pods may still hold a rejected snapshot, which they drop only when their ranks start."""
     status = snapshot.job.status
     if status.snapshot_use is not SnapshotUse.REJECTED or not group.is_reforming(status):

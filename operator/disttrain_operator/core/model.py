@@ -1,7 +1,7 @@
 """The planner's view of a job and its pods, as frozen dataclasses without Kubernetes types.
 
 `kube.observe` parses API objects into these classes, and `manifests.status` converts `Status` to and from JSON.
-`JobSnapshot`, at the end of the file, is the complete input of one call to `plan`.
+`ObservedJob`, at the end of the file, is the complete input of one call to `plan`.
 
 A pod has two numbers. Its worker index is the suffix of its name and never changes. Its group rank is its position in
 `Status.members` and can differ in each incarnation. A pod that is not a member is a standby.
@@ -809,7 +809,7 @@ class Claim:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class JobSnapshot:
+class ObservedJob:
     """Everything that one reconcile has observed about a job."""
 
     job: Job

@@ -15,7 +15,7 @@ from datetime import datetime, timedelta
 
 from disttrain_contract.failures import FailureClass
 from disttrain_operator.core.actions import Event
-from disttrain_operator.core.model import Evidence, JobSnapshot, NodeFailure, NodeHistory, NodeRecord, Status
+from disttrain_operator.core.model import Evidence, NodeFailure, NodeHistory, NodeRecord, ObservedJob, Status
 
 HALF_LIFE = timedelta(hours=1)
 """Bad hardware fails another job within the hour, while a rebooted node is used again the same day without any help.
@@ -165,7 +165,7 @@ def _weigh_failures(failures: Iterable[NodeFailure], now: datetime) -> dict[str,
 # One job
 
 
-def list_departures(snapshot: JobSnapshot, now: datetime) -> list[NodeFailure]:
+def list_departures(snapshot: ObservedJob, now: datetime) -> list[NodeFailure]:
     """Return the failures for which the job has left a working node within `HALF_LIFE`, newest first."""
     return [
         f
@@ -178,7 +178,7 @@ def list_departures(snapshot: JobSnapshot, now: datetime) -> list[NodeFailure]:
     ]
 
 
-def find_nodes_to_avoid(snapshot: JobSnapshot, now: datetime) -> tuple[str, ...]:
+def find_nodes_to_avoid(snapshot: ObservedJob, now: datetime) -> tuple[str, ...]:
     """Return the names of the nodes that the job's new pods should avoid, worst first."""
     if not snapshot.job.spec.avoid_unhealthy_nodes:
         return ()
@@ -189,7 +189,7 @@ def find_nodes_to_avoid(snapshot: JobSnapshot, now: datetime) -> tuple[str, ...]
     return tuple(dict.fromkeys((*left, *scored, *unhealthy)))[:MAX_AVOIDED]
 
 
-def list_events(snapshot: JobSnapshot, status: Status, now: datetime) -> Iterator[Event]:
+def list_events(snapshot: ObservedJob, status: Status, now: datetime) -> Iterator[Event]:
     """Yield an event for each node that the new status makes other jobs avoid."""
     if status.node_failures == snapshot.job.status.node_failures:
         return
@@ -204,7 +204,7 @@ def list_events(snapshot: JobSnapshot, status: Status, now: datetime) -> Iterato
             yield Event("NodeAvoided", f"node {score.node} has had failures ({classes}): {effect}", warning=True)
 
 
-def _list_avoided_scores(snapshot: JobSnapshot, status: Status, now: datetime) -> list[NodeScore]:
+def _list_avoided_scores(snapshot: ObservedJob, status: Status, now: datetime) -> list[NodeScore]:
     namespace = snapshot.job.namespace
     history = add_records(snapshot.node_history, list_records(namespace, status), now)
     scores = score_nodes(history, now, snapshot.trusted_nodes)

@@ -11,10 +11,10 @@ from datetime import datetime
 
 from disttrain_operator.core import finish, waiting
 from disttrain_operator.core.actions import DeletePod, Plan
-from disttrain_operator.core.model import JobSnapshot
+from disttrain_operator.core.model import ObservedJob
 
 
-def remove_orphans(snapshot: JobSnapshot, now: datetime) -> Plan | None:
+def remove_orphans(snapshot: ObservedJob, now: datetime) -> Plan | None:
     """Keep a job without pods waiting until such pods are gone. Return None if there are none."""
     orphans = [pod for pod in snapshot.pods if pod.former_job_uid not in (None, snapshot.job.uid)]
     if not orphans or finish.count_remaining_pods(snapshot):

@@ -68,7 +68,7 @@ from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.escalation import LINK_CLASSES, Conclusion
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import all_member_pods, default_members, find_bucket_problem, member_indices
-from disttrain_operator.core.model import JobSnapshot, Pod, Status, Symptom
+from disttrain_operator.core.model import ObservedJob, Pod, Status, Symptom
 from disttrain_operator.core.status import (
     list_events,
     next_claim_warning,
@@ -92,7 +92,7 @@ _WRITE_DELAY = timedelta(seconds=0.1)
 """How long to postpone writes after a secondary failure. The root cause is usually reported within milliseconds."""
 
 
-def plan(snapshot: JobSnapshot, now: datetime) -> Plan:
+def plan(snapshot: ObservedJob, now: datetime) -> Plan:
     """Decide what to do about one job.
 
     Args:
@@ -114,7 +114,7 @@ def plan(snapshot: JobSnapshot, now: datetime) -> Plan:
     return replace(decision, status=status, events=events + list_events(snapshot.job.status, status))
 
 
-def _decide(snapshot: JobSnapshot, now: datetime) -> Plan:
+def _decide(snapshot: ObservedJob, now: datetime) -> Plan:
     """Handle the first case that applies to the job."""
     job = snapshot.job
     status = snapshot.job.status
@@ -141,7 +141,7 @@ def _decide(snapshot: JobSnapshot, now: datetime) -> Plan:
     return _recover(snapshot, now) or upgrade.replace_older_pods(snapshot, now) or _reconcile_group(snapshot, now)
 
 
-def _resume(snapshot: JobSnapshot, now: datetime) -> Plan | None:
+def _resume(snapshot: ObservedJob, now: datetime) -> Plan | None:
     """Start a job again that has given up its pods. Return None for any other job."""
     status = snapshot.job.status
     if waiting.is_waiting(status):
@@ -149,7 +149,7 @@ def _resume(snapshot: JobSnapshot, now: datetime) -> Plan | None:
     return finish.resume(snapshot, status, now) if finish.was_suspended(status) else None
 
 
-def _recover(snapshot: JobSnapshot, now: datetime) -> Plan | None:
+def _recover(snapshot: ObservedJob, now: datetime) -> Plan | None:
     """Respond to whatever keeps the group from training. Return None if nothing does."""
     if failures := (*failure.find_failures(snapshot), *failure.find_replaceable_terminating_members(snapshot)):
         return _handle_failures(snapshot, failures, now)
@@ -164,7 +164,7 @@ def _recover(snapshot: JobSnapshot, now: datetime) -> Plan | None:
     return result or _check_method(snapshot, now)
 
 
-def _respond_to_hung_mount(snapshot: JobSnapshot, now: datetime) -> Plan | None:
+def _respond_to_hung_mount(snapshot: ObservedJob, now: datetime) -> Plan | None:
     """Replace the pods whose mount hangs. Once that has been tried, the job waits, because a restart would not help."""
     if (cause := volume_hang.find_hung_mount(snapshot, now)) is None:
         return None
@@ -175,7 +175,7 @@ def _respond_to_hung_mount(snapshot: JobSnapshot, now: datetime) -> Plan | None:
     return replace(decision, status=clear_warnings(decision.status, WarningType.VOLUME))
 
 
-def _check_method(snapshot: JobSnapshot, now: datetime) -> Plan | None:
+def _check_method(snapshot: ObservedJob, now: datetime) -> Plan | None:
     """Restart the group if its recovery will not lead to a step, although no rank has failed."""
     if snapshot.job.status.snapshot_use is None and program.has_resumed(snapshot.job.spec, snapshot.job.status):
         return None
@@ -191,7 +191,7 @@ def _check_method(snapshot: JobSnapshot, now: datetime) -> Plan | None:
     return restart.fall_back(snapshot, method, obstacle, _find_pods_to_replace(snapshot, ()), now)
 
 
-def _admit(snapshot: JobSnapshot, now: datetime) -> Plan:
+def _admit(snapshot: ObservedJob, now: datetime) -> Plan:
     """Reject the job or record its first incarnation. Nothing is created yet."""
     job = snapshot.job
     status = replace(snapshot.job.status, observed_generation=snapshot.job.generation)
@@ -215,7 +215,7 @@ def _admit(snapshot: JobSnapshot, now: datetime) -> Plan:
     )
 
 
-def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool = False) -> Plan:
+def _reconcile_group(snapshot: ObservedJob, now: datetime, *, observe_only: bool = False) -> Plan:
     """Update the status of the current incarnation, and create or assign whatever it lacks.
 
     With `observe_only`, which is set while a failure is being diagnosed, the only actions are graceful stop requests.
@@ -285,7 +285,7 @@ def _reconcile_group(snapshot: JobSnapshot, now: datetime, *, observe_only: bool
     return Plan(status=status, actions=tuple(actions), requeue_at=requeue_at, reason=reason)
 
 
-def _handle_failures(snapshot: JobSnapshot, failures: tuple[MemberFailure, ...], now: datetime) -> Plan:
+def _handle_failures(snapshot: ObservedJob, failures: tuple[MemberFailure, ...], now: datetime) -> Plan:
     """Restart the group or fail the job, unless a better explanation or a last checkpoint may still arrive.
 
     When one rank dies, its peers fail with network errors, and these secondary failures are often reported first. The
@@ -316,7 +316,7 @@ def _handle_failures(snapshot: JobSnapshot, failures: tuple[MemberFailure, ...],
     return restart.restart_or_fail(snapshot, cause, _find_pods_to_replace(snapshot, failures), now)
 
 
-def _find_members_to_compare(snapshot: JobSnapshot, cause: MemberFailure) -> tuple[Pod, ...]:
+def _find_members_to_compare(snapshot: ObservedJob, cause: MemberFailure) -> tuple[Pod, ...]:
     """Return the members that may be about to report an error that has occurred before."""
     signatures = {each.signature for each in snapshot.job.status.occurrences}
     has_program_error = any(each.symptom is Symptom.EXCEPTION for each in snapshot.job.status.occurrences)
@@ -328,7 +328,7 @@ def _find_members_to_compare(snapshot: JobSnapshot, cause: MemberFailure) -> tup
     return tuple(pod for pod in failure.find_running_members(snapshot) if pod.node != cause.node)
 
 
-def _wait_for(snapshot: JobSnapshot, pods: tuple[Pod, ...], cause: MemberFailure, now: datetime) -> Plan:
+def _wait_for(snapshot: ObservedJob, pods: tuple[Pod, ...], cause: MemberFailure, now: datetime) -> Plan:
     """Postpone the restart, but keep the status up to date."""
     decision = _reconcile_group(snapshot, now, observe_only=True)
     requeue_at = timing.earliest(decision.requeue_at, now + _ROOT_CAUSE_POLL)
@@ -336,7 +336,7 @@ def _wait_for(snapshot: JobSnapshot, pods: tuple[Pod, ...], cause: MemberFailure
 
 
 def _wait_without_writing(
-    snapshot: JobSnapshot, pods: tuple[Pod, ...], cause: MemberFailure, now: datetime
+    snapshot: ObservedJob, pods: tuple[Pod, ...], cause: MemberFailure, now: datetime
 ) -> Plan | None:
     """Postpone the restart and leave the status unchanged, because a write would delay handling the awaited report.
 
@@ -349,13 +349,13 @@ def _wait_without_writing(
     return Plan(status=snapshot.job.status, requeue_at=requeue_at, reason=_describe_wait(pods, cause))
 
 
-def _find_pods_to_replace(snapshot: JobSnapshot, failures: tuple[MemberFailure, ...]) -> tuple[str, ...]:
+def _find_pods_to_replace(snapshot: ObservedJob, failures: tuple[MemberFailure, ...]) -> tuple[str, ...]:
     """Return the UIDs of exited, lost and terminating members. A pod in which only ranks have failed is reused."""
     lost = {f.pod_uid for f in failures if f.failure_class in (FailureClass.NODE, FailureClass.POD)}
     return tuple(p.uid for p in all_member_pods(snapshot) if p.exit or p.lost or p.deleting or p.uid in lost)
 
 
-def _create_service_and_claim(snapshot: JobSnapshot) -> list[Action]:
+def _create_service_and_claim(snapshot: ObservedJob) -> list[Action]:
     actions: list[Action] = [] if snapshot.service_exists else [CreateService()]
     claim = snapshot.job.spec.claim
     if claim is not None and claim.size is not None and snapshot.claim is None:
@@ -363,7 +363,7 @@ def _create_service_and_claim(snapshot: JobSnapshot) -> list[Action]:
     return actions
 
 
-def _update_derived_fields(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _update_derived_fields(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Update the status fields that follow from the decision in the same way in every case."""
     job = snapshot.job
     is_untouched = status is job.status
@@ -390,7 +390,7 @@ def _describe_wait(pods: tuple[Pod, ...], cause: MemberFailure) -> str:
     return f"{cause.message}; waiting for the state of {', '.join(pod.name for pod in pods)}"
 
 
-def _describe_slow_start(snapshot: JobSnapshot, status: Status) -> str:
+def _describe_slow_start(snapshot: ObservedJob, status: Status) -> str:
     ready = conditions.find(status.conditions, ConditionType.WORKERS_READY)
     detail = f": {ready.message}" if ready is not None else ""
     if (problem := find_bucket_problem(snapshot)) is not None:

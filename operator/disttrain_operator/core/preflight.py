@@ -17,7 +17,7 @@ from disttrain_operator.core.actions import Assign, Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import member_indices
-from disttrain_operator.core.model import JobSnapshot, PreflightState, Status
+from disttrain_operator.core.model import ObservedJob, PreflightState, Status
 from disttrain_operator.core.preflight_rounds import Verdict, judge_pods
 from disttrain_operator.core.status import PREFLIGHT_PASSED, set_job_condition, update_workers_ready
 from disttrain_operator.core.warnings import clear_warnings, set_warning
@@ -26,12 +26,12 @@ _FAILED = "PreflightFailed"
 _MAX_NAMED_PODS = 4
 
 
-def is_due(snapshot: JobSnapshot) -> bool:
+def is_due(snapshot: ObservedJob) -> bool:
     """Return whether the group must wait for a check."""
     return snapshot.job.spec.preflight is not None and snapshot.job.status.preflight is not PreflightState.FINISHED
 
 
-def find_verdict(snapshot: JobSnapshot, now: datetime) -> Verdict | None:
+def find_verdict(snapshot: ObservedJob, now: datetime) -> Verdict | None:
     """Return the state of the check, or None if none is due or a member is missing or still stops its old ranks."""
     job = snapshot.job
     if job.spec.preflight is None or not is_due(snapshot) or timing.is_backing_off(job.status, now):
@@ -45,7 +45,7 @@ def find_verdict(snapshot: JobSnapshot, now: datetime) -> Verdict | None:
     return judge_pods(job.spec.preflight, job.status.incarnation, pods)
 
 
-def continue_check(snapshot: JobSnapshot, status: Status, verdict: Verdict, now: datetime) -> Plan:
+def continue_check(snapshot: ObservedJob, status: Status, verdict: Verdict, now: datetime) -> Plan:
     """Request the current round, or record the final verdict."""
     if not verdict.requests:
         return _conclude(snapshot, status, verdict, now)
@@ -57,14 +57,14 @@ def continue_check(snapshot: JobSnapshot, status: Status, verdict: Verdict, now:
     return Plan(status=status, actions=actions, requeue_at=timing.active_deadline(snapshot.job), reason="preflight")
 
 
-def _assign_round(snapshot: JobSnapshot, verdict: Verdict) -> Iterator[Assign]:
+def _assign_round(snapshot: ObservedJob, verdict: Verdict) -> Iterator[Assign]:
     for action in group.assign_agents(snapshot, None):
         rank = action.assignment.group_rank
         request = verdict.requests.get(rank) if rank is not None else None
         yield Assign(action.pod_uid, replace(action.assignment, preflight=request))
 
 
-def _conclude(snapshot: JobSnapshot, status: Status, verdict: Verdict, now: datetime) -> Plan:
+def _conclude(snapshot: ObservedJob, status: Status, verdict: Verdict, now: datetime) -> Plan:
     status = replace(status, preflight=PreflightState.FINISHED, preflight_time=now)
     if message := _describe_fatal_result(snapshot, status, verdict):
         return finish.fail(snapshot, status, now, _FAILED, message)
@@ -85,7 +85,7 @@ def _conclude(snapshot: JobSnapshot, status: Status, verdict: Verdict, now: date
     return Plan(status=status, requeue_at=now, reason="the preflight check has ended")
 
 
-def _describe_fatal_result(snapshot: JobSnapshot, status: Status, verdict: Verdict) -> str | None:
+def _describe_fatal_result(snapshot: ObservedJob, status: Status, verdict: Verdict) -> str | None:
     """Return why the job must fail, or None if it can start or replacing pods may help."""
     pods = group.member_pods(snapshot)
     faults = _describe_pods(snapshot, verdict.faulty)
@@ -103,7 +103,7 @@ def _describe_fatal_result(snapshot: JobSnapshot, status: Status, verdict: Verdi
     return None
 
 
-def _replace_pods(snapshot: JobSnapshot, findings: Mapping[int, str], now: datetime) -> Plan:
+def _replace_pods(snapshot: ObservedJob, findings: Mapping[int, str], now: datetime) -> Plan:
     """Record one hardware fault that replaces all these pods and counts against each of their nodes."""
     members = group.member_pods(snapshot)
     pods = [members[rank] for rank in findings]
@@ -112,7 +112,7 @@ def _replace_pods(snapshot: JobSnapshot, findings: Mapping[int, str], now: datet
     return restart.restart_or_fail(snapshot, replace(cause, suspects=tuple(pod.uid for pod in pods)), (), now)
 
 
-def _describe_pods(snapshot: JobSnapshot, findings: Mapping[int, str]) -> str:
+def _describe_pods(snapshot: ObservedJob, findings: Mapping[int, str]) -> str:
     pods = group.member_pods(snapshot)
     texts = []
     for rank, finding in sorted(findings.items())[:_MAX_NAMED_PODS]:

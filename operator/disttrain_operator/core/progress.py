@@ -23,7 +23,7 @@ from disttrain_contract.messages import (
 from disttrain_operator.core import budget, group, program, step_times
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.members import list_current_reports, member_indices
-from disttrain_operator.core.model import JobSnapshot, Recovery, Spec, Status, TimeBucket, WorkerCounts
+from disttrain_operator.core.model import ObservedJob, Recovery, Spec, Status, TimeBucket, WorkerCounts
 from disttrain_operator.core.stragglers import add_observed_times
 
 _STORAGE_SOURCES = ("volume", "remote")
@@ -31,7 +31,7 @@ UNKNOWN_SOURCE = "unknown"
 """A script has loaded something, but its step cannot be told."""
 
 
-def apply_reports(snapshot: JobSnapshot, now: datetime) -> Status:
+def apply_reports(snapshot: ObservedJob, now: datetime) -> Status:
     """Return the job's status updated from the observed pods and their reports. Conditions are not changed."""
     job = snapshot.job
     status = snapshot.job.status
@@ -70,29 +70,29 @@ def has_run(status: Status) -> bool:
     return status.first_run is not None or bool(has_trained)
 
 
-def has_new_checkpoint(snapshot: JobSnapshot, status: Status) -> bool:
+def has_new_checkpoint(snapshot: ObservedJob, status: Status) -> bool:
     """Return whether `status` has a newer commit than the job's stored status."""
     old = snapshot.job.status.checkpoint
     new = status.checkpoint
     return new is not None and (old is None or _get_commit_order(new) > _get_commit_order(old))
 
 
-def find_progress(snapshot: JobSnapshot) -> Progress | None:
+def find_progress(snapshot: ObservedJob) -> Progress | None:
     """Return the progress as the current incarnation last reported it, without earlier values merged in."""
     return next((r.progress for r in list_current_reports(snapshot) if r.progress is not None), None)
 
 
-def find_restore(snapshot: JobSnapshot) -> Restore | None:
+def find_restore(snapshot: ObservedJob) -> Restore | None:
     """Return the state from which the current incarnation started, if it has been reported."""
     return next((r.restore for r in list_current_reports(snapshot) if r.restore is not None), None)
 
 
-def find_recovery_report(snapshot: JobSnapshot) -> RecoveryReport | None:
+def find_recovery_report(snapshot: ObservedJob) -> RecoveryReport | None:
     """Return what the ranks of the current incarnation have verified, if they have reported it."""
     return next((r.recovery for r in list_current_reports(snapshot) if r.recovery is not None), None)
 
 
-def has_all_reports(snapshot: JobSnapshot) -> bool:
+def has_all_reports(snapshot: ObservedJob) -> bool:
     """Return whether every member that has not finished has reported in the current incarnation."""
     status = snapshot.job.status
     pods = group.member_pods(snapshot).values()
@@ -100,19 +100,19 @@ def has_all_reports(snapshot: JobSnapshot) -> bool:
     return reported.union(status.finished).issuperset(member_indices(snapshot.job))
 
 
-def find_checkpoint_problem(snapshot: JobSnapshot) -> CheckpointProblem | None:
+def find_checkpoint_problem(snapshot: ObservedJob) -> CheckpointProblem | None:
     """Return the error if the current incarnation has failed to save since its last commit."""
     return next((r.checkpoint_problem for r in list_current_reports(snapshot) if r.checkpoint_problem), None)
 
 
-def _list_finished_members(snapshot: JobSnapshot) -> tuple[int, ...]:
+def _list_finished_members(snapshot: ObservedJob) -> tuple[int, ...]:
     """Include members that finished earlier, because their pods may be removed while others are still running."""
     status = snapshot.job.status
     observed = {pod.index for pod in group.member_pods(snapshot).values() if group.is_finished(pod, status.incarnation)}
     return tuple(index for index in member_indices(snapshot.job) if index in observed or index in status.finished)
 
 
-def _count_workers(snapshot: JobSnapshot, succeeded: int) -> WorkerCounts:
+def _count_workers(snapshot: ObservedJob, succeeded: int) -> WorkerCounts:
     job = snapshot.job
     pods = group.member_pods(snapshot).values()
     incarnation = job.status.incarnation
@@ -146,14 +146,14 @@ def _find_newest_snapshot(status: Status, restore: Restore | None, reported: Pro
     return status.snapshot if restore is None or restore.source == "memory" else None
 
 
-def _find_newest_checkpoint(snapshot: JobSnapshot) -> Checkpoint | None:
+def _find_newest_checkpoint(snapshot: ObservedJob) -> Checkpoint | None:
     """Return the newest commit of any incarnation. Each commit passed the fence when it was made."""
     reported = (pod.report.checkpoint for pod in snapshot.pods if not pod.foreign and pod.report is not None)
     commits = (c for c in (*reported, snapshot.job.status.checkpoint) if c is not None)
     return max(commits, key=_get_commit_order, default=None)
 
 
-def _is_uploaded(snapshot: JobSnapshot, checkpoint: Checkpoint | None) -> bool | None:
+def _is_uploaded(snapshot: ObservedJob, checkpoint: Checkpoint | None) -> bool | None:
     old = snapshot.job.status
     if checkpoint is None or not snapshot.job.spec.is_remote_only:
         return None
@@ -194,7 +194,7 @@ def _get_inherited_path(status: Status, restores: tuple[Restore, ...]) -> str | 
     return next((r.inherited_path for r in restores if r.source in _STORAGE_SOURCES), status.inherited_path) or None
 
 
-def _track_startup(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _track_startup(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Record how long the program took to reach the first step of the job."""
     job = snapshot.job
     running = find(status.conditions, ConditionType.RUNNING)
@@ -219,7 +219,7 @@ def _track_resize(status: Status, restore: Restore | None, reported: Progress | 
 
 
 def _track_recovery(
-    snapshot: JobSnapshot, status: Status, restore: Restore | None, reported: Progress | None, now: datetime
+    snapshot: ObservedJob, status: Status, restore: Restore | None, reported: Progress | None, now: datetime
 ) -> Recovery | None:
     """Complete the last recovery with the restored state and, once training has resumed, its duration.
 
@@ -261,12 +261,12 @@ def _find_fault_start(status: Status, last: Recovery) -> datetime:
     return start
 
 
-def find_previous_step(snapshot: JobSnapshot) -> int:
+def find_previous_step(snapshot: ObservedJob) -> int:
     """Return the last step that the remaining pods completed before this incarnation, or 0 if none knows it."""
     return max((report.previous_step for report in list_current_reports(snapshot)), default=0)
 
 
-def _apply_survivors_step(snapshot: JobSnapshot, last: Recovery, restore: Restore) -> Recovery:
+def _apply_survivors_step(snapshot: ObservedJob, last: Recovery, restore: Restore) -> Recovery:
     """Replace a step from an old report with the one at which the ranks of the remaining pods have ended."""
     reached = find_previous_step(snapshot)
     is_old = last.step_is_lower_bound or (last.step is not None and last.step < restore.step)

@@ -15,7 +15,7 @@ from disttrain_operator.core import finish, group, progress, waiting
 from disttrain_operator.core.actions import CreatePod, Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
 from disttrain_operator.core.members import member_indices
-from disttrain_operator.core.model import JobSnapshot, Status
+from disttrain_operator.core.model import ObservedJob, Status
 from disttrain_operator.core.status import set_job_condition
 from disttrain_operator.core.warnings import clear_warnings, set_warning
 from disttrain_operator.core.wording import format_count
@@ -41,7 +41,7 @@ _REPLACED = "WorkloadSliceReplaced"
 _ADMISSION_PREFIX = "; admitted by ClusterQueue "
 
 
-def find_admitted(snapshot: JobSnapshot) -> Workload | None:
+def find_admitted(snapshot: ObservedJob) -> Workload | None:
     """Return the Workload whose quota the job may use now."""
     queue = snapshot.queue
     if queue is None or queue.request is None:
@@ -54,14 +54,14 @@ def find_admitted(snapshot: JobSnapshot) -> Workload | None:
     return next((w for w in current if w.finished == _REPLACED and w.name in replaced), None)
 
 
-def update_queue_warning(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def update_queue_warning(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Warn about a queue that is named in the wrong place, until the job ends."""
     if snapshot.ignored_queue is None or finish.is_finished(status):
         return clear_warnings(status, WarningType.QUEUE)
     return set_warning(status, WarningType.QUEUE, "QueueIgnored", snapshot.ignored_queue, now)
 
 
-def _is_outdated(snapshot: JobSnapshot, request: Request, workload: Workload) -> bool:
+def _is_outdated(snapshot: ObservedJob, request: Request, workload: Workload) -> bool:
     """Return whether a Workload was made for another queue or other pods, or is too small and cannot grow."""
     if (workload.request.queue, workload.request.pod_digest) != (request.queue, request.pod_digest):
         return True
@@ -78,7 +78,7 @@ def _has_topology(workload: Workload) -> bool:
     return workload.placement is not None and workload.placement.has_topology
 
 
-def _is_started(snapshot: JobSnapshot) -> bool:
+def _is_started(snapshot: ObservedJob) -> bool:
     """Return whether the stored status allows the job to have pods."""
     status = snapshot.job.status
     return status.incarnation > 0 and not waiting.is_waiting(status) and not finish.was_suspended(status)
@@ -93,7 +93,7 @@ def _is_accepted(status: Status) -> bool:
 # The job
 
 
-def wait_for_admission(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan | None:
+def wait_for_admission(snapshot: ObservedJob, status: Status, now: datetime) -> Plan | None:
     """Let the job wait without pods until Kueue admits it. Return None if it is admitted or has no queue."""
     queue = snapshot.queue
     if queue is None or (find_admitted(snapshot) is not None and (queue.is_labeled or _is_started(snapshot))):
@@ -125,7 +125,7 @@ def _describe_wait(queue: QueueState) -> tuple[str, str]:
     return "Preempted" if eviction[0] == "Preempted" else "Evicted", f"{message}. Kueue evicted the job: {eviction[1]}"
 
 
-def limit_to_quota(snapshot: JobSnapshot) -> JobSnapshot:
+def limit_to_quota(snapshot: ObservedJob) -> ObservedJob:
     """Return the snapshot as if the job asked for no more pods than Kueue has granted. Standbys are left out first."""
     admitted = find_admitted(snapshot)
     spec = snapshot.job.spec
@@ -136,7 +136,7 @@ def limit_to_quota(snapshot: JobSnapshot) -> JobSnapshot:
     return replace(snapshot, job=replace(snapshot.job, spec=spec))
 
 
-def apply_admission(snapshot: JobSnapshot, decision: Plan, now: datetime) -> Plan:
+def apply_admission(snapshot: ObservedJob, decision: Plan, now: datetime) -> Plan:
     """Give new pods the placement that Kueue has chosen, and name the admission in the Admitted condition."""
     queue = snapshot.queue
     admitted = find_admitted(snapshot)
@@ -157,7 +157,7 @@ def apply_admission(snapshot: JobSnapshot, decision: Plan, now: datetime) -> Pla
 # Its Workloads
 
 
-def list_changes(snapshot: JobSnapshot) -> tuple[Change, ...]:
+def list_changes(snapshot: ObservedJob) -> tuple[Change, ...]:
     """Return the changes to make to the job's Workloads.
 
     They follow from the stored status, so quota is never given back before the job has recorded that it waits.
@@ -179,7 +179,7 @@ def list_changes(snapshot: JobSnapshot) -> tuple[Change, ...]:
     return (*label, *(_requeue(snapshot, queue, queue.request) if is_stopped else ()))
 
 
-def _requeue(snapshot: JobSnapshot, queue: QueueState, request: Request) -> Iterator[Change]:
+def _requeue(snapshot: ObservedJob, queue: QueueState, request: Request) -> Iterator[Change]:
     """Leave a job that has no pods with exactly one Workload, which waits in the queue."""
     usable = [
         w for w in queue.workloads if w.finished is None and not (w.has_quota and _is_outdated(snapshot, request, w))
@@ -195,7 +195,7 @@ def _requeue(snapshot: JobSnapshot, queue: QueueState, request: Request) -> Iter
 
 
 def _maintain_admitted(
-    snapshot: JobSnapshot, queue: QueueState, request: Request, admitted: Workload
+    snapshot: ObservedJob, queue: QueueState, request: Request, admitted: Workload
 ) -> Iterator[Change]:
     """Report the readiness of the pods, and let the quota follow the size of the job."""
     if admitted.finished is not None:
@@ -224,7 +224,7 @@ def _is_surplus(other: Workload, wanted: Request | None) -> bool:
     return other.is_admitted if other.has_quota else wanted is None
 
 
-def _select_pods_ready(snapshot: JobSnapshot, previous: str | None) -> str | None:
+def _select_pods_ready(snapshot: ObservedJob, previous: str | None) -> str | None:
     """Return the reason for PodsReady. The members count, so an elastic job that has shrunk is ready."""
     status = snapshot.job.status
     alive = (pod for pod in group.member_pods(snapshot).values() if pod.exit is None and pod.lost is None)

@@ -16,13 +16,13 @@ from disttrain_contract.messages import merge_not_recoverable
 from disttrain_operator.core import program
 from disttrain_operator.core.conditions import ConditionType, find, remove_condition
 from disttrain_operator.core.members import list_current_reports
-from disttrain_operator.core.model import JobSnapshot, Status
+from disttrain_operator.core.model import ObservedJob, Status
 from disttrain_operator.core.status import set_job_condition
 
 NOT_PROTECTED = "NotProtected"
 
 
-def update_recoverable(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def update_recoverable(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Return the status with the condition that follows from the reports of the current incarnation."""
     kind = ConditionType.RECOVERABLE
     losses = merge_not_recoverable(filter(None, (r.instrumentation for r in list_current_reports(snapshot))))
@@ -45,7 +45,7 @@ def update_recoverable(snapshot: JobSnapshot, status: Status, now: datetime) -> 
     return set_job_condition(snapshot, status, kind, True, "StateTested", message, now)
 
 
-def _suggest_protection(snapshot: JobSnapshot, status: Status) -> str:
+def _suggest_protection(snapshot: ObservedJob, status: Status) -> str:
     """Return the option that protects a program that trains without protection, or else an empty string."""
     job, attached = snapshot.job, status.instrumentation
     if status.progress is None or attached is None or program.has_state_source(job.spec, status):

@@ -8,12 +8,12 @@ from datetime import datetime
 from disttrain_operator.core import finish, progress
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType
-from disttrain_operator.core.model import JobSnapshot
+from disttrain_operator.core.model import ObservedJob
 from disttrain_operator.core.pod_problems import INVALID_POD
 from disttrain_operator.core.status import set_job_condition
 
 
-def fail_if_refused(snapshot: JobSnapshot, now: datetime) -> Plan | None:
+def fail_if_refused(snapshot: ObservedJob, now: datetime) -> Plan | None:
     """Fail the job if its pods can never be created. Return None otherwise.
 
     A job that has pods or has run is never failed. It waits, because an edit or a change of the rules can be undone.
@@ -33,7 +33,7 @@ def fail_if_refused(snapshot: JobSnapshot, now: datetime) -> Plan | None:
     return finish.fail(snapshot, job.status, now, reason, message)
 
 
-def keep_suspended(snapshot: JobSnapshot, now: datetime) -> Plan | None:
+def keep_suspended(snapshot: ObservedJob, now: datetime) -> Plan | None:
     """Keep a job from resuming if an edit has made its spec invalid. Return None otherwise."""
     job = snapshot.job
     if job.invalid is None or job.status.incarnation == 0 or not finish.was_suspended(job.status):

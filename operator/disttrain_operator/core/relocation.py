@@ -15,7 +15,7 @@ from disttrain_contract.env import compute_stop_seconds, estimate_handover_secon
 from disttrain_contract.failures import FailureClass
 from disttrain_operator.core import admission, program
 from disttrain_operator.core.members import find_bucket_problem, find_remote_copy
-from disttrain_operator.core.model import JobSnapshot, Pod, Replacement, Status
+from disttrain_operator.core.model import ObservedJob, Pod, Replacement, Status
 
 SHORTEST_NOTICE_SECONDS = 30
 """A spot node may be gone this soon after its pods are evicted, whatever their grace period is."""
@@ -32,13 +32,13 @@ def get_blocking_request(status: Status) -> Replacement | None:
     return request if request is not None and request.failure_class is not FailureClass.STRAGGLER else None
 
 
-def find_nodes_to_leave(snapshot: JobSnapshot) -> frozenset[str]:
+def find_nodes_to_leave(snapshot: ObservedJob) -> frozenset[str]:
     """Return the nodes on which a pod cannot take the place of a member that leaves."""
     request = snapshot.job.status.replacement
     return frozenset((*snapshot.unhealthy_nodes, *(request.excluded_nodes if request is not None else ())))
 
 
-def describe_obstacle_to_successors(snapshot: JobSnapshot) -> str | None:
+def describe_obstacle_to_successors(snapshot: ObservedJob) -> str | None:
     """Return why no pod can be added beside the members that are replaced after a failure, or None if it may work."""
     job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
     claim, request = job.spec.claim, job.status.replacement
@@ -50,7 +50,7 @@ def describe_obstacle_to_successors(snapshot: JobSnapshot) -> str | None:
     return "its quota in Kueue has no room for another pod (see spec.standby)" if job.spec.queue is not None else None
 
 
-def describe_reason_to_leave(snapshot: JobSnapshot, pod: Pod) -> str | None:
+def describe_reason_to_leave(snapshot: ObservedJob, pod: Pod) -> str | None:
     """Return why a pod of a running group must leave its node, or None if it may stay."""
     request = snapshot.job.status.replacement
     if request is not None and request.failure_class is FailureClass.STRAGGLER and pod.uid in request.pods:
@@ -58,7 +58,7 @@ def describe_reason_to_leave(snapshot: JobSnapshot, pod: Pod) -> str | None:
     return describe_node_problem(snapshot, pod)
 
 
-def describe_node_problem(snapshot: JobSnapshot, pod: Pod) -> str | None:
+def describe_node_problem(snapshot: ObservedJob, pod: Pod) -> str | None:
     """Return the condition or taint for which a pod must leave its node, if there is one."""
     problem = snapshot.unhealthy_nodes.get(pod.node or "")
     if problem is None or not snapshot.job.spec.avoid_unhealthy_nodes:
@@ -66,7 +66,7 @@ def describe_node_problem(snapshot: JobSnapshot, pod: Pod) -> str | None:
     return f"node {pod.node} of pod {pod.name} has {problem.description}"
 
 
-def describe_obstacle(snapshot: JobSnapshot) -> str | None:
+def describe_obstacle(snapshot: ObservedJob) -> str | None:
     """Return why the job's workers are not moved, or None if training can resume after a move."""
     job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
     spec = job.spec
@@ -90,7 +90,7 @@ def describe_obstacle(snapshot: JobSnapshot) -> str | None:
     return None
 
 
-def compute_handover_seconds(snapshot: JobSnapshot, status: Status, pod: Pod) -> int:
+def compute_handover_seconds(snapshot: ObservedJob, status: Status, pod: Pod) -> int:
     """Return how long an evicted worker can train and still finish its step and save. 0 if that is not known."""
     spec = snapshot.job.spec
     speed = (status.progress.steps_per_second if status.progress is not None else None) or snapshot.steps_per_second
@@ -120,7 +120,7 @@ def _has_frequent_snapshots(status: Status, steps_per_second: float) -> bool:
     return newest.every_seconds is not None and newest.every_seconds <= MAX_REPEATED_SECONDS
 
 
-def _is_state_replicated(snapshot: JobSnapshot) -> bool:
+def _is_state_replicated(snapshot: ObservedJob) -> bool:
     """Return whether the other pods have all of a worker's state once the ranks have stopped."""
     status = snapshot.job.status
     return len(status.members) > 1 and program.takes_snapshots(status.instrumentation)

@@ -20,7 +20,7 @@ from disttrain_contract.messages import AgentState, Assignment, SnapshotTransfer
 from disttrain_operator.core import admission, gang, group, membership, memory, relocation, timing, versions
 from disttrain_operator.core.actions import Assign, Event, Plan
 from disttrain_operator.core.members import member_indices
-from disttrain_operator.core.model import MAX_CAUSE_LENGTH, JobSnapshot, Pod, Replacement, SnapshotUse, Status
+from disttrain_operator.core.model import MAX_CAUSE_LENGTH, ObservedJob, Pod, Replacement, SnapshotUse, Status
 
 ROOM_TIME = timedelta(seconds=30)
 """How long a new pod may be refused or unscheduled, unless an autoscaler has announced a node."""
@@ -45,7 +45,7 @@ class Wait:
     transfers: Mapping[str, SnapshotTransfer] = field(default_factory=dict)
 
 
-def is_blocking_start(snapshot: JobSnapshot) -> bool:
+def is_blocking_start(snapshot: ObservedJob) -> bool:
     """Return whether the group waits for a replacement, or for a replaced pod to begin its last upload."""
     job = snapshot.job
     replaced = (pod for pod in snapshot.pods if job.spec.is_remote_only and pod.uid in job.status.replacing)
@@ -54,13 +54,13 @@ def is_blocking_start(snapshot: JobSnapshot) -> bool:
     return has_files or relocation.get_blocking_request(job.status) is not None
 
 
-def needs_scale_ups(snapshot: JobSnapshot, now: datetime) -> bool:
-    """Return whether the next decision depends on `JobSnapshot.scale_ups`."""
+def needs_scale_ups(snapshot: ObservedJob, now: datetime) -> bool:
+    """Return whether the next decision depends on `ObservedJob.scale_ups`."""
     request = relocation.get_blocking_request(snapshot.job.status)
     return request is not None and request.requested_at + ROOM_TIME <= now and any(map(_is_unscheduled, snapshot.pods))
 
 
-def advance(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan | Wait:
+def advance(snapshot: ObservedJob, status: Status, now: datetime) -> Plan | Wait:
     """Return the plan that ends the replacement or one of its rounds, or else what it waits for."""
     if (request := snapshot.job.status.replacement) is None:
         return Wait()
@@ -85,7 +85,7 @@ def advance(snapshot: JobSnapshot, status: Status, now: datetime) -> Plan | Wait
     return _Round(snapshot, status, request, old, successors, start, limit, now).decide()
 
 
-def assign_transfers(snapshot: JobSnapshot, wait: Wait, actions: Iterable[Assign]) -> Iterator[Assign]:
+def assign_transfers(snapshot: ObservedJob, wait: Wait, actions: Iterable[Assign]) -> Iterator[Assign]:
     """Add the transfers to the assignments of `group.assign_agents`."""
     job = snapshot.job
     standing_by = Assignment(job_uid=job.uid, incarnation=job.status.incarnation)
@@ -101,7 +101,7 @@ def assign_transfers(snapshot: JobSnapshot, wait: Wait, actions: Iterable[Assign
 # Successors
 
 
-def _pair_successors(snapshot: JobSnapshot, request: Replacement, old: Sequence[Pod]) -> dict[str, Pod]:
+def _pair_successors(snapshot: ObservedJob, request: Replacement, old: Sequence[Pod]) -> dict[str, Pod]:
     """Return a ready pod for as many of the old pods as possible, by the old pod's UID."""
     compatible = frozenset(membership.list_compatible_standbys(snapshot, group.member_pods(snapshot).values()))
     excluded = relocation.find_nodes_to_leave(snapshot)
@@ -117,12 +117,12 @@ def _pair_successors(snapshot: JobSnapshot, request: Replacement, old: Sequence[
     return successors | dict(zip([pod.uid for pod in old if pod.uid not in successors], free, strict=False))
 
 
-def _may_share_fault(snapshot: JobSnapshot, request: Replacement, pod: Pod) -> bool:
+def _may_share_fault(snapshot: ObservedJob, request: Replacement, pod: Pod) -> bool:
     """Return whether a new pod is a better test than this standby. A storage driver's restart breaks all old mounts."""
     return not request.excluded_nodes and pod.incarnation < snapshot.job.status.incarnation
 
 
-def _list_start_deadlines(snapshot: JobSnapshot, start: datetime, now: datetime) -> Iterator[datetime]:
+def _list_start_deadlines(snapshot: ObservedJob, start: datetime, now: datetime) -> Iterator[datetime]:
     """Yield until when each pod outside the group that is not ready yet is awaited."""
     pods = {pod.index: pod for pod in snapshot.pods}
     is_refused = snapshot.pod_create_error is not None or timing.is_standby_backing_off(snapshot.job.status, now)
@@ -145,7 +145,7 @@ def _is_unscheduled(pod: Pod) -> bool:
     return pod.node is None and pod.ip is None
 
 
-def _describe_lack_of_room(snapshot: JobSnapshot) -> str:
+def _describe_lack_of_room(snapshot: ObservedJob) -> str:
     if (obstacle := relocation.describe_obstacle_to_successors(snapshot)) is not None:
         return obstacle
     pod = next((pod for pod in reversed(group.standby_pods(snapshot)) if not group.is_ready(pod)), None)
@@ -159,7 +159,7 @@ def _describe_lack_of_room(snapshot: JobSnapshot) -> str:
 # The snapshot
 
 
-def _has_state(snapshot: JobSnapshot, pod: Pod) -> bool:
+def _has_state(snapshot: ObservedJob, pod: Pod) -> bool:
     return memory.has_snapshot(pod) and snapshot.job.status.snapshot_use is not SnapshotUse.REJECTED
 
 
@@ -167,7 +167,7 @@ def _build_transfer(status: Status, old: Pod, action: TransferAction) -> Snapsho
     return SnapshotTransfer(action=action, key=f"{status.incarnation}/{old.uid}", host=old.ip or "")
 
 
-def _have_buddies(snapshot: JobSnapshot, lost: Collection[str]) -> bool:
+def _have_buddies(snapshot: ObservedJob, lost: Collection[str]) -> bool:
     """Return whether the snapshot stays as complete as it is without the memory of the pods with these UIDs."""
     members = group.member_pods(snapshot)
     builds = versions.index_by_build(members.values())
@@ -189,7 +189,7 @@ class _Round:
         limit: When it ends at the latest.
     """
 
-    snapshot: JobSnapshot
+    snapshot: ObservedJob
     status: Status
     request: Replacement
     old: Sequence[Pod]

@@ -41,8 +41,8 @@ from disttrain_operator.core.model import (
     MAX_CAUSE_LENGTH,
     MAX_EARLIER_FAILURES,
     Evidence,
-    JobSnapshot,
     NodeFailure,
+    ObservedJob,
     Recovery,
     RuleAction,
     SnapshotUse,
@@ -66,7 +66,7 @@ MAX_FAILURE_AGE = timedelta(seconds=60)
 
 
 def restart_or_fail(
-    snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime
+    snapshot: ObservedJob, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime
 ) -> Plan:
     """Record a failure and decide whether the job continues.
 
@@ -101,7 +101,7 @@ def restart_or_fail(
 
 
 def _give_up_position(
-    snapshot: JobSnapshot, status: Status, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime
+    snapshot: ObservedJob, status: Status, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime
 ) -> Plan:
     """Restart with the same state but without its position, or fail the job if it requires an exact recovery."""
     if snapshot.job.run.require_exact:
@@ -129,7 +129,7 @@ def _use_plain_resume(plan: Plan, use: SnapshotUse | None) -> Plan:
     return replace(plan, status=replace(plan.status, last_recovery=last, snapshot_use=use))
 
 
-def _add_unobserved_time(snapshot: JobSnapshot, cause: MemberFailure, now: datetime) -> MemberFailure:
+def _add_unobserved_time(snapshot: ObservedJob, cause: MemberFailure, now: datetime) -> MemberFailure:
     """Date a failure from the group's standstill if neither this operator process nor an agent has timed it."""
     agent = next((pod.agent for pod in snapshot.pods if pod.uid == cause.pod_uid), None)
     is_timed = agent is not None and agent.report.failure is not None and cause.stall is None
@@ -140,7 +140,7 @@ def _add_unobserved_time(snapshot: JobSnapshot, cause: MemberFailure, now: datet
     return cause if is_observed else replace(cause, unobserved_seconds=seconds)
 
 
-def _explain_move(snapshot: JobSnapshot, cause: MemberFailure) -> MemberFailure:
+def _explain_move(snapshot: ObservedJob, cause: MemberFailure) -> MemberFailure:
     """Attribute a failure to the member that is leaving its node, however its ranks and their peers have ended."""
     pod = next((pod for pod in group.find_leaving_members(snapshot) if pod.deleting), None)
     if pod is None or not (cause.is_secondary or cause.pod_uid == pod.uid) or cause.node_at_fault:
@@ -153,7 +153,7 @@ def _explain_move(snapshot: JobSnapshot, cause: MemberFailure) -> MemberFailure:
     return replace(moved, step=cause.step, is_step_exact=cause.is_step_exact)
 
 
-def _explain_early_exit(snapshot: JobSnapshot, status: Status, cause: MemberFailure) -> MemberFailure:
+def _explain_early_exit(snapshot: ObservedJob, status: Status, cause: MemberFailure) -> MemberFailure:
     """Attribute a lost connection to the program if it has already ended on another rank."""
     if cause.failure_class is not FailureClass.NETWORK or cause.exit_code == ExitCode.STOPPED:
         return cause
@@ -169,7 +169,7 @@ def _explain_early_exit(snapshot: JobSnapshot, status: Status, cause: MemberFail
     return replace(cause, failure_class=FailureClass.CODE, message=message, has_peer_ended=True)
 
 
-def _has_returned(snapshot: JobSnapshot, status: Status, cause: MemberFailure, now: datetime) -> bool:
+def _has_returned(snapshot: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> bool:
     """Return whether the fault that started the recovery is still there, so that the recovery has not caused it."""
     history = faults.list_history(status, cause.failure_class)
     if cause.failure_class in LINK_CLASSES and any(o.failure_class in LINK_CLASSES for o in history):
@@ -184,7 +184,7 @@ def _has_returned(snapshot: JobSnapshot, status: Status, cause: MemberFailure, n
 
 
 def fall_back(
-    snapshot: JobSnapshot, method: RecoveryMode, why: str, pods_to_replace: tuple[str, ...], now: datetime
+    snapshot: ObservedJob, method: RecoveryMode, why: str, pods_to_replace: tuple[str, ...], now: datetime
 ) -> Plan:
     """Give up a method of recovery and restart all ranks. The failure that led here is already recorded and charged."""
     status = progress.apply_reports(snapshot, now)
@@ -211,7 +211,7 @@ def _describe_failure(cause: MemberFailure) -> str:
     return cause.message if is_complete else f"{_describe_origin(cause)}: {cause.message}"
 
 
-def _decide(snapshot: JobSnapshot, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime) -> Plan:
+def _decide(snapshot: ObservedJob, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime) -> Plan:
     spec = snapshot.job.spec
     status = faults.close_ended_faults(snapshot, progress.apply_reports(snapshot, now), now, cause.step)
     action = failure.select_action(snapshot.job, cause)
@@ -309,7 +309,7 @@ def _describe_repetition(status: Status, cause: MemberFailure) -> str:
 
 
 def _start_next_incarnation(
-    snapshot: JobSnapshot,
+    snapshot: ObservedJob,
     status: Status,
     failure_class: FailureClass,
     message: str,

@@ -12,18 +12,18 @@ from datetime import datetime
 
 from disttrain_operator.core import admission, finish, waiting
 from disttrain_operator.core.actions import Plan
-from disttrain_operator.core.model import JobSnapshot, RuntimeProblem
+from disttrain_operator.core.model import ObservedJob, RuntimeProblem
 
 
-def is_needed(snapshot: JobSnapshot) -> bool:
-    """Return whether `JobSnapshot.runtime` must be read before the job is planned."""
+def is_needed(snapshot: ObservedJob) -> bool:
+    """Return whether `ObservedJob.runtime` must be read before the job is planned."""
     job = snapshot.job
     if job.spec.runtime is None or job.spec.suspend or finish.is_finished(job.status):
         return False
     return job.status.runtime is None or (job.status.incarnation == 0 and bool(admission.find_rejection(snapshot)))
 
 
-def record_copy(snapshot: JobSnapshot, now: datetime) -> Plan | None:
+def record_copy(snapshot: ObservedJob, now: datetime) -> Plan | None:
     """Record the observed runtime, or why there is none. Return None if the job's copy needs no change."""
     observed = snapshot.runtime
     status = snapshot.job.status

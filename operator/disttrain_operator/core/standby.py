@@ -10,10 +10,10 @@ from dataclasses import replace
 from datetime import datetime
 
 from disttrain_operator.core import failure, group, timing
-from disttrain_operator.core.model import MAX_CAUSE_LENGTH, JobSnapshot, Pod, StandbyFailures, Status
+from disttrain_operator.core.model import MAX_CAUSE_LENGTH, ObservedJob, Pod, StandbyFailures, Status
 
 
-def record_failures(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def record_failures(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Add exited, lost and deleted standbys to `status.replacing`, and advance the standby back-off."""
     failed = [p for p in group.standby_pods(snapshot) if p.exit is not None or p.lost is not None or p.deleting]
     if not failed:
@@ -33,7 +33,7 @@ def describe_failures(status: Status, now: datetime) -> str | None:
     return f"an idle standby failed {times}, which does not affect the workers: {recent.cause}"
 
 
-def next_requeue(snapshot: JobSnapshot, status: Status, now: datetime) -> datetime | None:
+def next_requeue(snapshot: ObservedJob, status: Status, now: datetime) -> datetime | None:
     """Return when a standby next needs to be deleted or created."""
     if status.standby_failures is not snapshot.job.status.standby_failures:
         return now  # The failure has just been recorded, and the next reconcile acts on it.

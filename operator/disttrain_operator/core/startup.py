@@ -15,7 +15,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_operator.core import finish, group, node_health, progress, timing
 from disttrain_operator.core.actions import Event, Plan
 from disttrain_operator.core.conditions import Condition, ConditionType, find
-from disttrain_operator.core.model import Evidence, JobSnapshot, NodeFailure, Pod, Status
+from disttrain_operator.core.model import Evidence, NodeFailure, ObservedJob, Pod, Status
 from disttrain_operator.core.pod_problems import PodWait
 
 START_FAILED = "StartFailed"
@@ -49,7 +49,7 @@ _REJECTIONS = frozenset(
 )
 
 
-def limit_wait(snapshot: JobSnapshot, decision: Plan, now: datetime) -> Plan:
+def limit_wait(snapshot: ObservedJob, decision: Plan, now: datetime) -> Plan:
     """Return the decision, or another one if the job has waited too long for something that it may never get."""
     job = snapshot.job
     status = decision.status
@@ -94,7 +94,7 @@ def _find_rejection(status: Status) -> Condition | None:
     return ready if is_refused else None
 
 
-def _list_blocked_members(snapshot: JobSnapshot) -> Iterator[tuple[Pod, timedelta | None, str]]:
+def _list_blocked_members(snapshot: ObservedJob) -> Iterator[tuple[Pod, timedelta | None, str]]:
     """Yield each member that cannot start, its remaining time, and the cause. None means until its next attempt."""
     for pod in group.member_pods(snapshot).values():
         if pod.deleting or pod.exit is not None or pod.lost is not None:
@@ -111,7 +111,7 @@ def _list_blocked_members(snapshot: JobSnapshot) -> Iterator[tuple[Pod, timedelt
             yield pod, remaining if is_timed or is_due else None, f"pod {pod.name}: {reason}: {message}"
 
 
-def _find_limit(snapshot: JobSnapshot, wait: PodWait) -> timedelta | None:
+def _find_limit(snapshot: ObservedJob, wait: PodWait) -> timedelta | None:
     if wait.reason in _PULL_REASONS and wait.is_image_refused:
         return MISTAKE_LIMIT
     if wait.reason == FAILED_MOUNT and wait.lacks_volume_source:
@@ -122,7 +122,7 @@ def _find_limit(snapshot: JobSnapshot, wait: PodWait) -> timedelta | None:
     return _LIMITS.get(wait.reason)
 
 
-def _respond(snapshot: JobSnapshot, status: Status, pod: Pod, message: str, now: datetime) -> Plan | None:
+def _respond(snapshot: ObservedJob, status: Status, pod: Pod, message: str, now: datetime) -> Plan | None:
     """Replace the pod if another node may help. Otherwise fail the job, or return None if it has run."""
     has_run = progress.has_run(status)
     recent = (f for f in status.node_failures if now - f.at < node_health.HALF_LIFE)
@@ -147,5 +147,5 @@ def _has_started(pod: Pod) -> bool:
     return pod.running_seconds is not None or pod.agent is not None
 
 
-def _fail(snapshot: JobSnapshot, status: Status, message: str, now: datetime) -> Plan:
+def _fail(snapshot: ObservedJob, status: Status, message: str, now: datetime) -> Plan:
     return finish.fail(snapshot, status, now, START_FAILED, f"the job cannot start: {message}")

@@ -42,7 +42,7 @@ from disttrain_operator.core.conditions import (
     set_condition,
 )
 from disttrain_operator.core.members import find_remote_copy, list_current_reports, member_indices
-from disttrain_operator.core.model import ImageVersion, JobSnapshot, Pod, PreflightState, Status
+from disttrain_operator.core.model import ImageVersion, ObservedJob, Pod, PreflightState, Status
 from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage
 from disttrain_operator.core.stragglers import describe_straggler
 from disttrain_operator.core.warnings import clear_warnings, find_warning, set_warning
@@ -94,7 +94,7 @@ _SUSPEND_REASONS = frozenset({"Suspended", "Suspending"})
 
 
 def set_job_condition(
-    snapshot: JobSnapshot,
+    snapshot: ObservedJob,
     status: Status,
     kind: ConditionType,
     value: bool | None,
@@ -108,7 +108,7 @@ def set_job_condition(
     return replace(status, conditions=conditions)
 
 
-def update_conditions(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def update_conditions(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Update all conditions and warnings that follow from the observed pods and reports."""
     status = update_workers_ready(snapshot, status, now)
     status = _update_standby_ready(snapshot, status, now)
@@ -128,7 +128,7 @@ def update_conditions(snapshot: JobSnapshot, status: Status, now: datetime) -> S
     return _update_learning(snapshot, status, now)
 
 
-def update_summary(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def update_summary(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Summarize the status in the state, in Degraded, and in the one condition that kstatus needs, if any."""
     status = _update_degraded(snapshot, _clear_ended_warnings(status), now)
     state = compute_state(status)
@@ -158,7 +158,7 @@ def _clear_ended_warnings(status: Status) -> Status:
     return clear_warnings(status, WarningType.NODE, WarningType.STANDBY, WarningType.PREFLIGHT)
 
 
-def _update_degraded(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _update_degraded(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     reasons = [warning.reason for warning in status.warnings]
     sources = [f"status.warnings: {', '.join(reasons)}"] if reasons else []
     exact = find(status.conditions, ConditionType.RECOVERY_EXACT)
@@ -267,7 +267,7 @@ def _needs_event(old: Condition | None, new: Condition) -> bool:
 # Pods
 
 
-def update_workers_ready(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def update_workers_ready(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Say whether the members are ready to start their ranks, or what they wait for."""
     kind = ConditionType.WORKERS_READY
     members = frozenset(member_indices(snapshot.job))
@@ -303,7 +303,7 @@ def update_workers_ready(snapshot: JobSnapshot, status: Status, now: datetime) -
     return set_job_condition(snapshot, status, kind, False, reason, message, now)
 
 
-def _update_standby_ready(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _update_standby_ready(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     is_missing = status.workers.standby is not None and status.workers.standby < snapshot.job.spec.standby
     blocker = _check_standbys(snapshot, status, now) if is_missing else None
     if blocker is None or blocker[0] in _REASONS_WITHOUT_EVENT:
@@ -311,7 +311,7 @@ def _update_standby_ready(snapshot: JobSnapshot, status: Status, now: datetime) 
     return set_warning(status, WarningType.STANDBY, *blocker, now)
 
 
-def _update_nodes_healthy(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _update_nodes_healthy(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     kind = WarningType.NODE
     problems = (relocation.describe_node_problem(snapshot, pod) for pod in group.find_leaving_members(snapshot))
     if (problem := next(filter(None, problems), None)) is None:
@@ -322,7 +322,7 @@ def _update_nodes_healthy(snapshot: JobSnapshot, status: Status, now: datetime) 
     return set_warning(status, kind, "NodeUnhealthy", message, now)
 
 
-def _update_same_image(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _update_same_image(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Record the first member's image digest, and report any member that runs another, even long afterwards.
 
     Later pods are not pinned to that digest, because it cannot always be pulled: the image may have been loaded onto
@@ -347,7 +347,7 @@ def _update_same_image(snapshot: JobSnapshot, status: Status, now: datetime) -> 
     return set_warning(status, kind, "ImagesDiffer", message, now)
 
 
-def _describe_fork_server_errors(snapshot: JobSnapshot) -> str | None:
+def _describe_fork_server_errors(snapshot: ObservedJob) -> str | None:
     """Name the pods, standbys included, whose fork server is unavailable."""
     pods = (p for p in snapshot.pods if not p.foreign and not p.deleting and p.exit is None and p.lost is None)
     errors = sorted((p.index, p.name, e) for p in pods if p.report is not None and (e := p.report.fork_server_error))
@@ -358,7 +358,7 @@ def _describe_fork_server_errors(snapshot: JobSnapshot) -> str | None:
     return f"ranks in pod {name}{others} restart slowly until the agent has a working fork server again: {error}"
 
 
-def _describe_shrunk_group(snapshot: JobSnapshot, status: Status, now: datetime) -> str:
+def _describe_shrunk_group(snapshot: ObservedJob, status: Status, now: datetime) -> str:
     blocker = _check_standbys(snapshot, status, now)
     size = f"{len(member_indices(snapshot.job))} of {snapshot.job.spec.workers} workers"
     builds = versions.index_by_build(group.member_pods(snapshot).values())
@@ -368,7 +368,7 @@ def _describe_shrunk_group(snapshot: JobSnapshot, status: Status, now: datetime)
     return f"the group continues with {size} until more are ready (spec.elastic){detail}"
 
 
-def _check_standbys(snapshot: JobSnapshot, status: Status, now: datetime) -> Blocker | None:
+def _check_standbys(snapshot: ObservedJob, status: Status, now: datetime) -> Blocker | None:
     """Explain why the pods outside the group are not ready."""
     if (message := standby.describe_failures(status, now)) is not None:
         return "StandbyFailing", message
@@ -376,7 +376,7 @@ def _check_standbys(snapshot: JobSnapshot, status: Status, now: datetime) -> Blo
     return _check_pods(snapshot, status, indices, now) or _check_pod_creation(snapshot)
 
 
-def _check_node_size(snapshot: JobSnapshot, members: frozenset[int]) -> Blocker | None:
+def _check_node_size(snapshot: ObservedJob, members: frozenset[int]) -> Blocker | None:
     """Report workers that must share a node and fit on none. The job is not rejected, because a node may be added."""
     job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
     if not admission.is_kept_on_one_node(job) or all(pod.node for pod in snapshot.pods if pod.index in members):
@@ -385,7 +385,7 @@ def _check_node_size(snapshot: JobSnapshot, members: frozenset[int]) -> Blocker 
     return ("Unschedulable", f"{shortage}; {ONE_NODE_FIXES}") if shortage else None
 
 
-def _check_volume(snapshot: JobSnapshot, status: Status, members: frozenset[int], now: datetime) -> Blocker | None:
+def _check_volume(snapshot: ObservedJob, status: Status, members: frozenset[int], now: datetime) -> Blocker | None:
     """Report a claim that was rejected or is not being provisioned.
 
     A StorageClass with WaitForFirstConsumer provisions the volume after the scheduler has chosen a node. Until then the
@@ -405,7 +405,7 @@ def _check_volume(snapshot: JobSnapshot, status: Status, members: frozenset[int]
     return "WaitingForVolume", f"claim {claim.name} has no volume yet. See kubectl describe pvc {claim.name}"
 
 
-def _check_pod_group(snapshot: JobSnapshot, status: Status, members: frozenset[int], now: datetime) -> Blocker | None:
+def _check_pod_group(snapshot: ObservedJob, status: Status, members: frozenset[int], now: datetime) -> Blocker | None:
     """Explain why a gang scheduler places none of the pods. Most of them show no reason, or only that others wait."""
     pods = _list_unplaced_gang_pods(snapshot, members)
     if not pods or any(_is_waiting_for_claim(snapshot, pod) for pod in pods):
@@ -430,19 +430,19 @@ def _check_pod_group(snapshot: JobSnapshot, status: Status, members: frozenset[i
     )
 
 
-def _list_unplaced_gang_pods(snapshot: JobSnapshot, members: frozenset[int]) -> list[Pod]:
+def _list_unplaced_gang_pods(snapshot: ObservedJob, members: frozenset[int]) -> list[Pod]:
     unplaced = (p for p in snapshot.pods if p.gang is not None and p.node is None and p.index in members)
     return sorted((p for p in unplaced if not p.foreign and not p.deleting), key=lambda p: p.index)
 
 
-def next_scheduler_warning(snapshot: JobSnapshot, status: Status, now: datetime) -> datetime | None:
+def next_scheduler_warning(snapshot: ObservedJob, status: Status, now: datetime) -> datetime | None:
     """Return when the youngest unplaced pod of the PodGroup exceeds `SCHEDULER_RESPONSE_TIME`, if in the future."""
     pods = _list_unplaced_gang_pods(snapshot, frozenset(status.members))
     created = max((pod.created for pod in pods if pod.created is not None), default=None)
     return created + SCHEDULER_RESPONSE_TIME if created and now < created + SCHEDULER_RESPONSE_TIME else None
 
 
-def _check_pods(snapshot: JobSnapshot, status: Status, indices: frozenset[int], now: datetime) -> Blocker | None:
+def _check_pods(snapshot: ObservedJob, status: Status, indices: frozenset[int], now: datetime) -> Blocker | None:
     """Report a name conflict, or the reason that the scheduler or the kubelet gives for a pending pod."""
     for pod in sorted((p for p in snapshot.pods if p.index in indices), key=lambda p: p.index):
         if pod.foreign and pod.deleting:
@@ -466,16 +466,16 @@ def _check_pods(snapshot: JobSnapshot, status: Status, indices: frozenset[int], 
     return None
 
 
-def _is_waiting_for_volume(snapshot: JobSnapshot, pod: Pod) -> bool:
+def _is_waiting_for_volume(snapshot: ObservedJob, pod: Pod) -> bool:
     claim = snapshot.job.spec.claim
     return pod.waiting is not None and pod.waiting.is_for_volume(claim.name if claim is not None else None)
 
 
-def _is_waiting_for_claim(snapshot: JobSnapshot, pod: Pod) -> bool:
+def _is_waiting_for_claim(snapshot: ObservedJob, pod: Pod) -> bool:
     return pod.pending_claim_template is not None or _is_waiting_for_volume(snapshot, pod)
 
 
-def next_claim_warning(snapshot: JobSnapshot, status: Status, now: datetime) -> datetime | None:
+def next_claim_warning(snapshot: ObservedJob, status: Status, now: datetime) -> datetime | None:
     """Return when a pod's wait for a volume or a device claim will be reported, if that is in the future."""
     ready = find(status.conditions, ConditionType.WORKERS_READY)
     if not any(_is_waiting_for_claim(snapshot, pod) for pod in snapshot.pods):
@@ -486,7 +486,7 @@ def next_claim_warning(snapshot: JobSnapshot, status: Status, now: datetime) -> 
     return end if end > now else None
 
 
-def _check_preparation(snapshot: JobSnapshot) -> Blocker | None:
+def _check_preparation(snapshot: ObservedJob) -> Blocker | None:
     """Report the pod that puts the source and the packages on the volume. That may be a standby."""
     alive = (p for p in snapshot.pods if not p.foreign and not p.deleting and p.exit is None)
     found = [(p.name, preparation) for p in alive if p.report is not None and (preparation := p.report.preparation)]
@@ -497,11 +497,11 @@ def _check_preparation(snapshot: JobSnapshot) -> Blocker | None:
     return "WaitingForSource" if preparation.is_blocked else "Preparing", f"pod {name}: {activity}"
 
 
-def _check_pod_creation(snapshot: JobSnapshot) -> Blocker | None:
+def _check_pod_creation(snapshot: ObservedJob) -> Blocker | None:
     return ("PodRefused", snapshot.pod_create_error) if snapshot.pod_create_error is not None else None
 
 
-def _check_pod_start(snapshot: JobSnapshot, members: frozenset[int], now: datetime) -> Blocker | None:
+def _check_pod_start(snapshot: ObservedJob, members: frozenset[int], now: datetime) -> Blocker | None:
     """Report a pod that stays in ContainerCreating. The kubelet gives the cause only in the pod's events."""
     alive = (p for p in snapshot.pods if p.index in members and not p.foreign and not p.deleting and p.exit is None)
     starting = (p for p in alive if p.agent is None and p.running_seconds is None)
@@ -514,7 +514,7 @@ def _check_pod_start(snapshot: JobSnapshot, members: frozenset[int], now: dateti
     )
 
 
-def _check_reports(snapshot: JobSnapshot, status: Status, members: frozenset[int]) -> Blocker | None:
+def _check_reports(snapshot: ObservedJob, status: Status, members: frozenset[int]) -> Blocker | None:
     """Report members of a running group that the operator does not hear from. They may well be training."""
     limit = 0.0 if _is_stale(status) else AGENT_CONNECT_SECONDS  # The timers restart with the operator.
     silent = sorted(name for name, seconds in _list_unconnected_pods(snapshot, members) if seconds >= limit)
@@ -528,7 +528,7 @@ def _check_reports(snapshot: JobSnapshot, status: Status, members: frozenset[int
     )
 
 
-def _check_agents(snapshot: JobSnapshot, members: frozenset[int]) -> Blocker | None:
+def _check_agents(snapshot: ObservedJob, members: frozenset[int]) -> Blocker | None:
     """Report an agent that cannot connect. Only its own log shows why."""
     unconnected = _list_unconnected_pods(snapshot, members)
     name = next((name for name, seconds in unconnected if seconds >= AGENT_CONNECT_SECONDS), None)
@@ -542,14 +542,14 @@ def _check_agents(snapshot: JobSnapshot, members: frozenset[int]) -> Blocker | N
     )
 
 
-def next_connect_warning(snapshot: JobSnapshot, now: datetime) -> datetime | None:
+def next_connect_warning(snapshot: ObservedJob, now: datetime) -> datetime | None:
     """Return when the next member will exceed `AGENT_CONNECT_SECONDS`."""
     unconnected = _list_unconnected_pods(snapshot, frozenset(member_indices(snapshot.job)))
     remaining = (AGENT_CONNECT_SECONDS - seconds for _, seconds in unconnected)
     return min((now + timedelta(seconds=seconds) for seconds in remaining if seconds > 0), default=None)
 
 
-def _list_unconnected_pods(snapshot: JobSnapshot, members: frozenset[int]) -> Iterator[tuple[str, float]]:
+def _list_unconnected_pods(snapshot: ObservedJob, members: frozenset[int]) -> Iterator[tuple[str, float]]:
     """Yield the name of each running member whose agent is not connected, and for how many seconds."""
     is_running = is_true(snapshot.job.status.conditions, ConditionType.RUNNING)
     for pod in snapshot.pods:
@@ -564,7 +564,7 @@ def _list_unconnected_pods(snapshot: JobSnapshot, members: frozenset[int]) -> It
 # Running
 
 
-def _update_running(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _update_running(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Set Running once every member has started its ranks. It stays True until the incarnation ends."""
     kind = ConditionType.RUNNING
     incarnation = status.incarnation
@@ -587,7 +587,7 @@ def _update_running(snapshot: JobSnapshot, status: Status, now: datetime) -> Sta
     return replace(_set_running(snapshot, status, now), first_run=status.first_run or now)
 
 
-def _set_running(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _set_running(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     workers = format_count(len(member_indices(snapshot.job)), "worker")
     if _is_restoring(snapshot, status):
         message = f"the program has restarted on {workers}, and has not restored its state or made a step yet"
@@ -600,7 +600,7 @@ def _set_running(snapshot: JobSnapshot, status: Status, now: datetime) -> Status
     return set_job_condition(snapshot, status, ConditionType.RUNNING, True, "Running", message, now)
 
 
-def _is_restoring(snapshot: JobSnapshot, status: Status) -> bool:
+def _is_restoring(snapshot: ObservedJob, status: Status) -> bool:
     """Return whether a program that reports steps has reported neither a restore nor a step since a failure."""
     spec = snapshot.job.spec
     if not program.reports_steps(spec, status) or program.has_resumed(spec, status):
@@ -608,7 +608,7 @@ def _is_restoring(snapshot: JobSnapshot, status: Status) -> bool:
     return progress.find_restore(snapshot) is None and progress.find_progress(snapshot) is None
 
 
-def _update_restart_outcome(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _update_restart_outcome(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Warn if a restarted program has started over."""
     kind = WarningType.RESTART
     last = status.last_recovery
@@ -625,7 +625,7 @@ def _update_restart_outcome(snapshot: JobSnapshot, status: Status, now: datetime
     return status if restore.source == "none" else clear_warnings(status, kind)
 
 
-def _describe_start_over(snapshot: JobSnapshot, status: Status, lost: int, restore: Restore) -> str:
+def _describe_start_over(snapshot: ObservedJob, status: Status, lost: int, restore: Restore) -> str:
     spec = snapshot.job.spec
     if snapshot.job.status.resized_at_step:  # That is the last report, after which the ranks may have trained on.
         reached = progress.find_previous_step(snapshot)
@@ -651,7 +651,7 @@ def _describe_start_over(snapshot: JobSnapshot, status: Status, lost: int, resto
     )
 
 
-def _suggest_resume_loops(snapshot: JobSnapshot, status: Status, purpose: str) -> str:
+def _suggest_resume_loops(snapshot: ObservedJob, status: Status, purpose: str) -> str:
     """Return a sentence to append that names `spec.recovery.resumeLoops`, or nothing if that would not help."""
     run = snapshot.job.run
     is_script = status.instrumentation is not None and status.instrumentation.integration == "Script"
@@ -663,7 +663,7 @@ def _suggest_resume_loops(snapshot: JobSnapshot, status: Status, purpose: str) -
 # Checkpoints
 
 
-def _update_checkpointed(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _update_checkpointed(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     spec = snapshot.job.spec
     problem = progress.find_checkpoint_problem(snapshot)
     has_trained = status.progress is not None or bool(status.finished)  # Before that, an integration may still attach.
@@ -678,7 +678,7 @@ def _update_checkpointed(snapshot: JobSnapshot, status: Status, now: datetime) -
     return set_warning(status, WarningType.CHECKPOINT, problem.reason, message, now)
 
 
-def update_committed(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def update_committed(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Update the Checkpoint warning if a checkpoint is committed and no problem is reported.
 
     Only a newer commit clears an earlier problem, because a new incarnation may simply not have tried to save yet.
@@ -706,7 +706,7 @@ def update_committed(snapshot: JobSnapshot, status: Status, now: datetime) -> St
     return clear_warnings(status, kind)
 
 
-def _update_handover(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _update_handover(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     kind = WarningType.SNAPSHOT
     if status.snapshot is None or len(status.members) <= 1:
         return clear_warnings(status, kind)
@@ -720,7 +720,7 @@ def _update_handover(snapshot: JobSnapshot, status: Status, now: datetime) -> St
     return set_warning(status, kind, "HandoverTooSlow", warning, now)
 
 
-def _update_remote_copied(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _update_remote_copied(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     kind = WarningType.REMOTE_COPY
     copy = find_remote_copy(snapshot)
     current = find_warning(status, kind)
@@ -745,7 +745,7 @@ def _update_remote_copied(snapshot: JobSnapshot, status: Status, now: datetime) 
     return clear_warnings(replace(status, remote_recovery_time=now), kind) if current is not None else status
 
 
-def _update_files_consistent(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _update_files_consistent(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     warnings = [report.file_warning for report in list_current_reports(snapshot) if report.file_warning is not None]
     if not warnings:
         return status
@@ -754,7 +754,7 @@ def _update_files_consistent(snapshot: JobSnapshot, status: Status, now: datetim
     return set_warning(status, kind, warning.reason, warning.message, now)
 
 
-def _update_loss_spike(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _update_loss_spike(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Report the latest loss spike. The warning stays, because only the user can tell whether it has done harm."""
     reported = progress.find_progress(snapshot)
     if reported is None or (spike := reported.loss_spike) is None:
@@ -777,7 +777,7 @@ def _update_loss_spike(snapshot: JobSnapshot, status: Status, now: datetime) -> 
     return set_warning(status, WarningType.LOSS, "LossSpike", message, now)
 
 
-def _update_restore_source(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _update_restore_source(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     restore = progress.find_restore(snapshot)
     if restore is None:
         return status
@@ -800,7 +800,7 @@ def _update_restore_source(snapshot: JobSnapshot, status: Status, now: datetime)
 # Training health
 
 
-def _update_stuck(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _update_stuck(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Report a group that makes no steps, with the stack of the most likely cause if an agent has found a stall."""
     kind = WarningType.STUCK
     if (hang := hangs.find_stall(snapshot)) is not None:
@@ -815,7 +815,7 @@ def _update_stuck(snapshot: JobSnapshot, status: Status, now: datetime) -> Statu
     return clear_warnings(status, kind) if is_known else status
 
 
-def _update_straggler(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _update_straggler(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Report the straggler of the current incarnation."""
     kind = WarningType.STRAGGLER
     if status.progress is None or progress.find_progress(snapshot) is None:
@@ -827,7 +827,7 @@ def _update_straggler(snapshot: JobSnapshot, status: Status, now: datetime) -> S
     return clear_warnings(status, kind)
 
 
-def _update_learning(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def _update_learning(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Report NaN, differing replicas, and steps that do not change the parameters. The job keeps running."""
     kind = WarningType.LEARNING
     reported = progress.find_progress(snapshot)

@@ -13,7 +13,7 @@ from disttrain_contract.messages import Activity, Report
 from disttrain_operator.core import group
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.members import all_member_pods, member_indices
-from disttrain_operator.core.model import JobSnapshot, Pod, TimeBucket
+from disttrain_operator.core.model import ObservedJob, Pod, TimeBucket
 
 REPORT_DELAY = timedelta(seconds=5)
 """An operator that is running hears of a step within this time, and its own clock is then precise enough."""
@@ -41,7 +41,7 @@ def _to_duration(seconds: float) -> timedelta:
     return timedelta(seconds=min(max(seconds, 0.0), _MAX_SECONDS))
 
 
-def _list_times(snapshot: JobSnapshot, now: datetime) -> Iterator[_PodTimes]:
+def _list_times(snapshot: ObservedJob, now: datetime) -> Iterator[_PodTimes]:
     status = snapshot.job.status
     running = find(status.conditions, ConditionType.RUNNING)
     for pod in all_member_pods(snapshot):
@@ -57,13 +57,13 @@ def _list_times(snapshot: JobSnapshot, now: datetime) -> Iterator[_PodTimes]:
         yield _PodTimes(pod, report, report.activity, started, now)
 
 
-def find_start(snapshot: JobSnapshot, now: datetime) -> datetime | None:
+def find_start(snapshot: ObservedJob, now: datetime) -> datetime | None:
     """Return when the last member started its ranks."""
     times = [pod.started for pod in _list_times(snapshot, now)]
     return max(times) if len(times) == len(member_indices(snapshot.job)) else None
 
 
-def find_step(snapshot: JobSnapshot, step: int, now: datetime) -> datetime | None:
+def find_step(snapshot: ObservedJob, step: int, now: datetime) -> datetime | None:
     """Return when the current training completed `step`, or its first step if that is a later one.
 
     The steps between the first and the last one are assumed to have taken equally long. The result is None if the step
@@ -85,20 +85,20 @@ def find_step(snapshot: JobSnapshot, step: int, now: datetime) -> datetime | Non
     return time if now - time > REPORT_DELAY else None
 
 
-def find_last_step(snapshot: JobSnapshot, now: datetime) -> datetime | None:
+def find_last_step(snapshot: ObservedJob, now: datetime) -> datetime | None:
     """Return when the group completed its latest step, if an agent knows it."""
     pods = _list_witnesses(snapshot, now)
     times = (pod.get_time(pod.activity.last_step) for pod in pods if pod.activity.last_step is not None)
     return max(times, default=None)
 
 
-def _list_witnesses(snapshot: JobSnapshot, now: datetime) -> list[_PodTimes]:
+def _list_witnesses(snapshot: ObservedJob, now: datetime) -> list[_PodTimes]:
     """Prefer the agents that are connected, because the group may have trained on since the others' reports."""
     pods = [pod for pod in _list_times(snapshot, now) if not group.is_finished(pod.pod, pod.report.incarnation)]
     return [pod for pod in pods if pod.pod.agent is not None and pod.pod.agent.connected] or pods
 
 
-def find_standstill(snapshot: JobSnapshot, now: datetime) -> datetime | None:
+def find_standstill(snapshot: ObservedJob, now: datetime) -> datetime | None:
     """Return since when a failed group has not trained: its last step, or else the first sign of the failure.
 
     If all pods have gone unobserved, the result is the last step that the status has recorded.
@@ -117,7 +117,7 @@ def find_standstill(snapshot: JobSnapshot, now: datetime) -> datetime | None:
     return min(signs, default=ledger.last_step_at if is_unobserved else None)
 
 
-def count_observed_seconds(snapshot: JobSnapshot) -> float:
+def count_observed_seconds(snapshot: ObservedJob) -> float:
     """Return for how long this operator process has been getting reports from the group."""
     pods = all_member_pods(snapshot)
     if not pods and not snapshot.never_seen:
@@ -126,20 +126,20 @@ def count_observed_seconds(snapshot: JobSnapshot) -> float:
     return max((a.known_seconds for a in agents if a.report.incarnation == snapshot.job.status.incarnation), default=0)
 
 
-def find_exit(snapshot: JobSnapshot, now: datetime) -> datetime | None:
+def find_exit(snapshot: ObservedJob, now: datetime) -> datetime | None:
     """Return when the last member of a group that has succeeded exited, unless that has only just happened."""
     times = (pod.get_time(pod.activity.seconds) for pod in _list_times(snapshot, now))
     time = max(times, default=now)
     return time if now - time > REPORT_DELAY else None
 
 
-def find_stall_start(snapshot: JobSnapshot, now: datetime) -> datetime | None:
+def find_stall_start(snapshot: ObservedJob, now: datetime) -> datetime | None:
     """Return since when all members that report a stall have been stalled."""
     pods = _list_witnesses(snapshot, now)
     return max((pod.get_time(s.start) for pod in pods for s in pod.activity.stalls if s.end is None), default=None)
 
 
-def list_ended_stalls(snapshot: JobSnapshot, now: datetime) -> list[tuple[datetime, datetime]]:
+def list_ended_stalls(snapshot: ObservedJob, now: datetime) -> list[tuple[datetime, datetime]]:
     """Return the start and the end of each recent period in which all members were stalled, oldest first."""
     if not any(pod.report and pod.report.activity and pod.report.activity.stalls for pod in snapshot.pods):
         return []

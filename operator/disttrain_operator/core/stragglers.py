@@ -14,14 +14,14 @@ from disttrain_contract.step_times import LENIENT, Straggler, find_stragglers, s
 from disttrain_operator.core import group
 from disttrain_operator.core.conditions import WarningType
 from disttrain_operator.core.members import list_current_reports
-from disttrain_operator.core.model import JobSnapshot
+from disttrain_operator.core.model import ObservedJob
 from disttrain_operator.core.warnings import find_warning
 
 FACTOR_TOLERANCE = 0.25
 """The relative change below which the warning keeps its factor, because the CLI prints every new message."""
 
 
-def describe_straggler(snapshot: JobSnapshot, straggler: Straggler) -> str:
+def describe_straggler(snapshot: ObservedJob, straggler: Straggler) -> str:
     """Return the message of the warning."""
     factor = straggler.factor
     known = find_warning(snapshot.job.status, WarningType.STRAGGLER)
@@ -36,7 +36,7 @@ def describe_straggler(snapshot: JobSnapshot, straggler: Straggler) -> str:
     )
 
 
-def add_observed_times(snapshot: JobSnapshot, reported: Progress | None) -> Progress | None:
+def add_observed_times(snapshot: ObservedJob, reported: Progress | None) -> Progress | None:
     """Return the progress of an observed script with the times of its ranks and its straggler."""
     if reported is None or reported.step_times:
         return reported

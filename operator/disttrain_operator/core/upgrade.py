@@ -12,11 +12,11 @@ from datetime import datetime
 from disttrain_operator.core import graceful_stop, group, memory, progress, versions
 from disttrain_operator.core.actions import Event, Plan
 from disttrain_operator.core.conditions import ConditionType, find, remove_condition
-from disttrain_operator.core.model import JobSnapshot, Pod
+from disttrain_operator.core.model import ObservedJob, Pod
 from disttrain_operator.core.wording import format_count
 
 
-def replace_older_pods(snapshot: JobSnapshot, now: datetime) -> Plan | None:
+def replace_older_pods(snapshot: ObservedJob, now: datetime) -> Plan | None:
     """Record the next step toward a group of one build. Return None if there is nothing to do, or not yet."""
     if versions.describe_mismatch(snapshot) is None:
         return None
@@ -34,7 +34,7 @@ def replace_older_pods(snapshot: JobSnapshot, now: datetime) -> Plan | None:
     return Plan(status=status, events=(Event("VersionChanged", message),), requeue_at=now, reason=message)
 
 
-def _is_older(snapshot: JobSnapshot, pod: Pod, newest: Pod) -> bool:
+def _is_older(snapshot: ObservedJob, pod: Pod, newest: Pod) -> bool:
     """Leave out pods that were created for this start from the current image, so that the replacements end."""
     if versions.get_build(pod) == versions.get_build(newest):
         return False

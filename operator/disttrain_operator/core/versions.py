@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from disttrain_operator.core import group
 from disttrain_operator.core.conditions import ConditionType, is_true
-from disttrain_operator.core.model import JobSnapshot, Pod
+from disttrain_operator.core.model import ObservedJob, Pod
 
 
 def get_build(pod: Pod) -> str:
@@ -22,7 +22,7 @@ def index_by_build(pods: Iterable[Pod]) -> dict[str, Pod]:
     return {get_build(pod): pod for pod in pods if group.is_ready(pod)}
 
 
-def describe_mismatch(snapshot: JobSnapshot) -> str | None:
+def describe_mismatch(snapshot: ObservedJob) -> str | None:
     """Return a message if the members of a group that has yet to start have several builds."""
     if is_true(snapshot.job.status.conditions, ConditionType.RUNNING):
         return None
@@ -36,7 +36,7 @@ def describe_mismatch(snapshot: JobSnapshot) -> str | None:
     )
 
 
-def describe_obstacle(snapshot: JobSnapshot, standby: Pod, builds: dict[str, Pod]) -> str | None:
+def describe_obstacle(snapshot: ObservedJob, standby: Pod, builds: dict[str, Pod]) -> str | None:
     """Return why a standby must not join members with these builds, which would have to be replaced for it."""
     if not builds or get_build(standby) in builds:
         return None

@@ -16,7 +16,7 @@ from disttrain_operator.core import graceful_stop, group, memory
 from disttrain_operator.core.conditions import WarningType
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.members import member_indices
-from disttrain_operator.core.model import JobSnapshot, Pod, Status, Symptom
+from disttrain_operator.core.model import ObservedJob, Pod, Status, Symptom
 from disttrain_operator.core.warnings import clear_warnings, find_warning, set_warning
 
 MOUNT_TIMEOUT, MAX_MOUNT_TIMEOUT = timedelta(minutes=2), timedelta(minutes=10)
@@ -29,25 +29,25 @@ _TIMEOUT_CLASSES = frozenset({
 """The ways in which the timeout of a collective, a data loader or a script's own watchdog can end a rank."""
 
 
-def list_affected_members(snapshot: JobSnapshot) -> list[Pod]:
+def list_affected_members(snapshot: ObservedJob) -> list[Pod]:
     """Return the connected members in which the volume hangs."""
     pods = (pod for pod in group.member_pods(snapshot).values() if pod.exit is None)
     return [pod for pod in pods if pod.agent is not None and pod.agent.connected and pod.agent.report.is_volume_hanging]
 
 
-def may_have_caused(snapshot: JobSnapshot, cause: MemberFailure) -> bool:
+def may_have_caused(snapshot: ObservedJob, cause: MemberFailure) -> bool:
     """Return whether a failure may be due to the volume. An error of the program recurs later, and counts then."""
     may_be_timeout = cause.failure_class in _TIMEOUT_CLASSES and cause.symptom is not Symptom.HUNG_MOUNT
     return may_be_timeout and bool(list_affected_members(snapshot))
 
 
-def is_blocking_restart(snapshot: JobSnapshot) -> bool:
+def is_blocking_restart(snapshot: ObservedJob) -> bool:
     """Return whether old ranks cannot exit. The new ranks of the other pods would time out in their rendezvous."""
     affected = {pod.uid for pod in list_affected_members(snapshot)}
     return bool(affected) and any(pod.uid in affected for pod in graceful_stop.find_pods_with_old_ranks(snapshot))
 
 
-def _find_replaceable_pods(snapshot: JobSnapshot) -> list[Pod]:
+def _find_replaceable_pods(snapshot: ObservedJob) -> list[Pod]:
     """Return the affected members if they share a node, others reach the volume, and a restart would lose no state."""
     affected = list_affected_members(snapshot)
     if len({pod.node for pod in affected}) != 1 or group.find_members_to_replace(snapshot):
@@ -81,7 +81,7 @@ def _get_hang_start(status: Status) -> datetime | None:
     return warning.since if warning is not None and warning.reason == _MOUNT_REASON else None
 
 
-def find_hung_mount(snapshot: JobSnapshot, now: datetime) -> MemberFailure | None:
+def find_hung_mount(snapshot: ObservedJob, now: datetime) -> MemberFailure | None:
     """Return a failure if the volume has hung on a single node for too long."""
     status = snapshot.job.status
     is_due = _get_hang_start(status) is not None and compute_mount_deadline(status, now) is None
@@ -94,7 +94,7 @@ def find_hung_mount(snapshot: JobSnapshot, now: datetime) -> MemberFailure | Non
     return replace(cause, symptom=Symptom.HUNG_MOUNT, suspects=tuple(pod.uid for pod in pods))
 
 
-def update_warning(snapshot: JobSnapshot, status: Status, now: datetime) -> Status:
+def update_warning(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Set or clear the warning that names the volume."""
     members = group.member_pods(snapshot).values()
     if not (affected := list_affected_members(snapshot)):

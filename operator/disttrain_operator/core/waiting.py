@@ -12,7 +12,7 @@ from datetime import datetime
 from disttrain_operator.core import admission, finish, progress, timing
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType, find
-from disttrain_operator.core.model import JobSnapshot, Status
+from disttrain_operator.core.model import ObservedJob, Status
 from disttrain_operator.core.status import set_job_condition
 
 
@@ -22,7 +22,7 @@ def is_waiting(status: Status) -> bool:
     return status.incarnation > 0 and admitted is not None and admitted.status == "False"
 
 
-def wait(snapshot: JobSnapshot, status: Status, reason: str, message: str, now: datetime) -> Plan:
+def wait(snapshot: ObservedJob, status: Status, reason: str, message: str, now: datetime) -> Plan:
     """Record why the job waits and, once that is stored, delete its pods.
 
     One call is enough: `plan` continues with `resume_when_due` until the pods are gone and `status.restart_after` has
@@ -48,7 +48,7 @@ def wait(snapshot: JobSnapshot, status: Status, reason: str, message: str, now: 
     return Plan(status=status, actions=finish.delete_pods(snapshot), requeue_at=requeue_at, reason=message)
 
 
-def resume_when_due(snapshot: JobSnapshot, now: datetime) -> Plan:
+def resume_when_due(snapshot: ObservedJob, now: datetime) -> Plan:
     """Start the next incarnation of a waiting job once its pods are gone and its back-off has ended."""
     status = snapshot.job.status
     admitted = find(status.conditions, ConditionType.ADMITTED)

@@ -15,7 +15,7 @@ from dev.ports import allocate_port
 from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import Restore
 from disttrain_operator.core.actions import Assign
-from disttrain_operator.core.model import JobSnapshot, Status
+from disttrain_operator.core.model import ObservedJob, Status
 from disttrain_operator.core.plan import plan
 from disttrain_operator.kube import observe_agent
 from disttrain_runtime.agent.rank_lookup import find_ranks
@@ -110,7 +110,7 @@ class PlannerLoop:
             )
             for index, name in enumerate(self._names)
         )
-        snapshot = JobSnapshot(job=self.job, pods=pods, service_exists=True)
+        snapshot = ObservedJob(job=self.job, pods=pods, service_exists=True)
         decided = plan(snapshot, datetime.now(UTC))  # noqa: TID251
         self.job = replace(self.job, status=decided.status)
         for action in decided.actions:

@@ -15,7 +15,7 @@ from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.task import LOSS, Task
 from disttrain_runtime.task.rng import RngStream, reseed
-from disttrain_runtime.trainer.evaluate import evaluate
+from disttrain_runtime.task_loop.evaluate import evaluate
 from support.full_state import gather_full_state
 from support.scenarios.reference import find_differences, train_reference
 from support.scenarios.strategies import JoinGroup, RankTrainer

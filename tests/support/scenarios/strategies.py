@@ -27,7 +27,7 @@ from disttrain_runtime.strategies.sync.parameter_server.push_pull import SyncInt
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import training_batches
 from disttrain_runtime.task.sampler import SampleOrder
-from disttrain_runtime.trainer.loop import add_transformers_weight
+from disttrain_runtime.task_loop.loop import add_transformers_weight
 from support.tasks.basic import Points
 
 JoinGroup = Callable[[], tuple[Group, GroupSockets]]

@@ -11,7 +11,7 @@ from disttrain_runtime.recovery.client import Capture, SaveReason, SessionClient
 from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, restore_rng, to_bytes
 from disttrain_runtime.recovery.save import read_state_file, write_state_file
 from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
-from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.tracker import StateRoots
 
 
 class ToyTrainer:

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from disttrain_contract.env import INCARNATION
-from disttrain_runtime.recovery.memory.state_file import StateFile
+from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.task import Task
 from support.tasks import basic
 from support.tasks.basic import wait_at_gate

@@ -21,7 +21,7 @@ SOURCES = [
     OPERATOR / "reconciler.py",
     *(path for path in (RUNTIME / "checkpoint").rglob("*.py") if path.name != "__init__.py"),
     RUNTIME / "agent" / "bucket" / "conflicts.py",
-    RUNTIME / "trainer" / "early_stop.py",
+    RUNTIME / "task_loop" / "early_stop.py",
     RUNTIME / "strategies" / "privacy" / "budget.py",
 ]
 NOT_REASONS = {

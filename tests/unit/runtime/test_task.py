@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.task import Task, call_model, zero_loss
-from disttrain_runtime.trainer.evaluate import _to_float32
+from disttrain_runtime.task_loop.evaluate import _to_float32
 
 pytestmark = pytest.mark.torch
 

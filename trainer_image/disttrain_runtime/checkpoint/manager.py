@@ -43,7 +43,7 @@ from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
 from disttrain_runtime.checkpoint.remote.mirror import FileUpload
 from disttrain_runtime.checkpoint.retention import find_step_before_spike
 from disttrain_runtime.checkpoint.script_saves import retry_without_caches
-from disttrain_runtime.checkpoint.sharing import FileWriter, SnapshotFile
+from disttrain_runtime.checkpoint.sharing import CheckpointFile, FileWriter
 from disttrain_runtime.checkpoint.store import CheckpointStore
 from disttrain_runtime.checkpoint.volume import PARTIAL_MARKER, Volume
 from disttrain_runtime.config import WorkerConfig
@@ -440,7 +440,7 @@ class CheckpointManager(ABC):
         self._drafts[self.open_call().draft_path(name)] = time.monotonic()
         return name
 
-    def write_files(self, draft: Path, files: Mapping[str, SnapshotFile]) -> Future[list[FileEntry]]:
+    def write_files(self, draft: Path, files: Mapping[str, CheckpointFile]) -> Future[list[FileEntry]]:
         """Start writing this rank's files into a draft, in the background thread. The result raises OSError."""
 
         def write() -> list[FileEntry]:

@@ -41,7 +41,7 @@ class LazyPart:
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotFile:
+class CheckpointFile:
     """The contents of one file of a checkpoint, in memory.
 
     Attributes:
@@ -93,7 +93,7 @@ class FileWriter:
     def __init__(self) -> None:
         self._known: dict[str, _KnownFile] = {}
 
-    def write(self, draft: Path, name: str, file: SnapshotFile) -> FileEntry:
+    def write(self, draft: Path, name: str, file: CheckpointFile) -> FileEntry:
         """Create a durable file in a draft, as a link if a checkpoint has the same one. Raises OSError."""
         target = draft / name
         if not is_shared_file(name):
@@ -121,7 +121,7 @@ class FileWriter:
             _replace_if_listed(checkpoint, target, entry)
         return entry
 
-    def _match(self, path: Path, file: SnapshotFile, signature: _Signature) -> FileEntry | None:
+    def _match(self, path: Path, file: CheckpointFile, signature: _Signature) -> FileEntry | None:
         """Return the manifest entry of the file at `path` if it has the contents of `file`."""
         known = self._known.get(path.name)
         if known is not None and known.signature == signature:
@@ -144,7 +144,7 @@ class FileWriter:
         return FileEntry(path.name, size, digest.hexdigest())
 
 
-def repair_shared_files(volume: Volume, files: Mapping[str, SnapshotFile]) -> None:
+def repair_shared_files(volume: Volume, files: Mapping[str, CheckpointFile]) -> None:
     """Replace the damaged shared files of checkpoints by those of `files` that have the digest of the original."""
     for name in filter(is_shared_file, files):
         with suppress(OSError):

@@ -8,7 +8,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from disttrain_runtime.checkpoint.sharing import LazyPart, SnapshotFile
+from disttrain_runtime.checkpoint.sharing import CheckpointFile, LazyPart
 from disttrain_runtime.serialization.digests import split_into_chunks
 from disttrain_runtime.serialization.tensor_file import compute_layout
 from disttrain_runtime.system.buffers import view_bytes
@@ -21,11 +21,11 @@ class TensorSource:
         """Return the values of a tensor in row-major order. With `is_frozen`, training should not change them."""
         return LazyPart(tensor.nbytes, partial(read_chunks, tensor.detach()))
 
-    def build_file(self, tensors: Mapping[str, Tensor], version: str = "") -> SnapshotFile:
+    def build_file(self, tensors: Mapping[str, Tensor], version: str = "") -> CheckpointFile:
         """Return a safetensors file. Only one of frozen tensors has a `version`. Raises like `compute_layout`."""
         layout = compute_layout(tensors)
         parts = [self.build_part(tensors[entry.name], is_frozen=bool(version)) for entry in layout.entries]
-        return SnapshotFile([layout.header, *parts], version)
+        return CheckpointFile([layout.header, *parts], version)
 
 
 LIVE_TENSORS = TensorSource()

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from disttrain_contract import env
 from disttrain_runtime.checkpoint.framework import hash_description
 from disttrain_runtime.rank.identity import remove_recent_times
-from disttrain_runtime.recovery.snapshot.kinds import is_script_module
+from disttrain_runtime.recovery.tracking.kinds import is_script_module
 
 _MAX_ITEMS = 256
 

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from functools import cache, reduce
 from typing import Any
 
-from disttrain_runtime.recovery.snapshot.graph import list_assigned_attributes
+from disttrain_runtime.recovery.tracking.graph import list_assigned_attributes
 
 Requirements = Mapping[str, str | None]
 

@@ -2,12 +2,12 @@
 
 `session` is the entry point, and `client` says what a training loop must provide. In the order of events:
 
-1. `sync`: now and then, between two steps, the ranks take a snapshot (`memory`) or write a checkpoint (`save`).
+1. `sync`: now and then, between two steps, the ranks take a snapshot (`snapshots`) or write a checkpoint (`save`).
    `coordinator` chooses that step in the background, and `check` tests there that a recovery would work.
 2. After a failure, the agents end all ranks and start them again.
 3. `find`: the new processes choose the newest complete state, in memory or in a checkpoint.
 4. `load`: each takes its part, and compares it with what was live.
 5. `repeats`: the steps since then must give the losses that they gave before.
 
-`snapshot` finds what training changes outside the weights, and `data` restores the position of a data loader.
+`tracking` finds what training changes outside the weights, and `data` restores the position of a data loader.
 """

@@ -27,8 +27,8 @@ from disttrain_runtime.recovery.damage.handler import FindingHandler
 from disttrain_runtime.recovery.damage.loss_scale import LossScale, ScaleTrend
 from disttrain_runtime.recovery.damage.suspects import Vote
 from disttrain_runtime.recovery.repeats.check import RepeatCheck
-from disttrain_runtime.recovery.snapshot.records import CheckedState
 from disttrain_runtime.recovery.status import CallStatus
+from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.recovery.weights import digest_weights
 from disttrain_runtime.serialization.digests import digest_state
 from disttrain_runtime.torch_compat.ddp import has_hook_state, has_skipped_reduction

@@ -1,7 +1,7 @@
 """Find: `StateFinder` chooses the newest state of a training call, from the nearest source that has it.
 
 The order is the memory of the pods, then the volume, then remote storage, and last what the script has named or loaded
-itself. `memory.pod` knows which state in memory is complete, and `checkpoint.search` which checkpoint is intact.
+itself. `snapshots.pod` knows which state in memory is complete, and `checkpoint.search` which checkpoint is intact.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from disttrain_runtime.checkpoint.manager import CheckpointManager, StartingPoin
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import PlainResume, SessionClient, TrainingCall
-from disttrain_runtime.recovery.memory.snapshots import Snapshots
+from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 
 
 @dataclass(frozen=True, slots=True)

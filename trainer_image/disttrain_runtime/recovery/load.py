@@ -19,8 +19,8 @@ from disttrain_runtime.errors import RecoveryError, is_device_failure, is_peer_f
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import SessionClient, Start
 from disttrain_runtime.recovery.find import FoundSnapshot
-from disttrain_runtime.recovery.memory.snapshots import SavedSnapshot, Snapshots
-from disttrain_runtime.recovery.snapshot.records import CheckedState, StateRecord, find_tensors_file, read_record
+from disttrain_runtime.recovery.snapshots.snapshots import SavedSnapshot, Snapshots
+from disttrain_runtime.recovery.tracking.records import CheckedState, StateRecord, find_tensors_file, read_record
 
 
 class StateRestorer:

@@ -33,7 +33,7 @@ from disttrain_runtime.checkpoint.pod_transfer import Gathered, list_signatures
 from disttrain_runtime.checkpoint.remote.mirror import FileUpload, make_remote_error
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
 from disttrain_runtime.checkpoint.script_record import SCRIPT_RECORD, add_checkpoint
-from disttrain_runtime.checkpoint.sharing import SnapshotFile
+from disttrain_runtime.checkpoint.sharing import CheckpointFile
 from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS, TensorSource
 from disttrain_runtime.checkpoint.volume import WRITING
 from disttrain_runtime.distributed.group import Group
@@ -43,8 +43,8 @@ from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.collective_save import catch_collective_errors
 from disttrain_runtime.recovery.job_directory import JobDirectory
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
-from disttrain_runtime.recovery.snapshot.records import CheckedState
-from disttrain_runtime.recovery.snapshot.watchers import Hashes, reuse_hashes
+from disttrain_runtime.recovery.tracking.records import CheckedState
+from disttrain_runtime.recovery.tracking.watchers import Hashes, reuse_hashes
 from disttrain_runtime.system.volume_state import is_volume_hanging
 
 logger = logging.getLogger(__name__)
@@ -269,7 +269,7 @@ class CheckpointSaver:
         self,
         step: int,
         snapshot: TakenSnapshot | None,
-        build: Callable[[TensorSource], Mapping[str, SnapshotFile]],
+        build: Callable[[TensorSource], Mapping[str, CheckpointFile]],
         *,
         is_finished: bool = False,
     ) -> None:
@@ -329,8 +329,8 @@ class CheckpointSaver:
         return bool(problem)
 
     def _build_files(
-        self, snapshot: TakenSnapshot | None, build: Callable[[TensorSource], Mapping[str, SnapshotFile]]
-    ) -> dict[str, SnapshotFile]:
+        self, snapshot: TakenSnapshot | None, build: Callable[[TensorSource], Mapping[str, CheckpointFile]]
+    ) -> dict[str, CheckpointFile]:
         self._write_error = None
         self._cancelled = threading.Event()
         source = snapshot.open_source(self._cancelled.is_set) if snapshot else LIVE_TENSORS
@@ -341,11 +341,11 @@ class CheckpointSaver:
                 files |= build_records()
         return files
 
-    def _send_to_rank_zero(self, files: Mapping[str, SnapshotFile]) -> dict[str, SnapshotFile]:
+    def _send_to_rank_zero(self, files: Mapping[str, CheckpointFile]) -> dict[str, CheckpointFile]:
         kept, sent = (dict(files), {}) if self._group.is_rank_zero else ({}, files)
         message = join_parts(*(join_parts(name.encode(), *map(bytes, file.read())) for name, file in sent.items()))
         for row in self._group.gather_bytes(message):
-            kept |= {name.decode(): SnapshotFile(parts) for name, *parts in map(split_parts, split_parts(row))}
+            kept |= {name.decode(): CheckpointFile(parts) for name, *parts in map(split_parts, split_parts(row))}
         return kept
 
     @property
@@ -510,7 +510,7 @@ class CheckpointSaver:
         self._write_error = self._write_error or error.with_traceback(None)  # Its frames hold the gathered state.
 
 
-def write_directly(directory: Path, files: Mapping[str, SnapshotFile]) -> None:
+def write_directly(directory: Path, files: Mapping[str, CheckpointFile]) -> None:
     """Write files in this thread. The commit makes them durable."""
     for name, file in files.items():
         with (directory / name).open("wb") as writer:

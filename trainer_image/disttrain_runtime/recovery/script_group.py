@@ -26,8 +26,8 @@ from disttrain_runtime.distributed.reverse_lookups import disable_reverse_lookup
 from disttrain_runtime.rank.connection import connect
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.rank.spare import wait_for_promotion
-from disttrain_runtime.recovery.memory.pod import get_pod_memory
-from disttrain_runtime.recovery.snapshot.watchers import compute_checksums, view_samples
+from disttrain_runtime.recovery.snapshots.pod import get_pod_memory
+from disttrain_runtime.recovery.tracking.watchers import compute_checksums, view_samples
 from disttrain_runtime.system.versions import describe_old_torch
 from disttrain_runtime.torch_compat.ddp import watch_initial_broadcasts
 

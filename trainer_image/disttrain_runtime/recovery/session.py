@@ -51,16 +51,16 @@ from disttrain_runtime.recovery.damage.handler import FindingHandler
 from disttrain_runtime.recovery.find import StateFinder
 from disttrain_runtime.recovery.job_directory import JobDirectory
 from disttrain_runtime.recovery.load import StateRestorer
-from disttrain_runtime.recovery.memory.pod import get_pod_memory
-from disttrain_runtime.recovery.memory.snapshots import Snapshots
 from disttrain_runtime.recovery.repeats.check import MEMORY_ROWS, VOLUME_ROWS, RepeatCheck
 from disttrain_runtime.recovery.repeats.history import StepHistory, VolumeHistory
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft
 from disttrain_runtime.recovery.script_group import has_replaced_frozen_weights
-from disttrain_runtime.recovery.snapshot.records import CheckedState
-from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+from disttrain_runtime.recovery.snapshots.pod import get_pod_memory
+from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.status import CallStatus
 from disttrain_runtime.recovery.sync import SyncPoints
+from disttrain_runtime.recovery.tracking.records import CheckedState
+from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.recovery.weights import digest_tensors
 from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.torch_compat.ddp import skip_equal_broadcast

@@ -29,11 +29,11 @@ from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.check import Reviewer
 from disttrain_runtime.recovery.client import SaveReason, SaveRequest, SessionClient
 from disttrain_runtime.recovery.coordinator import StepCoordinator
-from disttrain_runtime.recovery.memory.snapshots import Snapshots
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft, TakenSnapshot
-from disttrain_runtime.recovery.snapshot.watchers import reuse_hashes
+from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.status import CallStatus
 from disttrain_runtime.recovery.stop import StopPlan, plan_stop
+from disttrain_runtime.recovery.tracking.watchers import reuse_hashes
 from disttrain_runtime.system.volume_state import is_volume_hanging
 
 logger = logging.getLogger(__name__)

@@ -10,7 +10,7 @@ import xxhash
 from torch import Tensor
 
 from disttrain_contract.messages import UNCHANGED_STEPS_THRESHOLD
-from disttrain_runtime.recovery.snapshot.watchers import hash_contents
+from disttrain_runtime.recovery.tracking.watchers import hash_contents
 from disttrain_runtime.serialization.digests import split_into_chunks
 from disttrain_runtime.serialization.host_copy import HostCopy
 

@@ -16,8 +16,8 @@ from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.dtensors import clone_state
 from disttrain_runtime.recovery.save import write_directly
-from disttrain_runtime.recovery.snapshot.records import CheckedState
-from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.records import CheckedState
+from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from support.harness.gloo_group import run_on_ranks
 
 pytestmark = pytest.mark.torch

@@ -10,11 +10,11 @@ import xxhash
 
 from disttrain_runtime.checkpoint.task.files import TaskFiles
 from disttrain_runtime.recovery.data.digests import BatchDigests
-from disttrain_runtime.recovery.memory.state_file import StateFile
 from disttrain_runtime.recovery.rank_state import to_bytes
-from disttrain_runtime.recovery.snapshot.optimizers import OptimizerState
-from disttrain_runtime.recovery.snapshot.tracker import StateRoots
-from disttrain_runtime.recovery.snapshot.watchers import compute_checksum_as_on, compute_checksums, hash_contents
+from disttrain_runtime.recovery.snapshots.state_file import StateFile
+from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
+from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.watchers import compute_checksum_as_on, compute_checksums, hash_contents
 from disttrain_runtime.recovery.weights import digest_tensors
 from disttrain_runtime.serialization.digests import digest_tensor, split_into_chunks
 from disttrain_runtime.serialization.host_copy import HostCopy

@@ -9,7 +9,7 @@ import pytest
 from disttrain_contract.messages import FileWarning, RemoteCopy
 from disttrain_operator.core import failure, fallback, relocation
 from disttrain_operator.core.conditions import ConditionType, WarningType
-from disttrain_operator.core.model import ClaimSpec, ContainerExit, JobSnapshot, Pod, SnapshotUse
+from disttrain_operator.core.model import ClaimSpec, ContainerExit, ObservedJob, Pod, SnapshotUse
 from support.snapshots import (
     REPLICATED_TASK,
     CommandJob,
@@ -86,7 +86,7 @@ def test_recovery_timeout_starts_after_outage() -> None:
     job.plan(2000, *pods)
     job.plan(2001, *pods)
     assert job.status.incarnation == 1
-    obstacle = fallback.describe_obstacle(JobSnapshot(job=job.job, pods=pods), job.status, later(3000))
+    obstacle = fallback.describe_obstacle(ObservedJob(job=job.job, pods=pods), job.status, later(3000))
     assert "not restored within" in (obstacle or "")
 
 
@@ -96,7 +96,7 @@ def test_recovery_timeout_starts_after_outage() -> None:
 )
 def test_worker_moves_if_bucket_works(runs_task: bool, copy: RemoteCopy | None, moves: bool) -> None:
     job = make_job(workers=1, status=running(), is_remote_only=True, runs_task=runs_task)
-    assert (relocation.describe_obstacle(JobSnapshot(job=job, pods=(report_copy(0, copy),))) is None) == moves
+    assert (relocation.describe_obstacle(ObservedJob(job=job, pods=(report_copy(0, copy),))) is None) == moves
 
 
 @pytest.mark.parametrize(
@@ -105,7 +105,7 @@ def test_worker_moves_if_bucket_works(runs_task: bool, copy: RemoteCopy | None, 
 def test_handover_needs_another_replica(workers: int, claim: ClaimSpec | None, hands_over: bool) -> None:
     status = running(checkpoint=SAVED, members=tuple(range(workers)), instrumentation=REPLICATED_TASK)
     job = make_job(workers=workers, status=status, claim=claim, is_remote_only=claim is None)
-    snapshot = JobSnapshot(job=job, steps_per_second=10)
+    snapshot = ObservedJob(job=job, steps_per_second=10)
     assert (relocation.compute_handover_seconds(snapshot, status, active(0, grace_seconds=30)) > 0) == hands_over
 
 
@@ -114,6 +114,6 @@ def test_disk_eviction_names_ephemeral_storage() -> None:
         make_pod(0, exit=ContainerExit(exit_code=1, exceeded_disk_limit=True)),
         make_pod(1, lost="The node was low on resource: ephemeral-storage."),
     )
-    limit, pressure = failure.find_failures(JobSnapshot(job=CommandJob(is_remote_only=True).job, pods=pods))
+    limit, pressure = failure.find_failures(ObservedJob(job=CommandJob(is_remote_only=True).job, pods=pods))
     assert "limits.ephemeral-storage, or keep fewer" in limit.message
     assert "requests.ephemeral-storage" in pressure.message

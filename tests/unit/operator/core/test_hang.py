@@ -11,7 +11,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState
 from disttrain_contract.stall import Phase, Severity, Stall
 from disttrain_operator.core import hangs
-from disttrain_operator.core.model import ClaimSpec, JobSnapshot
+from disttrain_operator.core.model import ClaimSpec, ObservedJob
 from support.snapshots import (
     NOW,
     active,
@@ -129,7 +129,7 @@ WAITS = replace(STUCK, in_collective=True, collective="gloo:all_reduce")
 
 def find_hang(*stalls: Stall | None):
     pods = [make_pod(i, make_report(1, stall=stall and replace(stall, rank=i))) for i, stall in enumerate(stalls)]
-    return hangs.find_hang(JobSnapshot(job=make_job(status=running()), pods=tuple(pods)))
+    return hangs.find_hang(ObservedJob(job=make_job(status=running()), pods=tuple(pods)))
 
 
 def test_script_hangs_when_all_pods_are_overdue() -> None:

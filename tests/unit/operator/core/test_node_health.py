@@ -14,10 +14,10 @@ from disttrain_operator.core.actions import CreatePod, Plan
 from disttrain_operator.core.model import (
     Evidence,
     Job,
-    JobSnapshot,
     NodeFailure,
     NodeHistory,
     NodeRecord,
+    ObservedJob,
     Pod,
     Rule,
     RuleAction,
@@ -40,7 +40,7 @@ def record(*failures: NodeFailure, namespaces: tuple[str, ...] = (OWN,)) -> Node
 
 
 def find_avoided(history: NodeHistory, now: datetime = NOW, job: Job | None = None) -> tuple[str, ...]:
-    return node_health.find_nodes_to_avoid(JobSnapshot(job=job or make_job(), node_history=history), now)
+    return node_health.find_nodes_to_avoid(ObservedJob(job=job or make_job(), node_history=history), now)
 
 
 def recorded_failures(decision: Plan) -> list[tuple[str, str]]:
@@ -209,7 +209,7 @@ def test_job_and_administrator_can_disable_avoidance() -> None:
 
 def test_event_is_recorded_once_at_threshold() -> None:
     def list_messages(*earlier: NodeFailure) -> list[str]:
-        snapshot = JobSnapshot(job=make_job(status=running()), node_history=record(*earlier))
+        snapshot = ObservedJob(job=make_job(status=running()), node_history=record(*earlier))
         status = running(node_failures=(replace(CRASH, at=later(1)),))
         return [event.message for event in node_health.list_events(snapshot, status, NOW)]
 

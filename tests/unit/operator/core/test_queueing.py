@@ -9,7 +9,7 @@ import pytest
 
 from disttrain_operator.core.actions import CreatePod, DeletePod
 from disttrain_operator.core.conditions import ConditionType
-from disttrain_operator.core.model import Job, JobSnapshot, Pod, Status, TimeBucket
+from disttrain_operator.core.model import Job, ObservedJob, Pod, Status, TimeBucket
 from disttrain_operator.core.queueing import list_changes
 from disttrain_operator.core.workload import (
     Change,
@@ -50,7 +50,7 @@ def advance(job: Job, queue: QueueState, *pods: Pod) -> Job:
 
 
 def changes(job: Job, queue: QueueState, *pods: Pod) -> tuple[Change, ...]:
-    return list_changes(JobSnapshot(job=job, pods=pods, queue=queue))
+    return list_changes(ObservedJob(job=job, pods=pods, queue=queue))
 
 
 def test_job_starts_only_when_admitted() -> None:

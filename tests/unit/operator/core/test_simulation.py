@@ -38,10 +38,10 @@ from disttrain_operator.core.model import (
     ContainerExit,
     Evidence,
     Job,
-    JobSnapshot,
     NodeFailure,
     NodeHistory,
     NodeRecord,
+    ObservedJob,
     Pod,
     Rule,
     RuleAction,
@@ -262,14 +262,14 @@ class Sim:
                 )
 
 
-def observe(sim: Sim, job: Job, lag: dict[str, Pod]) -> JobSnapshot:
+def observe(sim: Sim, job: Job, lag: dict[str, Pod]) -> ObservedJob:
     """Return a snapshot of the simulation, sometimes with the pods of the previous observation."""
     fresh = {p.name: p.observe(sim) for p in sim.pods.values()}
     if sim.random.random() < sim.fault_rate and lag:
         fresh = dict(lag)
     lag.clear()
     lag.update(fresh)
-    return JobSnapshot(job=job, pods=tuple(fresh.values()), service_exists=sim.service)
+    return ObservedJob(job=job, pods=tuple(fresh.values()), service_exists=sim.service)
 
 
 SPECS = {
@@ -464,7 +464,7 @@ def maybe_rescale(sim: Sim, job: Job) -> Job:
     return replace(job, spec=replace(job.spec, workers=sim.random.randint(job.spec.min_workers, 4)))
 
 
-def check(snapshot: JobSnapshot, decision: Plan) -> None:
+def check(snapshot: ObservedJob, decision: Plan) -> None:
     old, new = snapshot.job.status, decision.status
     assert new.incarnation in (old.incarnation, old.incarnation + 1)
     assert new.attempts in (old.attempts, old.attempts + 1)
@@ -489,7 +489,7 @@ def check(snapshot: JobSnapshot, decision: Plan) -> None:
             assert group.workers == len(new.members) and action.pod_uid == pod_at(snapshot, new.members[group_rank]).uid
 
 
-def check_members(snapshot: JobSnapshot, new: Status) -> None:
+def check_members(snapshot: ObservedJob, new: Status) -> None:
     """Check the group's size, and that each new member is alive and connected."""
     old, spec = snapshot.job.status, snapshot.job.spec
     assert len(set(new.members)) == len(new.members)
@@ -500,7 +500,7 @@ def check_members(snapshot: JobSnapshot, new: Status) -> None:
         assert pod.exit is None and not pod.deleting and pod.agent.connected and pod.uid not in new.replacing
 
 
-def pod_at(snapshot: JobSnapshot, index: int) -> Pod:
+def pod_at(snapshot: ObservedJob, index: int) -> Pod:
     return next(p for p in snapshot.pods if p.index == index)
 
 
@@ -516,7 +516,7 @@ def test_planner_is_deterministic_and_converges(seed: int) -> None:
         job = replace(job, status=decision.status)
         sim.execute(decision.actions)
         sim.advance()
-    snapshot = JobSnapshot(job=job, pods=tuple(p.observe(sim) for p in sim.pods.values()), service_exists=sim.service)
+    snapshot = ObservedJob(job=job, pods=tuple(p.observe(sim) for p in sim.pods.values()), service_exists=sim.service)
     assert plan(snapshot, sim.now) == plan(snapshot, sim.now)
     for _ in range(5):  # With unchanged pods, the status settles within a few reconciles.
         decision = plan(snapshot, sim.now)

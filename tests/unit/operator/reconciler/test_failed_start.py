@@ -11,7 +11,7 @@ import pytest
 from disttrain_contract.failures import FailureClass
 from disttrain_operator.core import failure
 from disttrain_operator.core.conditions import ConditionType, find
-from disttrain_operator.core.model import JobSnapshot, RuleAction
+from disttrain_operator.core.model import ObservedJob, RuleAction
 from disttrain_operator.kube import observe_pod
 from disttrain_operator.kube.kinds import PODS, Raw
 from support.cases import more
@@ -46,7 +46,7 @@ class FailedStartSimulator(ClusterSimulator):
 
 def diagnose(container: Raw) -> failure.MemberFailure:
     pod = observe_pod.parse_pod(make_raw_pod(phase="Failed", container=container))
-    (found,) = failure.find_failures(JobSnapshot(job=make_job(workers=1, status=running()), pods=(pod,)))
+    (found,) = failure.find_failures(ObservedJob(job=make_job(workers=1, status=running()), pods=(pod,)))
     return found
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from disttrain_operator.core.conditions import ConditionType, find, is_true
-from disttrain_operator.core.model import Claim, ClaimSpec, JobSnapshot
+from disttrain_operator.core.model import Claim, ClaimSpec, ObservedJob
 from disttrain_operator.core.plan import plan
 from disttrain_operator.core.pod_problems import parse_refusal
 from disttrain_operator.kube.kinds import JOBS, PODS, Raw
@@ -181,7 +181,7 @@ def test_wait_for_a_claim_to_go_does_not_count_as_its_absence() -> None:
     deleting = Claim(name="data", phase="Bound", deleting=True)
     states = []
     for seconds, claim in ((0, deleting), (600, None), (890, None), (900, None)):
-        job = replace(job, status=plan(JobSnapshot(job=job, claim=claim), later(seconds)).status)
+        job = replace(job, status=plan(ObservedJob(job=job, claim=claim), later(seconds)).status)
         states.append(job.status.state)
     assert states == ["ClaimTerminating", "ClaimNotFound", "ClaimNotFound", "Failed"]
 
@@ -191,7 +191,7 @@ def test_wait_for_quota_does_not_count_for_a_missing_service_account() -> None:
     missing = 'serviceaccount "train" not found'
     states = []
     for seconds, error in ((0, None), (0, "exceeded quota"), (3600, missing), (3890, missing), (3900, missing)):
-        snapshot = JobSnapshot(job=job, pod_create_error=error, pod_refusal=parse_refusal(error or ""))
+        snapshot = ObservedJob(job=job, pod_create_error=error, pod_refusal=parse_refusal(error or ""))
         job = replace(job, status=plan(snapshot, later(seconds)).status)
         states.append(job.status.state)
     assert states[1:] == ["PodRefused", "PodRefused", "PodRefused", "Failed"]

@@ -20,7 +20,7 @@ from disttrain_runtime.checkpoint.remote.objects import SMALL_FILE_BYTES
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError, connect
 from disttrain_runtime.checkpoint.remote.view import list_job_files
 from disttrain_runtime.checkpoint.script_record import SCRIPT_RECORD, add_checkpoint
-from disttrain_runtime.checkpoint.sharing import SnapshotFile
+from disttrain_runtime.checkpoint.sharing import CheckpointFile
 from disttrain_runtime.errors import FencedError, RunChangedError, StaleFileError
 from disttrain_runtime.run_record import RunRecord
 from support.checkpoints import make_checkpoint_dir
@@ -114,7 +114,7 @@ def test_script_and_checkpoint_share_one_upload(store: Store, tmp_path: Path, is
         return sum(key.endswith("/data") for key in store.list_files("objects"))
 
     def save_checkpoint(step: int, text: str) -> None:
-        job.commit(step, {"model.safetensors": SnapshotFile([text.encode()])})
+        job.commit(step, {"model.safetensors": CheckpointFile([text.encode()])})
         RemoteCheckpoints(store, job.fence, RUN, locks=pod.directory / paths.UPLOAD_LOCKS).copy(job.volume, step, 1)
 
     (pod,) = start(1, Pod(store, "a"))

@@ -18,7 +18,7 @@ from disttrain_runtime.checkpoint.manifest import (
     RejectedError,
     decode,
 )
-from disttrain_runtime.checkpoint.sharing import SnapshotFile
+from disttrain_runtime.checkpoint.sharing import CheckpointFile
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
 from support.checkpoints import CheckpointDir
 
@@ -27,9 +27,9 @@ DISK_CALLS = ("write", "fsync", "mkdir", "rename", "replace", "rmdir", "unlink")
 
 
 def save(volume: Volume, fence: Fence, step: int) -> Path:
-    model = SnapshotFile([b"header", bytes([step]) * 100])
+    model = CheckpointFile([b"header", bytes([step]) * 100])
     return CheckpointDir(volume, fence).commit(
-        step, {"structure.json": SnapshotFile([b"{}"]), "model.safetensors": model}
+        step, {"structure.json": CheckpointFile([b"{}"]), "model.safetensors": model}
     )
 
 

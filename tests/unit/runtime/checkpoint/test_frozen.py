@@ -25,7 +25,7 @@ from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, Fingerprin
 from disttrain_runtime.checkpoint.read_back import ReadBackVerifier
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
 from disttrain_runtime.checkpoint.remote.store import Store
-from disttrain_runtime.checkpoint.sharing import FileWriter, SnapshotFile
+from disttrain_runtime.checkpoint.sharing import CheckpointFile, FileWriter
 from disttrain_runtime.checkpoint.task.files import TaskFiles, make_static_files
 from disttrain_runtime.errors import StorageError
 from support.checkpoints import SAMPLING, CheckpointDir, flip_last_bit
@@ -63,7 +63,7 @@ class Process:
     files: TaskFiles = field(default_factory=TaskFiles)
     writer: FileWriter = field(default_factory=FileWriter)
 
-    def capture(self) -> dict[str, SnapshotFile]:
+    def capture(self) -> dict[str, CheckpointFile]:
         files = self.files.capture({"model": self.model}, select_frozen(self.model))
         return files | make_static_files({"notes.txt": b"notes"})
 

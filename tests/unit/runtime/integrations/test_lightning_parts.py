@@ -14,7 +14,7 @@ from torch import nn
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.integrations.lightning import files, support
 from disttrain_runtime.integrations.lightning.resume import convert_batch_index, pack_objects, unpack_objects
-from disttrain_runtime.recovery.memory.state_file import StateFile
+from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.serialization.packed import PackedState
 from disttrain_runtime.torch_compat.ddp import has_hook_state
 

@@ -11,7 +11,7 @@ from disttrain_runtime.integrations.loops import cursor
 from disttrain_runtime.integrations.loops.holders import Holders
 from disttrain_runtime.integrations.loops.streams import capture_stream, load_stream
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
-from disttrain_runtime.recovery.snapshot.adapters import has_own_state_dict
+from disttrain_runtime.recovery.tracking.adapters import has_own_state_dict
 
 pytestmark = pytest.mark.torch
 

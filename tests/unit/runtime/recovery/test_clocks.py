@@ -8,8 +8,8 @@ import time
 import pytest
 import torch
 
-from disttrain_runtime.recovery.snapshot.clocks import ClockChange
-from disttrain_runtime.recovery.snapshot.tracker import StateRoots, StateTracker
+from disttrain_runtime.recovery.tracking.clocks import ClockChange
+from disttrain_runtime.recovery.tracking.tracker import StateRoots, StateTracker
 
 pytestmark = pytest.mark.torch
 

@@ -18,7 +18,7 @@ from disttrain_runtime.recovery.damage.loss_scale import LossScale, ScaleTrend
 from disttrain_runtime.recovery.damage.suspects import Vote
 from disttrain_runtime.recovery.find import FoundSnapshot, StateFinder
 from disttrain_runtime.recovery.session import TrainingSession
-from disttrain_runtime.recovery.snapshot.records import CheckedState
+from disttrain_runtime.recovery.tracking.records import CheckedState
 
 pytestmark = pytest.mark.torch
 CPU = torch.device("cpu")

@@ -13,7 +13,7 @@ pytest.importorskip("torch")
 import numpy as np
 import torch
 
-from disttrain_runtime.recovery.snapshot.kinds import decode_generator, encode_generator, make_generator, read_generator
+from disttrain_runtime.recovery.tracking.kinds import decode_generator, encode_generator, make_generator, read_generator
 
 pytestmark = pytest.mark.torch
 

@@ -11,8 +11,8 @@ import torch
 
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.rank.checks import RecoveryChecks
-from disttrain_runtime.recovery.snapshot.carried import CarriedState
-from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.carried import CarriedState
+from disttrain_runtime.recovery.tracking.tracker import StateRoots
 
 pytestmark = pytest.mark.torch
 CPU = torch.device("cpu")

@@ -16,8 +16,8 @@ from torch.optim import SGD, AdamW, Optimizer
 from benchmarks.optimizers.catalog import LIBRARIES
 from benchmarks.optimizers.trial import DTYPES, EXACT, REPORTED, Outcome, Run, run_trial, send_through_buffer
 from disttrain_runtime.errors import RecoveryError
-from disttrain_runtime.recovery.snapshot.optimizers import OptimizerState
-from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
+from disttrain_runtime.recovery.tracking.tracker import StateRoots
 
 pytestmark = pytest.mark.torch
 TORCH = LIBRARIES["torch"]()

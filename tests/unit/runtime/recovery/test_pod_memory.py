@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 
 from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, Label, read_label
 from disttrain_runtime.errors import TransferError
-from disttrain_runtime.recovery.memory import placement
-from disttrain_runtime.recovery.memory.snapshots import SavedSnapshot
+from disttrain_runtime.recovery.snapshots import placement
+from disttrain_runtime.recovery.snapshots.snapshots import SavedSnapshot
 from disttrain_runtime.recovery.sync import SyncPoints
 from support.harness.linked_ranks import link_threads
 from support.scenarios.snapshot_faults import LARGE, Fault, Layout, draw_schedule, find_lost_snapshot, open_job

@@ -2,7 +2,7 @@
 
 import pytest
 
-from disttrain_runtime.recovery.memory.schedule import SnapshotHistory, choose_interval
+from disttrain_runtime.recovery.snapshots.schedule import SnapshotHistory, choose_interval
 
 
 @pytest.mark.parametrize(

@@ -13,9 +13,9 @@ import torch
 from disttrain_runtime.checkpoint import sharing
 from disttrain_runtime.checkpoint.memory_file import Label
 from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS
-from disttrain_runtime.recovery.memory.snapshots import SavedSnapshot
-from disttrain_runtime.recovery.memory.state_file import StateFile, build_state_file
-from disttrain_runtime.recovery.memory.writer import SHARED_KEY
+from disttrain_runtime.recovery.snapshots.snapshots import SavedSnapshot
+from disttrain_runtime.recovery.snapshots.state_file import StateFile, build_state_file
+from disttrain_runtime.recovery.snapshots.writer import SHARED_KEY
 from disttrain_runtime.serialization.packed import FlatState, PackedState
 
 pytestmark = pytest.mark.torch
@@ -49,7 +49,7 @@ def test_files_ignore_later_steps(monkeypatch):
 
 
 def test_tensors_are_not_copied(monkeypatch):
-    monkeypatch.setattr("disttrain_runtime.recovery.memory.source.copy_to_host", None)
+    monkeypatch.setattr("disttrain_runtime.recovery.snapshots.source.copy_to_host", None)
     snapshot = Snapshot()
     for tensor in snapshot.live["own"].t(), *(snapshot.live[name] for name in ("own", "shared", "frozen", "strided")):
         snapshot.source.build_part(tensor)

@@ -9,7 +9,7 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_runtime.checkpoint.memory_file import Label
-from disttrain_runtime.recovery.memory.state_file import StateFile
+from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.serialization.packed import PackedState
 
 pytestmark = pytest.mark.torch

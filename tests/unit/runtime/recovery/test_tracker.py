@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from disttrain_runtime.recovery.snapshot.tracker import StateRoots, StateTracker
+from disttrain_runtime.recovery.tracking.tracker import StateRoots, StateTracker
 
 pytestmark = pytest.mark.torch
 

@@ -21,7 +21,7 @@ from disttrain_runtime.strategies.microbatch import split_batch
 from disttrain_runtime.task import Task, Weight, call_model
 from disttrain_runtime.task.data import load_example_batch
 from disttrain_runtime.task.loss import MeanCheck, check_evaluation_loss, compute_loss
-from disttrain_runtime.trainer.loop import add_transformers_weight
+from disttrain_runtime.task_loop.loop import add_transformers_weight
 from support.tasks.recipes import make_plain_task
 
 pytestmark = pytest.mark.torch

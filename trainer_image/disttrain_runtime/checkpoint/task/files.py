@@ -17,7 +17,7 @@ from disttrain_contract.checkpoint_files import (
     name_digests_file,
     name_frozen_file,
 )
-from disttrain_runtime.checkpoint.sharing import SnapshotFile
+from disttrain_runtime.checkpoint.sharing import CheckpointFile
 from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS, TensorSource
 from disttrain_runtime.serialization.frozen import FrozenTensors, digest_each
 from disttrain_runtime.serialization.structure import flatten_state
@@ -38,7 +38,7 @@ class TaskFiles:
         *,
         shard: int | None = None,
         source: TensorSource = LIVE_TENSORS,
-    ) -> dict[str, SnapshotFile]:
+    ) -> dict[str, CheckpointFile]:
         """Return the files by name. Their tensors are read when they are written.
 
         Args:
@@ -51,14 +51,14 @@ class TaskFiles:
             TaskError: The state has a value that a checkpoint cannot hold.
         """
         structure, groups = flatten_state(state, merge_tied=True)
-        files = {f"{STRUCTURE_PREFIX}{'' if shard is None else f'_{shard}'}.json": SnapshotFile([structure])}
+        files = {f"{STRUCTURE_PREFIX}{'' if shard is None else f'_{shard}'}.json": CheckpointFile([structure])}
         for key, tensors in groups.items():
             if digests := self._digest_frozen(key, tensors, frozen.get(key, {})):
                 index = json.dumps(digests).encode()
                 shared = {name: tensors.pop(name) for name in digests}
                 name = name_frozen_file(key)
                 files[name] = source.build_file(shared, xxhash.xxh3_128_hexdigest(index))
-                files[name_digests_file(key)] = SnapshotFile([index])
+                files[name_digests_file(key)] = CheckpointFile([index])
             files[key + TENSORS_SUFFIX] = source.build_file(tensors)
         return files
 
@@ -80,8 +80,8 @@ class TaskFiles:
         return {name: digest for name, digest in digests.items() if self._frozen[slots[name]]}
 
 
-def make_static_files(contents: Mapping[str, bytes]) -> dict[str, SnapshotFile]:
+def make_static_files(contents: Mapping[str, bytes]) -> dict[str, CheckpointFile]:
     """Return files that all checkpoints share and that a restore ignores, such as a model's configuration."""
     return {
-        STATIC_PREFIX + name: SnapshotFile([data], xxhash.xxh3_128_hexdigest(data)) for name, data in contents.items()
+        STATIC_PREFIX + name: CheckpointFile([data], xxhash.xxh3_128_hexdigest(data)) for name, data in contents.items()
     }

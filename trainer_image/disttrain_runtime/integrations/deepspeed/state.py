@@ -19,7 +19,7 @@ from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.integrations.deepspeed import private_api
 from disttrain_runtime.recovery.dtensors import load_local_tensors
 from disttrain_runtime.recovery.rank_state import export_weights
-from disttrain_runtime.recovery.snapshot.kinds import Adapter
+from disttrain_runtime.recovery.tracking.kinds import Adapter
 from disttrain_runtime.serialization.digests import summarize_names
 
 _MASTER, _PARTITION = "master weights", "flat weights"

@@ -30,7 +30,7 @@ from disttrain_contract.paths import parse_call_number
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import CallIdentity
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry
-from disttrain_runtime.checkpoint.sharing import SnapshotFile
+from disttrain_runtime.checkpoint.sharing import CheckpointFile
 from disttrain_runtime.checkpoint.tensor_source import TensorSource
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.linked_group import link_ranks
@@ -99,8 +99,8 @@ from disttrain_runtime.recovery.rank_state import (
 )
 from disttrain_runtime.recovery.save import CheckpointSaver
 from disttrain_runtime.recovery.session import TrainingSession
-from disttrain_runtime.recovery.snapshot.clocks import ClockChange, describe_clock
-from disttrain_runtime.recovery.snapshot.kinds import add_trainer_package
+from disttrain_runtime.recovery.tracking.clocks import ClockChange, describe_clock
+from disttrain_runtime.recovery.tracking.kinds import add_trainer_package
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.torch_compat import ddp as ddp_compat
@@ -289,16 +289,16 @@ class LoopCall(SessionClient):
 
     def _build_files(
         self, saver: CheckpointSaver, request: SaveRequest, source: TensorSource
-    ) -> dict[str, SnapshotFile]:
+    ) -> dict[str, CheckpointFile]:
         rank = self._session.group.rank
         built = {}
         with saver.catch_write_errors():
             captured = request.snapshot or self.capture()
-            built[files.POSITION_FILE.format(rank)] = SnapshotFile([to_bytes(captured.position["loops"])])
+            built[files.POSITION_FILE.format(rank)] = CheckpointFile([to_bytes(captured.position["loops"])])
             if rank == 0 or self._shard is not None:
                 built[files.name_weights_file(self._shard)] = source.build_file(captured.state)
             if self._shard is not None:
-                built[SHARD_INDEX.format(rank)] = SnapshotFile([describe_shard(self._objects)])
+                built[SHARD_INDEX.format(rank)] = CheckpointFile([describe_shard(self._objects)])
         return built
 
     @override

@@ -33,7 +33,7 @@ from disttrain_runtime.integrations.frames import (
     read_frame,
 )
 from disttrain_runtime.integrations.loops.roots import LoopObjects, list_outer_variables
-from disttrain_runtime.recovery.snapshot.kinds import Kind, classify_type
+from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type
 from disttrain_runtime.recovery.weights import digest_tensors
 
 _MAX_VALUES = 1024

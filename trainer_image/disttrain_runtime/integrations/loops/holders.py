@@ -25,8 +25,8 @@ from disttrain_runtime.integrations.loops.cursor import Cursor, LoaderPass
 from disttrain_runtime.integrations.loops.layers import Layer, list_layers
 from disttrain_runtime.integrations.loops.variables import list_live_names
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
-from disttrain_runtime.recovery.snapshot.classes import get_package, is_buffer, read_attributes
-from disttrain_runtime.recovery.snapshot.kinds import Kind, classify, classify_type, is_script_module
+from disttrain_runtime.recovery.tracking.classes import get_package, is_buffer, read_attributes
+from disttrain_runtime.recovery.tracking.kinds import Kind, classify, classify_type, is_script_module
 
 _MAX_OBJECTS = 2000
 _MAX_ITEMS = 16

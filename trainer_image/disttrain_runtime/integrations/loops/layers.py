@@ -20,8 +20,8 @@ from typing import Any
 
 from disttrain_runtime.integrations.frames import list_items, read_frame, write_frame
 from disttrain_runtime.integrations.loops import expressions
-from disttrain_runtime.recovery.snapshot.classes import get_package, read_attributes
-from disttrain_runtime.recovery.snapshot.kinds import (
+from disttrain_runtime.recovery.tracking.classes import get_package, read_attributes
+from disttrain_runtime.recovery.tracking.kinds import (
     FRAMEWORKS,
     Kind,
     classify_type,

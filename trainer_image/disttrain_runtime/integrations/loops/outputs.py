@@ -24,7 +24,7 @@ from disttrain_runtime.rank import spare, training_start
 from disttrain_runtime.rank.features import guard
 from disttrain_runtime.rank.identity import remove_times
 from disttrain_runtime.recovery.session import TrainingSession
-from disttrain_runtime.recovery.snapshot.kinds import is_script_module
+from disttrain_runtime.recovery.tracking.kinds import is_script_module
 from disttrain_runtime.serialization.digests import summarize_names
 
 logger = logging.getLogger(__name__)

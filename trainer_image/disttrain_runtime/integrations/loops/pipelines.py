@@ -15,8 +15,8 @@ import torch
 
 from disttrain_runtime.integrations.loops.roots import unwrap_stage
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
-from disttrain_runtime.recovery.snapshot.carried import CarriedState
-from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.carried import CarriedState
+from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.torch_compat import pipelining
 
 

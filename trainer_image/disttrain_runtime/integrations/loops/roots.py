@@ -29,8 +29,8 @@ from disttrain_runtime.integrations.frames import read_frame
 from disttrain_runtime.integrations.loops.variables import list_live_names
 from disttrain_runtime.recovery.data.passes import IdleWorkers
 from disttrain_runtime.recovery.dtensors import get_local_tensor, is_dtensor
-from disttrain_runtime.recovery.snapshot.graph import BASE_ATTRIBUTES, list_module_variables
-from disttrain_runtime.recovery.snapshot.kinds import (
+from disttrain_runtime.recovery.tracking.graph import BASE_ATTRIBUTES, list_module_variables
+from disttrain_runtime.recovery.tracking.kinds import (
     SCALAR_TYPES,
     Adapter,
     Kind,
@@ -38,8 +38,8 @@ from disttrain_runtime.recovery.snapshot.kinds import (
     get_first_item,
     is_script_module,
 )
-from disttrain_runtime.recovery.snapshot.storage import is_ordinary
-from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.storage import is_ordinary
+from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.torch_compat import pipelining
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 from disttrain_runtime.torch_compat.tensors import list_gradient_hooks

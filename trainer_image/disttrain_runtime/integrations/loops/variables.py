@@ -12,7 +12,7 @@ from typing import Any
 
 from disttrain_runtime.integrations.frames import read_frame, write_frame
 from disttrain_runtime.integrations.loops.liveness import Names, find_live_variables
-from disttrain_runtime.recovery.snapshot.kinds import Kind, classify, is_script_module
+from disttrain_runtime.recovery.tracking.kinds import Kind, classify, is_script_module
 
 
 @functools.cache

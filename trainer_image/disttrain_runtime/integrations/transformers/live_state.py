@@ -15,7 +15,7 @@ from disttrain_runtime.integrations.deepspeed.support import describe_overridden
 from disttrain_runtime.recovery import dtensors
 from disttrain_runtime.recovery.rank_state import export_shard, export_weights, load_shard, load_weights
 from disttrain_runtime.recovery.session import TrainingSession
-from disttrain_runtime.recovery.snapshot.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 
 

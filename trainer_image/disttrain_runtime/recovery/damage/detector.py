@@ -20,8 +20,8 @@ from disttrain_runtime.recovery.comparison import start_comparison
 from disttrain_runtime.recovery.damage.suspects import Vote, find_minority, find_nan_origin
 from disttrain_runtime.recovery.damage.trace import GradientTrace
 from disttrain_runtime.recovery.damage.values import ValueCheck, ValueClass
-from disttrain_runtime.recovery.snapshot.records import CheckedState
-from disttrain_runtime.recovery.snapshot.watchers import compute_checksums
+from disttrain_runtime.recovery.tracking.records import CheckedState
+from disttrain_runtime.recovery.tracking.watchers import compute_checksums
 from disttrain_runtime.serialization.digests import list_dense_parts, summarize_names
 
 

@@ -26,8 +26,8 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 
 from disttrain_runtime.recovery.data.digests import digest_contents
-from disttrain_runtime.recovery.snapshot.kinds import Kind, classify_type, decode_generator, encode_generator
 from disttrain_runtime.recovery.stateful import get_state
+from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type, decode_generator, encode_generator
 
 Values = dict[str, Any]
 """By path: a number, a list, the state of a generator as a string, or None for a generator that is not created yet."""

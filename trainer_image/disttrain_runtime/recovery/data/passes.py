@@ -33,7 +33,7 @@ from disttrain_runtime.recovery.data.workers import (
     find_attributes,
     rewind_dataset,
 )
-from disttrain_runtime.recovery.snapshot.kinds import Adapter
+from disttrain_runtime.recovery.tracking.kinds import Adapter
 from disttrain_runtime.torch_compat import data as compat
 
 _MAX_POINTS = 1024

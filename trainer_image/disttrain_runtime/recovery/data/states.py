@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
-from disttrain_runtime.recovery.snapshot.kinds import Kind, classify_type, decode_generator, encode_generator
+from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type, decode_generator, encode_generator
 
 _SECONDS_PER_BATCH = 0.00025
 """The mean CPU time that states may take. A larger state is taken less often, and the batches since are read again."""

@@ -1,0 +1,230 @@
+"""`StateFile`: a file with packed state, such as one part of a snapshot, which is reused for each new generation.
+
+The file starts with a label, which is erased before the contents change and written after them. A process that is
+killed in between therefore leaves an empty file, and never a mixture of two steps. The file is written with system
+calls, which avoid the page faults of a new mapping.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import math
+import mmap
+import os
+import weakref
+from collections import deque
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import replace
+from typing import Any, ClassVar, NamedTuple
+
+import torch
+from torch import Tensor
+
+from disttrain_runtime.checkpoint.memory_file import LABEL_BYTES, Label, read_label, write_label
+from disttrain_runtime.checkpoint.sharing import CheckpointFile, LazyPart
+from disttrain_runtime.checkpoint.tensor_source import TensorSource
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.state_transfer import CHUNK, MAX_IN_FLIGHT, recv_chunks, send_chunks
+from disttrain_runtime.serialization.digests import split_into_chunks
+from disttrain_runtime.serialization.host_copy import HostCopy
+from disttrain_runtime.serialization.packed import Name, PackedState
+from disttrain_runtime.serialization.structure import unflatten_state
+from disttrain_runtime.serialization.tensor_file import DTYPES_BY_NAME
+from disttrain_runtime.system import syscalls
+from disttrain_runtime.system.buffers import view_bytes
+
+TRANSFER_BYTES = 3 * MAX_IN_FLIGHT * CHUNK
+"""By how much a send and a receive together raise the resident memory of a process."""
+_FETCH_BYTES = 32 * 1024 * 1024
+"""How much is copied from a GPU into pinned memory for each wait."""
+
+
+class Region(NamedTuple):
+    """Where a tensor is in a file, for as long as that has this label."""
+
+    file: StateFile
+    label: Label
+    offset: int
+
+    def read(self, start: int, size: int) -> bytes | None:
+        """Return some bytes, or None if the file has changed. A mapping would raise the process's measured peak."""
+        data = os.pread(self.file.fileno(), size, mmap.PAGESIZE + self.offset + start)
+        return data if self.file.label == self.label else None
+
+
+class StateFile:
+    """The memory for one part. It lives as long as the file at `path` does, or else as long as this object."""
+
+    _views: ClassVar[list[weakref.ref[memoryview]]] = []
+
+    def __init__(self, path: str | os.PathLike[str] | None = None, flags: int = os.O_RDWR) -> None:
+        self._fd = os.open(path, flags, 0o666) if path else syscalls.memfd_create("disttrain-shard")
+        weakref.finalize(self, os.close, self._fd)
+
+    def fileno(self) -> int:
+        """Return the file's descriptor."""
+        return self._fd
+
+    @property
+    def label(self) -> Label | None:
+        """What the file holds, or None if it has no complete copy."""
+        return read_label(self._fd)
+
+    @label.setter
+    def label(self, label: Label | None) -> None:
+        write_label(self._fd, label)
+
+    @property
+    def allocated_bytes(self) -> int:
+        """The memory that the file uses now."""
+        return os.fstat(self._fd).st_blocks * 512
+
+    def allocate(self, size: int) -> None:
+        """Get the pages for contents of this size. The present contents stay."""
+        for offset, length in _list_chunks(size):
+            os.posix_fallocate(self._fd, mmap.PAGESIZE + offset, length)
+
+    def write(
+        self, packed: PackedState, label: Label | None = None, on_chunk: Callable[[], None] = lambda: None
+    ) -> None:
+        """Replace the contents, with little further memory. The label gets the sizes of `packed`."""
+        self.label = None
+        for batch in _batch_chunks(packed):
+            for offset, chunk in zip(batch, HostCopy(list(batch.values())).read(), strict=True):
+                self._write_bytes(view_bytes(chunk), offset)
+            on_chunk()
+        self._write_bytes(memoryview(packed.index), packed.tensor_bytes)
+        self.label = replace(label or Label(), tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes)
+
+    def _write_bytes(self, data: memoryview, offset: int) -> int:
+        written = 0
+        while written < len(data):
+            written += os.pwrite(self._fd, data[written:], mmap.PAGESIZE + offset + written)
+        return written
+
+    def read(self, keys: Collection[str] = (), resolve: Callable[[str], Tensor] | None = None) -> dict[str, Any]:
+        """Return the state. Its tensors are contiguous views, which are valid until the file changes.
+
+        Writing to one does not change the file.
+
+        Args:
+            keys: The top-level keys to read, if not all.
+            resolve: Returns the tensor for each of the references of `PackedState`.
+        """
+        label = self.label
+        assert label is not None
+        data = memoryview(mmap.mmap(self._fd, label.total_bytes, mmap.MAP_PRIVATE, offset=mmap.PAGESIZE))
+        structure, entries = json.loads(bytes(data[label.tensor_bytes :]))
+        tensors: dict[str, dict[str, Tensor]] = {}
+        self._views[:] = [view for view in self._views if view() is not None]
+        for key, name, dtype_name, shape, offset in entries:
+            if keys and key not in keys:
+                continue
+            if isinstance(offset, str):
+                assert resolve is not None
+                tensors.setdefault(key, {})[name] = resolve(offset)
+                continue
+            dtype = DTYPES_BY_NAME[dtype_name]
+            # Each view has a storage of its own, because `deepcopy` and `torch.save` copy the whole storage.
+            region = data[offset : offset + math.prod(shape) * dtype.itemsize]
+            self._views.append(weakref.ref(region))
+            flat = torch.frombuffer(region, dtype=dtype) if region else torch.empty(0, dtype=dtype, device="cpu")
+            tensors.setdefault(key, {})[name] = flat.view(shape)
+        return unflatten_state(structure.encode(), tensors, keys)
+
+    def locate_tensors(self) -> dict[Name, Region | str]:
+        """Return the place of each tensor, or else its reference."""
+        label = self.label
+        assert label is not None
+        index = os.pread(self._fd, label.total_bytes - label.tensor_bytes, mmap.PAGESIZE + label.tensor_bytes)
+        return {
+            (key, name): offset if isinstance(offset, str) else Region(self, label, offset)
+            for key, name, _, _, offset in json.loads(index)[1]
+        }
+
+    @classmethod
+    def copy_live_views(cls) -> None:
+        """Keep the results of `read` valid that are still in use, as when a script's hook has stored one."""
+        if sum(len(region) for view in cls._views if (region := view()) is not None) > CHUNK:
+            gc.collect()
+        for view in cls._views:
+            if region := view():
+                torch.frombuffer(region, dtype=torch.uint8).add_(0)  # The kernel copies each page that is written.
+        cls._views.clear()
+
+    def send(self, group: Group, to: int, on_chunk: Callable[[], None] = lambda: None) -> None:
+        """Send the contents to a rank that calls `receive`."""
+        label = self.label
+        assert label is not None
+
+        def read_chunks() -> Iterator[Tensor]:
+            for offset, size in _list_chunks(label.total_bytes):
+                mapping = mmap.mmap(self._fd, size, mmap.MAP_PRIVATE, offset=mmap.PAGESIZE + offset)
+                yield torch.frombuffer(mapping, dtype=torch.uint8)
+
+        group.send(torch.frombuffer(bytearray(label.encode()), dtype=torch.uint8), to)
+        send_chunks(read_chunks(), group, to, on_chunk)
+
+    def receive(self, group: Group, src_rank: int, on_chunk: Callable[[], None] = lambda: None) -> None:
+        """Replace the contents with those of another rank's file. Raises TransferError if they arrive damaged."""
+        fields = torch.zeros(LABEL_BYTES, dtype=torch.uint8, device="cpu")
+        group.receive(fields, src_rank)
+        label = Label.decode(bytes(view_bytes(fields)))
+        pending: deque[tuple[int, Tensor]] = deque()
+        unused: list[Tensor] = []
+
+        def provide_chunks() -> Iterator[Tensor]:
+            for offset, size in _list_chunks(label.total_bytes):
+                # malloc would keep the memory of the chunks after the transfer, which the budget does not expect.
+                chunk = unused.pop()[:size] if unused else torch.frombuffer(mmap.mmap(-1, size), dtype=torch.uint8)
+                pending.append((offset, chunk))
+                yield chunk
+
+        def write_chunk() -> None:
+            offset, chunk = pending.popleft()
+            self._write_bytes(view_bytes(chunk), offset)
+            unused.append(chunk)
+            on_chunk()
+
+        self.label = None
+        recv_chunks(provide_chunks(), group, src_rank, write_chunk)
+        self.label = label
+
+    def release(self) -> None:
+        """Empty the file and return its memory. Truncating it instead would crash a reader of old views."""
+        if self.allocated_bytes:
+            self.label = None
+            with mmap.mmap(self._fd, 0) as memory:
+                memory.madvise(mmap.MADV_REMOVE)
+
+
+def build_state_file(packed: PackedState, source: TensorSource) -> CheckpointFile:
+    """Return the contents that `StateFile.write` would give a file."""
+    label = Label(tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes)
+    parts: list[bytes | LazyPart] = [label.encode().ljust(mmap.PAGESIZE, b"\0")]
+    end = 0
+    for start, tensor in packed.tensors:
+        parts += [bytes(start - end), source.build_part(tensor)]
+        end = start + tensor.nbytes
+    return CheckpointFile([*parts, bytes(packed.tensor_bytes - end), packed.index])
+
+
+def _batch_chunks(packed: PackedState) -> Iterator[dict[int, Tensor]]:
+    """Yield views of all tensors by their offset, about `_FETCH_BYTES` at a time."""
+    batch: dict[int, Tensor] = {}
+    first = 0
+    for start, tensor in packed.tensors:
+        offset = start
+        for chunk in split_into_chunks(tensor, CHUNK) if tensor.numel() else ():
+            batch[offset] = chunk
+            offset += chunk.nbytes
+            if offset - first >= _FETCH_BYTES:
+                yield batch
+                batch, first = {}, offset
+    yield batch
+
+
+def _list_chunks(size: int) -> list[tuple[int, int]]:
+    """Return the offset and the size of each chunk."""
+    return [(offset, min(CHUNK, size - offset)) for offset in range(0, size, CHUNK)]

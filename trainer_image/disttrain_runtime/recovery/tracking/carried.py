@@ -1,0 +1,300 @@
+"""`CarriedState`: gives a new process the tracked state of the rank that it replaces."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field, fields, replace
+from functools import partial
+from typing import Any
+
+import torch
+import xxhash
+from torch import Tensor
+
+from disttrain_runtime.errors import PeerGoneError, RecoveryError
+from disttrain_runtime.rank.checks import Check, RecoveryChecks
+from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts
+from disttrain_runtime.recovery.tracking.encoding import Encoded
+from disttrain_runtime.recovery.tracking.library_generators import LibraryGenerators
+from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
+from disttrain_runtime.recovery.tracking.storage import SharedStorage
+from disttrain_runtime.recovery.tracking.tracker import StateRoots, StateTracker
+from disttrain_runtime.recovery.tracking.watchers import compute_checksums
+from disttrain_runtime.serialization.digests import digest_tensor, flatten_to_bytes, summarize_names
+from disttrain_runtime.serialization.host_copy import HostCopy
+from disttrain_runtime.system.buffers import view_bytes
+
+logger = logging.getLogger(__name__)
+
+_TINY_BYTES = 256
+_TINY_TEXT = 4096
+"""An entry whose tensors and text are this small counts as a counter."""
+_MAX_CONSTANT_BYTES = 16 * 1024 * 1024
+"""The total size of the constants that are carried in case the script computes others when it runs again."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Export:
+    """The tracked state of one rank.
+
+    Attributes:
+        entries: What training has changed.
+        checksums: Those of the constants, which are the tensors that training has not changed.
+        constants: The values of the smaller constants.
+        not_restored: Descriptions of what no checkpoint can hold.
+        clock: See `StateTracker.clock`.
+        storages: The result of `SharedStorage.describe`, as JSON.
+        generators: The result of `LibraryGenerators.read` by the rank, as JSON. A rank that a resize adds keeps its own
+            generators, because it must not draw the same numbers as another rank.
+    """
+
+    entries: dict[str, Encoded] = field(default_factory=dict)
+    checksums: dict[str, str] = field(default_factory=dict)
+    constants: dict[str, Encoded] = field(default_factory=dict)
+    not_restored: list[str] = field(default_factory=list)
+    unchecked: list[str] = field(default_factory=list)
+    clock: str = ""
+    storages: str = "[]"
+    generators: str = "{}"
+
+    @property
+    def values(self) -> dict[str, Encoded]:
+        """The constants and the entries."""
+        return self.constants | self.entries
+
+    def state_dict(self, shared: Collection[str] = ()) -> dict[str, Any]:
+        """Return the fields as strings and uint8 tensors, without the `shared` values, which another export has."""
+        state = {item.name: getattr(self, item.name) for item in fields(self)}
+        omitted = set(shared)
+        for name in ("entries", "constants"):
+            state[name] = {
+                key: None if key in omitted else [value.text, *map(flatten_to_bytes, value.tensors)]
+                for key, value in state[name].items()
+            }
+        return state
+
+    @classmethod
+    def from_state_dict(cls, state: Mapping[str, Any], base: Export | None = None) -> Export:
+        """Invert `state_dict`. `base` has the shared values."""
+        shared = base.values if base is not None else {}
+        values = {item.name: state[item.name] for item in fields(cls) if item.name in state}
+        for name in ("entries", "constants"):
+            values[name] = {
+                key: Encoded(item[0], item[1:]) if item else shared[key] for key, item in state[name].items()
+            }
+        return cls(**values)
+
+
+def checksum_entries(entries: Mapping[str, Encoded]) -> dict[str, str]:
+    """Return a checksum of each entry."""
+    checksums = compute_checksums([entry.tensors for entry in entries.values()])
+    return {
+        key: xxhash.xxh3_64_hexdigest((entry.text + checksum).encode())
+        for (key, entry), checksum in zip(entries.items(), checksums, strict=True)
+    }
+
+
+def _encode_counters(keys: Iterable[str], values: Mapping[str, Encoded]) -> bytes:
+    index = {key: [entry.text, len(entry.tensors)] for key, entry in values.items()}
+    tensors = HostCopy([tensor for entry in values.values() for tensor in entry.tensors]).read()
+    body = join_parts(json.dumps([index]).encode(), *(bytes(view_bytes(tensor)) for tensor in tensors))
+    return join_parts(json.dumps(list(keys)).encode(), body)
+
+
+def _decode_counters(data: bytes) -> tuple[set[str], dict[str, Encoded]]:
+    keys, body = split_parts(data)
+    parts = iter(split_parts(body))
+    index = json.loads(next(parts))[0]
+    values = {key: Encoded(text, [from_bytes(next(parts)) for _ in range(n)]) for key, (text, n) in index.items()}
+    return set(json.loads(keys)), values
+
+
+class CarriedState:
+    """The tracked state of this rank.
+
+    An error while tracking never fails the script. It ends the tracking, and the next recovery reports that.
+
+    Attributes:
+        tracker: None before `track`, and after an error.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self.tracker: StateTracker | None = None
+        self._problem = "it is not tracked"
+        self._inherited: list[str] = []
+        """What earlier restores have left out. It stays wrong, also if another failure prevents the report."""
+
+    @contextmanager
+    def _guard(self) -> Iterator[None]:
+        try:
+            yield
+        except (RecoveryError, PeerGoneError):
+            raise
+        except Exception as error:
+            self.tracker = None
+            self._problem = f"tracking it failed with {type(error).__name__}: {str(error)[:200]}"
+            logger.warning("state outside the model and the optimizer is no longer tracked", exc_info=error)
+
+    def track(self, roots: StateRoots, optimizers: OptimizerState | None = None) -> None:
+        """Start tracking. The current state of the objects must be what any process has before it trains."""
+        with self._guard():
+            tracker = self.tracker = StateTracker(roots, self._device, optimizers.list_ids() if optimizers else ())
+            self._optimizers = None if roots.is_opaque else optimizers
+            self._storage = SharedStorage(partial(_list_initial_tensors, tracker, self._optimizers))
+            self._generators = LibraryGenerators(tracker.object_ids)
+
+    def _list_optimizer_tensors(self) -> dict[str, Tensor]:
+        tensors = self._optimizers.list_created_tensors() if self._optimizers else {}
+        return {f"{name}#created": tensor for name, tensor in tensors.items()}
+
+    def _find_stray_views(self, tracker: StateTracker, entries: Mapping[str, Encoded]) -> list[str]:
+        owned = _list_sources(entry for key, entry in entries.items() if tracker.is_loaded_by_owner(key))
+        labels = self._storage.find_stray_views(
+            _list_sources(entries.values()), lambda: owned | self._list_optimizer_tensors()
+        )
+        return [f"{name} (it is a view of a tensor that cannot be found)" for name in _name_tensors(tracker, labels)]
+
+    def export(self) -> Export:
+        """Return this rank's present state. Tensors are not copied."""
+        if (tracker := self.tracker) is not None:
+            with self._guard():
+                tracker.find_changes(is_full=True)
+                entries, failures = tracker.encode()
+                failures += tracker.list_untracked() + self._find_stray_views(tracker, entries)
+                sources = _list_sources(entries.values())
+                checksums = self._list_constants()
+                constants, _ = tracker.encode(keys=self._select_constants(tracker, checksums))
+                model = "a sharded model" if tracker.roots.is_sharded else "the model under this strategy"
+                return Export(
+                    entries=entries,
+                    checksums=checksums,
+                    constants=constants,
+                    clock=tracker.clock,
+                    storages=json.dumps(self._storage.describe(sources | self._list_optimizer_tensors(), sources)),
+                    generators=json.dumps({os.environ.get("RANK", "0"): self._generators.read()}),
+                    not_restored=list(dict.fromkeys([*self._inherited, *failures])),
+                    unchecked=[f"the attributes of {model}"] if tracker.roots.is_opaque else [],
+                )
+        return Export(unchecked=[f"{Check.OTHER_STATE.value} ({self._problem})"])
+
+    def find_problems(self, step: int) -> list[str]:
+        """Describe what an `export` would leave out now. The smaller entries are also decoded, as a load would."""
+        if (tracker := self.tracker) is not None:
+            with self._guard():
+                tracker.begin_review(step)
+                entries, failures = tracker.encode(abridge=True)
+                failures += self._find_stray_views(tracker, entries)
+                return [*failures, *tracker.find_undecodable(entries), *tracker.list_untracked()]
+        return [f"{Check.OTHER_STATE.value} ({self._problem})"]
+
+    def _list_constants(self) -> dict[str, str]:
+        if (tracker := self.tracker) is None:
+            return {}
+        weights = tracker.list_paths(tracker.roots.list_weights().values())
+        return {path: checksum for path, checksum in tracker.constants.checksums.items() if path not in weights}
+
+    @staticmethod
+    def _select_constants(tracker: StateTracker, paths: Mapping[str, str]) -> Iterator[str]:
+        # The masks and tables of a model follow from its configuration.
+        models = tracker.roots.models.values()  # In Megatron's DDP, a list hides the method `buffers`.
+        derived = tracker.list_paths(buffer for model in models for _, buffer in model.named_buffers())
+        room = _MAX_CONSTANT_BYTES
+        for size, path in sorted((tracker.count_bytes(path), path) for path in paths.keys() - derived):
+            if (room := room - size) >= 0:
+                yield path
+
+    def load(self, export: Export, checks: RecoveryChecks) -> None:
+        """Put the state of another process in place, compare the live objects with it, and record the outcome."""
+        problems = list(export.not_restored)
+        if (tracker := self.tracker) is not None:
+            with self._guard():
+                if names := self._load_and_compare(tracker, export):
+                    problems.append(summarize_names(names))
+                if names := self._generators.write(json.loads(export.generators).get(os.environ.get("RANK", "0"), [])):
+                    problems.append(f"the generator {summarize_names(names)}, whose owner training has created")
+                if names := tracker.convert_clocks(export.entries, export.clock):
+                    checks.add_unchecked(
+                        f"{summarize_names(names)}, which may have been read from another node's clock"
+                    )
+        self._inherited = problems
+        self.report(replace(export, not_restored=problems), checks)
+
+    def pack_counters(self) -> bytes:
+        """Return the tiny entries as they are now, for `preview`. This may wait for the device."""
+        if (tracker := self.tracker) is not None:
+            with self._guard():
+                tracker.find_changes(is_full=False)
+                entries, _ = tracker.encode(abridge=True)
+                return _encode_counters(entries, {key: entry for key, entry in entries.items() if _is_tiny(entry)})
+        return b""
+
+    def preview(self, export: Export, counters: bytes | None) -> None:
+        """Load any earlier `counters`, and the export's values of the larger entries that existed then, unchecked."""
+        if (tracker := self.tracker) is not None and counters != b"":
+            with self._guard():
+                keys, values = _decode_counters(counters) if counters else (set(export.entries), {})
+                tracker.load({key: entry for key, entry in export.entries.items() if key in keys} | values, {})
+                tracker.convert_clocks(keys, export.clock)
+
+    def report(self, export: Export, checks: RecoveryChecks) -> None:
+        """Record what a restored state lacks."""
+        unchecked = export.unchecked if self.tracker is not None else self.export().unchecked
+        for problem in export.not_restored:
+            checks.add_not_restored(problem)
+        for description in unchecked:
+            checks.add_unchecked(description)
+        if not export.not_restored and not unchecked:
+            checks.add_passed(Check.OTHER_STATE)
+
+    def _load_and_compare(self, tracker: StateTracker, export: Export) -> list[str]:
+        def list_other_constants() -> list[str]:
+            own = self._list_constants()
+            return [path for path, checksum in export.checksums.items() if own.get(path, checksum) != checksum]
+
+        def list_created(decoded: Mapping[str, Tensor]) -> dict[str, Tensor]:
+            owned, _ = tracker.encode(keys=filter(tracker.is_loaded_by_owner, export.entries.keys() & tracker.keys))
+            # A label names the same tensor only in a value of the same structure.
+            kept = _list_sources(entry for key, entry in owned.items() if entry.text == export.entries[key].text)
+            return {**decoded, **kept, **self._list_optimizer_tensors()}
+
+        def share_storage(decoded: Mapping[str, Tensor]) -> None:
+            labels = self._storage.restore(json.loads(export.storages), partial(list_created, decoded))
+            separate.extend(f"the memory that {name} shared" for name in _name_tensors(tracker, labels))
+
+        separate: list[str] = []
+        constants = {path: export.constants[path] for path in list_other_constants() if path in export.constants}
+        names = tracker.load(export.entries, constants, share_storage)
+        live, _ = tracker.encode(keys=export.entries.keys() & tracker.keys)
+        differing = [
+            key
+            for key, entry in live.items()
+            if tracker.is_comparable(key) and not _has_same_tensors(entry, export.entries[key])
+        ]
+        return [*names, *map(tracker.describe, [*differing, *list_other_constants()]), *separate]
+
+
+def _list_initial_tensors(tracker: StateTracker, optimizers: OptimizerState | None) -> dict[str, Tensor]:
+    return tracker.list_initial_tensors() | (optimizers.list_initial_tensors() if optimizers else {})
+
+
+def _list_sources(entries: Iterable[Encoded]) -> dict[str, Tensor]:
+    return {label: tensor for entry in entries for label, tensor in entry.sources.items()}
+
+
+def _name_tensors(tracker: StateTracker, labels: Iterable[str]) -> list[str]:
+    """Return the names of the variables or objects that hold some tensors, for a message."""
+    return list(dict.fromkeys(tracker.describe(re.sub(r"#\w+$", "", label)) for label in labels))
+
+
+def _is_tiny(entry: Encoded) -> bool:
+    return not entry.is_abridged and len(entry.text) <= _TINY_TEXT and entry.nbytes - len(entry.text) <= _TINY_BYTES
+
+
+def _has_same_tensors(first: Encoded, second: Encoded) -> bool:
+    return list(map(digest_tensor, first.tensors)) == list(map(digest_tensor, second.tensors))

@@ -1,0 +1,746 @@
+"""Encodes values as JSON and tensors for another process that runs the same script.
+
+An object that existed before training is named by its path. A newer one is described by its class and its contents.
+Unlike pickle, decoding imports nothing and calls no function that the data names, other than the
+`__tensor_unflatten__` of a tensor class and the `__setstate__` that an extension module gives a library's class.
+"""
+
+from __future__ import annotations
+
+import datetime
+import enum
+import json
+import marshal
+import sys
+from bisect import bisect_left
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Collection, Hashable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import islice
+from pathlib import Path, PurePath
+from typing import Any
+
+import torch
+import xxhash
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from typing_extensions import override
+
+from disttrain_runtime.recovery.dtensors import describe_shard, get_local_tensor, is_dtensor
+from disttrain_runtime.recovery.tracking.classes import (
+    get_package,
+    has_finalizer,
+    has_native_state,
+    is_buffer,
+    is_service,
+    list_slots,
+    read_attributes,
+)
+from disttrain_runtime.recovery.tracking.graph import MISSING, ObjectGraph, is_inside, is_script_function
+from disttrain_runtime.recovery.tracking.kinds import (
+    SCALAR_TYPES,
+    Kind,
+    classify,
+    classify_type,
+    copy_items,
+    is_native_object,
+    is_torch_helper,
+    make_generator,
+    read_generator,
+    replace_items,
+)
+from disttrain_runtime.recovery.tracking.storage import Anchors, find_dtype, list_live_parts, make_view
+from disttrain_runtime.recovery.tracking.watchers import list_parts
+from disttrain_runtime.serialization.digests import flatten_to_bytes, list_dense_parts
+from disttrain_runtime.system.buffers import view_bytes
+from disttrain_runtime.torch_compat.optimizers import enable_step_hooks
+from disttrain_runtime.torch_compat.tensors import (
+    DisableTorchFunctionSubclass,
+    get_base,
+    get_sparse_parts,
+    make_subclass,
+    wrap_shard,
+)
+
+_MAX_SCALARS = 2048
+_MAX_ITEMS = 256
+_ABRIDGED_ITEMS = 32
+"""Where the time per step matters, a longer list of objects is represented by its length and its last items."""
+_MIN_ADDRESS = 1 << 40
+"""A smaller number may be a counter or a 32-bit seed."""
+_COPIED_KINDS = (Kind.CONTAINER, Kind.GENERATOR, Kind.OBJECT, Kind.FOREIGN)
+_PLACEMENTS = ("Shard", "Replicate", "Partial")
+
+
+class EncodingError(Exception):
+    """A value cannot be rebuilt in another process. The message is the name of its type."""
+
+    def __init__(self, value: object) -> None:
+        super().__init__(type(value).__name__)
+        kind = classify(value)
+        self.is_resource = kind is Kind.RESOURCE or (kind is Kind.FUNCTION and not is_script_function(value))
+
+
+@dataclass(slots=True)
+class Encoded:
+    """A value as JSON text, and the dense tensors to which the text refers by index."""
+
+    text: str = ""
+    tensors: list[Tensor] = field(default_factory=list)
+    is_abridged: bool = False
+    """Whether parts are left out, so that the value can be compared but not decoded."""
+    sources: dict[str, Tensor] = field(default_factory=dict)
+    """The live tensors that decoding would create, by their labels. They are not saved."""
+
+    @property
+    def nbytes(self) -> int:
+        return len(self.text) + sum(tensor.nbytes for tensor in self.tensors)
+
+
+class Encoder:
+    """Encodes several named values. An object that two of them share is shared again after decoding.
+
+    Args:
+        graph: The objects that the other process has too.
+        read: Returns the contents of a mutable object, either now or at the last sync point.
+        get_anchors: Returns the tensors of the graph whose views are encoded as references.
+        abridge: Whether to shorten long containers.
+        live: Newer objects that the other process has too, by name. Their contents are encoded if they have any.
+    """
+
+    def __init__(
+        self,
+        graph: ObjectGraph,
+        read: Callable[[Any], Any],
+        get_anchors: Callable[[], Anchors] | None = None,
+        *,
+        abridge: bool = False,
+        live: Mapping[str, object] | None = None,
+    ) -> None:
+        self._live = {id(value): name for name, value in (live or {}).items()}
+        self._graph = graph
+        self._read = read
+        self._get_anchors = get_anchors
+        self._abridge = abridge
+        self._labels: dict[int, tuple[str, object]] = {}
+        """The label of each new object. The reference keeps its ID from being used again."""
+
+    def list_new_ids(self, cls: type) -> set[int]:
+        """Return the IDs of the instances of a class that were encoded with their contents."""
+        return {key for key, (_, value) in self._labels.items() if issubclass(type(value), cls)}
+
+    def encode(self, name: str, value: Any, owner: str | None = None) -> Encoded:
+        """Encode a value. What the object at the path `owner` holds is copied instead of named, apart from tensors.
+
+        Raises:
+            EncodingError: A part of the value cannot be copied.
+        """
+        self._owner = owner
+        self._name = name
+        self._first_label = len(self._labels)
+        self._result = Encoded()
+        try:
+            self._result.text = json.dumps(self._encode(value))
+        except (EncodingError, RecursionError) as error:
+            self._labels = dict(islice(self._labels.items(), self._first_label))
+            raise (error if isinstance(error, EncodingError) else EncodingError(value)) from None
+        return self._result
+
+    def encode_copy(self, name: str, value: Any) -> Encoded:
+        """Encode a value with the bytes of its tensors, even if they are views of those in the graph."""
+        get_anchors, self._get_anchors = self._get_anchors, None
+        try:
+            return self.encode(name, value)
+        finally:
+            self._get_anchors = get_anchors
+
+    def _encode(self, value: Any) -> Any:
+        if type(value) in SCALAR_TYPES:
+            return value
+        if value is MISSING:
+            return ["missing"]
+        kind = classify(value)
+        if kind is Kind.VALUE:
+            return _encode_value(value)
+        if kind is Kind.TUPLE:
+            return ["tuple", _name_class(type(value)), self._encode_items(value, is_set=isinstance(value, frozenset))]
+        if (path := self._graph.paths.get(id(value))) is not None:
+            is_copied = self._owner is not None and kind in _COPIED_KINDS and is_inside(path, [self._owner])
+            if not is_copied:
+                return ["path", path]
+        if id(value) in self._labels:
+            return ["label", self._labels[id(value)][0]]
+        name = self._live.get(id(value))
+        if name is not None and kind not in _COPIED_KINDS:
+            return ["live", name]
+        self._labels[id(value)] = (f"{self._name}#{len(self._labels) - self._first_label}", value)
+        return [*(["new"] if name is None else ["into", name]), *self._encode_new(value, kind)]
+
+    def _encode_new(self, value: Any, kind: Kind) -> list[Any]:
+        if kind is Kind.TENSOR:
+            self._result.sources[self._labels[id(value)][0]] = value
+            return self._encode_tensor(value)
+        if kind is Kind.ARRAY and value.dtype.kind not in "OVT":
+            if value.base is not None and (parts := list_live_parts(value)) and (view := self._encode_anchored(*parts)):
+                return ["array alias", view]
+            return ["array", self._add_tensors(list_parts(self._read(value))), value.dtype.str, list(value.shape)]
+        if kind is Kind.GENERATOR:
+            is_on_device = isinstance(value, torch.Generator) and value.device.type != "cpu"
+            return ["generator", _name_class(type(value)), is_on_device, self._encode(self._read(value))]
+        if kind is Kind.CONTAINER:
+            option = value.default_factory if isinstance(value, defaultdict) else None
+            option = self._encode(value.maxlen if isinstance(value, deque) else option)
+            items = self._encode_items(self._read(value), is_set=isinstance(value, set))
+            return ["container", _name_class(type(value)), option, items]
+        if is_native_object(value):
+            return ["native", _name_class(type(value)), self._encode(read_native_state(value))]
+        if kind in (Kind.OBJECT, Kind.FOREIGN) and not has_finalizer(type(value)):
+            return ["object", _name_class(type(value)), self._encode_attributes(value, kind)]
+        raise EncodingError(value)
+
+    def _encode_attributes(self, value: Any, kind: Kind) -> Any:
+        cls: type = type(value)
+        attributes = self._read(value)
+        if kind is Kind.FOREIGN and not is_plain_object(value):
+            raise EncodingError(value)
+        try:
+            return self._encode_items(attributes)
+        except EncodingError as error:
+            # Another object with a file or a thread is taken for a resource, but these are known to hold state.
+            has_data = not is_service(cls) and any(is_buffer(type(item)) for item in attributes.values())
+            if error.is_resource and (has_data or kind is Kind.FOREIGN or issubclass(cls, Optimizer)):
+                raise EncodingError(value) from None
+            raise
+
+    def _encode_tensor(self, value: Tensor) -> list[Any]:
+        local = get_local_tensor(value)
+        if type(local) not in (Tensor, nn.Parameter) or local.layout != torch.strided:
+            raise EncodingError(value)
+        flags = [isinstance(value, nn.Parameter), _is_trained_leaf(value)]
+        template = None if local is value else self._templates.get(_identify_sharding(value))
+        if local is not value and template is None:
+            raise EncodingError(value)
+        if (view := self._encode_anchored(local)) is not None:
+            return ["alias", view, local.is_conj(), template, self._find_differentiated_base(value), *flags]
+        index = self._add_tensors(self._read(value))
+        if index is None and local.numel() and not local.is_meta:  # FSDP has freed its memory.
+            raise EncodingError(value)
+        if local is value:
+            return ["tensor", index, str(value.dtype), list(value.shape), not local.is_cpu, *flags]
+        return ["shard", index, str(value.dtype), template, describe_shard(value), not local.is_cpu, *flags]
+
+    def _encode_anchored(self, view: Tensor) -> list[Any] | None:
+        """Refer to the memory of a view if a tensor of the set-up has all of its values."""
+        if self._get_anchors is None or (anchor := self._get_anchors().find(view)) is None:
+            return None
+        layout = [anchor.stride, anchor.offset, str(view.dtype), view.shape, view.stride()]
+        return ["storage of", anchor.path, anchor.part, *([] if anchor.is_whole else [layout])]
+
+    def _find_differentiated_base(self, view: Tensor) -> str | None:
+        """Return the path of the parameter that gets the gradients of a view, such as of a cached `weight.t()`."""
+        base = get_base(view)
+        with suppress(RuntimeError):  # `is_leaf` raises for a view of a weight that was made without gradients.
+            if type(base) is nn.Parameter and base.dtype == view.dtype and not view.is_leaf:
+                return self._graph.paths.get(id(base))
+        return None
+
+    @cached_property
+    def _templates(self) -> dict[Hashable, str]:
+        """The path of a `DTensor` for each sharding. A mesh cannot be created without communicating."""
+        tensors = reversed(self._graph.by_kind[Kind.TENSOR].items())
+        return {
+            _identify_sharding(tensor): path
+            for path, tensor in tensors
+            if is_dtensor(tensor) and not any(p.is_partial() for p in tensor.placements)  # `empty_like` drops those.
+        }
+
+    def _add_tensors(self, tensors: list[Tensor]) -> int | None:
+        self._result.tensors += tensors
+        return len(self._result.tensors) - 1 if tensors else None
+
+    def _encode_items(self, items: Any, *, is_set: bool = False) -> Any:
+        if isinstance(items, dict):
+            return {
+                "keys": self._encode_list(list(items), are_keys=True),
+                "values": self._encode_list([*items.values()]),
+            }
+        return self._encode_list(sorted(items, key=repr) if is_set else list(items), are_keys=is_set)
+
+    def _encode_list(self, items: list[Any], *, are_keys: bool = False) -> list[Any]:
+        is_flat = SCALAR_TYPES.issuperset(map(type, items))
+        if self._abridge and len(items) > (_MAX_SCALARS if is_flat else _MAX_ITEMS):
+            self._result.is_abridged = True
+            if is_flat and not are_keys:  # Version 2 of the format does not depend on which items are shared.
+                return [xxhash.xxh3_64_hexdigest(marshal.dumps(items, 2))]
+            return [len(items), *self._encode_list(items[-_ABRIDGED_ITEMS:], are_keys=are_keys)]
+        if are_keys:  # `id(parameter)` is a common key, and differs in another process.
+            paths = self._graph.paths
+            return [["id", paths[key]] if type(key) is int and key in paths else self._encode(key) for key in items]
+        return items if is_flat else [self._encode(item) for item in items]
+
+
+class Addresses:
+    """Recognizes the result of `data_ptr`. As a key, it could stand for another tensor in another process."""
+
+    def __init__(self, graph: ObjectGraph) -> None:
+        self._graph = graph
+
+    @cached_property
+    def _ranges(self) -> list[tuple[int, int, str, int]]:
+        return sorted(
+            (part.data_ptr(), part.nbytes, path, index)
+            for path, tensor in self._graph.by_kind[Kind.TENSOR].items()
+            if self._graph.paths.get(id(tensor)) == path
+            for index, part in enumerate(list_dense_parts(tensor))
+            if type(part) is Tensor
+        )
+
+    def locate(self, value: object) -> tuple[str, int, int] | None:
+        """Return the path of the tensor into which a value points, the index of its dense part, and the offset."""
+        if type(value) is not int or value < _MIN_ADDRESS or not (after := bisect_left(self._ranges, (value + 1,))):
+            return None
+        start, size, path, index = self._ranges[after - 1]
+        return (path, index, value - start) if value < start + size else None
+
+
+class ExactEncoder(Encoder):
+    """Encodes live values with everything that `torch.save` keeps, for `ExactDecoder`.
+
+    That includes strides, shared memory, tensor subclasses, sparse tensors and the plain objects of any library.
+
+    Args:
+        graph: The objects that the other process has too. A view of one of its tensors stays a view.
+        modules: The names of the Python modules that the other process has imported when it decodes.
+    """
+
+    def __init__(self, graph: ObjectGraph, modules: Collection[str]) -> None:
+        anchors = Anchors(graph.objects, graph.by_kind[Kind.TENSOR])
+        super().__init__(graph, read_live, lambda: anchors)
+        self._modules = modules
+        self._addresses = Addresses(graph)
+        self._meshes: dict[Hashable, str] = {}
+        for path, tensor in graph.by_kind[Kind.TENSOR].items():
+            if is_dtensor(tensor):
+                self._meshes.setdefault(tensor.device_mesh, path)
+                self._meshes.setdefault((tensor.device_mesh, tensor.placements), path)
+
+    def forget_shared(self) -> None:
+        """Let the next value be decoded without the earlier ones."""
+        self._labels.clear()
+
+    @override
+    def _encode(self, value: Any) -> Any:
+        if type(value) in SCALAR_TYPES:
+            return ["address", *place] if (place := self._addresses.locate(value)) else value
+        if id(value) not in self._graph.paths:
+            cls = value if isinstance(value, type) else type(value)
+            if cls.__module__ not in self._modules or "<locals>" in cls.__qualname__:
+                raise EncodingError(value)
+        return super()._encode(value)
+
+    @override
+    def _encode_list(self, items: list[Any], *, are_keys: bool = False) -> list[Any]:
+        # Any number may be an ID or an address.
+        return super()._encode_list(items, are_keys=True) if items else []
+
+    @override
+    def _encode_new(self, value: Any, kind: Kind) -> list[Any]:
+        if isinstance(value, torch.UntypedStorage):
+            data = torch.empty(0, dtype=torch.uint8, device=value.device).set_(value)
+            return ["storage", self._add_tensors([data]), not data.is_cpu]
+        if kind in (Kind.OBJECT, Kind.FOREIGN, Kind.RESOURCE):
+            kind = Kind.OBJECT if is_plain_object(value) else Kind.RESOURCE
+        if kind is Kind.CONTAINER and getattr(value, "__dict__", None):
+            raise EncodingError(value)
+        try:
+            return super()._encode_new(value, kind)
+        except (EncodingError, RecursionError):
+            raise
+        except Exception as error:  # A library's class can raise anything, and the other values are still needed.
+            raise EncodingError(value) from error
+
+    @override
+    def _encode_tensor(self, value: Any) -> list[Any]:
+        cls = type(value)
+        if is_dtensor(value):
+            return self._encode_dtensor(value)
+        if hasattr(value, "__tensor_flatten__"):
+            names, context = value.__tensor_flatten__()
+            inner = {name: getattr(value, name) for name in names}
+            return ["wrapper", self._encode(cls), self._encode((inner, context, value.shape, value.stride()))]
+        with DisableTorchFunctionSubclass():
+            if value.layout is torch.sparse_coo and cls is Tensor:
+                return ["sparse", self._encode((*get_sparse_parts(value), value.shape)), value.is_coalesced()]
+            is_odd = value.is_quantized or value.is_nested or value.is_meta or value.is_neg()
+            if is_odd or value.layout is not torch.strided or cls.__torch_dispatch__ is not Tensor.__torch_dispatch__:
+                raise EncodingError(value)
+            storage = value.untyped_storage()
+            if value.numel() and not storage.nbytes():  # FSDP has freed its memory.
+                raise EncodingError(value)
+            view = self._encode_anchored(value if cls in (Tensor, nn.Parameter) else value.as_subclass(Tensor))
+            if view is not None:
+                memory, offset = view, 0
+            else:
+                memory, offset = self._encode(storage), value.storage_offset() * value.element_size()
+            layout = [offset, str(value.dtype), list(value.shape), list(value.stride()), value.is_conj()]
+            is_trained = _is_trained_leaf(value)
+        if is_managed(value):
+            return ["managed", ["view", memory, layout, self._encode(cls), is_trained, []]]
+        return ["view", memory, layout, self._encode(cls), is_trained, self._encode_items(vars(value))]
+
+    def _encode_dtensor(self, value: Any) -> list[Any]:
+        """Refer to a tensor with the same mesh, because a mesh cannot be created without communicating."""
+        placements: list[Any] | None = None
+        if (path := self._meshes.get((value.device_mesh, value.placements))) is None:
+            path = self._meshes.get(value.device_mesh)
+            placements = [
+                [type(p).__name__, getattr(p, "dim", getattr(p, "reduce_op", None))] for p in value.placements
+            ]
+            if path is None or any(name not in _PLACEMENTS for name, _ in placements):
+                raise EncodingError(value)
+        layout = [list(value.shape), list(value.stride()), describe_shard(value)]
+        return ["dtensor", self._encode(get_local_tensor(value)), path, placements, *layout]
+
+
+def is_plain_object(value: object) -> bool:
+    """Return whether the attributes of an object are all that it consists of."""
+    cls: type = type(value)
+    is_python = type(value).__new__ is object.__new__ or cls.__name__ == "SimpleNamespace"
+    has_state = classify_type(cls) in (Kind.OBJECT, Kind.FOREIGN) or classify(value) is Kind.FOREIGN
+    return is_python and has_state and not has_finalizer(cls)
+
+
+def is_managed(value: object) -> bool:
+    """Return whether a library has marked a tensor in memory of its own, as a paged optimizer does.
+
+    CUDA's managed memory looks like that of the CPU. A copy of it is ordinary memory of the device.
+    """
+    return type(value) is Tensor and bool(vars(value)) and value.is_cpu and not value.untyped_storage().resizable()
+
+
+def read_native_state(value: Any) -> Any:
+    """Return the state of an object of an extension module. Raises EncodingError."""
+    if has_native_state(type(value)):
+        with suppress(Exception):  # A class may refuse with any error.
+            return value.__getstate__()
+    raise EncodingError(value)
+
+
+def read_live(value: Any) -> Any:
+    """Return the present contents of a mutable object, one level deep. Tensors and arrays are not copied."""
+    kind = classify_type(type(value))
+    if kind is Kind.TENSOR:
+        return [part.detach() for part in list_dense_parts(value)]
+    if kind is Kind.ARRAY:
+        return value.view()
+    if kind is Kind.GENERATOR:
+        return read_generator(value)
+    return copy_items(value) if kind is Kind.CONTAINER else read_attributes(value)
+
+
+def _is_trained_leaf(tensor: Tensor) -> bool:
+    # A view of a weight that was made without gradients claims to require them, and its `is_leaf` may raise.
+    return tensor.requires_grad and not getattr(get_base(tensor), "requires_grad", False) and tensor.is_leaf
+
+
+def _identify_sharding(tensor: Any) -> Hashable:
+    return tensor.device_mesh, tensor.placements, tensor.shape, type(get_local_tensor(tensor))
+
+
+def _encode_value(value: Any) -> list[Any]:
+    if isinstance(value, enum.Enum):
+        return ["enum", _name_class(type(value)), value.name]
+    if isinstance(value, type):
+        return ["class", _name_class(value)]
+    if get_package(type(value)) == "numpy":
+        return _encode_numpy_value(value)
+    if isinstance(value, datetime.datetime):
+        return ["time", value.isoformat()]
+    if isinstance(value, datetime.timedelta):
+        return ["duration", value.days, value.seconds, value.microseconds]
+    if isinstance(value, range):
+        return ["range", value.start, value.stop, value.step]
+    if isinstance(value, torch.device):
+        return ["device", value.type]
+    if isinstance(value, bytes):
+        return ["bytes", value.hex()]
+    if isinstance(value, torch.dtype | PurePath):
+        return ["dtype" if isinstance(value, torch.dtype) else "file", str(value)]
+    raise EncodingError(value)
+
+
+def _encode_numpy_value(value: Any) -> list[Any]:
+    if not isinstance(value, sys.modules["numpy"].dtype):
+        return ["number", value.dtype.str, value.tobytes().hex()]
+    if value.kind in "VT":
+        raise EncodingError(value)
+    return ["array dtype", value.str]
+
+
+def _name_class(cls: type) -> str:
+    return f"{cls.__module__}:{cls.__qualname__}"
+
+
+class Decoder:
+    """Decodes the values of one `Encoder`, in the same order. Tensors from a GPU are put on `device`.
+
+    The `live` objects get their contents in place, unless `is_trial` is set.
+    """
+
+    def __init__(
+        self,
+        graph: ObjectGraph,
+        device: torch.device,
+        live: Mapping[str, object] | None = None,
+        *,
+        is_trial: bool = False,
+    ) -> None:
+        self._live = live or {}
+        self._unfilled = set() if is_trial else {id(value) for value in self._live.values()} - graph.paths.keys()
+        self._graph = graph
+        self._device = device
+        self._labeled: dict[str, Any] = {}
+
+    def _build_decoders(self) -> dict[str, Callable[..., Any]]:
+        graph, device = self._graph, self._device
+        return {
+            "missing": lambda: MISSING,
+            "path": graph.objects.__getitem__,
+            "id": lambda path: id(graph.objects[path]),
+            "storage of": self._decode_anchored,
+            "alias": self._decode_alias,
+            "array alias": lambda view: self._decode(view).numpy(),
+            "label": self._labeled.__getitem__,
+            "class": self._find_class,
+            "enum": lambda name, member: self._find_class(name).__members__[member],
+            "number": lambda dtype, data: sys.modules["numpy"].frombuffer(bytes.fromhex(data), dtype)[0],
+            "array dtype": lambda name: sys.modules["numpy"].dtype(name),
+            "native": self._decode_native,
+            "range": range,
+            "time": datetime.datetime.fromisoformat,
+            "duration": datetime.timedelta,
+            "device": lambda name: device if name == device.type != "cpu" else torch.device(name),
+            "bytes": bytes.fromhex,
+            "dtype": find_dtype,
+            "file": Path,
+            "tuple": self._decode_tuple,
+            "new": self._decode_new,
+            "live": self._live.__getitem__,
+            "into": self._decode_into,
+            "tensor": self._decode_tensor,
+            "shard": self._decode_shard,
+            "array": self._decode_array,
+            "generator": self._decode_generator,
+        }
+
+    def decode(self, name: str, encoded: Encoded) -> Any:
+        """Return a value that shares no memory with `encoded`.
+
+        Raises:
+            LookupError: It refers to an object, a class or a shard that this process does not have.
+        """
+        self._name = name
+        self._tensors = encoded.tensors
+        self._num_labels = 0
+        self._decoders = self._build_decoders()
+        try:
+            return self._decode(json.loads(encoded.text))
+        finally:
+            del self._decoders  # They refer to this object, so the decoded tensors would wait for a collection.
+
+    def list_tensors(self) -> dict[str, Tensor]:
+        """Return the tensors that decoding has created, by their labels."""
+        return {label: value for label, value in self._labeled.items() if issubclass(type(value), Tensor)}
+
+    def _decode(self, node: Any) -> Any:
+        return self._decoders[node[0]](*node[1:]) if isinstance(node, list) else node
+
+    def _decode_items(self, items: Any) -> Any:
+        if isinstance(items, dict):
+            return dict(zip(self._decode_items(items["keys"]), self._decode_items(items["values"]), strict=True))
+        return [self._decode(item) for item in items]
+
+    def _decode_new(self, tag: str, *fields: Any) -> Any:
+        label = f"{self._name}#{self._num_labels}"
+        self._num_labels += 1
+        if tag == "container":
+            self._labeled[label] = self._create_container(fields[0], self._decode(fields[1]))
+            replace_items(self._labeled[label], self._decode_items(fields[2]))
+        elif tag == "object":
+            self._labeled[label] = self._create_object(fields[0])
+            write_attributes(self._labeled[label], self._decode_items(fields[1]))
+        else:
+            self._labeled[label] = self._decoders[tag](*fields)
+        return self._labeled[label]
+
+    def _decode_into(self, name: str, tag: str, *fields: Any) -> Any:
+        target = self._live.get(name)
+        if tag == "native" or id(target) not in self._unfilled or _name_class(type(target)) != fields[0]:
+            return self._decode_new(tag, *fields)
+        self._unfilled.remove(id(target))
+        self._labeled[f"{self._name}#{self._num_labels}"] = target
+        self._num_labels += 1
+        if tag == "container":
+            self._decode(fields[1])  # It may have a label.
+            replace_items(target, self._decode_items(fields[2]))
+        else:
+            write_attributes(target, self._decode_items(fields[1]))
+        return target
+
+    def _create_container(self, name: str, option: Any) -> Any:
+        cls = self._find_class(name)
+        base: Any = next(b for b in (defaultdict, OrderedDict, dict, deque, list, set) if issubclass(cls, b))
+        container = base.__new__(cls)
+        base.__init__(container, *{defaultdict: (option,), deque: ((), option)}.get(base, ()))
+        return container
+
+    def _create_object(self, name: str) -> Any:
+        cls = self._find_class(name)
+        if not (classify_type(cls) in (Kind.OBJECT, Kind.FOREIGN) or is_torch_helper(cls)) or has_finalizer(cls):
+            raise LookupError(name)
+        created = cls() if name == "types:SimpleNamespace" else object.__new__(cls)
+        if issubclass(cls, Optimizer):
+            enable_step_hooks(created)
+        return created
+
+    def _decode_native(self, name: str, state: Any) -> Any:
+        cls = self._find_class(name)
+        if classify_type(cls) is not Kind.FOREIGN or not has_native_state(cls):
+            raise LookupError(name)
+        created = cls.__new__(cls)
+        created.__setstate__(self._decode(state))
+        return created
+
+    def _decode_tuple(self, name: str, items: list[Any]) -> Any:
+        cls = self._find_class(name)
+        values = self._decode_items(items)
+        return cls(values) if cls in (frozenset, torch.Size) else tuple.__new__(cls, values)
+
+    def _decode_tensor(
+        self, index: int | None, dtype: str, shape: list[int], is_on_device: bool, *flags: bool
+    ) -> Tensor:
+        tensor = torch.empty(shape, dtype=find_dtype(dtype), device=self._device if is_on_device else "cpu")
+        return self._fill_tensor(tensor, index, *flags)
+
+    def _decode_anchored(self, path: str, index: int, layout: list[Any] | None = None) -> Tensor:
+        part = list_live_parts(self._graph.objects[path])[index]
+        if layout is None:
+            return part.detach()
+        part_stride, offset, dtype, shape, stride = layout
+        if list(part.stride()) != part_stride:
+            raise LookupError(path)
+        return make_view(part, offset, find_dtype(dtype), shape, stride)
+
+    def _decode_alias(
+        self, memory: Any, is_conjugate: bool, template: str | None, base: str | None, *flags: bool
+    ) -> Tensor:
+        view: Tensor = self._decode(memory)
+        if base is not None and (parameter := self._graph.objects[base]).untyped_storage() is view.untyped_storage():
+            with torch.enable_grad():
+                view = torch.as_strided(parameter, view.shape, view.stride(), view.storage_offset())
+                return view.conj() if is_conjugate else view
+        view = view.conj() if is_conjugate else view
+        if template is not None:
+            view = wrap_shard(view, self._graph.objects[template])
+        return self._fill_tensor(view, None, *flags)
+
+    def _decode_shard(
+        self, index: int | None, dtype: str, path: str, shard: str, is_on_device: bool, *flags: bool
+    ) -> Tensor:
+        template = self._graph.objects[path]
+        if describe_shard(template) != shard:
+            raise LookupError(shard)
+        device = self._device if is_on_device else "cpu"
+        tensor = torch.empty_like(
+            template, dtype=find_dtype(dtype), device=device, memory_format=torch.contiguous_format
+        )
+        return self._fill_tensor(tensor, index, *flags)
+
+    def _fill_tensor(self, tensor: Tensor, index: int | None, is_parameter: bool, is_trained: bool) -> Tensor:
+        if index is not None:
+            flatten_to_bytes(get_local_tensor(tensor)).copy_(flatten_to_bytes(self._tensors[index]))
+        return nn.Parameter(tensor, is_trained) if is_parameter else tensor.requires_grad_(is_trained)
+
+    def _decode_array(self, index: int | None, dtype: str, shape: list[int]) -> Any:
+        data = view_bytes(self._tensors[index]) if index is not None else b""
+        return sys.modules["numpy"].frombuffer(data, dtype).reshape(shape).copy()
+
+    def _decode_generator(self, _name: str, is_on_device: bool, encoded_state: Any) -> Any:
+        return make_generator(self._decode(encoded_state), self._device if is_on_device else "cpu")
+
+    def _find_class(self, name: str) -> Any:
+        module, _, qualified_name = name.partition(":")
+        found: Any = sys.modules.get(module)
+        for part in qualified_name.split("."):
+            found = getattr(found, "__dict__", {}).get(part)
+        if isinstance(found, type):
+            return found
+        # A class that a function defines can be found only through another instance.
+        return {_name_class(type(value)): type(value) for value in self._graph.by_kind[Kind.OBJECT].values()}[name]
+
+
+class ExactDecoder(Decoder):
+    """Decodes the values of one `ExactEncoder`, in the same order. For a test, managed memory can stay on the host."""
+
+    def __init__(self, graph: ObjectGraph, device: torch.device, *, moves_managed: bool = True) -> None:
+        super().__init__(graph, device)
+        self._managed_device = device if moves_managed else torch.device("cpu")
+
+    @override
+    def _build_decoders(self) -> dict[str, Callable[..., Any]]:
+        graph, device = self._graph, self._device
+        return super()._build_decoders() | {
+            "storage": lambda index, is_on_device: self._tensors[index].to(
+                device if is_on_device else "cpu", copy=True
+            ),
+            "address": lambda path, index, offset: list_dense_parts(graph.objects[path])[index].data_ptr() + offset,
+            "view": self._decode_view,
+            "managed": lambda view: self._decode(view).to(self._managed_device),
+            "wrapper": lambda cls, arguments: self._decode(cls).__tensor_unflatten__(*self._decode(arguments)),
+            "sparse": lambda parts, is_coalesced: torch.sparse_coo_tensor(
+                *self._decode(parts), is_coalesced=is_coalesced, check_invariants=False
+            ),
+            "dtensor": self._decode_dtensor,
+        }
+
+    def _decode_view(self, memory: Any, layout: list[Any], name: Any, is_trained: bool, attributes: Any) -> Tensor:
+        base, cls = self._decode(memory), self._decode(name)
+        offset, dtype, shape, stride, is_conjugate = layout
+        tensor = make_view(base, offset, find_dtype(dtype), shape, stride)
+        tensor = tensor.conj() if is_conjugate else tensor
+        tensor = tensor.requires_grad_(is_trained) if cls is Tensor else make_subclass(cls, tensor, is_trained)
+        vars(tensor).update(self._decode_items(attributes))
+        return tensor
+
+    def _decode_dtensor(
+        self, encoded: Any, path: str, placements: Any, shape: list[int], stride: list[int], shard: str
+    ) -> Tensor:
+        local, template = self._decode(encoded), self._graph.objects[path]
+        module = sys.modules["torch.distributed.tensor"]
+        if placements is not None:
+            classes = {name: getattr(module, name) for name in _PLACEMENTS}
+            placements = [classes[name]() if option is None else classes[name](option) for name, option in placements]
+        like = module.DTensor.from_local(
+            torch.empty(local.shape, dtype=local.dtype, device="meta"),
+            template.device_mesh,
+            placements or template.placements,
+            shape=torch.Size(shape),
+            stride=tuple(stride),
+        )
+        if describe_shard(like) != shard:
+            raise LookupError(shard)
+        return wrap_shard(local, like)
+
+
+def write_attributes(value: object, attributes: Mapping[str, Any]) -> None:
+    """Load the result of `read_attributes`, without running the object's own code."""
+    slots = list_slots(type(value))
+    if hasattr(value, "__dict__"):
+        table = vars(value)  # It is never empty in between, because a thread may be using the object.
+        table.update({name: item for name, item in attributes.items() if name not in slots})
+        for name in table.keys() - attributes.keys():
+            del table[name]
+    for name in attributes.keys() & slots:
+        object.__setattr__(value, name, attributes[name])

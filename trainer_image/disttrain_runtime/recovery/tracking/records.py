@@ -1,0 +1,450 @@
+"""`CheckedState`: records the live state of a framework's ranks, and compares the objects with it after every load.
+
+A framework loads its weights and its optimizer itself, and may silently skip some. The digest of a file says nothing
+about that. So each checkpoint and each snapshot includes one `StateRecord` per rank, with checksums of the
+objects that were training and with the tracked state that the framework knows nothing about. A checkpoint also gets
+the optimizers if the framework would not restore them exactly, and each rank's own ones and weights if they differ.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+from collections.abc import Callable, Collection, Hashable, Mapping
+from dataclasses import dataclass, field, fields, replace
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from disttrain_contract.checkpoint_files import MODEL_KEY, RECORD_PREFIX
+from disttrain_runtime.checkpoint.sharing import CheckpointFile
+from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS, TensorSource
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.distributed.state_transfer import split_state, unpack_state
+from disttrain_runtime.errors import RecoveryError, StateMismatchError
+from disttrain_runtime.rank import script_files
+from disttrain_runtime.rank.checks import Check, RecoveryChecks
+from disttrain_runtime.recovery.rank_state import from_bytes
+from disttrain_runtime.recovery.snapshots.state_file import StateFile, build_state_file
+from disttrain_runtime.recovery.tracking.carried import CarriedState, Export, checksum_entries
+from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
+from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.watchers import compute_checksums
+from disttrain_runtime.serialization.digests import digest_state, find_differences, list_dense_parts, summarize_names
+from disttrain_runtime.serialization.frozen import identify_view
+from disttrain_runtime.serialization.packed import PackedState
+from disttrain_runtime.torch_compat.pytree import tree_leaves
+
+MIN_FROZEN_BYTES = 16 * 1024 * 1024
+"""Fewer frozen weights are copied, because that is cheap and a set-up without a seed would build others."""
+RECORD_FILE = RECORD_PREFIX + "rank_{}"
+TENSORS_FILE = RECORD_PREFIX + "tensors_{}"
+"""The optimizers and any weights that the framework's files lack, of one rank or of "all"."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StateRecord:
+    """What one rank had at a sync point.
+
+    Attributes:
+        weights: The checksums of the parameters and persistent buffers, other than those in `export`.
+        optimizer: The checksums of the optimizers' state, by parameter.
+        client: The checksums of the result of `StateRoots.read_state`.
+        is_client_plain: Whether that has no tensor subclass, which a client converts, so that no source is exact.
+        layout: What the checksums depend on: the type of device and, for a sharded model, the number of ranks.
+        are_replicas_equal: Whether all ranks had the same parameters.
+        are_optimizers_equal: See `CheckedState`.
+        has_trained: Likewise.
+        is_scale_falling: Likewise.
+        frozen: The weights that are still as the set-up has built them, and that a snapshot leaves out.
+        attempt: See `CheckedState`.
+        is_optimizer_complete: Whether all of the optimizers' state could be saved.
+        file_mark: The result of `ScriptFiles.take_mark`.
+    """
+
+    export: Export
+    weights: dict[str, str]
+    optimizer: dict[str, str]
+    client: dict[str, str] = field(default_factory=dict)
+    is_client_plain: bool = True
+    layout: str
+    job_uid: str
+    are_replicas_equal: bool
+    are_optimizers_equal: bool = True
+    has_trained: bool = True
+    is_scale_falling: bool = False
+    frozen: list[str] = field(default_factory=list)
+    attempt: str = ""
+    is_optimizer_complete: bool = True
+    file_mark: str = ""
+
+    def state_dict(self, shared: Collection[str] = ()) -> dict[str, Any]:
+        """Return the record as nested strings and tensors."""
+        return {item.name: getattr(self, item.name) for item in fields(self)} | {
+            "export": self.export.state_dict(shared)
+        }
+
+    @classmethod
+    def from_state_dict(cls, state: Mapping[str, Any], base: Export | None = None) -> StateRecord:
+        """Invert `state_dict`."""
+        known = {item.name: state[item.name] for item in fields(cls) if item.name in state}
+        return cls(**{**known, "export": Export.from_state_dict(state["export"], base)})
+
+
+class CheckedState:
+    """The records of one training call.
+
+    Attributes:
+        carried: The tracked state.
+        is_sharded: Whether the ranks hold different parts of the model or of the optimizer.
+        are_replicas_equal: Whether the ranks had the same parameters when they were last compared.
+        are_optimizers_equal: Whether no comparison has found that the replicas have different optimizer state.
+        has_trained: Whether the weights had changed by the last comparison, so that their agreement means something.
+        is_scale_falling: Whether `GradScaler` had skipped the update before the last check on any rank.
+        is_restored: Whether the client has let the session restore and check the state.
+        optimizers: The state of the optimizers, after `track`.
+        attempt: Identifies this call of this process in the records that it writes.
+        restored_attempt: That of the record that it has loaded, or an empty string.
+        restored_file_mark: The `file_mark` of that record.
+    """
+
+    def __init__(
+        self,
+        device: torch.device,
+        job_uid: str,
+        checks: RecoveryChecks,
+        is_sharded: bool = False,
+        *,
+        adds_optimizers: bool = False,
+        num_shards: int = 1,
+        omits_frozen: bool = True,
+    ) -> None:
+        """Prepare the records.
+
+        Args:
+            adds_optimizers: Whether each checkpoint gets the optimizers.
+            num_shards: How many ranks, counted from rank zero, save the result of `StateRoots.read_state`.
+            omits_frozen: Whether snapshots may leave out frozen weights.
+        """
+        self._num_shards = num_shards
+        self._adds_optimizers = adds_optimizers
+        self.is_sharded = is_sharded
+        self._device = device
+        self._job_uid = job_uid
+        self._checks = checks
+        self.carried = CarriedState(device)
+        self.are_replicas_equal = self.are_optimizers_equal = True
+        self.is_restored = self.has_trained = self.is_scale_falling = False
+        self.attempt = secrets.token_hex(8)
+        self.restored_attempt = self.restored_file_mark = ""
+        self.optimizers: OptimizerState | None = None
+        self._roots = StateRoots(models={})
+        self._placement = device.type
+        self._first_test_step = self._next_test_step = 0
+        self._omits_frozen = omits_frozen
+        self._frozen: dict[str, str] = {}
+        self._weights: dict[str, Tensor] = {}
+
+    def track(self, roots: StateRoots, world_size: int) -> None:
+        """Start tracking objects that are set up and have not been trained."""
+        self._roots = roots
+        self._placement = f"{self._device.type}/{world_size}" if roots.is_sharded else self._device.type
+        self.optimizers = OptimizerState(roots, self._device)
+        self.carried.track(roots, self.optimizers)
+
+    def release(self) -> None:
+        """Stop tracking, and drop all references to the objects and all copies of them."""
+        self._roots = StateRoots(models={})
+        self.carried = CarriedState(self._device)
+        self.optimizers = None
+        self._weights = {}
+
+    @property
+    def _layout(self) -> str:
+        return self._placement + self._roots.describe_layout()
+
+    @property
+    def is_testable(self) -> bool:
+        """Whether `find_problems` sees all of the state."""
+        return self.optimizers is not None and not self._roots.is_opaque
+
+    def find_problems(self, step: int) -> list[tuple[str, str]]:
+        """Return what would not survive a save and a load, and for each what the user can do."""
+        if self.optimizers is None:
+            return []
+        for_optimizer = "Keep only tensors, numbers and plain objects in the optimizer"
+        for_others = (
+            "Keep it in an object with state_dict() and load_state_dict() and pass that to "
+            "disttrain_runtime.register_state(), or to ignore_state() if it cannot affect the result"
+        )
+        is_full = step >= self._next_test_step  # The test takes as long as the rest of a small snapshot.
+        if is_full:
+            self._first_test_step = self._first_test_step or step
+            self._next_test_step = 2 * step - self._first_test_step + 1
+        in_optimizers = self.optimizers.find_problems(is_full=is_full) if self.is_testable else []
+        return [(lost, for_optimizer) for lost in in_optimizers] + [
+            (x, for_others) for x in self.carried.find_problems(step)
+        ]
+
+    def _take_record(self, *, with_client: bool = True, is_full: bool = True) -> StateRecord:
+        export = self.carried.export()
+        lost = self.optimizers.find_problems(is_full=is_full) if self.optimizers and self.is_testable else []
+        export = replace(export, not_restored=[*export.not_restored, *lost])
+        tracker = self.carried.tracker
+        carried = {id(tracker.get_value(key)) for key in export.entries} if tracker is not None else set()
+        weights = {name: tensor for name, tensor in self._roots.list_weights().items() if id(tensor) not in carried}
+        client = self._roots.read_state() if with_client else {}
+        checksums = _checksum_values(weights)
+        return StateRecord(
+            export=export,
+            weights=checksums,
+            optimizer=self._checksum_optimizers(),
+            client=digest_state(client),
+            is_client_plain=all(type(x.detach()) is Tensor for x in tree_leaves(client) if isinstance(x, Tensor)),
+            layout=self._layout,
+            job_uid=self._job_uid,
+            are_replicas_equal=self.are_replicas_equal,
+            are_optimizers_equal=self.are_optimizers_equal,
+            has_trained=self.has_trained,
+            is_scale_falling=self.is_scale_falling,
+            frozen=[name for name, checksum in self._frozen.items() if checksums.get(name) == checksum],
+            attempt=self.attempt,
+            is_optimizer_complete=not lost,
+            file_mark=script_files.current.take_mark(),
+        )
+
+    def _checksum_optimizers(self) -> dict[str, str]:
+        return self.optimizers.compute_checksums() if self.optimizers is not None else {}
+
+    # Snapshots
+
+    def record_frozen(self) -> None:
+        """Take the frozen parameters for ones that the set-up builds again in each process, if they are large."""
+        weights = self._roots.list_weights() if self._omits_frozen and self._roots.omits_frozen else {}
+        frozen = {name: w for name, w in weights.items() if isinstance(w, torch.nn.Parameter) and not w.requires_grad}
+        if sum(part.nbytes for weight in frozen.values() for part in list_dense_parts(weight)) >= MIN_FROZEN_BYTES:
+            self._frozen = _checksum_values(frozen)
+
+    def find_frozen(self, reference: str) -> Tensor:
+        """Return the live tensor for a reference of `pack`."""
+        self._weights = self._weights or self._roots.list_weights()
+        name, _, index = reference.rpartition("#")
+        return list_dense_parts(self._weights[name])[int(index)].as_subclass(Tensor)
+
+    def pack(self) -> tuple[dict[str, Any], dict[Hashable, str]]:
+        """Return this rank's record and optimizers, and a reference for the view of each frozen weight to leave out."""
+        assert self.optimizers is not None
+        optimizers = self.optimizers.state_dict()
+        record = self._take_record(is_full=False)
+        weights = self._roots.list_weights() if record.frozen else {}
+        references = {
+            view: f"{name}#{index}"
+            for name in record.frozen
+            for index, part in enumerate(list_dense_parts(weights[name]))
+            if (view := identify_view(part)) is not None
+        }
+        return {"record": record.state_dict(), "optimizers": optimizers}, references
+
+    def load(
+        self, packed: Mapping[str, Any], *, is_resized: bool, can_refuse: bool, allows_changes: bool = False
+    ) -> None:
+        """Load the result of `pack`, and compare it and the client's weights with what was live.
+
+        Args:
+            packed: That of this rank, or of a replica if the group has grown.
+            is_resized: Whether the group had another size.
+            can_refuse: Whether there is another source.
+            allows_changes: See `confirm_checkpoint`.
+
+        Raises:
+            RecoveryError: The load has not reached the live objects.
+        """
+        assert self.optimizers is not None
+        record = StateRecord.from_state_dict(packed["record"])
+        self._weights = {}
+        if is_resized and not (record.are_replicas_equal and record.are_optimizers_equal):
+            self._checks.add_not_restored(
+                "each rank's own weights and optimizer state in a group of another size", Check.WEIGHTS, Check.OPTIMIZER
+            )
+        self.optimizers.load_state_dict(packed["optimizers"])
+        export = replace(record.export, checksums={}) if is_resized else record.export
+        if allows_changes and record.job_uid != self._job_uid:
+            export, can_refuse = replace(export, checksums={}, constants={}), False
+        self._load_record(record, export)
+        self._check_weights(record, record, omitted=record.frozen)
+        is_optimizer_equal = self._check_client(record, allows_changes=allows_changes)
+        if not is_optimizer_equal and can_refuse and record.is_client_plain and not is_resized:
+            raise StateMismatchError("the optimizer state differs after loading")
+        if names := find_differences(record.optimizer, self._checksum_optimizers()):
+            problem = f"the optimizer state of {summarize_names(names)}"
+            if can_refuse and not record.export.not_restored:
+                raise StateMismatchError(f"{problem} differs after loading")
+            self._checks.add_not_restored(problem, Check.OPTIMIZER)
+        elif is_optimizer_equal:
+            self._checks.add_passed(Check.OPTIMIZER)
+
+    def _load_record(self, record: StateRecord, export: Export) -> None:
+        self.carried.load(export, self._checks)
+        self.restored_attempt = record.attempt
+        self.restored_file_mark = record.file_mark
+        if not record.is_optimizer_complete:
+            self._checks.add_failed(Check.OPTIMIZER)
+        self.are_replicas_equal = record.are_replicas_equal
+        self.are_optimizers_equal = record.are_optimizers_equal
+        self.has_trained, self.is_scale_falling = record.has_trained, record.is_scale_falling
+        if self._omits_frozen and record.layout == self._layout:
+            self._frozen = {name: record.weights[name] for name in record.frozen}
+
+    # Checkpoints
+
+    def prepare_save(
+        self, group: Group, packed: Mapping[str, Any] | None = None, source: TensorSource = LIVE_TENSORS
+    ) -> Callable[[], dict[str, CheckpointFile]]:
+        """Return a function that builds the files with this rank's record and optimizers. Collective.
+
+        Args:
+            group: The ranks.
+            packed: The result of `pack`, if nothing has changed since then.
+            source: Reads the tensors.
+        """
+        with_client = group.rank < self._num_shards
+        record = StateRecord.from_state_dict(packed["record"]) if packed else self._take_record(with_client=with_client)
+        record = record if with_client else replace(record, client={}, is_client_plain=True)
+        script_files.current.note_checkpoint()
+        checksums = checksum_entries(record.export.values)
+        first = json.loads(group.broadcast_bytes(json.dumps(checksums).encode()))
+        shared = [key for key in checksums if not group.is_rank_zero and checksums[key] == first.get(key)]
+        is_plain = not group.all_reduce_max([not self._is_plain])[0]
+
+        def build() -> dict[str, CheckpointFile]:
+            prefix, tensors = split_state(record.state_dict(shared))
+            files = {RECORD_FILE.format(group.rank): CheckpointFile([prefix, *map(source.build_part, tensors)])}
+            is_own = self.has_own_tensors or (self.is_sharded and not is_plain)
+            if is_own or (group.is_rank_zero and not is_plain):
+                name = TENSORS_FILE.format(group.rank if is_own else "all")
+                files[name] = build_state_file(self._pack_tensors(packed), source)
+            return files
+
+        return build
+
+    @property
+    def has_own_tensors(self) -> bool:
+        """Whether the replicas have different weights or optimizers, so that the files of one cannot restore all."""
+        return self.is_testable and not (self.are_replicas_equal and self.are_optimizers_equal)
+
+    @property
+    def _is_plain(self) -> bool:
+        return (
+            self.optimizers is None or not self.is_testable or (not self._adds_optimizers and self.optimizers.is_plain)
+        )
+
+    def _pack_tensors(self, packed: Mapping[str, Any] | None) -> PackedState:
+        assert self.optimizers is not None
+        weights = {} if self.are_replicas_equal else self._roots.list_weights()
+        return PackedState({
+            "optimizers": packed["optimizers"] if packed else self.optimizers.state_dict(),
+            "weights": {name: list_dense_parts(tensor) for name, tensor in weights.items()},
+        })  # fmt: skip
+
+    def confirm_checkpoint(self, directory: Path, rank: int, *, is_resized: bool, allows_changes: bool) -> None:
+        """Restore the tracked state from a checkpoint, and check what the client has loaded from it.
+
+        Args:
+            directory: The checkpoint.
+            rank: This rank.
+            is_resized: Whether another number of ranks wrote the checkpoint.
+            allows_changes: Whether the script may differ from that of an earlier job. Its constants are then kept.
+
+        Raises:
+            StateMismatchError: A weight differs from the one that was saved.
+        """
+        first = _read_record(directory, 0, None)
+        if first is None:
+            self._checks.add_unchecked(f"the state in {directory.name}, which has no digests")
+            return
+        record = (_read_record(directory, rank, first) if rank else None) or first
+        export = record.export
+        if is_resized or record.layout != self._layout or (allows_changes and record.job_uid != self._job_uid):
+            export = replace(export, checksums={}, constants={})
+        if self._roots.is_tracked and (path := find_tensors_file(directory, rank, is_resized=is_resized)) is not None:
+            self._load_tensors(StateFile(path, os.O_RDONLY).read())
+        self._load_record(record, export)
+        if record.layout != self._layout:
+            self._checks.add_unchecked("the weights and the optimizer state, which were saved in another layout")
+            return
+        self._check_weights(record, first)
+        is_optimizer_equal = self._check_client(record, allows_changes=allows_changes)
+        if names := find_differences(record.optimizer, self._checksum_optimizers()):
+            self._checks.add_not_restored(f"the optimizer state of {summarize_names(names)}")
+        elif self._roots.is_tracked and self._roots.is_opaque and not record.optimizer:
+            self._checks.add_unchecked("the sharded optimizer state")
+        elif is_optimizer_equal:
+            self._checks.add_passed(Check.OPTIMIZER)
+
+    def _load_tensors(self, saved: Mapping[str, Any]) -> None:
+        assert self.optimizers is not None
+        weights = self._roots.list_weights()
+        try:
+            self.optimizers.load_state_dict(saved["optimizers"])
+            for name, parts in saved["weights"].items():
+                for target, part in zip(list_dense_parts(weights[name]), parts, strict=True):
+                    target.data.copy_(part)
+        except (RecoveryError, KeyError, ValueError) as error:
+            raise StateMismatchError(
+                f"the optimizers in the checkpoint do not fit those of the script ({error})"
+            ) from error
+
+    def _check_client(self, record: StateRecord, *, allows_changes: bool) -> bool:
+        """Compare the state that the client has loaded itself, and return whether its optimizers are equal."""
+        live = digest_state(self._roots.read_state()) if record.client else {}
+        names = [name for name in find_differences(record.client, live) if name in live or not allows_changes]
+        if wrong := [name for name in names if name.startswith(f"{MODEL_KEY}.")]:
+            raise StateMismatchError(f"after loading, the values of {summarize_names(wrong)} are not the saved ones")
+        if names:
+            self._checks.add_not_restored(summarize_names(names))
+        return not any(name.startswith("optimizer.") for name in names)
+
+    def _check_weights(self, record: StateRecord, first: StateRecord, omitted: Collection[str] = ()) -> None:
+        live = _checksum_values(self._roots.list_weights())
+        names = find_differences(record.weights, live)
+        if rebuilt := [name for name in names if name in omitted]:
+            raise StateMismatchError(
+                f"the snapshot leaves out frozen weights, but the set-up has built other values of "
+                f"{summarize_names(rebuilt)} this time. Set a seed before the model is built"
+            )
+        # A framework saves the model of rank zero only, which is all that the script would get without disttrain.
+        if wrong := [name for name in names if name not in live or first.weights.get(name, live[name]) != live[name]]:
+            raise StateMismatchError(f"after loading, the values of {summarize_names(wrong)} are not the saved ones")
+        if names:
+            self._checks.add_not_restored(f"each rank's own value of {summarize_names(names)}")
+        elif self._roots.is_opaque and not all(tensor.numel() for tensor in self._roots.list_weights().values()):
+            self._checks.add_unchecked("the weights that the framework keeps outside the model")
+        else:
+            self._checks.add_passed(Check.WEIGHTS)
+
+
+def read_record(directory: Path, rank: int) -> StateRecord | None:
+    """Return a rank's record in a checkpoint, or that of rank zero for a rank that a resize has added."""
+    first = _read_record(directory, 0, None)
+    return (_read_record(directory, rank, first) if rank else None) or first
+
+
+def find_tensors_file(directory: Path, rank: int, *, is_resized: bool) -> Path | None:
+    """Return the file of a checkpoint from which `CheckedState` loads this rank's optimizers, if there is one."""
+    paths = (directory / TENSORS_FILE.format(owner) for owner in (["all"] if is_resized else [rank, "all"]))
+    return next((path for path in paths if path.is_file()), None)
+
+
+def _checksum_values(values: Mapping[str, Tensor]) -> dict[str, str]:
+    return dict(zip(values, compute_checksums([list_dense_parts(value) for value in values.values()]), strict=True))
+
+
+def _read_record(directory: Path, rank: int, first: StateRecord | None) -> StateRecord | None:
+    path = directory / RECORD_FILE.format(rank)
+    if not path.is_file():
+        return None
+    state = unpack_state(from_bytes(path.read_bytes()))
+    return StateRecord.from_state_dict(state, first.export if first is not None else None)

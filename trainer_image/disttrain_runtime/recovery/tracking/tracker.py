@@ -1,0 +1,781 @@
+"""`StateTracker`: finds what training changes, and encodes and loads it. It never communicates.
+
+An entry is a variable that was assigned to, or an object that was changed in place, since the tracker was created. Only
+entries are copied, sent and saved, because another process gets everything else by running the script.
+"""
+
+from __future__ import annotations
+
+import functools
+import json
+import operator
+import sys
+from bisect import insort
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from disttrain_runtime.recovery.dtensors import describe_shard, get_local_tensor
+from disttrain_runtime.recovery.tracking import kinds, storage
+from disttrain_runtime.recovery.tracking.adapters import (
+    ExternalParameters,
+    Modes,
+    StateDict,
+    get_ignored_state,
+    get_registered_state,
+    has_own_state_dict,
+    needs_state_dict,
+)
+from disttrain_runtime.recovery.tracking.classes import is_buffer, is_remote, read_attributes
+from disttrain_runtime.recovery.tracking.clocks import ClockChange, describe_clock
+from disttrain_runtime.recovery.tracking.encoding import (
+    Decoder,
+    Encoded,
+    Encoder,
+    EncodingError,
+    read_native_state,
+    write_attributes,
+)
+from disttrain_runtime.recovery.tracking.graph import (
+    BASE_ATTRIBUTES,
+    MISSING,
+    ObjectGraph,
+    Scope,
+    count_hooks,
+    is_inside,
+    is_script_function,
+    list_hooks,
+)
+from disttrain_runtime.recovery.tracking.kinds import Kind, classify
+from disttrain_runtime.recovery.tracking.markers import is_remote_marker
+from disttrain_runtime.recovery.tracking.other_optimizers import OtherOptimizers
+from disttrain_runtime.recovery.tracking.watchers import (
+    SMALL_BYTES,
+    ConstantWatcher,
+    ItemWatcher,
+    VariableWatcher,
+    compute_checksums,
+    have_same_items,
+    list_addresses,
+)
+from disttrain_runtime.serialization.digests import flatten_to_bytes, list_dense_parts, summarize_names
+from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
+from disttrain_runtime.torch_compat.modules import get_buffer_table, get_non_persistent_names, get_parameter_table
+from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED, list_hook_tables
+from disttrain_runtime.torch_compat.zero import get_partition
+
+MODES = "training modes"
+_MAX_ARRAY_BYTES = 256 * 1024 * 1024
+"""A larger array, or tensor outside a module, is probably data and may be mapped from a file, so it is not read."""
+_SEPARATOR = "="
+"""Joins a scope and a variable in the key of an entry."""
+_HANDLE_NAMES = ("fd", "fileno", "pid", "handle")
+"""A library's integer with such a name means something else in another process."""
+_STATE_DICT = ".state_dict()"
+"""Follows the path of an object in the key of its own state dict."""
+_MAX_NATIVE_BYTES = 4 * 1024 * 1024
+"""A larger object of an extension module is not read again to find out whether it has changed."""
+_OPTIMIZER_INTERNALS = ("state", "param_groups", "defaults", "step", HAS_STEPPED)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StateRoots:
+    """Where the training state of a program can be found.
+
+    Attributes:
+        models: The modules whose parameters and persistent buffers the client itself saves and loads, by name.
+        objects: Further objects to search, by names that are the same in every process.
+        get_optimizers: Returns the optimizers whose state dicts the client itself saves and loads.
+        get_partitions: Returns the tensors that the client saves and loads in place of a model's parameters, such as
+            the master weights of ZeRO, or None.
+        excluded: Objects that the client restores, such as a scheduler or the data. They are not entered.
+        ignored: Attributes that the client restores, by the name of their owner in `models` or `objects`.
+        is_sharded: Whether the ranks hold different parts of the models or of the optimizers.
+        is_opaque: Whether the models are not entered, because a wrapper such as FSDP1 replaces their parameters.
+        has_modes: Whether `module.training` and `requires_grad` are part of the state.
+        finds_optimizers: Whether any other optimizer of the process is part of the state once it has stepped.
+        is_restored: Returns whether the client restores an iterator.
+        get_live: Returns objects that each process creates during training and must keep, such as one with a thread,
+            by names that are the same in every process. Their contents are loaded in place.
+        track_loaders: Returns further objects to search, given the data loaders that were found, by their paths.
+        is_tracked: Whether `models` and the optimizers are given. Otherwise the client saves all of its state,
+            and sets `is_opaque`.
+        omits_frozen: Whether snapshots may leave out frozen weights, for which tracking must precede the restore.
+        read_state: Returns nested state that the client itself saves and loads, so that it is only
+            compared. A difference under the key "model" rejects the source of the state.
+        describe_layout: Returns what the result of `read_state` depends on, such as the partition of the model.
+    """
+
+    models: Mapping[str, nn.Module]
+    objects: Mapping[str, object] = field(default_factory=dict)
+    get_optimizers: Callable[[], Sequence[Optimizer]] = tuple
+    get_partitions: Callable[[nn.Module], Mapping[str, Tensor] | None] = lambda _: None
+    excluded: Mapping[str, object] = field(default_factory=dict)
+    ignored: Mapping[str, Collection[str]] = field(default_factory=dict)
+    is_sharded: bool = False
+    is_opaque: bool = False
+    has_modes: bool = True
+    finds_optimizers: bool = False
+    is_restored: Callable[[object], bool] = lambda _: False
+    get_live: Callable[[], Mapping[str, object]] = dict
+    track_loaders: Callable[[Mapping[str, Any]], Mapping[str, object]] = lambda _: {}
+    is_tracked: bool = True
+    omits_frozen: bool = True
+    read_state: Callable[[], Mapping[str, Any]] = dict
+    describe_layout: Callable[[], str] = str
+
+    def list_weights(self) -> dict[str, Tensor]:
+        """Return the parameters, under FSDP2 the sharded ones, and the persistent buffers. No hook runs."""
+        weights: dict[str, Tensor] = {}
+        for name, model in self.models.items():
+            partitions = {f"{name}.{key}": value for key, value in (self.get_partitions(model) or {}).items()}
+            weights.update(partitions or list_sharded_parameters(model, name))
+            for prefix, module in model.named_modules(prefix=name):
+                for key, buffer in get_buffer_table(module).items():
+                    if buffer is not None and key not in get_non_persistent_names(module):
+                        weights[f"{prefix}.{key}"] = buffer
+        return weights
+
+
+def build_graph(roots: StateRoots) -> ObjectGraph:
+    """Return the objects that are reachable from the roots or that the script has registered."""
+    registered = get_registered_state()
+    excluded = {**roots.excluded, "torch.default_generator": torch.default_generator}
+    if (numpy_random := sys.modules.get("numpy.random")) is not None:  # The client restores the global generators.
+        excluded["numpy.random"] = getattr(numpy_random.get_state, "__self__", None)
+    excluded |= {f"{name}.owner": value.owner for name, value in registered.items() if isinstance(value, StateDict)}
+    excluded |= {f"ignored[{index}]": value for index, value in enumerate(get_ignored_state())}
+    ignored = dict(roots.ignored)
+    late: dict[str, object] = {}
+    optimizers = list(roots.get_optimizers())
+    for index, optimizer in enumerate(optimizers):  # A wrapper adds the optimizers inside it to this list.
+        name = f"optimizers[{index}]"
+        optimizers += [v for v in vars(optimizer).values() if isinstance(v, Optimizer) and v not in optimizers]
+        tables = list_hook_tables(optimizer)
+        hooks = [hook for key in tables for hook in vars(optimizer)[key].values() if is_script_function(hook)]
+        late[f"{name}.hooks"] = tuple(hooks)
+        ignored[name] = (*_OPTIMIZER_INTERNALS, *tables)
+        (late if kinds.is_script_module(type(optimizer).__module__) else excluded)[name] = optimizer
+    if roots.is_opaque:
+        excluded |= {path: m for name, model in roots.models.items() for path, m in model.named_modules(prefix=name)}
+        excluded |= roots.list_weights()
+    partitioned = {name: model for name, model in roots.models.items() if roots.get_partitions(model)}
+    parameters = {path: p for name, model in partitioned.items() for path, p in model.named_parameters(name)}
+    excluded |= {f"{path}.ds_tensor": get_partition(parameter) for path, parameter in parameters.items()}
+    graph = ObjectGraph(excluded, ignored)
+    graph.add({**roots.models, **roots.objects, **late})
+    graph.add(registered)
+    # TorchScript keeps the weights outside its attributes.
+    graph.add(replace(roots, get_partitions=lambda _: None).list_weights())
+    return graph
+
+
+class StateTracker:
+    """Tracks the objects that are reachable from some roots. Create it when they are set up, before the first step.
+
+    Attributes:
+        constants: Watches the tensors and arrays that have not changed.
+        clock: Describes the clock of this process, for `convert_clocks` in another.
+    """
+
+    def __init__(self, roots: StateRoots, device: torch.device, optimizer_ids: Collection[int] = ()) -> None:
+        """Start tracking. `optimizer_ids` has the optimizers inside those of the roots, which are copied with them."""
+        self.roots = roots
+        self._device = device
+        self._graph = build_graph(roots)
+        resources = self._graph.by_kind[Kind.RESOURCE].items()
+        self._graph.add(roots.track_loaders({path: v for path, v in resources if issubclass(type(v), DataLoader)}))
+        self._entries: dict[str, tuple[Scope, str] | None] = {}
+        """The scope and the name of each variable, or None for an object whose key is its path."""
+        self._resource_reviews: dict[tuple[Scope, str], int] = {}
+        """The review in which each variable was last given a resource."""
+        self._opened_resources: set[tuple[Scope, str]] = set()
+        """Those of the variables that do not get a new one before each review."""
+        self._wrapper_attributes = {id(v): set(dir(v)) for v in roots.excluded.values() if isinstance(v, nn.Module)}
+        """The initial attributes of each module that is not entered, such as DDP's wrapper."""
+        self._step = self._num_reviews = self._num_known_entries = 0
+        self._reset_objects: dict[str, Any] = {}
+        self._reset_variables: dict[str, Any] = {}
+        """The initial values of what has changed before the first step, to which `load` returns."""
+        self._markers: set[tuple[Scope, str]] = set()
+        self._new_optimizers: set[int] = set()
+        """The IDs of the optimizers that training has created and that the last `encode` has copied."""
+        self._other_optimizers: OtherOptimizers | None = None
+        if roots.finds_optimizers and not roots.is_opaque:
+            self._other_optimizers = OtherOptimizers(self._graph.paths, optimizer_ids)
+            if not self._other_optimizers.is_empty:
+                self._graph.add({"the other optimizers": self._other_optimizers})
+        self._watch_tensors()
+        self._watch_containers()
+        self._watch_objects()
+        self.clock = describe_clock(item for variables in self._seen.values() for item in variables.items())
+
+    def _watch_tensors(self) -> None:
+        graph = self._graph
+        roots = self.roots
+        parameters = [] if roots.is_opaque else _list_parameters(roots.models.values())
+        weights = {graph.paths[id(parameter)]: parameter for parameter in parameters}
+        self._parameters = weights
+        self._anchors: tuple[list[int], storage.Anchors] | None = None
+        self._movable: list[Tensor] = []
+        """The tensors whose addresses show whether `_anchors` is out of date."""
+        restored = _list_parameters(value for value in roots.excluded.values() if isinstance(value, nn.Module))
+        restored += [part for model in roots.models.values() for part in (roots.get_partitions(model) or {}).values()]
+        known = {*map(id, parameters), *map(id, restored)}
+        groups = [] if roots.is_opaque else [g for o in roots.get_optimizers() for g in o.param_groups]
+        if external := [p for group in groups for p in group["params"] if id(p) not in known]:
+            adapter = ExternalParameters(external, roots.get_optimizers)
+            graph.add(
+                {"parameters outside the model": tuple(external), "the optimizer state outside the model": adapter}
+            )
+            self._entries |= {graph.paths[id(parameter)]: None for parameter in external}
+        own = [value for value in graph.by_kind[Kind.OBJECT].values() if isinstance(value, Optimizer)]
+        if auxiliary := [p for o in own for group in o.param_groups for p in group["params"] if id(p) not in known]:
+            graph.add({"the gradients outside the model": ExternalParameters(auxiliary, tuple)})
+        modules = list(graph.list_modules().values())
+        if roots.has_modes:
+            graph.add({MODES: Modes(modules, parameters)})
+        self._entries |= dict.fromkeys([*graph.by_kind[Kind.ADAPTER], *graph.by_kind[Kind.GENERATOR]])
+        members = {
+            id(t)
+            for module in modules
+            for t in (*get_parameter_table(module).values(), *get_buffer_table(module).values())
+        }
+        overlapping = self._watch_gaps()
+        values = {
+            path: value
+            for path, value in (graph.by_kind[Kind.TENSOR] | graph.by_kind[Kind.ARRAY]).items()
+            if path not in weights and path not in self._entries and path not in overlapping and _has_own_values(value)
+            if isinstance(value, Tensor) or _count_bytes(value) <= _MAX_ARRAY_BYTES
+        }
+        large = {path for path, v in values.items() if id(v) not in members and _count_bytes(v) > _MAX_ARRAY_BYTES}
+        shapes = {parameter.shape for parameter in parameters if large and not nn.parameter.is_lazy(parameter)}
+        self.constants = ConstantWatcher(values, sampled={path for path in large if values[path].shape not in shapes})
+        self._initial = {path: _copy_values(v) for path, v in values.items() if _count_bytes(v) <= SMALL_BYTES}
+
+    def _watch_gaps(self) -> set[str]:
+        """Return the paths of the tensors that overlap the weights, and watch the bytes that they have besides."""
+        extents: dict[int, list[storage.Extent]] = defaultdict(list)
+        for part in (part for weight in self._parameters.values() for part in list_dense_parts(weight)):
+            if extent := storage.locate_memory(part):
+                insort(extents[part.untyped_storage().data_ptr()], extent)
+        overlapping = set()
+        watched: dict[str, Tensor] = {}
+        for path, tensor in self._graph.by_kind[Kind.TENSOR].items():
+            if path in self._parameters:
+                continue
+            for part in filter(storage.is_ordinary, list_dense_parts(tensor)):
+                covered = extents.get(part.untyped_storage().data_ptr())
+                if covered and (gaps := storage.list_gaps(part, covered)) is not None:
+                    overlapping.add(path)
+                    watched |= {f"{path}#{index}": gap for index, gap in enumerate(gaps)}
+        self._gaps = ConstantWatcher(watched)
+        return overlapping
+
+    def _find_anchors(self) -> storage.Anchors:
+        """Return the tensors and arrays whose values a load restores. The script may have assigned to their `.data`."""
+        addresses = list_addresses(self._movable)
+        if self._anchors is None or addresses != self._anchors[0]:
+            tensors = self._parameters | self.list_initial_tensors()
+            arrays = [path for path, v in self._graph.by_kind[Kind.ARRAY].items() if v.nbytes <= _MAX_ARRAY_BYTES]
+            self._movable = [tensor for tensor in tensors.values() if storage.is_ordinary(get_local_tensor(tensor))]
+            self._anchors = list_addresses(self._movable), storage.Anchors(self._graph.objects, [*tensors, *arrays])
+        return self._anchors[1]
+
+    def list_initial_tensors(self) -> dict[str, Tensor]:
+        """Return the tensors of the set-up by their paths, without the parameters that ZeRO-3 gathers and frees."""
+        return {path: v for path, v in self._graph.by_kind[Kind.TENSOR].items() if get_partition(v) is None}
+
+    def _watch_containers(self) -> None:
+        graph = self._graph
+        containers = graph.by_kind[Kind.CONTAINER]
+        self._seen = {path: scope.read() for path, scope in graph.scopes.items()}
+        self._initial |= {path: kinds.copy_items(container) for path, container in containers.items()}
+        self._polled = {path for path, scope in graph.scopes.items() if scope.names is not None}
+        """The scopes that are compared one by one, because they are no dicts or change in most steps."""
+        tables = {path: scope.owner for path, scope in graph.scopes.items() if scope.names is None}
+        skipped = dict.fromkeys(graph.list_modules(), BASE_ATTRIBUTES)
+        self._variables = VariableWatcher(tables, skipped)
+        self._items = ItemWatcher({path: value for path, value in containers.items() if path not in graph.data})
+
+    def _watch_objects(self) -> None:
+        graph = self._graph
+        self._num_hooks = self._count_hooks()
+        objects = graph.by_kind[Kind.OBJECT].items()
+        self._stateful = {path: value for path, value in objects if has_own_state_dict(type(value))}
+        self._covered: list[str] = []
+        """The objects whose state dicts the last `encode` has copied. Nothing inside them is reported."""
+        native = {path: value for path, value in graph.by_kind[Kind.FOREIGN].items() if kinds.is_native_object(value)}
+        self._native = {path: checksum for path, value in native.items() if (checksum := self._checksum_native(value))}
+
+    def _count_hooks(self) -> dict[str, int]:
+        owners: dict[str, nn.Module | Tensor] = {**self._graph.list_modules(), **self._parameters}
+        return {path: sum(map(is_script_function, list_hooks(owner))) for path, owner in owners.items()}
+
+    def _checksum_native(self, value: object) -> str:
+        with suppress(EncodingError):
+            encoded = Encoder(self._graph, _read_contents).encode("", read_native_state(value))
+            if encoded.nbytes <= _MAX_NATIVE_BYTES:
+                return f"{hash(encoded.text)} {compute_checksums([encoded.tensors])}"
+        return ""
+
+    # Finding changes
+
+    @property
+    def keys(self) -> Collection[str]:
+        """The keys of the entries so far."""
+        return self._entries.keys()
+
+    @property
+    def object_ids(self) -> Collection[int]:
+        """The IDs of the objects of the set-up that are tracked or excluded."""
+        return self._graph.paths.keys()
+
+    def begin_review(self, step: int) -> None:
+        """Find the changes up to a sync point. Nothing can be loaded afterward."""
+        is_new = step != self._step
+        self._step = step
+        self._num_reviews += is_new
+        self._reset_objects, self._reset_variables = {}, {}
+        self.find_changes(is_full=True)
+        # Walking all objects again is costly, and initial tensors are usually replaced early.
+        if len(self._entries) > self._num_known_entries or (is_new and self._num_reviews.bit_count() == 1):
+            self._num_known_entries = len(self._entries)
+            self.forget_unreachable()
+
+    def find_changes(self, *, is_full: bool) -> None:
+        """Add an entry for everything but the weights that has changed for the first time."""
+        graph = self._graph
+        changed = self._items.find_changed()
+        self._polled.update(self._variables.find_changed())
+        for path in self._polled:
+            self._compare_scope(path)
+        for path in self._initial.keys() & graph.data:
+            now, before = graph.objects[path], self._initial[path]
+            if len(now) != len(before) or (is_full and not have_same_items(now, before)):
+                changed.append(path)
+        if is_full:  # A flat buffer may hold other state beside the weights.
+            changed += [name.rpartition("#")[0] for name in self._gaps.find_changed(is_full=True)]
+        for path in (*changed, *self.constants.find_changed(is_full=is_full)):
+            self._entries[path] = None
+            if (initial := self._initial.pop(path, None)) is not None and not self._num_reviews:
+                self._reset_objects[path] = initial
+        for path, owner in self._stateful.items():
+            is_needed = path + _STATE_DICT not in self._entries and needs_state_dict(owner, self.roots.is_restored)
+            if is_needed and not is_inside(path, self._list_state_dict_owners()):
+                self._entries[path + _STATE_DICT] = None
+
+    def _list_state_dict_owners(self) -> list[str]:
+        return [path for path in self._stateful if path + _STATE_DICT in self._entries]
+
+    def _compare_scope(self, path: str) -> None:
+        """Add entries for a scope's new values. No reference to those is kept, so that the script can free them."""
+        scope = self._graph.scopes[path]
+        before = self._seen[path]
+        now = self._seen[path] = scope.read()
+        for name in [name for name in before | now if before.get(name, MISSING) is not now.get(name, MISSING)]:
+            key = f"{path}{_SEPARATOR}{name}"
+            if key not in self._entries and self._is_state(scope, name, now.get(name, MISSING)):
+                self._entries[key] = (scope, name)
+                if not self._num_reviews:
+                    self._reset_variables[key] = before.get(name, MISSING)
+            if key in self._entries:
+                now.pop(name, None)
+
+    def _is_state(self, scope: Scope, name: str, value: Any) -> bool:
+        if name in scope.ignored or (scope, name) in self._markers or self.roots.is_restored(value):
+            return False
+        if self._is_set_up_by_process(value):
+            if self._resource_reviews.get((scope, name)) == self._num_reviews - 1:
+                self._opened_resources.discard((scope, name))
+            elif (scope, name) not in self._resource_reviews:
+                self._opened_resources.add((scope, name))
+            self._resource_reviews[scope, name] = self._num_reviews
+            return False
+        if type(value) is int and name.rpartition("_")[2] in _HANDLE_NAMES and not scope.is_script:
+            self._opened_resources.add((scope, name))
+            return False
+        owner = self._graph.objects.get(scope.path.removesuffix(":slots"))
+        if type(value) in (bool, int) and is_remote_marker(owner, name):
+            self._markers.add((scope, name))
+            return False
+        if scope.is_script or type(value) is not bool or not name.startswith("_"):
+            return True
+        # A library's private flag may record what this process has done, such as installing hooks on first use.
+        if isinstance(owner, nn.Module):
+            return not count_hooks(owner.modules())
+        return not any(issubclass(type(member), nn.Module) for member in kinds.list_members(owner))
+
+    def _is_set_up_by_process(self, value: Any) -> bool:
+        """Return whether a value is a new resource, or a wrapper that has been given attributes that are not carried.
+
+        Restoring a reference to such a wrapper would make the code that prepares it on first use skip that work.
+        """
+        if (initial := self._wrapper_attributes.get(id(value))) is not None:
+            return any(not name.startswith("_") for name in set(dir(value)) - initial)
+        return classify(value) is Kind.RESOURCE and value is not MISSING and id(value) not in self._graph.paths
+
+    def forget_unreachable(self) -> None:
+        """Drop the initial tensors that the script has replaced, such as those of an average that is not in place."""
+        if not self.constants.checksums or not self._entries.keys() - {MODES}:
+            return
+        reachable = build_graph(self.roots)
+        if reachable.data - self._graph.data:  # A container has grown so large that it was not searched.
+            return
+        replaced = [path for path in self.constants.checksums if id(self._graph.objects[path]) not in reachable.paths]
+        if not self._num_reviews:  # `load_state_dict` may have made copies, and a later load refers to the originals.
+            owners = self._list_state_dict_owners()
+            replaced = [path for path in replaced if not is_inside(path, owners)]
+        if not replaced:
+            return
+        # An anchor is needed as long as its views are, and they hold its memory anyway.
+        anchors = storage.Anchors(self._graph.objects, replaced)
+        values = (reachable.by_kind[Kind.TENSOR] | reachable.by_kind[Kind.ARRAY]).values()
+        used = {found.path for v in values for part in storage.list_live_parts(v) if (found := anchors.find(part))}
+        replaced = [path for path in replaced if path not in used]
+        self._anchors, self._movable = None, []
+        self.constants.remove(replaced)
+        for path in replaced:
+            self._graph.remove(path)
+            self._initial.pop(path, None)
+
+    def _reset(self) -> None:
+        """Undo the changes of this process, other than those of the weights."""
+        weights = self.list_paths(self.roots.list_weights().values())
+        for path, contents in self._reset_objects.items():
+            if path not in weights:
+                _write_contents(self._graph.objects[path], contents)
+        for key, value in self._reset_variables.items():
+            scope, name = self._parse_variable(key)
+            if classify(current := scope.get(name)) is not Kind.RESOURCE or current is MISSING:
+                scope.set(name, value)
+
+    # Other processes
+
+    def get_value(self, key: str) -> Any:
+        """Return the object that an entry stands for now."""
+        entry = self._entries[key]
+        return self._graph.objects[key.removesuffix(_STATE_DICT)] if entry is None else entry[0].get(entry[1])
+
+    def encode(
+        self, *, abridge: bool = False, keys: Iterable[str] | None = None
+    ) -> tuple[dict[str, Encoded], list[str]]:
+        """Return the entries without copying their tensors, and a description of each that cannot be encoded."""
+        get_anchors = functools.cache(self._find_anchors)
+        incomplete = {scope for scope, _ in self._opened_resources}
+        flags: dict[str, Scope] = {}
+        encoder = Encoder(self._graph, _read_contents, get_anchors, abridge=abridge, live=self.roots.get_live())
+        encoded: dict[str, Encoded] = {}
+        failures = {}
+        for key in self._sort(keys if keys is not None else self._list_carried_keys()):
+            if key.endswith(_STATE_DICT):
+                encoded |= self._encode_state_dict(encoder, key)
+                continue
+            scope, name = self._entries.get(key) or (None, "")
+            if scope is None and isinstance(tensor := self._graph.objects[key], Tensor):
+                parts = list_dense_parts(tensor)
+                layout = _format_layout(*[(part.dtype, part.shape) for part in parts])
+                shard = describe_shard(tensor)
+                encoded[key] = Encoded(f"{layout}@{shard}" if shard else layout, parts)
+                continue
+            value = _read_contents(self._graph.objects[key]) if scope is None else scope.get(name)
+            if scope is not None and self._may_be_flag(scope, name, value):
+                flags[key] = scope
+            try:
+                is_anchor = key in self._graph.by_kind[Kind.ARRAY]
+                encoded[key] = (encoder.encode_copy if is_anchor else encoder.encode)(key, value)
+            except EncodingError as error:
+                is_dispensable = error.is_resource or _is_exhausted(value)
+                if not is_dispensable or (scope.is_script if scope else key not in self._graph.library_paths):
+                    failures[key] = f"a {error} cannot be copied"
+                incomplete.update([scope] if scope and not _is_exhausted(value) else ())
+        covered = [path for path in self._stateful if path + _STATE_DICT in encoded]
+        # A flag or a counter may say that such an object has been created, which would be wrong in another process.
+        for key in [key for key, scope in flags.items() if scope in incomplete and not is_inside(key, covered)]:
+            del encoded[key]
+            if flags[key].is_script:
+                failures[key] = "its owner has created something that cannot be copied"
+        if keys is None:
+            self._covered, self._new_optimizers = covered, encoder.list_new_ids(Optimizer)
+        return encoded, [f"{self.describe(k)} ({cause})" for k, cause in failures.items() if not is_inside(k, covered)]
+
+    def _encode_state_dict(self, encoder: Encoder, key: str) -> dict[str, Encoded]:
+        path = key.removesuffix(_STATE_DICT)
+        with suppress(Exception):  # The object may refuse in any way. What it hides is then reported.
+            if state := self._stateful[path].state_dict():
+                return {key: encoder.encode(key, state, owner=path)}
+        return {}
+
+    def _may_be_flag(self, scope: Scope, name: str, value: object) -> bool:
+        if scope.is_script:
+            return type(value) in (bool, int)
+        if type(value) is not bool:
+            return False
+        cls = type(self._graph.objects.get(scope.path))
+        is_private = name.startswith("_") and not issubclass(cls, nn.Module | SimpleNamespace)
+        return is_private or scope.path in self._graph.by_kind[Kind.FOREIGN]
+
+    def _list_changed_foreign(self) -> dict[str, Any]:
+        """Return the objects of libraries that have an entry as one of their attributes."""
+        keys = (key for key in self._entries if key not in self._graph.by_kind[Kind.GENERATOR])
+        owners = {self.describe(key).rpartition(".")[0] for key in keys}
+        return {
+            path: value for path, value in self._graph.by_kind[Kind.FOREIGN].items() if self.describe(path) in owners
+        }
+
+    def _list_carried_keys(self) -> list[str]:
+        """Return the keys without those of objects that have turned out to be clients, by connecting on first use."""
+        changed = self._list_changed_foreign() if self._graph.by_kind[Kind.FOREIGN] else {}
+        services = [path for path, value in changed.items() if classify(value) is Kind.RESOURCE]
+        return [key for key in self._entries if not (services and is_inside(key, services))]
+
+    def _sort(self, keys: Iterable[str]) -> list[str]:
+        """Return keys in the order of loading: tensors, to which a state dict may refer, state dicts, and the rest.
+
+        `load_state_dict` thus finds its object as the set-up has left it, and the attributes add what it leaves out.
+        """
+        tensors, arrays = self._graph.by_kind[Kind.TENSOR], self._graph.by_kind[Kind.ARRAY]
+        return sorted(keys, key=lambda k: (k not in tensors and k not in arrays, not k.endswith(_STATE_DICT), k))
+
+    def is_loaded_by_owner(self, key: str) -> bool:
+        """Return whether an entry is given to a method, which may copy its tensors into other ones."""
+        return key.endswith(_STATE_DICT) or key in self._graph.by_kind[Kind.ADAPTER]
+
+    def is_comparable(self, key: str) -> bool:
+        """Return whether an entry has the same tensors after a load. `load_state_dict` may copy or share them."""
+        return key != MODES and not is_inside(key, self._list_state_dict_owners())
+
+    def find_undecodable(self, entries: Mapping[str, Encoded]) -> list[str]:
+        """Describe the entries that `load` would refuse. Nothing is changed, and large ones are not tried."""
+        decoder = Decoder(self._graph, self._device, self.roots.get_live(), is_trial=True)
+        failures = []
+        for key in self._sort(entries):
+            encoded = entries[key]
+            if kinds.classify_type(type(self._graph.objects.get(key))) in (Kind.TENSOR, Kind.ARRAY):
+                continue
+            if encoded.is_abridged or encoded.nbytes > SMALL_BYTES:
+                break  # Later entries may refer to objects in this one.
+            try:
+                decoder.decode(key, encoded)
+            except (LookupError, TypeError, ValueError, AttributeError):
+                failures.append(f"{self.describe(key)} (it cannot be built in another process)")
+        return failures
+
+    def load(
+        self,
+        entries: Mapping[str, Encoded],
+        constants: Mapping[str, Encoded],
+        on_loaded: Callable[[Mapping[str, Tensor]], None] = lambda _: None,
+    ) -> list[str]:
+        """Put the entries and constants of another process in place, and return the names of those that do not fit.
+
+        `on_loaded` gets the tensors that were created, by their labels.
+        """
+        self.constants.accept(self.list_paths(self.roots.list_weights().values()))  # The client has loaded them.
+        # Whatever has changed in this process, such as in a batch that the client has repeated, is not state.
+        self.find_changes(is_full=True)
+        loaded = [(o, list(o.param_groups)) for o in self._graph.by_kind[Kind.OBJECT].values() if _has_groups(o)]
+        self._reset()
+        decoder = Decoder(self._graph, self._device, self.roots.get_live())
+        failures = []
+        for key, encoded in (*constants.items(), *((key, entries[key]) for key in self._sort(entries))):
+            try:
+                self._load_entry(key, encoded, decoder, is_constant=key not in entries)
+            except (LookupError, TypeError, ValueError, AttributeError):
+                failures.append(self.describe(key))
+        # `load_state_dict` replaces the groups of an inner optimizer, which now has its tracked ones again. The outer
+        # one must share those, or its scheduler would set learning rates that nothing uses.
+        tracked = {id(new): old for o, groups in loaded for new, old in zip(groups, o.param_groups, strict=False)}
+        for optimizer in filter(_has_groups, self.roots.get_optimizers()):
+            optimizer.param_groups[:] = [tracked.get(id(group), group) for group in optimizer.param_groups]
+        on_loaded(decoder.list_tensors())
+        self.constants.remove(self._entries)
+        self.constants.accept(constants)
+        for path in self._initial.keys() & self.constants.checksums.keys():
+            self._initial[path] = _copy_values(self._graph.objects[path])
+        self.forget_unreachable()
+        return failures
+
+    def convert_clocks(self, keys: Iterable[str], clock: str) -> list[str]:
+        """Convert the readings of another process's clock in loaded entries, and return the names of doubtful ones."""
+        change = ClockChange(clock, self.clock)
+        for key in self._entries.keys() & keys if change else ():
+            value = self.get_value(key)
+            if (entry := self._entries[key]) is not None:
+                scope, name = entry
+                owner = self._graph.objects.get(scope.path.partition(":")[0], scope.owner)
+                variable = self.describe(key).rpartition(".")[2]
+                scope.set(name, change.convert(variable, value, owner))
+            if id(value) not in self._graph.paths or (entry is None and isinstance(value, dict)):
+                change.convert_members(value, self._graph.paths)
+        return sorted(set(change.unconverted))
+
+    def _load_entry(self, key: str, encoded: Encoded, decoder: Decoder, *, is_constant: bool) -> None:
+        if key.endswith(_STATE_DICT):
+            state = decoder.decode(key, encoded)
+            try:
+                self._stateful[key.removesuffix(_STATE_DICT)].load_state_dict(state)
+            except Exception as error:  # The other entries are still needed.
+                raise ValueError("the object refuses its state") from error
+            self._entries[key] = None
+            return
+        if key not in self._graph.objects:
+            scope, name = self._parse_variable(key)
+            value = decoder.decode(key, encoded)
+            scope.set(name, value)
+            self._entries[key] = (scope, name)
+            return
+        target = self._graph.objects[key]
+        if isinstance(target, Tensor):
+            layout, _, shard = encoded.text.partition("@")
+            if shard != describe_shard(target):
+                raise ValueError("this rank has another shard")
+            parts = []
+            for (dtype, *shape), data in zip(json.loads(layout), encoded.tensors, strict=True):
+                data = flatten_to_bytes(data)
+                aligned = data.clone() if data.storage_offset() else data
+                parts.append(aligned.view(vars(torch)[dtype.removeprefix("torch.")]).view(shape))
+            _write_contents(target, parts)
+        else:
+            _write_contents(target, decoder.decode(key, encoded))
+        if not is_constant:
+            self._entries[key] = None
+            self._initial.pop(key, None)
+
+    def _parse_variable(self, key: str) -> tuple[Scope, str]:
+        path, _, name = key.rpartition(_SEPARATOR)
+        return self._graph.scopes[path], name
+
+    def describe(self, key: str) -> str:
+        """Return the name of an entry for a message."""
+        path, _, name = key.rpartition(_SEPARATOR)
+        scope = self._graph.scopes.get(path)
+        return (scope.format_path(name) if scope else key.replace(_SEPARATOR, ".")).removeprefix("__main__.")
+
+    def list_paths(self, values: Iterable[object]) -> set[str]:
+        """Return the paths of those objects that existed before training."""
+        return {self._graph.paths[id(value)] for value in values if id(value) in self._graph.paths}
+
+    def count_bytes(self, path: str) -> int:
+        """Return the size of a tensor or an array."""
+        return _count_bytes(self._graph.objects[path])
+
+    def list_untracked(self) -> list[str]:
+        """Describe the objects that change during training, but whose state the last `encode` could not read."""
+        graph = self._graph
+        iterators = [path for path, value in graph.by_kind[Kind.ITERATOR].items() if not self.roots.is_restored(value)]
+        lost = {path: f"the position of the iterator {self.describe(path)}" for path in iterators}
+        for path, part in self._find_unreadable().items():
+            lost[path] = f"{self.describe(path)} (a {type(part).__name__} cannot be copied)"
+        found = [text for path, text in lost.items() if not is_inside(path, self._covered)]
+        if hooked := [path for path, count in self._count_hooks().items() if count != self._num_hooks[path]]:
+            found.append(f"the hooks of {summarize_names(hooked)}")
+        if self._other_optimizers is not None:
+            found += self._other_optimizers.list_lost(self._is_optimizer_carried)
+        return found
+
+    def _find_unreadable(self) -> dict[str, object]:
+        """Return, by the path of each library object that has changed, a part of it that cannot be written."""
+        graph = self._graph
+        found = {path: graph.objects[path] for path in self._native if not is_inside(path, self._covered)}
+        found = {path: value for path, value in found.items() if self._checksum_native(value) != self._native[path]}
+        for path, value in self._list_changed_foreign().items() if graph.by_kind[Kind.FOREIGN] else ():
+            for part in (value, *map(kinds.get_first_item, read_attributes(value).values())):
+                cls: type = type(part)
+                is_hidden = kinds.is_native_object(part) or is_remote(cls) or is_buffer(cls)
+                # A new part is encoded or reported as an entry, and one with a checksum is compared above.
+                is_initial = id(part) in graph.paths and graph.paths[id(part)] not in self._native
+                if is_hidden and is_initial and classify(value) is not Kind.RESOURCE:
+                    found[path] = part
+        return found
+
+    def _is_optimizer_carried(self, optimizer: Optimizer) -> bool:
+        """Return whether a new optimizer has been copied, or is inside one of the client's."""
+        held = {id(member) for each in self.roots.get_optimizers() for member in kinds.list_members(each)}
+        return id(optimizer) in self._new_optimizers or id(optimizer) in held
+
+
+def _has_own_values(value: Any) -> bool:
+    return get_partition(value) is None if isinstance(value, Tensor) else value.dtype.kind not in "OT"
+
+
+def _is_exhausted(value: object) -> bool:
+    """Return whether a value is a built-in iterator with no items left, which its owner must replace before any use."""
+    return type(value).__module__ == "builtins" and hasattr(value, "__next__") and not operator.length_hint(value, 1)
+
+
+def _has_groups(value: object) -> bool:
+    """Return whether a value is an optimizer with a list of groups. Some wrappers have none."""
+    return isinstance(value, Optimizer) and isinstance(getattr(value, "param_groups", None), list)
+
+
+def _list_parameters(models: Iterable[nn.Module]) -> list[Tensor]:
+    return [parameter for model in models for parameter in list_sharded_parameters(model).values()]
+
+
+@functools.lru_cache(maxsize=1024)
+def _format_layout(*parts: tuple[torch.dtype, torch.Size]) -> str:
+    return json.dumps([[str(dtype), *shape] for dtype, shape in parts])
+
+
+def _read_contents(value: Any) -> Any:
+    """Return the contents of a mutable object, one level deep. Tensors and arrays are not copied."""
+    read: Callable[[Any], Any] = _READERS.get(classify(value), read_attributes)
+    return read(value)
+
+
+_READERS: dict[Kind, Callable[[Any], Any]] = {
+    Kind.TENSOR: list_dense_parts,
+    Kind.ARRAY: lambda array: array.view(),
+    Kind.CONTAINER: kinds.copy_items,
+    Kind.GENERATOR: kinds.read_generator,
+    Kind.ADAPTER: lambda adapter: adapter.read(),
+}
+
+
+def _copy_values(value: Any) -> Any:
+    """Return a copy of the contents of a tensor or an array."""
+    return [part.clone() for part in list_dense_parts(value)] if isinstance(value, Tensor) else value.copy()
+
+
+def _write_contents(value: Any, contents: Any) -> None:
+    kind = classify(value)
+    if kind is Kind.TENSOR:
+        _write_tensor(value, contents)
+    elif kind is Kind.ARRAY:
+        if value.flags.writeable:
+            sys.modules["numpy"].copyto(value, contents)
+    elif kind is Kind.CONTAINER:
+        if not have_same_items(value, contents):
+            kinds.replace_items(value, contents)
+    elif kind is Kind.GENERATOR:
+        kinds.write_generator(value, contents)
+    elif kind is Kind.ADAPTER:
+        value.write(contents)
+    else:
+        write_attributes(value, contents)
+
+
+def _write_tensor(tensor: Tensor, parts: list[Tensor]) -> None:
+    targets = list_dense_parts(tensor)
+    with torch.inference_mode(tensor.is_inference()), torch.no_grad():
+        if [(t.shape, t.dtype) for t in targets] == [(t.shape, t.dtype) for t in parts]:
+            for target, part in zip(targets, parts, strict=True):
+                if 0 not in target.stride() or target.numel() == 1:  # An expanded view cannot be written to.
+                    target.data.copy_(part)
+        elif type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided:  # It was resized.
+            tensor.data = parts[0].to(tensor.device, copy=True) if parts else tensor.new_empty(0)
+        else:
+            raise ValueError("the tensor has another layout")
+
+
+def _count_bytes(value: Any) -> int:
+    return sum(part.nbytes for part in list_dense_parts(value)) if isinstance(value, Tensor) else int(value.nbytes)
