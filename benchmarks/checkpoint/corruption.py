@@ -101,10 +101,11 @@ class CorruptibleVolume:
         kind = self.kind
         names = dict.fromkeys(FROZEN_NAMES, torch.empty(0))  # A capture needs only the names.
         files = {} if kind.is_sharded else TaskFiles().capture(make_state(step, kind), {"model": names})
-        for shard in (0, 1) if kind.is_sharded else ():
-            key = f"part_{shard}"
-            frozen = {key: {f"model.{name}": value for name, value in names.items()}}
-            files |= TaskFiles().capture({key: make_state(step, kind, shard)}, frozen, shard=shard)
+        if kind.is_sharded:
+            for shard in (0, 1):
+                key = f"part_{shard}"
+                frozen = {key: {f"model.{name}": value for name, value in names.items()}}
+                files |= TaskFiles().capture({key: make_state(step, kind, shard)}, frozen, shard=shard)
         draft = self.volume.create_draft(step)
         manifest = Manifest(
             job="job", job_uid="uid", incarnation=1, step=step, world_size=1, epoch=0, position=0, sampling=SAMPLING,

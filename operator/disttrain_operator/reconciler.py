@@ -518,8 +518,9 @@ class Reconciler:
         self, job: Job, children: Children | None, failed: Sequence[FailedAction], now: datetime
     ) -> None:
         """Record a warning for each error that needs a person, and raise `ActionsFailed` if a retry is needed."""
-        for warning in children.warnings if children is not None else ():
-            await self.recorder.record_warning(job, "NameConflict", warning, now)
+        if children is not None:
+            for warning in children.warnings:
+                await self.recorder.record_warning(job, "NameConflict", warning, now)
         for failure in failed:
             if isinstance(failure.error, Rejected | SpecError):
                 await self.recorder.record_warning(job, "ActionRefused", failure.message, now)

@@ -288,9 +288,10 @@ def _print_rows(
         return
     rows = [[item.path] for item in items] if output is ListFormat.NAME else [columns, *map(format_row, items)]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows if items else ():
-        line = "  ".join((*(cell.ljust(width) for cell, width in zip(row[:-1], widths, strict=False)), row[-1]))
-        print(escape_control_chars(line).replace("\n", "^J"))
+    if items:
+        for row in rows:
+            line = "  ".join((*(cell.ljust(width) for cell, width in zip(row[:-1], widths, strict=False)), row[-1]))
+            print(escape_control_chars(line).replace("\n", "^J"))
 
 
 def _format_file(file: FileInfo) -> Sequence[str]:

@@ -292,10 +292,11 @@ def close_ended_faults(snapshot: ObservedJob, status: Status, now: datetime, ste
         return replace(_cancel_experiment(status, FailureClass.STRAGGLER), occurrences=(), tolerances=kept)
     if _is_move_called_off(snapshot, status):
         status = _cancel_experiment(status, FailureClass.STRAGGLER)
-    for failure_class in (FailureClass.CODE, *_SEPARATE_CLASSES) if status.occurrences else ():
-        history = list_history(status, failure_class)
-        if history and _has_ended(snapshot, status, history[-1], now, step):
-            status = drop_history(_judge(snapshot, status, history, now), failure_class)
+    if status.occurrences:
+        for failure_class in (FailureClass.CODE, *_SEPARATE_CLASSES):
+            history = list_history(status, failure_class)
+            if history and _has_ended(snapshot, status, history[-1], now, step):
+                status = drop_history(_judge(snapshot, status, history, now), failure_class)
     return status
 
 

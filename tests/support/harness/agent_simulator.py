@@ -91,8 +91,9 @@ class AgentSimulator:
             next_deadline = self.agent.next_deadline()
             assert next_deadline is not None, "the agent waits without a timer"
             self.send(Tick(), after=max(0.0, next_deadline - self.now))
-            for rank in sorted(self.agent.live) if self.killed else ():
-                self.send(RankExited(rank, None))
+            if self.killed:
+                for rank in sorted(self.agent.live):
+                    self.send(RankExited(rank, None))
         raise AssertionError("the agent did not exit")
 
     @property

@@ -245,10 +245,11 @@ class LocalRun:
 
     def find_agent(self, worker: int) -> int | None:
         """Return the PID of a worker's agent, or None if it is not running."""
-        for pod in read_pods(self.job_dir) if self.job else ():
-            if pod["metadata"]["labels"][labels.WORKER_INDEX] == str(worker) and (pid := get_pod_pid(pod)):
-                with suppress(psutil.NoSuchProcess, IndexError):
-                    return psutil.Process(pid).children()[0].pid
+        if self.job:
+            for pod in read_pods(self.job_dir):
+                if pod["metadata"]["labels"][labels.WORKER_INDEX] == str(worker) and (pid := get_pod_pid(pod)):
+                    with suppress(psutil.NoSuchProcess, IndexError):
+                        return psutil.Process(pid).children()[0].pid
         return None
 
     def find_rank(self, rank: int) -> int | None:

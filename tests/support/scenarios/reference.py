@@ -47,8 +47,9 @@ def train_reference(
             for first, end in (split_range(len(samples), part, microbatches) for part in range(microbatches)):
                 loss = _compute_loss(task, (task.collate or default_collate)(samples[first:end]))
                 (loss / replicas / microbatches).backward()
-            for buffer, saved in zip(model.buffers(), buffers, strict=True) if replica else ():
-                buffer.copy_(saved)
+            if replica:
+                for buffer, saved in zip(model.buffers(), buffers, strict=True):
+                    buffer.copy_(saved)
         optimizer.step()
     return initial, copy_weights(task)
 

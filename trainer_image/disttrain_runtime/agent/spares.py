@@ -152,18 +152,19 @@ class SparePool:
             return
         seconds = POLL_SECONDS
         # A rank that was asked to stop counts, because it may need memory for a save.
-        for limit in self._memory.read_limits() if self._supervisor.has_ranks else ():
-            if limit.is_container and not self._supervisor.spare_count:
-                self._record_peak(limit.used)
-            if spares and limit.used > MEMORY_FRACTION * limit.size:
-                self._supervisor.kill_spares()
-                self._has_shortage = True
-                if limit.is_container:  # The measurement was too low, so rule out later spares.
-                    self._peak = limit.used
-                reason = f"{_describe_limit(limit)}, and {format_size(limit.used)} is in use"
-                logger.info("killing the spares, so a recovery takes longer: %s", reason)
-                return
-            seconds = min(seconds, (limit.size - limit.used) / FILL_BYTES_PER_SECOND)
+        if self._supervisor.has_ranks:
+            for limit in self._memory.read_limits():
+                if limit.is_container and not self._supervisor.spare_count:
+                    self._record_peak(limit.used)
+                if spares and limit.used > MEMORY_FRACTION * limit.size:
+                    self._supervisor.kill_spares()
+                    self._has_shortage = True
+                    if limit.is_container:  # The measurement was too low, so rule out later spares.
+                        self._peak = limit.used
+                    reason = f"{_describe_limit(limit)}, and {format_size(limit.used)} is in use"
+                    logger.info("killing the spares, so a recovery takes longer: %s", reason)
+                    return
+                seconds = min(seconds, (limit.size - limit.used) / FILL_BYTES_PER_SECOND)
         self._monitor = self._loop.call_later(max(seconds, MIN_POLL_SECONDS), self._check_memory)
 
 

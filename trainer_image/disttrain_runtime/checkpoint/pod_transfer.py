@@ -88,9 +88,10 @@ class PodTransfer:
                     self._copy(directory / name, listings[rank][name], *ends)
             group.barrier()
             self._on_progress()
-        for name in kept if group.is_rank_zero else ():
-            with self._record_problem():
-                (directory / name).unlink(missing_ok=True)  # It would be left from an earlier save of this step.
+        if group.is_rank_zero:
+            for name in kept:
+                with self._record_problem():
+                    (directory / name).unlink(missing_ok=True)  # It would be left from an earlier save of this step.
         problem = self._exchange_problems()
         own = tuple(name for name, rank in kept.items() if rank == group.rank)
         if group.rank in self._first_ranks[1:] and not (problem or sends_all):

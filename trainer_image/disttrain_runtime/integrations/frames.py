@@ -114,8 +114,9 @@ def find_iteration() -> Iteration:
 def _list_scalars(value: Any, depth: int = 2) -> Iterator[object]:
     if (scalar := convert_to_scalar(value)) is not None:
         yield scalar
-    for _, item in list_items(value) if depth else ():
-        yield from _list_scalars(item, depth - 1)
+    if depth:
+        for _, item in list_items(value):
+            yield from _list_scalars(item, depth - 1)
 
 
 @functools.cache

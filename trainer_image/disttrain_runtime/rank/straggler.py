@@ -69,9 +69,10 @@ class StragglerDetector:
         suspects = find_stragglers(ranks, LENIENT)
         earlier = self._slow
         self._slow = {s.rank: earlier[s.rank] for s in suspects if s.rank in earlier and earlier[s.rank].is_confirmed}
-        for slow in find_stragglers(ranks) if suspects else ():
-            self._slow[slow.rank] = earlier.get(slow.rank, _Period())
-            self._slow[slow.rank].extend(steps, seconds, slow.lost_seconds)
+        if suspects:
+            for slow in find_stragglers(ranks):
+                self._slow[slow.rank] = earlier.get(slow.rank, _Period())
+                self._slow[slow.rank].extend(steps, seconds, slow.lost_seconds)
         if suspects:
             self._balanced = _Period()
         else:

@@ -51,12 +51,13 @@ def digest_tensors(tensors: Sequence[Tensor]) -> tuple[int, bool]:
     sums: list[Tensor] = []
     totals: list[Tensor] = []
     for tensor in tensors:
-        for chunk in split_into_chunks(tensor.detach()) if tensor.numel() else ():
-            flat = _flatten_to_real(chunk)
-            sums.append(_sum_bits(flat))
-            if flat.is_floating_point():
-                flat = flat.bfloat16() if flat.element_size() == 1 else flat  # float8 has no sum.
-                totals.append(flat.sum(dtype=torch.promote_types(flat.dtype, torch.float32)))
+        if tensor.numel():
+            for chunk in split_into_chunks(tensor.detach()):
+                flat = _flatten_to_real(chunk)
+                sums.append(_sum_bits(flat))
+                if flat.is_floating_point():
+                    flat = flat.bfloat16() if flat.element_size() == 1 else flat  # float8 has no sum.
+                    totals.append(flat.sum(dtype=torch.promote_types(flat.dtype, torch.float32)))
     values = [value.item() for value in HostCopy([*sums, *totals]).read()]
     digest = sum((i + 1) * int(value) for i, value in enumerate(values[: len(sums)])) % _PRIME
     return digest, all(map(math.isfinite, values[len(sums) :]))

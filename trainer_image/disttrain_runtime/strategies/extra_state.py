@@ -130,9 +130,10 @@ class ExtraState:
         if not self:
             return {}
         state = {name: value.state_dict() for name, value in self._objects.items()}
-        for name, entries in state.items() if self._is_sharded else ():
-            if any(isinstance(t, DTensor) or t.is_meta for t in collect_tensors({EXTRA_STATE: {name: entries}})):
-                raise _make_partition_error(name)
+        if self._is_sharded:
+            for name, entries in state.items():
+                if any(isinstance(t, DTensor) or t.is_meta for t in collect_tensors({EXTRA_STATE: {name: entries}})):
+                    raise _make_partition_error(name)
         return {EXTRA_STATE: state}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> list[str]:
@@ -189,9 +190,10 @@ def discard_copied_values(objects: Iterable[object], model: nn.Module) -> None:
     """Move the copies of a model within these objects to the meta device, so that they get the values it loads."""
     own = set(model.modules())
     for root in objects:
-        for module in root.modules() if isinstance(root, nn.Module) else ():
-            if module not in own and _is_copy(module, model):
-                _replace_tensors(module, _get_tensors(module), torch.device("meta"))
+        if isinstance(root, nn.Module):
+            for module in root.modules():
+                if module not in own and _is_copy(module, model):
+                    _replace_tensors(module, _get_tensors(module), torch.device("meta"))
 
 
 def _get_tensors(module: nn.Module) -> dict[str, Tensor]:

@@ -574,8 +574,9 @@ class Strategy:
             state = self.state.from_checkpoint(state, self.sync.per_param_state())
         shard = self.state.shard
         state, rank_local = read_tensors([state, self._select_for_shard(rank_local, shard)])
-        for entry in rank_local[:1] if self.is_sharded else ():
-            state |= entry[_SYNC_STATE]
+        if self.is_sharded:
+            for entry in rank_local[:1]:
+                state |= entry[_SYNC_STATE]
         self._load_shared_state(state, copy=False)
         self._load_rank_local_state(rank_local, shard.replica_index, shard.num_replicas)
         self._finish_load(state, has_rank_local=len(rank_local) == shard.num_replicas)
@@ -603,8 +604,9 @@ class Strategy:
         if missing := self.extra_state.load_state_dict(state):
             self.not_restored.append(f"extra state that the checkpoint lacks ({', '.join(missing)})")
         for key, tensors in self.sync.per_param_state().items():
-            for name, tensor in tensors.items() if key in state else ():
-                tensor.copy_(state[key][name])
+            if key in state:
+                for name, tensor in tensors.items():
+                    tensor.copy_(state[key][name])
         self.sync.load_state_dict(state)
         self.sync.reset()
 

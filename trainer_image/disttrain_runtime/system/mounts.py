@@ -37,14 +37,15 @@ def find_mount(path: Path, mounts: Path = MOUNTS) -> Mount:
     """Return the mount of an absolute path, which need not exist."""
     found = Mount()
     deepest = 0
-    for line in mounts.read_text(errors="surrogateescape").splitlines() if mounts.exists() else ():
-        fields = line.split(" ")
-        point = Path(re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), fields[4]))
-        if len(point.parts) >= deepest and path.is_relative_to(point):  # A later mount hides an earlier one.
-            kind, source, *_ = fields[fields.index("-") + 1 :]
-            # A FUSE driver without a subtype puts its name in the source.
-            driver = source if kind == "fuse" else kind.removeprefix("fuse.")
-            is_temporary = kind in ("overlay", "tmpfs") or "kubernetes.io~empty-dir" in fields[3]
-            found = Mount(tuple(fields[5].split(",")), driver, point, is_temporary)
-            deepest = len(point.parts)
+    if mounts.exists():
+        for line in mounts.read_text(errors="surrogateescape").splitlines():
+            fields = line.split(" ")
+            point = Path(re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), fields[4]))
+            if len(point.parts) >= deepest and path.is_relative_to(point):  # A later mount hides an earlier one.
+                kind, source, *_ = fields[fields.index("-") + 1 :]
+                # A FUSE driver without a subtype puts its name in the source.
+                driver = source if kind == "fuse" else kind.removeprefix("fuse.")
+                is_temporary = kind in ("overlay", "tmpfs") or "kubernetes.io~empty-dir" in fields[3]
+                found = Mount(tuple(fields[5].split(",")), driver, point, is_temporary)
+                deepest = len(point.parts)
     return found

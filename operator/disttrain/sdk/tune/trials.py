@@ -170,8 +170,9 @@ class Trials:
         last = step // every * every
         if last <= newest:
             return False
-        for passed in range(newest + every, last, every) if seen else ():
-            trial.report(seen[newest], passed)
+        if seen:
+            for passed in range(newest + every, last, every):
+                trial.report(seen[newest], passed)
         trial.report(value, last)
         return trial.should_prune()
 

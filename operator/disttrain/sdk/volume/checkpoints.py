@@ -101,9 +101,10 @@ def _inspect(volume: Volume, folder: str, entry: Entry, sizes: Mapping[str, int]
         hidden = {name: volume.describe(f"{directory}/{name}").size for name in files if re.search(r"(^|/)\.", name)}
         if problem := find_size_problem(files, {**sizes, **hidden}):
             return replace(found, problem=problem)
-        for name, file in files.items() if verify else ():
-            if volume.hash(f"{directory}/{name}") != file.sha256:
-                return replace(found, problem=f"{name} does not match its digest")
+        if verify:
+            for name, file in files.items():
+                if volume.hash(f"{directory}/{name}") != file.sha256:
+                    return replace(found, problem=f"{name} does not match its digest")
     except errors.VolumeError as error:
         if not error.is_gone:
             raise

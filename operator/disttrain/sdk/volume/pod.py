@@ -281,21 +281,24 @@ def is_abandoned(pod: Raw, created_before: float) -> bool:
 def find_usable_worker(request: AccessRequest, holders: Sequence[Raw]) -> str | None:
     """Return a running worker that has the files mounted where the server expects them. Only readers use one."""
     usable = {(request.claim, str(CHECKPOINT_MOUNT / folder), folder) for folder in ("", request.folder)}
-    for pod in holders if not request.writable else ():
-        if "running" not in (Worker(pod).container.get("state") or {}) or "deletionTimestamp" in pod["metadata"]:
-            continue
-        if request.url:  # Each of the job's workers has its credentials.
-            if (pod["metadata"].get("labels") or {}).get(labels.JOB) == request.folder:
+    if not request.writable:
+        for pod in holders:
+            if "running" not in (Worker(pod).container.get("state") or {}) or "deletionTimestamp" in pod["metadata"]:
+                continue
+            if request.url:  # Each of the job's workers has its credentials.
+                if (pod["metadata"].get("labels") or {}).get(labels.JOB) == request.folder:
+                    return str(pod["metadata"]["name"])
+                continue
+            claims = {
+                v["name"]: (v.get("persistentVolumeClaim") or {}).get("claimName") for v in pod["spec"]["volumes"]
+            }
+            if any(
+                (claims.get(mount["name"]), mount["mountPath"], mount.get("subPath", "")) in usable
+                for container in pod["spec"]["containers"]
+                if container["name"] == names.CONTAINER
+                for mount in container.get("volumeMounts") or ()
+            ):
                 return str(pod["metadata"]["name"])
-            continue
-        claims = {v["name"]: (v.get("persistentVolumeClaim") or {}).get("claimName") for v in pod["spec"]["volumes"]}
-        if any(
-            (claims.get(mount["name"]), mount["mountPath"], mount.get("subPath", "")) in usable
-            for container in pod["spec"]["containers"]
-            if container["name"] == names.CONTAINER
-            for mount in container.get("volumeMounts") or ()
-        ):
-            return str(pod["metadata"]["name"])
     return None
 
 

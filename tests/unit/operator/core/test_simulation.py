@@ -495,9 +495,10 @@ def check_members(snapshot: ObservedJob, new: Status) -> None:
     assert len(set(new.members)) == len(new.members)
     if new.incarnation != old.incarnation:
         assert (spec.min_workers or spec.workers) <= len(new.members) <= spec.workers
-    for index in set(new.members) - set(old.members) if old.members else ():
-        pod = pod_at(snapshot, index)
-        assert pod.exit is None and not pod.deleting and pod.agent.connected and pod.uid not in new.replacing
+    if old.members:
+        for index in set(new.members) - set(old.members):
+            pod = pod_at(snapshot, index)
+            assert pod.exit is None and not pod.deleting and pod.agent.connected and pod.uid not in new.replacing
 
 
 def pod_at(snapshot: ObservedJob, index: int) -> Pod:

@@ -130,8 +130,9 @@ def test_own_resume_repeats_only_numbers_that_script_has_chosen(monkeypatch, hab
         in_set_up = [*draw(), own.random()]
         pickle.dumps(np.random.seed)
         states = get_states() if habit == "forks" else saved
-        for seed in (random.seed, np.random.seed, torch.manual_seed) if habit in ("forks", "seeds") else ():
-            seed(1)
+        if habit in ("forks", "seeds"):
+            for seed in (random.seed, np.random.seed, torch.manual_seed):
+                seed(1)
         if habit in ("forks", "loads"):
             for load, state in zip((random.setstate, np.random.set_state, torch.set_rng_state), states, strict=True):
                 load(state)

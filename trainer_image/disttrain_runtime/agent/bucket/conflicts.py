@@ -68,7 +68,8 @@ def _find_outdated_listings(base: Index, indexes: Sequence[Index]) -> Iterator[t
         latest = {
             (get_kind(name), folder): (listed, name)
             for name, read in reader.reads.items()
-            for folder, listed in (read.listings.items() if name in base.files and name not in reader.files else ())
+            if name in base.files and name not in reader.files
+            for folder, listed in read.listings.items()
         }
         own = _list_paths(reader.files) if latest else set()
         for key, (listed, name) in latest.items():
@@ -91,11 +92,12 @@ def find_conflicts(indexes: Sequence[Index]) -> set[str]:
     """Return the files to which pods that have finished have given different contents."""
     digests = defaultdict(set)
     for index in indexes:
-        for name, file in index.files.items() if index.has_succeeded else ():
-            is_own = is_output(name) or (name.endswith(".log") and not is_record(name))
-            # A file is older than the one that it replaced if each pod has undone an interrupted save.
-            if file.key and is_own and not 0 < file.modified_ns < file.downloaded_version:
-                digests[name].add(file.sha256)
+        if index.has_succeeded:
+            for name, file in index.files.items():
+                is_own = is_output(name) or (name.endswith(".log") and not is_record(name))
+                # A file is older than the one that it replaced if each pod has undone an interrupted save.
+                if file.key and is_own and not 0 < file.modified_ns < file.downloaded_version:
+                    digests[name].add(file.sha256)
     return {name for name, found in digests.items() if len(found) > 1}
 
 

@@ -95,23 +95,29 @@ def run_steps(steps: Sequence[Step], required: Sequence[str]) -> Preloaded:
     excluded = set(filter(None, os.environ.get(EXCLUDED_VARIABLE, "").split(",")))
     result = Preloaded(search_path=tuple(sys.path))
     os.environ[_NVML_CHECK] = "1"
-    for step in steps if len(excluded) < MAX_EXCLUDED else ():
-        if isinstance(step, SetVariable):
-            if step.name not in _SERVER_VARIABLES and (step.overwrites or step.name not in os.environ):
-                os.environ[step.name] = step.value
-        elif step.package not in excluded:
-            _import_safely(step, result)
+    if len(excluded) < MAX_EXCLUDED:
+        for step in steps:
+            if isinstance(step, SetVariable):
+                if step.name not in _SERVER_VARIABLES and (step.overwrites or step.name not in os.environ):
+                    os.environ[step.name] = step.value
+            elif step.package not in excluded:
+                _import_safely(step, result)
     for name in required:
         with _record_import(name.partition(".")[0], result):
             importlib.import_module(name)
-    for trigger, names in _COMPANIONS.items():
-        for companion in map(Import, names if trigger in sys.modules else ()):
-            if excluded.isdisjoint([companion.package, companion.module]):
-                _import_companion(companion, trigger, result)
+    _import_companions(excluded, result)
     for name in instrumentation.list_modules():
         with suppress(Exception):  # Each rank tries again, and reports the error.
             importlib.import_module(name)
     return result
+
+
+def _import_companions(excluded: set[str], result: Preloaded) -> None:
+    for trigger, names in _COMPANIONS.items():
+        if trigger in sys.modules:
+            for companion in map(Import, names):
+                if excluded.isdisjoint([companion.package, companion.module]):
+                    _import_companion(companion, trigger, result)
 
 
 def _import_companion(companion: Import, trigger: str, result: Preloaded) -> None:

@@ -390,9 +390,10 @@ class RemoteCheckpoints:
             if match and (match[1] != own.job_uid or (int(match[2]), int(match[3])) < (own.incarnation, latest)):
                 unused[key] = (hold.holder, hold.sha256)
         used = set()
-        for path in manifests if unused else ():
-            manifest, _ = decode(self._store.get(path, MAX_BYTES) or b"")
-            used |= {(self._name_holder(manifest, manifest.step), entry.sha256) for entry in manifest.files}
+        if unused:
+            for path in manifests:
+                manifest, _ = decode(self._store.get(path, MAX_BYTES) or b"")
+                used |= {(self._name_holder(manifest, manifest.step), entry.sha256) for entry in manifest.files}
         objects.delete_files(self._root, (key for key in unused if unused[key] not in used), self._check_claim)
 
     def _list_complete(self) -> tuple[str, ...]:

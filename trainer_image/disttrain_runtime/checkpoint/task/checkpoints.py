@@ -125,6 +125,9 @@ class TaskCheckpoints(CheckpointManager):
         for key, tensors in frozen.items():
             with suppress(OSError, ValueError):  # The newest checkpoint says which of them the file has.
                 digests = sorted(volume.checkpoints.glob(f"step-*/{name_digests_file(key)}"))
-                for path in digests[-1:] if key in state else ():
-                    listed[key] = {name: tensors[name] for name in parse_digests(path.read_bytes()) if name in tensors}
+                if key in state:
+                    for path in digests[-1:]:
+                        listed[key] = {
+                            name: tensors[name] for name in parse_digests(path.read_bytes()) if name in tensors
+                        }
         repair_shared_files(volume, TaskFiles().capture({key: state[key] for key in listed}, listed))

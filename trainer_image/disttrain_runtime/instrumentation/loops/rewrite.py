@@ -100,8 +100,9 @@ def _list_advances(node: ast.AST, function: _Function | None) -> Iterator[ast.Ca
         names = (each for each in ast.walk(function) if isinstance(each, ast.Name))
         if not any(each.id == text and isinstance(each.ctx, ast.Store) for each in names):
             yield node
-    for child in () if _is_compiled(node) else ast.iter_child_nodes(node):
-        yield from _list_advances(child, node if isinstance(node, _Function) else function)
+    if not _is_compiled(node):
+        for child in ast.iter_child_nodes(node):
+            yield from _list_advances(child, node if isinstance(node, _Function) else function)
 
 
 def _name_iterator(call: ast.Call) -> str:

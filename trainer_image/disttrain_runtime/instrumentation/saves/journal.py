@@ -220,23 +220,25 @@ def list_saves(entries: Sequence[Entry]) -> list[Save]:
 
 def find_incomplete_folder(last: Save, earlier: Sequence[Save]) -> str | None:
     """Return a new folder that lacks tensors: they were being written, or every earlier such folder had them."""
-    for folder in sorted(last.folders, reverse=True) if not last.is_finished else ():
-        if any(path.startswith(folder + os.sep) for path in last.unfinished):
-            return folder
-        prefix = get_kind(folder) + os.sep
-        contents = [
-            Counter((kind, w.rank) for p, w in save.writes.items() if (kind := get_kind(p)).startswith(prefix))
-            for save in (last, *earlier)
-            if save is last or (save.first.ranks == last.first.ranks and prefix[:-1] in map(get_kind, save.folders))
-        ]
-        found, *others = contents
-        for kind, rank in others[-1] if others else ():
-            if (
-                is_state(kind)
-                and rank not in last.exited_ranks
-                and all(o[kind, rank] > found[kind, rank] for o in others)
-            ):
+    if not last.is_finished:
+        for folder in sorted(last.folders, reverse=True):
+            if any(path.startswith(folder + os.sep) for path in last.unfinished):
                 return folder
+            prefix = get_kind(folder) + os.sep
+            contents = [
+                Counter((kind, w.rank) for p, w in save.writes.items() if (kind := get_kind(p)).startswith(prefix))
+                for save in (last, *earlier)
+                if save is last or (save.first.ranks == last.first.ranks and prefix[:-1] in map(get_kind, save.folders))
+            ]
+            found, *others = contents
+            if others:
+                for kind, rank in others[-1]:
+                    if (
+                        is_state(kind)
+                        and rank not in last.exited_ranks
+                        and all(o[kind, rank] > found[kind, rank] for o in others)
+                    ):
+                        return folder
     return None
 
 

@@ -58,8 +58,9 @@ def settle(*, has_started_over: bool) -> None:
     for guard in _guards:
         with suppress(OSError):
             run_or_defer(_get_note(guard.save.name, "settled").touch)
-            for path, backup in _list_backups(guard.save).items() if has_started_over else ():
-                backups.put_back(backup, backups.locate(backups.get_archive("replaced", guard.save.group), path))
+            if has_started_over:
+                for path, backup in _list_backups(guard.save).items():
+                    backups.put_back(backup, backups.locate(backups.get_archive("replaced", guard.save.group), path))
 
 
 @guarded(journal.FEATURE)
@@ -68,14 +69,15 @@ def _repair() -> None:
     if not saves:
         return
     undone = {path.stem for path in journal.get_directory().glob("*.undo")}
-    for index in reversed(range(len(saves))) if saves[-1].group != journal.get_group() else ():
-        last, later = saves[index], [guard.save for guard in _guards]
-        is_newest = not any(save.first.is_background == last.first.is_background for save in later)
-        if last.group != saves[-1].group:
-            break
-        # Ranks that save when they receive a signal may do so at different steps. Both saves are then incomplete.
-        if is_newest or (not last.is_finished and later[-1] is saves[index + 1]):
-            _guards.append(_inspect(last, [save for save in saves[:index] if save.name not in undone]))
+    if saves[-1].group != journal.get_group():
+        for index in reversed(range(len(saves))):
+            last, later = saves[index], [guard.save for guard in _guards]
+            is_newest = not any(save.first.is_background == last.first.is_background for save in later)
+            if last.group != saves[-1].group:
+                break
+            # Ranks that save when they receive a signal may do so at different steps. Both saves are then incomplete.
+            if is_newest or (not last.is_finished and later[-1] is saves[index + 1]):
+                _guards.append(_inspect(last, [save for save in saves[:index] if save.name not in undone]))
     for save in (save for save in saves if save.name not in undone):
         is_recent = any(guard.save.name == save.name for guard in _guards)
         paths = [p for p, write in save.writes.items() if not is_recent or read_version(p) not in ("", write.version)]

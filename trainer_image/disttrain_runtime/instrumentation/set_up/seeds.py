@@ -165,9 +165,10 @@ class SetUpSeeds:
             original(*args, **kwargs)
             self._is_unseeded[name] = seen.get(digest(), False)
 
-        for owner in owners if self._is_repeated else ():
-            self._patches.wrap(owner, pattern.format("get"), read)
-            self._patches.wrap(owner, pattern.format("set"), write)
+        if self._is_repeated:
+            for owner in owners:
+                self._patches.wrap(owner, pattern.format("get"), read)
+                self._patches.wrap(owner, pattern.format("set"), write)
 
 
 def _has_no_seed(args: Sequence[Any], kwargs: dict[str, Any]) -> bool:

@@ -283,8 +283,9 @@ class FitCall(SessionClient):
                 _hook(patches, loop, "_broadcast_sigterm_tensor", _skip)
             if self._is_finished:
                 _hook(patches, trainer, "_run_sanity_check", _skip)
-            for callback in snapshot.list_model_checkpoints(self._package, trainer) if point is not None else ():
-                _hook(patches, callback, "file_exists", partial(self._is_name_taken, callback))
+            if point is not None:
+                for callback in snapshot.list_model_checkpoints(self._package, trainer):
+                    _hook(patches, callback, "file_exists", partial(self._is_name_taken, callback))
             return run_stage()
 
     def _run_fit_loop(self, run: Callable[[], None]) -> None:

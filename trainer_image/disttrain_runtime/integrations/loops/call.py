@@ -709,19 +709,22 @@ class LoopCall(SessionClient):
         """Find out in each optimizer's first updates whether it uses gradients from before the sync point."""
         self._gradient_hooks.close()
         self._leftover.clear()
-        for optimizer in self._objects.plain_optimizers if self._num_steps <= self._watched_until else ():
-            parameters = (
-                list_parameters(optimizer) if self._updates[_identify(optimizer)] < _GRADIENT_CHECK_UPDATES else ()
-            )
-            if (first := next((p for p in parameters if type(p.grad) is Tensor and p.requires_grad), None)) is not None:
+        if self._num_steps <= self._watched_until:
+            for optimizer in self._objects.plain_optimizers:
+                parameters = (
+                    list_parameters(optimizer) if self._updates[_identify(optimizer)] < _GRADIENT_CHECK_UPDATES else ()
+                )
+                if (
+                    first := next((p for p in parameters if type(p.grad) is Tensor and p.requires_grad), None)
+                ) is not None:
 
-                def note_clearing(_: Tensor, parameter: Tensor = first) -> None:
-                    if parameter.grad is None or parameter.grad.is_sparse or not parameter.grad.any():
-                        self._leftover.discard(id(parameter))
+                    def note_clearing(_: Tensor, parameter: Tensor = first) -> None:
+                        if parameter.grad is None or parameter.grad.is_sparse or not parameter.grad.any():
+                            self._leftover.discard(id(parameter))
 
-                self._leftover.add(id(first))
-                handle = first.register_hook(note_clearing)  # type: ignore[no-untyped-call]
-                self._gradient_hooks.enter_context(handle)
+                    self._leftover.add(id(first))
+                    handle = first.register_hook(note_clearing)  # type: ignore[no-untyped-call]
+                    self._gradient_hooks.enter_context(handle)
 
     def _check_gradients(self, optimizer: Optimizer) -> None:
         parameters = list_parameters(optimizer) if self._leftover else ()
@@ -1005,10 +1008,11 @@ class LoopCall(SessionClient):
     def _check_other_loaders(self) -> None:
         """Report the persistent workers whose state is unknown, as after an evaluation that has ended early."""
         cursors = self._list_cursors()
-        for path, loader in self._objects.wrappers.items() if not self._is_finished else ():
-            is_unknown = isinstance(loader, DataLoader) and has_unknown_workers(loader)
-            if is_unknown and not any(each.uses(loader) for each in cursors):
-                self._session.checks.add_unchecked(f"the random state of the persistent workers of {path}")
+        if not self._is_finished:
+            for path, loader in self._objects.wrappers.items():
+                is_unknown = isinstance(loader, DataLoader) and has_unknown_workers(loader)
+                if is_unknown and not any(each.uses(loader) for each in cursors):
+                    self._session.checks.add_unchecked(f"the random state of the persistent workers of {path}")
 
 
 def _get_runtime() -> RankRuntime:

@@ -514,8 +514,9 @@ class Cursor:
 
     def replay_loaders(self, saved: list[dict[str, Any]], checks: RecoveryChecks, on_item: Callable[[], None]) -> None:
         """Let the loaders yield placeholders up to the result of `capture_loaders`, if all of them are in use."""
-        for use, record in zip(self._uses.values(), saved, strict=True) if len(saved) == len(self._uses) else ():
-            use.replay = self._resume_loader(use.current, record, checks, on_item)
+        if len(saved) == len(self._uses):
+            for use, record in zip(self._uses.values(), saved, strict=True):
+                use.replay = self._resume_loader(use.current, record, checks, on_item)
 
     def capture(self) -> dict[str, Any]:
         """Return the position as numbers, strings and bytes."""

@@ -87,9 +87,10 @@ def advance_counters(items: Any, offset: int) -> Any:
         start: Any
         data, start = tuple(items.__reduce__()[1])
         return enumerate(data, start + offset)
-    for part in items.__reduce__()[1] if offset and type(items) is zip else ():
-        if type(part) in (itertools.count, type(iter(range(0)))):
-            deque(itertools.islice(part, offset), 0)
+    if offset and type(items) is zip:
+        for part in items.__reduce__()[1]:
+            if type(part) in (itertools.count, type(iter(range(0)))):
+                deque(itertools.islice(part, offset), 0)
     return items
 
 

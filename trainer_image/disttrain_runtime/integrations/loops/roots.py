@@ -346,8 +346,9 @@ def _walk(starts: Mapping[str, Any], max_depth: int = _MAX_DEPTH) -> Iterator[tu
         yield path, value
         with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
             is_function = isinstance(value, types.FunctionType)
-            for name, child in _list_children(value) if depth < max_depth else ():
-                queue.append((name if is_function else f"{path}.{name}", child, depth + 1))
+            if depth < max_depth:
+                for name, child in _list_children(value):
+                    queue.append((name if is_function else f"{path}.{name}", child, depth + 1))
 
 
 def _list_children(value: Any) -> Iterator[tuple[str, Any]]:

@@ -162,8 +162,9 @@ class Producer:
         loaders = positions.capture_loaders() if positions is not None else []
         if len(loaders) > _MAX_LOADERS:
             _local.positions = None
-        for feed in self.feeds if loaders else ():
-            feed.add_mark({"calls": self.calls - 1, "puts": feed.puts, "loaders": loaders})
+        if loaders:
+            for feed in self.feeds:
+                feed.add_mark({"calls": self.calls - 1, "puts": feed.puts, "loaders": loaders})
 
     def set_limit(self, calls: float) -> None:
         """Let the thread wait when it has made this many calls."""

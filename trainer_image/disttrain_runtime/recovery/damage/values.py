@@ -73,5 +73,6 @@ def _classify(tensors: Mapping[str, Tensor]) -> dict[str, ValueClass]:
 def _iterate_chunks(tensor: Tensor) -> Iterator[Tensor]:
     for part in list_dense_parts(tensor):
         real = torch.view_as_real(part) if part.is_complex() else part
-        for chunk in split_into_chunks(real) if real.is_floating_point() else ():
-            yield chunk.bfloat16() if chunk.element_size() == 1 else chunk  # float8 has no sum.
+        if real.is_floating_point():
+            for chunk in split_into_chunks(real):
+                yield chunk.bfloat16() if chunk.element_size() == 1 else chunk  # float8 has no sum.

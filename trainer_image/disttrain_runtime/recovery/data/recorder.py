@@ -209,8 +209,9 @@ class DataRecorder:
 
     def begin_load(self) -> None:
         """Record the state before one or more batches are loaded."""
-        for tracker in () if self._loads or self._reads_ahead else self._passes:
-            tracker.set_index(self.batches)
+        if not (self._loads or self._reads_ahead):
+            for tracker in self._passes:
+                tracker.set_index(self.batches)
         self._record_states(self.batches)
         self._next = _Load(self.batches, capture_rng(), self._attributes.capture())
 

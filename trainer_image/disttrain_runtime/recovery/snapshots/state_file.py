@@ -216,12 +216,13 @@ def _batch_chunks(packed: PackedState) -> Iterator[dict[int, Tensor]]:
     first = 0
     for start, tensor in packed.tensors:
         offset = start
-        for chunk in split_into_chunks(tensor, CHUNK) if tensor.numel() else ():
-            batch[offset] = chunk
-            offset += chunk.nbytes
-            if offset - first >= _FETCH_BYTES:
-                yield batch
-                batch, first = {}, offset
+        if tensor.numel():
+            for chunk in split_into_chunks(tensor, CHUNK):
+                batch[offset] = chunk
+                offset += chunk.nbytes
+                if offset - first >= _FETCH_BYTES:
+                    yield batch
+                    batch, first = {}, offset
     yield batch
 
 

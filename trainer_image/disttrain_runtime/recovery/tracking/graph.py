@@ -213,9 +213,10 @@ class ObjectGraph:
             yield from self._add_scope(Scope(path, vars(value), ignored=ignored, is_script=is_script))
         if slots := list_slots(type(value)):
             yield from self._add_scope(Scope(f"{path}:slots", value, slots, ignored, is_script))
-        for cls in type(value).__mro__ if is_script else ():
-            if is_script_module(cls.__module__) and self._visit(cls):
-                yield from self._enter_class(cls)
+        if is_script:
+            for cls in type(value).__mro__:
+                if is_script_module(cls.__module__) and self._visit(cls):
+                    yield from self._enter_class(cls)
 
     def _enter_module(self, path: str, module: nn.Module) -> Iterator[tuple[str, Any]]:
         if fsdp.is_fsdp_module(module) and self._visit(id(module)):
@@ -337,13 +338,14 @@ def list_module_variables(code: types.CodeType, variables: Mapping[str, Any]) ->
     """Yield the variables of the user's other modules that code may use as attributes, as in `config.step`."""
     modules = [value for name in code.co_names if isinstance(value := variables.get(name), types.ModuleType)]
     for module in modules:
-        for name in code.co_names if is_script_module(module.__name__) else ():
-            if name.startswith("__") or name not in vars(module):
-                continue
-            if not isinstance(value := vars(module)[name], types.ModuleType):
-                yield module, name
-            elif value not in modules:
-                modules.append(value)
+        if is_script_module(module.__name__):
+            for name in code.co_names:
+                if name.startswith("__") or name not in vars(module):
+                    continue
+                if not isinstance(value := vars(module)[name], types.ModuleType):
+                    yield module, name
+                elif value not in modules:
+                    modules.append(value)
 
 
 def _list_globals(code: types.CodeType, variables: Mapping[str, Any]) -> Iterator[str]:

@@ -658,11 +658,12 @@ def _find_subject(encoder: ExactEncoder, piece: _Piece) -> str:
     if piece.section != _STATE:
         return f"the hyperparameter {piece.label!r} of" if piece.section == _GROUP else "the optimizer attribute"
     (state,) = piece.value.values()
-    for key, value in state.items() if isinstance(state, dict) else ():
-        try:
-            encoder.encode("", value)
-        except EncodingError:
-            return f"the optimizer state {key!r} of"
+    if isinstance(state, dict):
+        for key, value in state.items():
+            try:
+                encoder.encode("", value)
+            except EncodingError:
+                return f"the optimizer state {key!r} of"
     return "the optimizer state of"
 
 

@@ -607,15 +607,16 @@ class StateTracker:
     def convert_clocks(self, keys: Iterable[str], clock: str) -> list[str]:
         """Convert the readings of another process's clock in loaded entries, and return the names of doubtful ones."""
         change = ClockChange(clock, self.clock)
-        for key in self._entries.keys() & keys if change else ():
-            value = self.get_value(key)
-            if (entry := self._entries[key]) is not None:
-                scope, name = entry
-                owner = self._graph.objects.get(scope.path.partition(":")[0], scope.owner)
-                variable = self.describe(key).rpartition(".")[2]
-                scope.set(name, change.convert(variable, value, owner))
-            if id(value) not in self._graph.paths or (entry is None and isinstance(value, dict)):
-                change.convert_members(value, self._graph.paths)
+        if change:
+            for key in self._entries.keys() & keys:
+                value = self.get_value(key)
+                if (entry := self._entries[key]) is not None:
+                    scope, name = entry
+                    owner = self._graph.objects.get(scope.path.partition(":")[0], scope.owner)
+                    variable = self.describe(key).rpartition(".")[2]
+                    scope.set(name, change.convert(variable, value, owner))
+                if id(value) not in self._graph.paths or (entry is None and isinstance(value, dict)):
+                    change.convert_members(value, self._graph.paths)
         return sorted(set(change.unconverted))
 
     def _load_entry(self, key: str, encoded: Encoded, decoder: Decoder, *, is_constant: bool) -> None:
@@ -687,14 +688,15 @@ class StateTracker:
         graph = self._graph
         found = {path: graph.objects[path] for path in self._native if not is_inside(path, self._covered)}
         found = {path: value for path, value in found.items() if self._checksum_native(value) != self._native[path]}
-        for path, value in self._list_changed_foreign().items() if graph.by_kind[Kind.FOREIGN] else ():
-            for part in (value, *map(kinds.get_first_item, read_attributes(value).values())):
-                cls: type = type(part)
-                is_hidden = kinds.is_native_object(part) or is_remote(cls) or is_buffer(cls)
-                # A new part is encoded or reported as an entry, and one with a checksum is compared above.
-                is_initial = id(part) in graph.paths and graph.paths[id(part)] not in self._native
-                if is_hidden and is_initial and classify(value) is not Kind.RESOURCE:
-                    found[path] = part
+        if graph.by_kind[Kind.FOREIGN]:
+            for path, value in self._list_changed_foreign().items():
+                for part in (value, *map(kinds.get_first_item, read_attributes(value).values())):
+                    cls: type = type(part)
+                    is_hidden = kinds.is_native_object(part) or is_remote(cls) or is_buffer(cls)
+                    # A new part is encoded or reported as an entry, and one with a checksum is compared above.
+                    is_initial = id(part) in graph.paths and graph.paths[id(part)] not in self._native
+                    if is_hidden and is_initial and classify(value) is not Kind.RESOURCE:
+                        found[path] = part
         return found
 
     def _is_optimizer_carried(self, optimizer: Optimizer) -> bool:

@@ -118,8 +118,9 @@ class _FullTensors:
             template = tensor.template
             unknown = torch.nan if template.is_floating_point() or template.is_complex() else 0
             self._full[tensor] = torch.full(template.shape, unknown, dtype=template.dtype, device="cpu")
-            for local in tensor.list_local() if tensor in self._stored else ():
-                copy_to_full(self._full[tensor], local)
+            if tensor in self._stored:
+                for local in tensor.list_local():
+                    copy_to_full(self._full[tensor], local)
         return self._full[tensor].detach().requires_grad_(tensor.template.requires_grad)
 
     def _store(self, tensor: ModelTensor) -> None:

@@ -195,8 +195,9 @@ class Materializer:
 
     def _load_pretrained(self, tensors: Iterable[ModelTensor]) -> None:
         for tensor in tensors:
-            for local in tensor.list_local() if tensor in self._pretrained else ():
-                copy_from_full(local, self._pretrained[tensor].read())
+            if tensor in self._pretrained:
+                for local in tensor.list_local():
+                    copy_from_full(local, self._pretrained[tensor].read())
 
     def _initialize(self, wanted: Collection[ModelTensor], rng_state: Tensor, group: Group) -> None:
         with self._unpartitioned(), torch.random.fork_rng(devices=[]):
@@ -265,10 +266,12 @@ def _find_aliases(values: dict[ModelTensor, Tensor]) -> list[tuple[Tensor, Model
     """Return other tensors in the memory of parameters, such as those of a `state_dict()` that a closure has kept."""
     shared = [(tensor, full) for tensor, full in values.items() if full.numel() and count_storage_users(full) > 1]
     spans = [(full.data_ptr(), full.data_ptr() + full.nbytes, tensor) for tensor, full in shared]
+    if not spans:
+        return []
     own = set(map(id, values.values()))
     candidates = (
         candidate
-        for candidate in (gc.get_objects() if spans else ())
+        for candidate in gc.get_objects()
         if type(candidate) in (Tensor, nn.Parameter) and id(candidate) not in own and has_storage(candidate)
     )
     addresses = [(candidate, candidate.data_ptr()) for candidate in candidates]

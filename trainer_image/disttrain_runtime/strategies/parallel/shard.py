@@ -128,9 +128,10 @@ class ModelShard:
 
     def reshard(self) -> None:
         """Drop the full parameters that FSDP still holds after an evaluation, so that changes to `params` apply."""
-        for module in self.model.modules() if self.is_sharded else ():
-            if isinstance(module, FSDPModule):
-                module.reshard()
+        if self.is_sharded:
+            for module in self.model.modules():
+                if isinstance(module, FSDPModule):
+                    module.reshard()
 
     def max_in_replica(self, values: Sequence[int]) -> list[int]:
         """Return the element-wise maximum over the ranks of this replica. Collective within the replica."""

@@ -96,18 +96,19 @@ class PerSampleClipper:
         self._opacus.zero_grad(set_to_none=True)
         mean_loss = torch.zeros((), device=plan.device)
         buffers = plan.copy_buffers()
-        for microbatch in plan.split_batch(batch) if batch.share.num_samples else ():
-            _reset_hooks(plan.model)
-            loss = plan.compute_loss(microbatch)
-            plan.hooks.enter(Phase.BACKWARD)
-            torch.autograd.backward(loss)
-            _complete_sample_gradients(plan.model, microbatch.samples)
-            for param in params:  # Clipping in bf16 would round, and could exceed the bound.
-                param.grad_sample = param.grad_sample.to(param.dtype)
-            self._opacus.clip_and_accumulate()
-            for param in params:
-                param.grad_sample = None
-            mean_loss += loss.detach() * microbatch.loss_fraction
+        if batch.share.num_samples:
+            for microbatch in plan.split_batch(batch):
+                _reset_hooks(plan.model)
+                loss = plan.compute_loss(microbatch)
+                plan.hooks.enter(Phase.BACKWARD)
+                torch.autograd.backward(loss)
+                _complete_sample_gradients(plan.model, microbatch.samples)
+                for param in params:  # Clipping in bf16 would round, and could exceed the bound.
+                    param.grad_sample = param.grad_sample.to(param.dtype)
+                self._opacus.clip_and_accumulate()
+                for param in params:
+                    param.grad_sample = None
+                mean_loss += loss.detach() * microbatch.loss_fraction
         check_buffers_unchanged(plan.model, buffers)
         return mean_loss, [torch.zeros_like(p) if p.summed_grad is None else p.summed_grad for p in params]
 

@@ -255,14 +255,15 @@ class Pipeline(ShardedPlan):
             index: VirtualStage(list(map(root.get_submodule, names[index])), runner, self.precision)
             for index in indices
         }
-        for chunk in self.chunks.values() if self._fsdp_axes else ():
-            apply_fsdp(
-                chunk,
-                self._mesh.submesh(*self._fsdp_axes),
-                make_precision_policy(chunk, self.precision.dtype),
-                reshard_after_forward=False,
-                cast=make_half_cast(self.config) if self.reduces_gradients else None,
-            )
+        if self._fsdp_axes:
+            for chunk in self.chunks.values():
+                apply_fsdp(
+                    chunk,
+                    self._mesh.submesh(*self._fsdp_axes),
+                    make_precision_policy(chunk, self.precision.dtype),
+                    reshard_after_forward=False,
+                    cast=make_half_cast(self.config) if self.reduces_gradients else None,
+                )
         restore_ties(ties, {module for chunk in self.chunks.values() for module in chunk.modules()})
 
     @override
@@ -339,9 +340,10 @@ class Pipeline(ShardedPlan):
         segments = {size: self._get_segments(inputs, training=True) for size, inputs in by_size.items()}
         schedule = self._get_schedule(segments[microbatches[0].samples])
         # This must come second: building a schedule moves the layers, which makes FSDP free what it has gathered.
-        for module in self.model.modules() if self._fsdp_axes else ():
-            if isinstance(module, FSDPModule):
-                module.unshard()
+        if self._fsdp_axes:
+            for module in self.model.modules():
+                if isinstance(module, FSDPModule):
+                    module.unshard()
         inputs = [m.inputs for m in microbatches]
         seed = torch.initial_seed()
         loss = partial(self._compute_microbatch_loss, microbatches, weights)
