@@ -3,6 +3,7 @@
 The outermost loop that may train is one training call. Its sync point is the top of the step loop's iteration, its
 position is that of the open loops, and its state is what the variables of their frames refer to.
 
+- `client`: the session, and the weights in snapshots and checkpoints.
 - `call`: steps, sync points and checkpoints, and the way back to a position.
 - `entry`: what the outermost loop starts with, which tells its executions apart.
 - `roots`: finds the models, the optimizers and the other objects when the outermost loop starts.

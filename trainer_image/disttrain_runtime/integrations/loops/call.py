@@ -12,28 +12,19 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field
 from enum import Enum, auto
-from functools import partial
-from pathlib import Path
 from types import FrameType
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 from typing_extensions import override
 
-from disttrain_contract.loop_shards import SHARD_INDEX
 from disttrain_contract.paths import parse_call_number
 from disttrain_contract.stall import Phase
-from disttrain_runtime.checkpoint.framework import CallIdentity
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry
-from disttrain_runtime.checkpoint.sharing import CheckpointFile
-from disttrain_runtime.checkpoint.tensor_source import TensorSource
-from disttrain_runtime.config import WorkerConfig
-from disttrain_runtime.distributed.linked_group import link_ranks
 from disttrain_runtime.errors import (
     EntrypointError,
     InexactRecoveryError,
@@ -46,10 +37,10 @@ from disttrain_runtime.instrumentation.loops.marks import Loop
 from disttrain_runtime.instrumentation.observer import read_optimizer_step, resume_saves
 from disttrain_runtime.instrumentation.records import get_incarnation
 from disttrain_runtime.instrumentation.saves.recorder import RECORDER
-from disttrain_runtime.integrations.deepspeed.state import ZeroState
 from disttrain_runtime.integrations.deepspeed.support import describe_overridden_settings
 from disttrain_runtime.integrations.frames import find_iteration, write_frame
 from disttrain_runtime.integrations.loops import cursor, fallback, files, initial_values, outputs, pacing
+from disttrain_runtime.integrations.loops.client import LoopClient, get_config
 from disttrain_runtime.integrations.loops.cursor import Cursor
 from disttrain_runtime.integrations.loops.engines import report_updates
 from disttrain_runtime.integrations.loops.entry import (
@@ -61,12 +52,6 @@ from disttrain_runtime.integrations.loops.entry import (
 from disttrain_runtime.integrations.loops.holders import Holders, list_named_layers
 from disttrain_runtime.integrations.loops.layers import keep_own_state, list_layers, needs_variables
 from disttrain_runtime.integrations.loops.loss import StepLoss
-from disttrain_runtime.integrations.loops.partition import (
-    describe_shard,
-    find_partition,
-    list_named_weights,
-    list_prefixes,
-)
 from disttrain_runtime.integrations.loops.pipelines import ShapeInference
 from disttrain_runtime.integrations.loops.roots import LoopObjects, list_parameters
 from disttrain_runtime.integrations.loops.variables import (
@@ -75,39 +60,25 @@ from disttrain_runtime.integrations.loops.variables import (
     read_scalars,
 )
 from disttrain_runtime.rank.checks import Check
-from disttrain_runtime.rank.connection import get_connection, report_fixed_workers
+from disttrain_runtime.rank.connection import report_fixed_workers
 from disttrain_runtime.rank.losses import LossSource
-from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery import dtensors
 from disttrain_runtime.recovery.client import (
-    Capture,
-    PlainResume,
     SaveReason,
-    SaveRequest,
-    SessionClient,
     Start,
-    TrainingCall,
-    WeightReview,
 )
 from disttrain_runtime.recovery.data.passes import has_unknown_workers
-from disttrain_runtime.recovery.load import convert_to_recovery_error
 from disttrain_runtime.recovery.rank_state import (
     capture_rng,
-    from_bytes,
     restore_rng,
     to_bytes,
 )
-from disttrain_runtime.recovery.save import CheckpointSaver
-from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.recovery.tracking.clocks import ClockChange, describe_clock
 from disttrain_runtime.recovery.tracking.kinds import add_trainer_package
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import patch_attribute
 from disttrain_runtime.torch_compat import ddp as ddp_compat
-from disttrain_runtime.torch_compat.fsdp import reshard
 from disttrain_runtime.torch_compat.pipelining import report_split_backward
 
-INTEGRATION = "Loop"
 _GRADIENT_CHECK_UPDATES = 3
 _GRADIENT_CHECK_STEPS = 64
 """For how many steps after an optimizer's first update the gradients are watched, as another may never step."""
@@ -152,7 +123,7 @@ class _OpenLoop:
     is_cut_short: bool = False
 
 
-class LoopCall(SessionClient):
+class LoopCall(LoopClient):
     """Protects a loop and those inside it. The constructor and `open` are collectives.
 
     Attributes:
@@ -160,12 +131,16 @@ class LoopCall(SessionClient):
     """
 
     def __init__(self, loop: Loop, objects: LoopObjects) -> None:
-        self._objects = objects
         self._outputs = outputs.take()
         self._clock = describe_clock(objects.variables.items())
         self._variables = FrameVariables(loop.assigned)
         self._loops = [_OpenLoop(loop, loop.key, 0)]
-        self._create_session(loop, objects)
+        iteration = find_iteration()
+        entry = describe_entry(loop.frame, loop.key, loop.target, objects, iteration)
+        has_own_resume = fallback.has_own_resume(entry, _read_own_step(objects))
+        super().__init__(objects, entry, iteration.key, has_own_resume=has_own_resume)
+        # The ranks may be in different loops.
+        loop.can_skip = not self._session.group.all_reduce_max([not loop.can_skip])[0]
         self._inference = ShapeInference(objects.schedules)
         self._loss = StepLoss([each.engine for each in objects.engines])
         self._exit = ExitStack()
@@ -182,8 +157,6 @@ class LoopCall(SessionClient):
         self._failure: BaseException | None = None
         self._depth = self._calls = 0
         self._calls_per_step = 1
-        self._can_communicate = True
-        """False during a load that only some ranks may make, because their iterators need it."""
         self._holders = Holders(objects.wrappers)
         self._layouts: list[ddp_compat.BucketLayout | None] | None = None
         self._leftover: set[int] = set()
@@ -199,9 +172,6 @@ class LoopCall(SessionClient):
         self._initial_values = b""
         self._list_newer_values: Callable[[], list[str]] | None = None
         """Set on the way back from the script's own, later state. See `initial_values.restore_values`."""
-        self._follower = pacing.SaveFollower()
-        self._num_written = RECORDER.num_written
-        self._has_captured = self._has_saved = False
         self._gap = 1
         self._intervals: Sequence[int] = ()
         """Only the multiples of these and of `_gap` are sync points of the session. All ranks have the same."""
@@ -210,34 +180,6 @@ class LoopCall(SessionClient):
         self._num_steps = self._num_tops = self._watched_until = 0
         self._first_step_at = self._top_seconds = 0.0
         self._is_inside = self._is_finished = self.is_open = False
-
-    def _create_session(self, loop: Loop, objects: LoopObjects) -> None:
-        """Agree with the other ranks on what the loop trains. Collective."""
-        iteration = find_iteration()
-        entry = describe_entry(loop, objects, iteration)
-        _get_runtime().heartbeat.enter(Phase.STARTING)
-        group = link_ranks(objects.device)
-        partition = self._partition = find_partition(group, objects, entry.weights)
-        objects.has_own_part = partition.is_sharded
-        loop.can_skip = not group.all_reduce_max([not loop.can_skip])[0]  # The ranks may be in different loops.
-        self._entry = replace(entry, can_resize=objects.can_resize, partition=partition.digest)
-        self._encoded_entry = json.dumps(asdict(self._entry)).encode()
-        self._session = TrainingSession(
-            _describe_call(objects, partition.model, iteration.key, self._entry), group=group
-        )
-        self._has_diverged = False
-        """Whether parameters that were equal at first differ between the ranks now, as those of experts may."""
-
-    # The interface of a `SessionClient`
-
-    @override
-    def list_weights(self) -> list[Tensor]:
-        """Return this rank's part of each parameter."""
-        return self._objects.local_weights
-
-    @override
-    def list_wrappers(self) -> Sequence[torch.nn.Module]:
-        return self._objects.ddp_wrappers
 
     @override
     def prepare_review(self) -> None:
@@ -253,78 +195,6 @@ class LoopCall(SessionClient):
         gap = pacing.choose_gap(self._num_steps, seconds, self._num_tops, self._top_seconds)
         self._gap = self._session.group.all_reduce_max([gap])[0]
 
-    @override
-    def check_weights(self, review: WeightReview) -> None:
-        self._has_diverged = not (review.are_replicas_equal or self._partition.is_replicated)
-        if self._has_diverged and self._entry.can_resize:
-            self._entry = replace(self._entry, can_resize=False)
-            self._encoded_entry = json.dumps(asdict(self._entry)).encode()
-            report_fixed_workers(self._session.group.world_size // self._session.group.local_world_size)
-
-    @override
-    def capture(self) -> Capture:
-        self._has_captured = True
-        return Capture(position={"loops": from_bytes(self._capture_position())}, state=self._list_local_weights())
-
-    @override
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        for model in self._objects.models.values():
-            reshard(model)  # The next forward pass would use the gathered initial weights.
-        rest = dict(state)
-        for prefix, zero in self._list_zero().items():
-            own = {name.removeprefix(prefix): rest.pop(name) for name in state if name.startswith(prefix)}
-            if self._can_communicate:
-                zero.load_state_dict(own)
-        dtensors.load_local_tensors(self._list_local_weights(), rest)
-
-    @override
-    def prepare_save(self, saver: CheckpointSaver, reason: SaveReason) -> bool:
-        self._has_saved = True
-        return saver.wait_for_earlier(is_optional=reason is SaveReason.PERIODIC)
-
-    @override
-    def save_checkpoint(self, saver: CheckpointSaver, request: SaveRequest) -> None:
-        build = partial(self._build_files, saver, request)
-        saver.start_save(request.step, request.snapshot, build, is_finished=request.reason is SaveReason.RESULT)
-
-    def _build_files(
-        self, saver: CheckpointSaver, request: SaveRequest, source: TensorSource
-    ) -> dict[str, CheckpointFile]:
-        rank = self._session.group.rank
-        built = {}
-        with saver.catch_write_errors():
-            captured = request.snapshot or self.capture()
-            built[files.POSITION_FILE.format(rank)] = CheckpointFile([to_bytes(captured.position["loops"])])
-            if rank == 0 or self._shard is not None:
-                built[files.name_weights_file(self._shard)] = source.build_file(captured.state)
-            if self._shard is not None:
-                built[SHARD_INDEX.format(rank)] = CheckpointFile([describe_shard(self._objects)])
-        return built
-
-    @override
-    def read_position(self, directory: Path) -> Mapping[str, Any]:
-        own, first = (directory / files.POSITION_FILE.format(rank) for rank in (self._session.group.rank, 0))
-        return {"loops": from_bytes((own if own.exists() else first).read_bytes())}
-
-    @override
-    def load_files(self, directory: Path) -> None:
-        weights = files.read_weights(directory, self._session.group.rank)
-        with convert_to_recovery_error("the weights cannot be loaded"):
-            self.load_state_dict(weights)
-
-    def _list_local_weights(self) -> dict[str, Tensor]:
-        weights = list_named_weights(self._objects.models, is_sharded=self._objects.is_sharded)
-        for prefix, zero in self._list_zero().items():
-            weights = {name: tensor for name, tensor in weights.items() if not name.startswith(prefix)}
-            weights |= {prefix + name: tensor for name, tensor in zero.state_dict().items()}
-        return {name: dtensors.get_local_tensor(tensor).detach() for name, tensor in weights.items()}
-
-    def _list_zero(self) -> dict[str, ZeroState]:
-        """Return the engines that have master weights, by the prefix of their model's names."""
-        models = self._objects.models
-        named = zip(list_prefixes(models), models.values(), strict=True)
-        return {prefix: zero for prefix, model in named if (zero := self._objects.find_zero(model))}
-
     # The call
 
     def open(self) -> None:
@@ -336,7 +206,7 @@ class LoopCall(SessionClient):
         with ExitStack() as stack:
             repeatable = int(_REPEATABLE_SECONDS / (RECORDER.earlier_step_seconds or math.inf))
             start = stack.enter_context(session.protect(self, own_step=own_step, repeatable_steps=repeatable))
-            if not self._objects.can_resize or _get_config().run.require_exact:
+            if not self._objects.can_resize or get_config().run.require_exact:
                 report_fixed_workers(session.group.world_size // session.group.local_world_size)
             known = [max(own_step, RECORDER.loaded_step), self._entry.has_optimizer_state, *_read_intervals()]
             script_step, has_resumed, *self._intervals = session.group.all_reduce_max(known)
@@ -442,11 +312,11 @@ class LoopCall(SessionClient):
             session.status.add_note(fallback.describe_resize(old, new))
         elif fallback.is_restructured(self._target, old, new):
             cause = "the structure of the loops has changed"
-        elif _get_config().identity.uses_plain_resume:
+        elif get_config().identity.uses_plain_resume:
             cause = "the loop cannot return to it"
         else:
             return
-        if _get_config().run.require_exact:
+        if get_config().run.require_exact:
             raise InexactRecoveryError(
                 f"the position at step {session.step} is lost, because {cause}. The job fails because "
                 "spec.recovery.requireExact is set. Undo that change, or turn that option off to start the epoch again"
@@ -468,10 +338,6 @@ class LoopCall(SessionClient):
     @property
     def _earlier_entry(self) -> LoopEntry:
         return LoopEntry(**json.loads(self._target.get("entry", self._encoded_entry)))
-
-    @property
-    def _shard(self) -> int | None:
-        return self._session.group.rank if self._objects.is_sharded or self._has_diverged else None
 
     def enter(self, loop: Loop) -> None:
         """Add a loop inside the open ones."""
@@ -778,25 +644,6 @@ class LoopCall(SessionClient):
             self._variables.clear()
             self._holders.clear()
 
-    def _sync(self) -> None:
-        """Pass a sync point of the session, and let a snapshot and a checkpoint follow the script's own saves."""
-        follower = self._follower
-        began = time.monotonic()
-        if self._num_written != RECORDER.num_written:
-            self._num_written = RECORDER.num_written
-            follower.note_script_save()
-        if follower.pop_checkpoint(began):
-            self._session.request_save()
-        if follower.pop_snapshot(began):
-            self._session.request_save(is_snapshot_enough=True)
-        self._has_captured = self._has_saved = False
-        self._session.sync()
-        now = time.monotonic()
-        if self._has_captured:
-            follower.note_snapshot(now, now - began)
-        if self._has_saved:
-            follower.note_checkpoint(now, now - began)
-
     def _note_later_saves(self) -> None:
         # The journal adds up the steps of all calls.
         kept = "" if self._target else RECORDER.describe_later_saves()
@@ -820,6 +667,7 @@ class LoopCall(SessionClient):
         is_known = id(value) in self._known_iterators or self._holders.is_restored(value)
         return is_known or any(each.iterator is value for each in self._list_cursors())
 
+    @override
     def _capture_position(self) -> bytes:
         loops = [
             {"name": e.name, "line": e.loop.line, "cursor": e.cursor and e.cursor.capture(), "top": e.top}
@@ -1015,16 +863,6 @@ class LoopCall(SessionClient):
                     self._session.checks.add_unchecked(f"the random state of the persistent workers of {path}")
 
 
-def _get_runtime() -> RankRuntime:
-    connection = get_connection()
-    assert connection is not None
-    return connection.runtime
-
-
-def _get_config() -> WorkerConfig:
-    return _get_runtime().config
-
-
 def _read_own_step(objects: LoopObjects) -> int:
     steps = [read_optimizer_step(optimizer) or 0 for optimizer in objects.plain_optimizers]
     return max(steps + [int(each.engine.global_steps) for each in objects.engines])
@@ -1032,31 +870,10 @@ def _read_own_step(objects: LoopObjects) -> int:
 
 def _read_intervals() -> list[int]:
     """Return the steps between snapshots and between checkpoints, or 0 where the job has not set them."""
-    run = _get_config().run
+    run = get_config().run
     return [run.snapshot_every_steps or 0, run.checkpoint.every_steps or 0]
 
 
 def _identify(optimizer: Optimizer) -> int:
     """Return a number that an optimizer shares with its wrappers."""
     return id(next(list_parameters(optimizer), optimizer))
-
-
-def _describe_call(objects: LoopObjects, model: str, iteration: str, entry: LoopEntry) -> TrainingCall:
-    identity = CallIdentity(
-        framework=INTEGRATION,
-        model=model,
-        settings={},
-        output_dir="",
-        iteration=iteration,
-        entry=entry,
-    )
-    return TrainingCall(
-        identity=identity,
-        device=objects.device,
-        is_sharded=objects.is_sharded,
-        checks_data_position=True,
-        saves_optimizers=False,
-        plain_resume=PlainResume.SCRIPT
-        if fallback.has_own_resume(entry, _read_own_step(objects))
-        else PlainResume.NOBODY,
-    )

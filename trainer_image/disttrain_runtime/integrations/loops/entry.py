@@ -22,7 +22,6 @@ from torch.utils.data import DataLoader, Dataset
 from disttrain_contract import env
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry, hash_description
 from disttrain_runtime.instrumentation.loops import loading
-from disttrain_runtime.instrumentation.loops.marks import Loop
 from disttrain_runtime.instrumentation.observer import read_optimizer_step
 from disttrain_runtime.integrations.data_fingerprint import fingerprint_data
 from disttrain_runtime.integrations.frames import (
@@ -43,11 +42,13 @@ _MIN_CLOCK_READING = 100.0
 _executions: Counter[str] = Counter()
 
 
-def describe_entry(loop: Loop, objects: LoopObjects, iteration: Iteration) -> LoopEntry:
-    """Describe a loop that is about to start. Call this once for each execution."""
-    frame = loop.frame
+def describe_entry(frame: FrameType, key: str, target: str, objects: LoopObjects, iteration: Iteration) -> LoopEntry:
+    """Describe a loop that is about to start in `frame`, given its `Loop.key` and `Loop.target`.
+
+    Call this once for each execution.
+    """
     callers = list_script_frames(frame)
-    lines = hash_description([loop.key, *(_describe_line(caller) for caller in callers if caller is not frame)])
+    lines = hash_description([key, *(_describe_line(caller) for caller in callers if caller is not frame)])
     _executions[lines] += 1
     arguments: dict[str, Any] = {}
     for caller in callers:
@@ -75,16 +76,16 @@ def describe_entry(loop: Loop, objects: LoopObjects, iteration: Iteration) -> Lo
         numbers=numbers,
         texts=texts,
         hyperparameters={
-            name: json.dumps(group.get("initial_lr", group[key]) if key == "lr" else group[key], default=float)
-            for name, group, key in _list_hyperparameters(objects.optimizers)
+            name: json.dumps(group.get("initial_lr", group[k]) if k == "lr" else group[k], default=float)
+            for name, group, k in _list_hyperparameters(objects.optimizers)
         },
         schedule=hash_description([_list_lengths(x) for x in objects.others.values() if isinstance(x, LRScheduler)]),
         data=fingerprint_data(data),
         weights=digest_tensors(weights)[0],
         has_optimizer_state=any(read_optimizer_step(optimizer) != 0 for optimizer in objects.optimizers),
         source=hash_description(sorted(loading.source_ids)),
-        loop=loop.key,
-        target=loop.target,
+        loop=key,
+        target=target,
         world_size=torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1,
         batch_size=batch_size if type(batch_size) is int else 0,
         can_resize=objects.can_resize,
