@@ -65,7 +65,7 @@ NICENESS = 10
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StartingPoint:
-    """Where a call starts.
+    """The result of the search on the volume. `recovery.find` turns it into a `Start` for the clients.
 
     Attributes:
         path: The directory of a verified checkpoint, or the checkpoint that the script named, or None.
@@ -76,8 +76,7 @@ class StartingPoint:
         digest: The digest of a verified checkpoint's manifest.
         stored_snapshot: The directory of a snapshot that agents have stored. It takes the place of `path`.
         changed_settings: The names of the settings that differ from those of the checkpoint, for a message.
-        is_plain: Whether `path` is the directory of a verified checkpoint that only the framework may load. Without
-            a path, a checkpoint was given up for the state that the script has loaded itself.
+        is_plain: Whether a checkpoint was given up for the state that the script has loaded itself.
         needs_repair: Whether the ranks must replace damaged files that they have too, and then search again.
     """
 
@@ -278,10 +277,9 @@ class CheckpointManager(ABC):
     def _record_commit(self, volume: Volume, fence: Fence, step: int, *, is_finished: bool) -> None:  # noqa: B027
         """Act after a commit and its retention, in the background thread."""
 
-    def reject(self, start: StartingPoint, reason: str) -> None:
-        """Make this job skip the checkpoint of `start`, if it has one. See `CheckpointStore.reject`. Any rank."""
-        if start.path is not None:
-            self._store.reject(start.digest, reason)
+    def reject(self, digest: str, reason: str) -> None:
+        """Make this job skip the checkpoint with this digest. See `CheckpointStore.reject`. Any rank."""
+        self._store.reject(digest, reason)
 
     def expect_bytes(self, size: int) -> None:
         """Set the estimated size of a checkpoint, for the advice about a volume that is too small for the first one."""

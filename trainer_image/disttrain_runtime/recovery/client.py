@@ -14,7 +14,6 @@ from torch import Tensor
 
 from disttrain_contract.messages import Finding
 from disttrain_runtime.checkpoint.framework import CallIdentity
-from disttrain_runtime.checkpoint.manager import StartingPoint
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft, TakenSnapshot
 
 
@@ -61,22 +60,94 @@ class TrainingCall:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Start:
-    """Where the client enters its loop.
+class Fresh:
+    """There is no earlier state, so training starts at the beginning."""
+
+    step: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FromSnapshot:
+    """Training continues from a complete snapshot.
 
     Attributes:
-        step: The number of completed steps.
-        checkpoint: A checkpoint or the beginning, or None if the state comes from a snapshot.
-        world_size: The size of the group that made the step, if that is known.
-        is_from_volume: Whether the state was stored, so that an earlier job with other settings may have made it.
-        loads_optimizers: Whether the session loads the optimizers, so that the client must not.
+        world_size: The size of the group that took the snapshot.
+        directory: Where the agents have stored the snapshot, or an empty string if it is in memory.
     """
 
     step: int
-    checkpoint: StartingPoint | None = None
-    world_size: int | None = None
-    is_from_volume: bool = False
-    loads_optimizers: bool = True
+    world_size: int | None
+    directory: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FromCheckpoint:
+    """Training continues from a verified checkpoint of this call.
+
+    Attributes:
+        path: The directory in which this rank can read the checkpoint.
+        world_size: The size of the group that wrote the checkpoint.
+        digest: The digest of the checkpoint's manifest.
+        has_optimizers: Whether the session has added the optimizers to the client's files.
+        changed_settings: The names of the settings that have changed since the checkpoint, for a message.
+    """
+
+    step: int
+    path: Path
+    world_size: int
+    digest: str
+    has_optimizers: bool
+    changed_settings: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FromScript:
+    """The script or its framework loads the state, as it would under torchrun.
+
+    Attributes:
+        path: The checkpoint that the framework must load, or None if the script has already loaded its state.
+        is_plain: Whether this is the `PlainResume`, because the session could not restore its own state. `path` is
+            then the directory of a verified checkpoint. Otherwise it is the checkpoint that the script has named.
+    """
+
+    step: int
+    path: Path | None = None
+    is_plain: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Finished:
+    """The call has finished earlier, so the client only loads the result. See `FromCheckpoint` for the attributes."""
+
+    step: int
+    path: Path
+    world_size: int
+    digest: str
+    has_optimizers: bool
+
+
+Start = Fresh | FromSnapshot | FromCheckpoint | FromScript | Finished
+"""Where the client enters its loop. In each case, `step` is the number of completed steps."""
+
+
+def get_checkpoint_path(start: Start) -> Path | None:
+    """Return the checkpoint to load, whether it is verified or the script has named it."""
+    return None if isinstance(start, Fresh | FromSnapshot) else start.path
+
+
+def get_saved_world_size(start: Start) -> int | None:
+    """Return the size of the group that made the step, if that is known."""
+    return None if isinstance(start, Fresh | FromScript) else start.world_size
+
+
+def is_from_memory(start: Start) -> bool:
+    """Return whether the state has stayed in memory, so that no earlier job with other settings can have made it."""
+    return isinstance(start, FromSnapshot) and not start.directory
+
+
+def has_optimizers(start: Start) -> bool:
+    """Return whether the session loads the optimizers, so that the client must not."""
+    return start.has_optimizers if isinstance(start, FromCheckpoint | Finished) else isinstance(start, FromSnapshot)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,23 +8,25 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict
 from pathlib import Path
 
 from disttrain_runtime.checkpoint.manager import CheckpointManager, StartingPoint
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.client import PlainResume, SessionClient, TrainingCall
+from disttrain_runtime.recovery.client import (
+    Finished,
+    Fresh,
+    FromCheckpoint,
+    FromScript,
+    FromSnapshot,
+    PlainResume,
+    SessionClient,
+    Start,
+    TrainingCall,
+)
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
-
-
-@dataclass(frozen=True, slots=True)
-class FoundSnapshot:
-    """A complete snapshot. `directory` is where agents have stored it, or empty if it is in memory."""
-
-    step: int
-    world_size: int | None
-    directory: str = ""
+from disttrain_runtime.recovery.tracking.records import find_tensors_file
 
 
 class StateFinder:
@@ -54,8 +56,8 @@ class StateFinder:
         read_step: Callable[[Path], int],
         own_step: int,
         repeatable_steps: int,
-    ) -> StartingPoint | FoundSnapshot:
-        """Return a snapshot, or else the checkpoint or the beginning. Collective.
+    ) -> Start:
+        """Return where the call starts. Collective.
 
         See `TrainingSession.protect` for the arguments.
         """
@@ -70,22 +72,46 @@ class StateFinder:
         # A snapshot follows each save of a script, so it is at most seconds older than the script's own state.
         if (latest := self._snapshots.latest) is not None and self._snapshots.is_enabled:
             if not self._prefers_own_step(latest.world_size):
-                return FoundSnapshot(latest.step, latest.world_size)
+                return FromSnapshot(step=latest.step, world_size=latest.world_size)
             self._snapshots.drop()
-        while (checkpoint := self._ask_rank_zero(named, read_step, own_step, repeatable_steps)).needs_repair:
+        while (found := self._ask_rank_zero(named, read_step, own_step, repeatable_steps)).needs_repair:
             client.repair_checkpoints()
             self._group.barrier()
-        if checkpoint.stored_snapshot:
-            return FoundSnapshot(checkpoint.step, checkpoint.world_size, checkpoint.stored_snapshot)
-        if checkpoint.is_verified and checkpoint.path is not None:
-            checkpoint = replace(checkpoint, path=self._share_directory(checkpoint.path))
-            has_plain_resume = self._call.plain_resume is PlainResume.FRAMEWORK and not checkpoint.is_finished
-            if self._runtime.config.identity.uses_plain_resume and has_plain_resume:
-                checkpoint = StartingPoint(path=checkpoint.path, step=checkpoint.step, is_plain=True)
-                self._runtime.checks.add_not_restored("whatever the framework's own resume leaves out")
-        if changed := checkpoint.changed_settings:
+        if found.stored_snapshot:
+            return FromSnapshot(step=found.step, world_size=found.world_size, directory=found.stored_snapshot)
+        if found.is_verified:
+            return self._open_checkpoint(found)
+        if found.path is not None or found.step or found.is_plain:
+            return FromScript(step=found.step, path=found.path, is_plain=found.is_plain)
+        return Fresh()
+
+    def _open_checkpoint(self, found: StartingPoint) -> Start:
+        """Make a verified checkpoint readable for this rank, and return the start from it. Collective."""
+        assert found.path is not None and found.world_size is not None
+        step, path, world_size = found.step, self._share_directory(found.path), found.world_size
+        if self._uses_framework_resume and not found.is_finished:
+            self._runtime.checks.add_not_restored("whatever the framework's own resume leaves out")
+            return FromScript(step=step, path=path, is_plain=True)
+        is_resized = world_size != self._group.world_size
+        has_optimizers = find_tensors_file(path, self._group.rank, is_resized=is_resized) is not None
+        if found.is_finished:
+            return Finished(
+                step=step, path=path, world_size=world_size, digest=found.digest, has_optimizers=has_optimizers
+            )
+        if changed := found.changed_settings:
             self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
-        return checkpoint
+        return FromCheckpoint(
+            step=step,
+            path=path,
+            world_size=world_size,
+            digest=found.digest,
+            has_optimizers=has_optimizers,
+            changed_settings=changed,
+        )
+
+    @property
+    def _uses_framework_resume(self) -> bool:
+        return self._runtime.config.identity.uses_plain_resume and self._call.plain_resume is PlainResume.FRAMEWORK
 
     def _prefers_own_step(self, world_size: int | None) -> bool:
         """Return whether the script has resumed by itself, and state from this many ranks would lack its position."""
@@ -96,7 +122,7 @@ class StateFinder:
         self, named: Path | None, read_step: Callable[[Path], int], own_step: int, repeatable_steps: int
     ) -> StartingPoint:
         message = None
-        is_plain = self._runtime.config.identity.uses_plain_resume and self._call.plain_resume is PlainResume.FRAMEWORK
+        uses_snapshots = self._snapshots.is_enabled and not self._uses_framework_resume
         if self._group.is_rank_zero:
             found = self._checkpoints.restore(
                 named,
@@ -105,7 +131,7 @@ class StateFinder:
                 repeatable_steps=repeatable_steps,
                 prefers_own_step=self._prefers_own_step,
                 has_later_call=self._snapshots.has_other_call,
-                snapshot_owner=self._snapshots.owner if self._snapshots.is_enabled and not is_plain else 0,
+                snapshot_owner=self._snapshots.owner if uses_snapshots else 0,
                 num_shards=self._call.num_shards or 1,
             )
             message = json.dumps([asdict(found), self._checkpoints.find_call_name()], default=str).encode()

@@ -13,14 +13,22 @@ from typing import Any
 
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.stall import Phase
-from disttrain_runtime.checkpoint.manager import StartingPoint
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import RecoveryError, is_device_failure, is_peer_failure
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.recovery.client import SessionClient, Start
-from disttrain_runtime.recovery.find import FoundSnapshot
+from disttrain_runtime.recovery.client import (
+    Finished,
+    FromCheckpoint,
+    FromScript,
+    FromSnapshot,
+    SessionClient,
+    Start,
+    get_checkpoint_path,
+    get_saved_world_size,
+    is_from_memory,
+)
 from disttrain_runtime.recovery.snapshots.snapshots import SavedSnapshot, Snapshots
-from disttrain_runtime.recovery.tracking.records import CheckedState, StateRecord, find_tensors_file, read_record
+from disttrain_runtime.recovery.tracking.records import CheckedState, StateRecord, read_record
 
 
 class StateRestorer:
@@ -33,35 +41,24 @@ class StateRestorer:
         state: CheckedState,
         snapshots: Snapshots,
         client: SessionClient,
-        found: StartingPoint | FoundSnapshot,
+        start: Start,
     ) -> None:
         self._runtime = runtime
         self._group = group
         self._state = state
         self._snapshots = snapshots
         self._client = client
-        self._found = found
+        self.start = start
         self._saved: SavedSnapshot | None = None
-        self._is_resized = found.world_size != group.world_size
-        self._directory: Path | None = None
-        """That of a verified checkpoint."""
-        if isinstance(found, FoundSnapshot):
-            self.start = Start(step=found.step, world_size=found.world_size, is_from_volume=bool(found.directory))
-            return
-        path = self._directory = found.path if found.is_verified else None
-        self.start = Start(
-            step=found.step,
-            checkpoint=found,
-            world_size=found.world_size,
-            is_from_volume=True,
-            loads_optimizers=bool(path and find_tensors_file(path, group.rank, is_resized=self._is_resized)),
-        )
+        self._is_resized = get_saved_world_size(start) != group.world_size
+        self._directory: Path | None = start.path if isinstance(start, FromCheckpoint | Finished) else None
+        """The directory of a verified checkpoint."""
 
     def _open_snapshot(self) -> SavedSnapshot | None:
-        if self._saved is None and isinstance(self._found, FoundSnapshot):
+        if self._saved is None and isinstance(self.start, FromSnapshot):
             self._runtime.heartbeat.enter(Phase.STATE_TRANSFER)
             with convert_to_recovery_error("the state in memory cannot be read"):
-                self._saved = self._snapshots.open(self._found.directory)
+                self._saved = self._snapshots.open(self.start.directory)
             self._runtime.heartbeat.enter(Phase.STARTING, self.start.step)
         return self._saved
 
@@ -91,8 +88,9 @@ class StateRestorer:
     def restore(self) -> None:
         """Load all state, and compare it with what was live."""
         config = self._runtime.config
-        checkpoint = self.start.checkpoint
-        allows_changes = self.start.is_from_volume and config.run.checkpoint.resume == ResumePolicy.ALWAYS
+        path = get_checkpoint_path(self.start)
+        is_plain = isinstance(self.start, FromScript) and self.start.is_plain
+        allows_changes = not is_from_memory(self.start) and config.run.checkpoint.resume == ResumePolicy.ALWAYS
         self._load_client()
         self._state.is_restored = True
         if self._saved is not None:
@@ -104,9 +102,9 @@ class StateRestorer:
                     can_refuse=can_refuse,
                     allows_changes=allows_changes,
                 )
-        elif checkpoint is not None and checkpoint.path is not None and not checkpoint.is_plain:
+        elif path is not None and not is_plain:
             self._state.confirm_checkpoint(
-                checkpoint.path,
+                path,
                 self._group.rank,
                 is_resized=self._is_resized,
                 allows_changes=allows_changes,

@@ -46,7 +46,19 @@ from disttrain_runtime.rank.spare import wait_for_promotion
 from disttrain_runtime.rank.step_timer import TIMER, Part
 from disttrain_runtime.rank.training_start import StartKind
 from disttrain_runtime.recovery.check import Reviewer
-from disttrain_runtime.recovery.client import PlainResume, SaveReason, SessionClient, Start, TrainingCall
+from disttrain_runtime.recovery.client import (
+    Finished,
+    Fresh,
+    FromCheckpoint,
+    FromScript,
+    FromSnapshot,
+    PlainResume,
+    SaveReason,
+    SessionClient,
+    Start,
+    TrainingCall,
+    get_checkpoint_path,
+)
 from disttrain_runtime.recovery.damage.handler import FindingHandler
 from disttrain_runtime.recovery.find import StateFinder
 from disttrain_runtime.recovery.job_directory import JobDirectory
@@ -229,13 +241,13 @@ class TrainingSession:
                 finder = StateFinder(
                     runtime, self.group, self._call, self._checkpoints, self._snapshots, self.directory.share
                 )
-                found = finder.find(client, named_checkpoint, read_step, own_step, repeatable_steps)
+                start = finder.find(client, named_checkpoint, read_step, own_step, repeatable_steps)
                 # A reference cycle would keep the model in memory after the call, until a full garbage collection.
                 client = weakref.proxy(client)
-                self._restorer = StateRestorer(runtime, self.group, self._state, self._snapshots, client, found)
-                self._points.begin(client, found.step)
-                with _end_file_tracking(), self._train(self._restorer.start):
-                    yield self._restorer.start
+                self._restorer = StateRestorer(runtime, self.group, self._state, self._snapshots, client, start)
+                self._points.begin(client, start.step)
+                with _end_file_tracking(), self._train(start):
+                    yield start
             except (TrainingStopped, KeyboardInterrupt):
                 raise
             except BaseException as error:
@@ -248,17 +260,18 @@ class TrainingSession:
     def _train(self, start: Start) -> Iterator[None]:
         self.checks.set_restored_step(start.step)
         self._note_unused_state(start)
-        self._connection.is_repeating_call = start.checkpoint is not None and start.checkpoint.is_finished
+        self._connection.is_repeating_call = isinstance(start, Finished)
         self._heartbeat.enter(Phase.STARTING, start.step)
         self.status.progress.report_next_step(start.step)
         TIMER.start(self._call.device)
         try:
             # Pretrained weights are equal from the start, and comparing them is faster than sending them.
-            with skip_equal_broadcast(self._are_equal) if start.checkpoint is None else nullcontext():
+            with skip_equal_broadcast(self._are_equal) if isinstance(start, FromSnapshot) else nullcontext():
                 yield
         except StateMismatchError as error:
-            if start.checkpoint is not None and self.checks.is_pending:
-                self._checkpoints.reject(start.checkpoint, str(error))
+            if get_checkpoint_path(start) is not None and self.checks.is_pending:
+                digest = start.digest if isinstance(start, FromCheckpoint | Finished) else ""
+                self._checkpoints.reject(digest, str(error))
             raise
         self.finish_steps()
         if self._saver.has_shards:
@@ -277,9 +290,9 @@ class TrainingSession:
         return sum(self.group.all_reduce_max([digest, -digest])) == 0
 
     def _note_unused_state(self, start: Start) -> None:
-        if start.checkpoint is None and not self._memory.has_room:
+        if isinstance(start, FromSnapshot) and not self._memory.has_room:
             self.status.add_note(self._memory.loss)
-        if (checkpoint := start.checkpoint) is None or checkpoint.is_finished:
+        if isinstance(start, FromSnapshot | Finished):
             return
         if self._memory.loss:
             self.status.add_note(self._memory.loss)
@@ -288,7 +301,8 @@ class TrainingSession:
                 "the state in memory was not used, because this training call was not recognized as the interrupted "
                 "one. Keep its settings and the variables of the loops around it the same in each start"
             )
-        self._note_changed_settings(checkpoint.changed_settings)
+        if isinstance(start, FromCheckpoint):
+            self._note_changed_settings(start.changed_settings)
 
     def _note_changed_settings(self, names: str) -> None:
         if names:
@@ -346,15 +360,14 @@ class TrainingSession:
         """Carry the state that is reachable from `roots`. Call this after the set-up hooks. Collective."""
         call = self._call
         world_size = self.group.world_size
-        checkpoint = self._restorer.start.checkpoint
-        is_restored = checkpoint is None or checkpoint.is_verified
+        is_restored = not isinstance(self._restorer.start, Fresh | FromScript)
         training_start.announce(StartKind.RESTORED if is_restored else StartKind.NOT_RESTORED)
         script_files.current.begin(self._state.attempt, self.step, self.status.add_note, is_restored=is_restored)
         self._state.track(roots, world_size)
         if call.is_sharded:
             num_shards = call.num_shards or self._points.client.count_shards(world_size)
             self._snapshots.num_shards = self._reviewer.num_shards = num_shards
-        is_built = self._snapshots.is_enabled and checkpoint is not None and not checkpoint.is_verified
+        is_built = self._snapshots.is_enabled and not is_restored
         if is_built and not self.group.all_reduce_max([has_replaced_frozen_weights()])[0]:
             self._state.record_frozen()
 

@@ -27,7 +27,16 @@ from disttrain_runtime.rank.connection import TaskConnection
 from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.rank.step_timer import TIMER
-from disttrain_runtime.recovery.client import PlainResume, SaveReason, Start, TrainingCall
+from disttrain_runtime.recovery.client import (
+    Fresh,
+    PlainResume,
+    SaveReason,
+    Start,
+    TrainingCall,
+    get_saved_world_size,
+    has_optimizers,
+    is_from_memory,
+)
 from disttrain_runtime.recovery.data.attributes import LoaderAttributes
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
@@ -155,15 +164,15 @@ class TaskTrainer:
     def _restore(self, start: Start) -> None:
         session = self._session
         strategy = self.strategy
-        is_new = start.checkpoint is not None and start.checkpoint.path is None
+        is_new = isinstance(start, Fresh)
         if is_new:
             strategy.broadcast_initial_state()
-        self._state.session_loads_optimizers = start.loads_optimizers
+        self._state.session_loads_optimizers = has_optimizers(start)
         session.track_state(self._state.build_roots())
         session.restore()
-        if start.is_from_volume and not is_new:
+        if not (is_new or is_from_memory(start)):
             strategy.reapply_hyperparameters(start.step)
-        self._report_limits(start.world_size if 0 < start.step < self._task.total_steps else None)
+        self._report_limits(get_saved_world_size(start) if 0 < start.step < self._task.total_steps else None)
         self.monitor.begin()
 
     def _report_limits(self, earlier_world_size: int | None) -> None:

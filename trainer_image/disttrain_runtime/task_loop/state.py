@@ -56,7 +56,7 @@ class TaskState(SessionClient):
     Attributes:
         is_tracked: Whether the session keeps the optimizers, and what training changes outside the state dicts.
             Otherwise the strategy loads all that it has.
-        session_loads_optimizers: The value of `Start.loads_optimizers`.
+        session_loads_optimizers: The result of `has_optimizers` for the start of the call.
         changes: Whether the weights still change.
         before_review: Called on all ranks before each review, and therefore before each snapshot and checkpoint.
     """

@@ -440,7 +440,7 @@ def test_rejected_checkpoint_is_skipped_and_kept(tmp_path):
     first = start(tmp_path)
     first.save(10)
     rejected = first.save(20)
-    Rank(tmp_path, incarnation=2, rank=1).reject(Rank(tmp_path, incarnation=2).restore(), "head.weight differs")
+    Rank(tmp_path, incarnation=2, rank=1).reject(Rank(tmp_path, incarnation=2).restore().digest, "head.weight differs")
 
     restarted = Rank(tmp_path, incarnation=3)
     assert restarted.restore().step == 10
@@ -453,7 +453,7 @@ def test_rejection_does_not_apply_to_a_new_save_of_the_step(tmp_path):
     first = start(tmp_path)
     first.save(10)
     first.save(20)
-    first.reject(first.restore(), "head.weight differs")
+    first.reject(first.restore().digest, "head.weight differs")
     start(tmp_path, incarnation=2).save(20)
     assert Rank(tmp_path, incarnation=3).restore().step == 20
 
@@ -463,7 +463,7 @@ def test_job_fails_if_every_checkpoint_is_rejected(tmp_path, has_remote):
     rank = start(tmp_path, remote=f"file://{tmp_path}/bucket" if has_remote else None)
     rank.save(10)
     rank.finish()
-    rank.reject(rank.restore(), "head.weight differs")
+    rank.reject(rank.restore().digest, "head.weight differs")
     with pytest.raises(InexactRecoveryError, match=r"step 10: .*head\.weight differs.*Always.*step 0"):
         rank.restore()
     rank.begin_call(CALL)  # This stops the mirror process.

@@ -12,11 +12,11 @@ import torch
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.instrumentation.observer import ScriptObserver
 from disttrain_runtime.recovery import check
-from disttrain_runtime.recovery.client import PlainResume
+from disttrain_runtime.recovery.client import FromSnapshot, PlainResume
 from disttrain_runtime.recovery.comparison import Comparison
 from disttrain_runtime.recovery.damage.loss_scale import LossScale, ScaleTrend
 from disttrain_runtime.recovery.damage.suspects import Vote
-from disttrain_runtime.recovery.find import FoundSnapshot, StateFinder
+from disttrain_runtime.recovery.find import StateFinder
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.recovery.tracking.records import CheckedState
 
@@ -99,7 +99,7 @@ def test_loss_scale(factors, collapses):
 
 
 def test_snapshot_precedes_damaged_save_after_resize():
-    runtime, snapshots = MagicMock(), MagicMock(latest=FoundSnapshot(20, 2))
+    runtime, snapshots = MagicMock(), MagicMock(latest=FromSnapshot(step=20, world_size=2))
     runtime.config.identity.damaged_step = 28
     call = MagicMock(plain_resume=PlainResume.SCRIPT)
     finder = StateFinder(runtime, SoloGroup(0, 1, CPU), call, MagicMock(), snapshots, MagicMock())

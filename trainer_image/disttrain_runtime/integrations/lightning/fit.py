@@ -38,7 +38,21 @@ from disttrain_runtime.integrations.lightning.roots import InitialObjects, find_
 from disttrain_runtime.integrations.lightning.validation import ValidationLoaders, list_loaders
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.features import guard, switch_off
-from disttrain_runtime.recovery.client import Capture, SaveReason, SessionClient, Start, TrainingCall
+from disttrain_runtime.recovery.client import (
+    Capture,
+    Finished,
+    FromCheckpoint,
+    FromScript,
+    FromSnapshot,
+    SaveReason,
+    SessionClient,
+    Start,
+    TrainingCall,
+    get_checkpoint_path,
+    get_saved_world_size,
+    has_optimizers,
+    is_from_memory,
+)
 from disttrain_runtime.recovery.data.passes import OtherLoaders
 from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.recovery.load import convert_to_recovery_error
@@ -148,21 +162,21 @@ class FitCall(SessionClient):
     def train(self, start: Start) -> Any:
         """Run `fit` from `start`."""
         trainer = self._trainer
-        checkpoint = start.checkpoint
+        path = get_checkpoint_path(start)
         ckpt_path = self._ckpt_path
         self._start = start
-        self._is_finished = checkpoint is not None and checkpoint.is_finished
-        if checkpoint is None:
+        self._is_finished = isinstance(start, Finished)
+        if isinstance(start, FromSnapshot):
             ckpt_path = _MEMORY_PATH
-        elif checkpoint.path is not None and checkpoint.world_size:
-            self._point = resume.read_resume_point(checkpoint.path, self._session.group.rank, checkpoint.world_size)
+        elif isinstance(start, FromCheckpoint | Finished):
+            self._point = resume.read_resume_point(start.path, self._session.group.rank, start.world_size)
             ckpt_path = self._point.file
-        elif checkpoint.path is not None and checkpoint.is_plain:
-            ckpt_path = resume.find_lightning_file(checkpoint.path)
-        elif checkpoint.path or files.to_local_path(ckpt_path):
-            ckpt_path = checkpoint.path
-        has_point = checkpoint is None or self._point is not None
-        if (has_point or (checkpoint is not None and checkpoint.is_plain)) and "weights_only" in self._options:
+        elif path is not None and self._is_plain_resume:
+            ckpt_path = resume.find_lightning_file(path)
+        elif path or files.to_local_path(ckpt_path):
+            ckpt_path = path
+        has_point = isinstance(start, FromSnapshot) or self._point is not None
+        if (has_point or self._is_plain_resume) and "weights_only" in self._options:
             self._options = {**self._options, "weights_only": False}
         with ExitStack() as patches:
             is_resuming = has_point and not (self._point is not None and self._point.is_end)
@@ -174,10 +188,14 @@ class FitCall(SessionClient):
                 _load_on_cpu(patches, trainer.strategy.checkpoint_io)
                 _hook(patches, trainer._checkpoint_connector, "_restore_modules_and_callbacks", self._restore_modules)
                 _hook(patches, trainer._checkpoint_connector, "restore_loops", _skip)
-                if start.loads_optimizers:
+                if has_optimizers(start):
                     _hook(patches, trainer.strategy, "load_optimizer_state_dict", _skip)
                 _hook(patches, trainer._checkpoint_connector, "restore_datamodule", self._restore_datamodule)
             return self._run(ckpt_path and str(ckpt_path), **self._options)
+
+    @property
+    def _is_plain_resume(self) -> bool:
+        return isinstance(self._start, FromScript) and self._start.is_plain
 
     # The interface of a `SessionClient`
 
@@ -296,8 +314,8 @@ class FitCall(SessionClient):
             callbacks = snapshot.list_model_checkpoints(self._package, trainer) if trainer.is_global_zero else []
             paths = [path for callback in callbacks for path in files.list_checkpoints(callback.dirpath)]
             self._files = frozenset(trainer.strategy.broadcast(paths))
-            checkpoint, batches = self._start.checkpoint, trainer.fit_loop.epoch_loop.batch_progress
-            if checkpoint is not None and checkpoint.is_plain and batches.total.processed < batches.total.started:
+            batches = trainer.fit_loop.epoch_loop.batch_progress
+            if self._is_plain_resume and batches.total.processed < batches.total.started:
                 batches.increment_processed()  # A sync point precedes this, so Lightning would add a step to the epoch.
         else:
             self._files = point.shared.files
@@ -378,7 +396,7 @@ class FitCall(SessionClient):
 
     def _adapt_to_epoch(self, point: ResumePoint) -> ResumePoint:
         trainer = self._trainer
-        if point.world_size == trainer.world_size and not self._start.is_from_volume:
+        if point.world_size == trainer.world_size and is_from_memory(self._start):
             raise RecoveryError("the data loader has another length than before the failure")
         self._session.checks.add_not_restored(
             "the data position and the random state (the number of ranks or the length of an epoch has changed)",
@@ -473,7 +491,8 @@ class FitCall(SessionClient):
         position = tree_map_only(Tensor, Tensor.cpu, self._session.read_position())  # The GPU may have no room later.
         self._packed = position["checkpoint"]
         with convert_to_recovery_error(_LOAD_PROBLEM):
-            return resume.unpack_resume_point(position["point"], self._start.world_size or self._trainer.world_size)
+            world_size = get_saved_world_size(self._start) or self._trainer.world_size
+            return resume.unpack_resume_point(position["point"], world_size)
 
     @contextmanager
     def _provide_checkpoint(self, weights: Mapping[str, Tensor]) -> Iterator[None]:

@@ -63,8 +63,12 @@ from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.connection import report_fixed_workers
 from disttrain_runtime.rank.losses import LossSource
 from disttrain_runtime.recovery.client import (
+    Finished,
+    Fresh,
+    FromScript,
     SaveReason,
     Start,
+    is_from_memory,
 )
 from disttrain_runtime.recovery.data.passes import has_unknown_workers
 from disttrain_runtime.recovery.rank_state import (
@@ -239,7 +243,7 @@ class LoopCall(LoopClient):
         if not self._session.group.all_reduce_max([self._outputs is None])[0] and self._outputs is not None:
             frame = self._loops[0].loop.frame
             values, position = list_values(frame, self._objects), self._target.get("outputs") or {}
-            is_continued = start.checkpoint is None or start.checkpoint.is_verified
+            is_continued = not isinstance(start, Fresh | FromScript)
             self._outputs.restore(self._session, frame, values, position, is_continued=is_continued)
 
     def _track_state(self) -> None:
@@ -274,11 +278,9 @@ class LoopCall(LoopClient):
 
     def _read_start(self, start: Start, own_step: int) -> None:
         session = self._session
-        checkpoint = start.checkpoint
-        self._is_finished = checkpoint is not None and checkpoint.is_finished
+        self._is_finished = isinstance(start, Finished)
         if (position := session.read_position()) is None:
-            assert checkpoint is not None
-            if checkpoint.is_plain:  # Going to the position has failed, so the script starts as it would anyway.
+            if isinstance(start, FromScript) and start.is_plain:  # Going to the position has failed.
                 session.checks.add_not_restored("whatever the script's own resume leaves out")
             elif own_step and get_incarnation() > 1:  # It usually loses the random state, and nothing can prove that.
                 session.checks.add_not_restored(_OWN_RESUME)
@@ -287,7 +289,7 @@ class LoopCall(LoopClient):
             return
         self._target = files.decode_position(to_bytes(position["loops"]))
         self._calls_per_step = self._target["calls"]
-        if not start.is_from_volume and not self._entry.may_continue(self._earlier_entry):
+        if is_from_memory(start) and not self._entry.may_continue(self._earlier_entry):
             raise RecoveryError(
                 f"the loop in line {self._loops[0].loop.line} has other callers or settings than the one whose state "
                 "is in memory. If the script draws its settings, give it a seed"

@@ -58,7 +58,19 @@ from disttrain_runtime.integrations.transformers.loop_state import (
 )
 from disttrain_runtime.integrations.transformers.roots import find_state_roots, follow_evaluation_loaders, is_custom
 from disttrain_runtime.rank.checks import Check
-from disttrain_runtime.recovery.client import Capture, SaveReason, SessionClient, Start
+from disttrain_runtime.recovery.client import (
+    Capture,
+    Finished,
+    Fresh,
+    FromScript,
+    FromSnapshot,
+    SaveReason,
+    SessionClient,
+    Start,
+    get_checkpoint_path,
+    get_saved_world_size,
+    has_optimizers,
+)
 from disttrain_runtime.recovery.data.passes import OtherLoaders
 from disttrain_runtime.recovery.data.recorder import DataRecorder, find_length
 from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, restore_rng
@@ -113,7 +125,7 @@ class TrainerCall(SessionClient):
         self._is_sharded = is_sharded(trainer)
         self._export = ShardedExport(trainer)
         self._best_copy: Path | None = None
-        self._start = Start(step=0)
+        self._start: Start = Fresh()
         self._step_loss: Tensor | None = None
         self._has_finished = False
         self._loop = LoopState(trainer, DataRecorder(session.checks, opens_lazily=True))
@@ -182,7 +194,7 @@ class TrainerCall(SessionClient):
                 return self._enter_loop(start)
 
     def _enter_loop(self, start: Start) -> Any:
-        path = start.checkpoint.path if start.checkpoint is not None else None
+        path = get_checkpoint_path(start)
         if path is not None and self._saved is None:
             self._check_world_size(path)
         return self._train_from(path)
@@ -259,8 +271,7 @@ class TrainerCall(SessionClient):
         control = original(*args, **kwargs)
         roots = find_state_roots(self._trainer, is_sharded=self._is_sharded)
         roots = replace(roots, track_loaders=self._other_loaders.track)
-        checkpoint = self._start.checkpoint
-        if checkpoint is not None and checkpoint.path is not None and not weights.has_adapters(self._trainer.model):
+        if get_checkpoint_path(self._start) is not None and not weights.has_adapters(self._trainer.model):
             roots = replace(roots, omits_frozen=False)  # The trainer has replaced what the set-up builds.
         self._session.track_state(self._live.prepare_tracking(self._session, roots))
         self._has_begun = True
@@ -298,7 +309,7 @@ class TrainerCall(SessionClient):
         trainer = self._trainer
         if self._has_code_around_save():
             self._session.checks.add_unchecked("what the subclass's _maybe_log_save_evaluate does around a save")
-        if self._start.checkpoint is None or (self._has_save_callback() and not self._is_restored_result):
+        if isinstance(self._start, FromSnapshot) or (self._has_save_callback() and not self._is_restored_result):
             self._save_for_script(self._run_extra_save)
             self._send_event("on_save")
         trainer.control.should_save = False
@@ -354,8 +365,7 @@ class TrainerCall(SessionClient):
         restore_rng(rng)
         for parameter, flag in flags:
             parameter.requires_grad_(flag)
-        is_named = self._start.checkpoint is not None and not self._start.checkpoint.is_verified
-        if is_named and (missing := names.find_missing(model, path)):
+        if isinstance(self._start, FromScript) and (missing := names.find_missing(model, path)):
             self._report_not_restored(f"the weights {summarize_names(missing)}", f"{path} lacks them", Check.WEIGHTS)
 
     def _load_engine(self, original: Method, *args: Any, **kwargs: Any) -> None:
@@ -383,7 +393,7 @@ class TrainerCall(SessionClient):
         has_no_optimizer = (
             self._saved is not None and not self._is_sharded and not Path(checkpoint or "", OPTIMIZER_NAME).exists()
         )
-        if checkpoint and (self._start.loads_optimizers or has_no_optimizer) and not self._trainer.is_deepspeed_enabled:
+        if checkpoint and (has_optimizers(self._start) or has_no_optimizer) and not self._trainer.is_deepspeed_enabled:
             self._trainer.lr_scheduler.load_state_dict(torch.load(Path(checkpoint, SCHEDULER_NAME), weights_only=True))
             rates: list[Any] = getattr(self._trainer.lr_scheduler, "get_last_lr", list)() if has_no_optimizer else []
             for group, rate in zip(self._trainer.optimizer.param_groups, rates, strict=False):
@@ -410,23 +420,21 @@ class TrainerCall(SessionClient):
             )
 
     def _check_world_size(self, path: Path) -> None:
-        checkpoint = self._start.checkpoint
         world_size = self._trainer.args.world_size
-        assert checkpoint is not None
-        saved = checkpoint.world_size or len(list(path.glob("rng_state*.pth"))) or world_size
-        if saved != world_size and not checkpoint.is_finished:
+        saved = get_saved_world_size(self._start) or len(list(path.glob("rng_state*.pth"))) or world_size
+        if saved != world_size and not self._is_restored_result:
             reason = f"{path} was written by {saved} ranks and there are now {world_size}"
             self._report_not_restored("the data position", reason, Check.DATA_POSITION)
 
     @property
     def _is_snapshot_pending(self) -> bool:
         """Whether the state comes from a snapshot that has not been loaded yet."""
-        return self._start.checkpoint is None and self._saved is not None
+        return isinstance(self._start, FromSnapshot) and self._saved is not None
 
     @property
     def _is_restored_result(self) -> bool:
         """Whether the call had finished before this process was started."""
-        return self._start.checkpoint is not None and self._start.checkpoint.is_finished
+        return isinstance(self._start, Finished)
 
     # Steps
 

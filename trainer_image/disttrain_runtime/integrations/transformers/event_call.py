@@ -27,7 +27,7 @@ from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
 from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, StepPart
 from disttrain_runtime.rank.checks import Check
-from disttrain_runtime.recovery.client import Start
+from disttrain_runtime.recovery.client import FromSnapshot, Start
 from disttrain_runtime.recovery.data.recorder import find_length
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.recovery.session import TrainingSession
@@ -71,7 +71,7 @@ class EventTrainerCall(TrainerCall):
     @override
     def _enter_loop(self, start: Start) -> Any:
         try:
-            if self._saved is None or start.checkpoint is not None:
+            if self._saved is None or not isinstance(start, FromSnapshot):
                 return super()._enter_loop(start)
             with tempfile.TemporaryDirectory(prefix="disttrain-") as directory:
                 Path(directory, "trainer_state.json").write_text(self._saved.trainer_state, encoding="utf-8")

@@ -20,7 +20,7 @@ from disttrain_runtime.integrations.transformers.call import Method
 from disttrain_runtime.integrations.transformers.epoch_call import EpochTrainerCall
 from disttrain_runtime.integrations.transformers.live_state import LiveShard
 from disttrain_runtime.rank.connection import report_fixed_workers
-from disttrain_runtime.recovery.client import Start
+from disttrain_runtime.recovery.client import Start, get_saved_world_size
 from disttrain_runtime.recovery.load import convert_to_recovery_error
 from disttrain_runtime.recovery.save import Draft
 from disttrain_runtime.recovery.session import TrainingSession
@@ -39,10 +39,10 @@ class ParallelTrainerCall(EpochTrainerCall):
     @override
     def train(self, start: Start) -> Any:
         group = self._session.group
-        if start.world_size and start.world_size != group.world_size:
+        if (saved_size := get_saved_world_size(start)) and saved_size != group.world_size:
             raise InexactRecoveryError(
                 f"the checkpoint of a model that from_pretrained has sharded needs the same number of ranks, "
-                f"{start.world_size}, but the job has {group.world_size}. Run the job at its earlier size"
+                f"{saved_size}, but the job has {group.world_size}. Run the job at its earlier size"
             )
         report_fixed_workers(group.world_size // group.local_world_size)
         return super().train(start)
