@@ -65,7 +65,10 @@ def run_trial(folder: Path, trial: Trial) -> JobResult:
 def _run_workload(folder: Path, trial: Trial) -> tuple[dict[str, Any], list[Recovery]]:
     script = Path(__file__).with_name(f"{trial.client}_script.py")
     is_task = trial.client == "task"
-    spec = {"entrypoint": "benchmarks.detection.task:build"} if is_task else {"command": ["python", script]}
+    spec: dict[str, Any] = (
+        {"entrypoint": "benchmarks.detection.task:build"} if is_task else {"command": ["python", script]}
+    )
+    spec["recovery"] = {"resumeLoops": trial.client == "loop"}
     return _run_job(folder, trial, {}, snapshot_steps=SNAPSHOT_STEPS, **spec).job, read_recoveries(folder, trial)
 
 

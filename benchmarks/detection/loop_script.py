@@ -9,7 +9,6 @@ from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.detection.models import BATCH, SAMPLES
 from benchmarks.detection.workload import Workload
-from disttrain_runtime import resumable
 
 
 def main() -> None:
@@ -20,7 +19,7 @@ def main() -> None:
         dist.init_process_group("gloo")
         model = DistributedDataParallel(workload)
     generator = numpy.random.default_rng(int(os.environ["RANK"]))
-    for _ in resumable(range(workload.trial.steps)):
+    for _ in range(workload.trial.steps):
         model(torch.from_numpy(generator.integers(SAMPLES, size=BATCH)))["loss"].backward()
         optimizer.step()
         scheduler.step()

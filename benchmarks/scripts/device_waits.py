@@ -42,6 +42,7 @@ def find_added_waits(
         spec["args"] = [f"--steps={steps}", f"--folder={folder}"]
     else:
         spec["command"] = ["python", *program]
+        spec["recovery"] = {"resumeLoops": loop in ("own_loop", "loop_without_waits")}
     with LocalRun(folder, env=gpus, snapshot_steps=snapshot_every_steps, **spec) as run:
         if run.wait(600)["status"]["state"] != "Succeeded":
             raise RuntimeError(f"the job has failed:\n{run.log}")

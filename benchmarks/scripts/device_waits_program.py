@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from disttrain_runtime import Task, ignore_state, log_metrics, resumable
+from disttrain_runtime import Task, ignore_state, log_metrics
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 
 BATCH_SIZE = 4
@@ -113,7 +113,7 @@ def _run_own_loop(net: Net, rows: Any, device: torch.device, *, waits: bool = Tr
     average = Average(net)
     loader = DataLoader(rows[device.index :: 2], BATCH_SIZE)
     ddp = nn.parallel.DistributedDataParallel(net)
-    for batch in resumable(loader):
+    for batch in loader:
         optimizer.zero_grad()
         loss = ddp(**{name: value.to(device, non_blocking=not waits) for name, value in batch.items()})["loss"]
         scaler.scale(loss).backward()

@@ -23,11 +23,10 @@ See the [guide](../guides/sdk.md) for examples."""
 RUNTIME_INTRODUCTION = """\
 # Loops and Task
 
-Training code imports `resumable`, `Task` and the functions below from `disttrain_runtime`,
+Training code imports `Task` and the functions below from `disttrain_runtime`,
 and `Counted` and `TaskEvent` from `disttrain_runtime.task`. Every worker pod has this package. See the guides for
 [your own loop](../guides/own-loops.md) and for [tasks](../guides/task.md)."""
 RUNTIME_NAMES = (
-    "resumable",
     "log_metrics",
     "Task",
     "task.Counted",

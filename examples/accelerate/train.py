@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
-from disttrain_runtime import log_metrics, resumable  # disttrain
+from disttrain_runtime import log_metrics  # disttrain
 
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("--epochs", type=int, default=100)
@@ -25,8 +25,8 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=0.002)
 loader = DataLoader(TensorDataset(images, labels), batch_size=16, shuffle=True)
 model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
 
-for _epoch in resumable(range(args.epochs)):  # disttrain
-    for inputs, targets in resumable(loader):  # disttrain
+for _epoch in range(args.epochs):
+    for inputs, targets in loader:
         with accelerator.accumulate(model):
             loss = functional.cross_entropy(model(inputs), targets)
             accelerator.backward(loss)

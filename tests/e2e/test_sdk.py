@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from disttrain.sdk import Client, JobFailed
+from disttrain.sdk import Client, JobFailed, JobOptions
 from disttrain_contract import labels
 from support.cli import CliResult, run_cli
 from support.harness.cluster import Cluster, job, trainer_image
@@ -23,14 +23,14 @@ def fit_line(slope: float, steps: int) -> None:
 
     import torch
 
-    from disttrain_runtime import log_metrics, resumable
+    from disttrain_runtime import log_metrics
 
     torch.distributed.init_process_group("gloo")
     torch.manual_seed(0)
     model = torch.nn.Linear(1, 1, bias=False)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.4)
     ddp = torch.nn.parallel.DistributedDataParallel(model)
-    for _ in resumable(range(steps)):
+    for _ in range(steps):
         optimizer.zero_grad()
         loss = (ddp(torch.ones(1, 1)) - slope).square().sum()
         loss.backward()
@@ -51,7 +51,8 @@ def call(cluster: Cluster, capfd: pytest.CaptureFixture[str], *args: str) -> Cli
 
 def test_function_trains_quietly(cluster: Cluster, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     client = Client(kubeconfig=cluster.kubeconfig, namespace=cluster.namespace)
-    name = client.train(fit_line, func_args={"slope": 3.0, "steps": STEPS}, workers=2, image=trainer_image())
+    arguments, options = {"slope": 3.0, "steps": STEPS}, JobOptions(resume_loops=True)
+    name = client.train(fit_line, func_args=arguments, workers=2, image=trainer_image(), options=options)
     followed = call(cluster, capfd, "follow", name)
     assert client.wait_for_job_status(name, timeout=300).succeeded
     cluster.job(name).wait_logs(1, "slope 3.00")

@@ -12,12 +12,11 @@ pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.more, pyt
 
 SCRIPT = """
 import os, time, torch
-from disttrain_runtime import resumable
 
 torch.distributed.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
-for _ in resumable(range(100000)):
+for _ in range(100000):
     if os.path.exists("/dev/shm/faulty"):
         raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
     time.sleep(0.1)
@@ -41,7 +40,7 @@ def test_workers_leave_faulty_nodes(cluster: Cluster) -> None:
             "train",
             workers=2,
             command=["python", "/code/train.py"],
-            recovery=SLOW_HANG_DETECTION | {"snapshotEverySteps": 1},
+            recovery=SLOW_HANG_DETECTION | {"snapshotEverySteps": 1, "resumeLoops": True},
             **code,
         )
     )

@@ -1,6 +1,5 @@
 """The part of disttrain that runs in the training pods.
 
-`resumable` marks the loops of a script that you write, so that a job continues them exactly where they have stopped.
 `Task` describes a model and its data, and leaves the loop and the parallelism to disttrain.
 
 Each name is imported on first use, because the agent shares this package and must start without torch.
@@ -14,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from disttrain_runtime.bundle.packages import add_fallback_packages
 
 if TYPE_CHECKING:
-    from disttrain_runtime.instrumentation.loops.marks import log_metrics, resumable
+    from disttrain_runtime.instrumentation.loops.marks import log_metrics
     from disttrain_runtime.recovery.tracking.adapters import ignore_state, register_state
     from disttrain_runtime.strategies.extra_state import load_extra_state
     from disttrain_runtime.task import Task
@@ -25,20 +24,20 @@ __all__ = [
     "load_extra_state",
     "log_metrics",
     "register_state",
-    "resumable",
 ]
 _MODULES = {
     "Task": "task",
     "ignore_state": "recovery.tracking.adapters",
     "load_extra_state": "strategies.extra_state",
     "log_metrics": "instrumentation.loops.marks",
-    "resumable": "instrumentation.loops.marks",
     "register_state": "recovery.tracking.adapters",
 }
 _REMOVED = {
-    "TrainingContext": "Write a plain training loop, and either mark its loops with disttrain_runtime.resumable() or "
+    "TrainingContext": "Write a plain training loop, and either put it inside disttrain_runtime.protect() or "
     "run it with --resume-loops (spec.recovery.resumeLoops). See docs/guides/own-loops.md",
     "init_process_group": "Call torch.distributed.init_process_group() instead",
+    "resumable": "Remove the call, and either put the loop inside disttrain_runtime.protect() or run the script with "
+    "--resume-loops (spec.recovery.resumeLoops). See docs/guides/own-loops.md",
 }
 
 add_fallback_packages()

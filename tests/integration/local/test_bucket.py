@@ -25,13 +25,12 @@ pytestmark = [pytest.mark.torch, pytest.mark.more]
 NO_BUDGET = {"budget": {"failures": 0}}
 APPENDING_LOOP = """
 import os, time, torch
-from disttrain_runtime import resumable
 
 torch.distributed.init_process_group("gloo")
 rank = torch.distributed.get_rank()
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
 optimizer = torch.optim.SGD(model.parameters())
-for step in resumable(range(600)):
+for step in range(600):
     optimizer.zero_grad()
     model(torch.ones(4)).sum().backward()
     with open(f"{os.environ['DISTTRAIN_JOB_DIR']}/steps-{rank}", "a") as file:
@@ -228,7 +227,7 @@ def test_kill_in_dcp_save_resumes_in_all_pods(bucket: Bucket, options: str) -> N
 
 def test_evicted_pod_loses_no_output(bucket: Bucket) -> None:
     (bucket.folder / "slow").touch()
-    with bucket.start_script(APPENDING_LOOP, recovery=NO_BUDGET, snapshot_steps=1) as run:
+    with bucket.start_script(APPENDING_LOOP, recovery=NO_BUDGET | {"resumeLoops": True}, snapshot_steps=1) as run:
         run.wait_for_step(5)
         run.kill_worker(0, number=signal.SIGTERM)
         run.wait_until(lambda: run.status["incarnation"] > 1)
@@ -240,7 +239,7 @@ def test_evicted_pod_loses_no_output(bucket: Bucket) -> None:
 
 def test_conflicting_files_are_reported(bucket: Bucket) -> None:
     script = APPENDING_LOOP.replace("steps-{rank}", "steps").replace("print(step,", "print(rank,")
-    with bucket.start_script(script, snapshot_steps=1) as run:
+    with bucket.start_script(script, recovery={"resumeLoops": True}, snapshot_steps=1) as run:
         assert run.wait()["status"]["checkpoint"]["uploaded"]
     assert run.warning("Files")["reason"] == "ConflictingFiles"
 

@@ -18,7 +18,6 @@ SCRIPT = """
 import json, os, signal, sys, time
 import torch
 import torch.distributed as dist
-from disttrain_runtime import resumable
 
 dist.init_process_group("gloo")
 pair = dist.new_group([0, 1]) if sys.argv[2] == "extra-group" else None
@@ -36,7 +35,7 @@ def inject(fault):
         dist.recv(torch.zeros(1), 1 - dist.get_rank(), group=pair, tag=7)
 
 ddp = torch.nn.parallel.DistributedDataParallel(model)
-for step in resumable(range(20)):
+for step in range(20):
     dist.barrier()
     inject(faults.get(f"{os.environ['DISTTRAIN_INCARNATION']} {dist.get_rank()} {step}"))
     optimizer.zero_grad()
@@ -74,6 +73,7 @@ def start(folder: Path, faults: Faults, groups: str = "one-group", **spec: Any) 
     (folder / "train.py").write_text(SCRIPT)
     encoded = json.dumps({" ".join(map(str, key)): fault for key, fault in faults.items()})
     spec = {"workers": 2, "checkpoint": {"everySteps": 5, "keep": 1, "async": False}, **spec}
+    spec["recovery"] = {"resumeLoops": True, **spec.get("recovery", {})}
     return LocalRun(folder, ["python", str(folder / "train.py"), encoded, groups], snapshot_steps=1, **spec)
 
 
@@ -190,9 +190,8 @@ def test_snapshot_is_stored_when_an_earlier_call_trains_again(tmp_path: Path) ->
     set_up, training = SCRIPT.split("model = ", 1)
     second = training.replace("    optimizer.zero_grad()", f"{LOSE_FIRST_RESULT}    optimizer.zero_grad()")
     (tmp_path / "train.py").write_text(f"{set_up}model = {training}model = {second}")
-    with LocalRun(
-        tmp_path, ["python", "train.py", "{}", "one-group"], checkpoint={"everySteps": 100}, snapshot_steps=1, **ONE_POD
-    ) as run:
+    spec = {"checkpoint": {"everySteps": 100}, "recovery": {"resumeLoops": True}, **ONE_POD}
+    with LocalRun(tmp_path, ["python", "train.py", "{}", "one-group"], snapshot_steps=1, **spec) as run:
         wait_for_result(run)
     assert "snapshot of step 7 are stored" in run.log
     assert run.log.count("second=6;") == 2

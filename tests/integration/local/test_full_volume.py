@@ -26,6 +26,7 @@ def start(folder: Path, mebibytes: int, *arguments: str, wait: int = 120, keep: 
     if subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={mebibytes}m", "tmpfs", volume], check=False).returncode:
         pytest.skip("mounting a tmpfs needs root")
     script = {"command": ["python", str(SCRIPTS / "full_volume.py"), *arguments], "workers": 1}
+    script["recovery"] = {"resumeLoops": arguments[0] == "saves"}
     try:
         with LocalRun(
             folder,

@@ -208,14 +208,14 @@ def test_replacement_pod_skips_finished_program(tmp_path: Path) -> None:
 def test_second_launcher_has_own_checkpoints(tmp_path: Path) -> None:
     script = """
 import torch
-from disttrain_runtime import resumable
 model = torch.nn.Linear(1, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-for step in resumable(range(2)):
+for step in range(2):
     print("RESULT step", step, flush=True)
     optimizer.step()
 """
-    status, log = run_to_end(tmp_path, shell("torchrun train.py && torchrun train.py"), script, workers=1)
+    command = shell("torchrun train.py && torchrun train.py")
+    status, log = run_to_end(tmp_path, command, script, workers=1, recovery={"resumeLoops": True})
     assert status["state"] == "Succeeded" and sorted(list_results(log)) == ["step 0"] * 2 + ["step 1"] * 2
     assert status["instrumentation"]["integration"] == "Loop"
 

@@ -111,10 +111,10 @@ def test_loop_continues_exactly(tmp_path, kind, ranks, faults, restores, repeate
     assert_restored(job, repeated_steps=repeated_steps)
 
 
-MARKED = """
+WITH_METRICS = """
 import os, signal, sys, time
 import torch, torch.distributed as dist
-from disttrain_runtime import log_metrics, resumable
+from disttrain_runtime import log_metrics
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()
@@ -123,8 +123,8 @@ model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
 torch.manual_seed(rank)
 optimizer = torch.optim.Adam(model.parameters(), 0.1)
 total = step = 0
-for epoch in resumable(range(4)):
-    for index, batch in enumerate(resumable(torch.utils.data.DataLoader(torch.arange(24.0).view(6, 4), shuffle=True))):
+for epoch in range(4):
+    for index, batch in enumerate(torch.utils.data.DataLoader(torch.arange(24.0).view(6, 4), shuffle=True)):
         loss = model(batch).square().mean()
         optimizer.zero_grad()
         loss.backward()
@@ -146,15 +146,16 @@ def write_script(folder, text):
     return folder / "train.py"
 
 
-def test_marked_loop_saves_on_sigterm_and_is_not_repeated(tmp_path):
+def test_loop_saves_on_sigterm_and_is_not_repeated(tmp_path):
     """`-B` rules out the fork server, so the interpreter itself would run the script."""
-    script = write_script(tmp_path, MARKED)
-    with LocalRun(tmp_path, ["python", "-B", script], env={"STEP_SECONDS": "0.3"}, snapshot_steps=1, **ONE_POD) as run:
+    script = write_script(tmp_path, WITH_METRICS)
+    spec = {"recovery": {"resumeLoops": True}, **ONE_POD}
+    with LocalRun(tmp_path, ["python", "-B", script], env={"STEP_SECONDS": "0.3"}, snapshot_steps=1, **spec) as run:
         run.wait_for_step(2)
         run.terminate()
         stopped = run.wait()["status"]
     assert 2 <= (saved := stopped["checkpoint"]["lastCommitted"]["step"]) == stopped["progress"]["step"] < 24
-    with LocalRun(tmp_path, ["python", "-B", script], env={"DIES_AFTER_LOOP": "1"}, snapshot_steps=1, **ONE_POD) as run:
+    with LocalRun(tmp_path, ["python", "-B", script], env={"DIES_AFTER_LOOP": "1"}, snapshot_steps=1, **spec) as run:
         job = run.wait()
     assert list_restores(run) == [f"checkpoint {saved}", "checkpoint 24"]
     assert run.digests == reference_digests(script)
@@ -222,7 +223,6 @@ def test_state_in_other_modules_and_loop_of_one_rank(tmp_path):
 
 UNSEEDED = """
 import os, signal, sys, torch
-from disttrain_runtime import resumable
 
 snapshot = os.path.join(os.environ["DISTTRAIN_JOB_DIR"], "snapshot.pt")
 torch.manual_seed(int.from_bytes(os.urandom(4), "big"))
@@ -234,8 +234,8 @@ if os.path.exists(snapshot):
     first, weights, moments = torch.load(snapshot)
     model.load_state_dict(weights)
     optimizer.load_state_dict(moments)
-for epoch in resumable(range(first, 4)):
-    for batch in resumable(torch.utils.data.DataLoader(data, 4)):
+for epoch in range(first, 4):
+    for batch in torch.utils.data.DataLoader(data, 4):
         optimizer.zero_grad()
         model(batch).square().mean().backward()
         if optimizer.state[model.bias].get("step") == 7 and os.environ["DISTTRAIN_INCARNATION"] == "1":
@@ -246,7 +246,8 @@ print(f"updates={int(optimizer.state[model.bias]['step'])}")
 """
 
 
-def run_unseeded(folder, **spec):
+def run_unseeded(folder, **recovery):
+    spec = {"recovery": {"resumeLoops": True, **recovery}}
     command = ["python", write_script(folder, UNSEEDED)]
     with LocalRun(
         folder, command, workers=1, checkpoint={"everySteps": 3, "async": False}, snapshot_steps=1, **spec
@@ -267,5 +268,5 @@ def test_script_resumes_by_itself_if_its_data_has_no_seed(tmp_path):
 
 @more
 def test_require_exact_fails_if_data_has_no_seed(tmp_path):
-    failed = run_unseeded(tmp_path, recovery={"requireExact": True}).condition("Failed")
+    failed = run_unseeded(tmp_path, requireExact=True).condition("Failed")
     assert failed["reason"] == "InexactRecovery" and "without a seed" in failed["message"]

@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 PROGRAM = """
 import os, pathlib, torch
-from disttrain_runtime import Task, resumable
+from disttrain_runtime import Task
 
 torch.manual_seed(0)
 model = torch.nn.Conv2d(4, 4, 3).to(memory_format=torch.channels_last)
@@ -35,7 +35,7 @@ def build():
 
 if __name__ == "__main__":
     optimizer = make_optimizer(model.parameters())
-    for step in resumable(range(8)):
+    for step in range(8):
         optimizer.zero_grad()
         model(inputs).square().sum().backward()
         optimizer.step()
@@ -59,7 +59,7 @@ def test_channels_last_resumes_exactly(tmp_path, spec, recovery, restore):
             folder,
             env={"KILL_STEP": step},
             workers=1,
-            recovery=recovery,
+            recovery={**recovery, "resumeLoops": "command" in spec},
             checkpoint=checkpoint,
             snapshot_steps=4,
             **spec,

@@ -12,12 +12,11 @@ pytestmark = pytest.mark.torch
 
 LOSES_STATE = """
 import os, signal, torch
-from disttrain_runtime import resumable
 torch.distributed.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
 optimizer = torch.optim.SGD(model.parameters())
 file = os.open(__file__, os.O_RDONLY)  # The kernel keeps its position.
-for batch in resumable(torch.utils.data.DataLoader(torch.arange(1.0, 11.0))):
+for batch in torch.utils.data.DataLoader(torch.arange(1.0, 11.0)):
     if (batch, os.environ["RANK"], os.environ["DISTTRAIN_INCARNATION"]) == (9, "1", "1"):
         os.kill(os.getpid(), signal.SIGKILL)
     weight = os.lseek(file, 1, os.SEEK_CUR) if os.environ["RANK"] == "1" and batch in (2, 7) else 1
@@ -30,8 +29,8 @@ for batch in resumable(torch.utils.data.DataLoader(torch.arange(1.0, 11.0))):
 @pytest.mark.parametrize(("options", "reason"), [(["--require-exact"], "InexactRecovery"), ([], "WorkersFinished")])
 def test_first_different_step_is_named(tmp_path: Path, options: list[str], reason: str) -> None:
     (tmp_path / "train.py").write_text(LOSES_STATE)
-    line = [*options, "--processes-per-worker", "2", "--snapshot-every-steps", "5", "--", "python", "train.py"]
-    with LocalRun(tmp_path, cli=line, snapshot_steps=None) as run:
+    line = [*options, "--resume-loops", "--processes-per-worker", "2", "--", "python", "train.py"]
+    with LocalRun(tmp_path, cli=line, snapshot_steps=5) as run:
         job = run.wait()
     assert find_condition(job, "Succeeded")["reason"] == reason
     exact = find_condition(job, "RecoveryExact")
@@ -43,12 +42,11 @@ def test_first_different_step_is_named(tmp_path: Path, options: list[str], reaso
 
 CHANGES_AFTER_RECOVERY = """
 import os, signal, sys, torch
-from disttrain_runtime import resumable
 torch.manual_seed(0)
 change = sys.argv[1] if os.environ["DISTTRAIN_INCARNATION"] != "1" else None
 model = torch.nn.Linear(8, 8)
 optimizer = torch.optim.SGD(model.parameters(), lr=1e-4)
-for step in resumable(range(1, 13)):
+for step in range(1, 13):
     if step == 10 and change is None:
         os.kill(os.getpid(), signal.SIGKILL)
     with torch.autocast("cpu", torch.bfloat16):
@@ -63,7 +61,7 @@ for step in resumable(range(1, 13)):
 
 def run_with_change(folder: Path, change: str) -> LocalRun:
     (folder / "train.py").write_text(CHANGES_AFTER_RECOVERY)
-    line = ["--require-exact", "--workers", "1", "--", "python", "train.py", change]
+    line = ["--require-exact", "--resume-loops", "--workers", "1", "--", "python", "train.py", change]
     with LocalRun(folder, cli=line, snapshot_steps=5) as run:
         run.wait()
     assert "resuming at step 5 from a snapshot" in run.log

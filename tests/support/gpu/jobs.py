@@ -96,6 +96,8 @@ class GpuJobs:
             spec["entrypoint"] = "support.gpu.programs.task:build"
         else:
             spec["command"] = ["python", program if isinstance(program, Path) else PROGRAMS / f"{program}.py"]
+        if program == "own_loop":
+            spec["recovery"] = {"resumeLoops": True, **spec.get("recovery", {})}
         gpus = build_gpu_environment(devices or spec["workers"] * spec.get("processesPerWorker", 1))
         return LocalRun(
             self.folder, env={**gpus, "TEST_CASES": cases, **(env or {})}, snapshot_steps=snapshot_steps, **spec

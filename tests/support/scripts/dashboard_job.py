@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-from disttrain_runtime import log_metrics, resumable
+from disttrain_runtime import log_metrics
 
 HTML = "<img src=x onerror=alert(1)>"
 job_dir = Path(os.environ["DISTTRAIN_JOB_DIR"])
@@ -24,8 +24,8 @@ batches = list(torch.randn(100, 16, 8))
 
 def train():
     print(f"\x1b[31mrank {dist.get_rank()} prints {HTML}\x1b[0m", flush=True)
-    for _ in resumable(range(10)):
-        for inputs in resumable(batches):
+    for _ in range(10):
+        for inputs in batches:
             if dist.get_rank() == 1 and (job_dir / "fail").exists():
                 (job_dir / "fail").unlink()
                 raise ValueError(f"bad batch {HTML}")

@@ -38,10 +38,8 @@ if kind == "trainer":
     for copy in range(int(sys.argv[2])):
         trainer.save_model(f"{out}/model-{copy}")
 elif kind == "saves":
-    from disttrain_runtime import resumable
-
     optimizer = torch.optim.SGD(layer.parameters(), lr=0.01)
-    for _ in resumable(range(60)):
+    for _ in range(60):
         optimizer.zero_grad()
         layer(torch.ones(1024)).sum().backward()
         optimizer.step()

@@ -59,7 +59,7 @@ def test_references_show_the_source(pages: dict[str, str]) -> None:
     assert re.search(r"^\| `workers` \| integer \|.*Default: `1`.*suspended or has spec.elastic", pages["crd.md"], re.M)
     assert "| `--workers N` |" in pages["cli.md"].partition("## disttrain run\n")[2]
     assert "| `metrics.podMonitor.enabled` | `false` |" in pages["chart.md"]
-    assert "## resumable\n" in pages["runtime.md"]
+    assert "## log_metrics\n" in pages["runtime.md"]
     assert "| `batch_size` | `int` |" in pages["runtime.md"]
     assert [name for name in sdk.__all__ if not re.search(rf"^(## {name}$|\| `{name}` )", pages["sdk.md"], re.M)] == []
     assert [

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 
-def test_training_context_names_its_replacement() -> None:
-    with pytest.raises(ImportError, match=r"has been removed.*resumable\(\).*--resume-loops"):
-        from disttrain_runtime import TrainingContext  # noqa: F401
+@pytest.mark.parametrize("name", ["TrainingContext", "resumable"])
+def test_error_names_the_replacement(name: str) -> None:
+    with pytest.raises(ImportError, match=r"has been removed.*protect\(\).*--resume-loops"):
+        exec(f"from disttrain_runtime import {name}")

@@ -5,7 +5,7 @@ runs the script. Nothing else happens until the program imports one of the modul
 
 - `launch`: launchers hand their ranks to the agent, and processes report their process group.
 - `observer`, `steps`, `weights`, `resume`, `activity`: step count, NaN weights, the resumed step and signs of life.
-- `loops`: training loops report their iterations, if the job or the program asks for that.
+- `loops`: training loops report their iterations, if the job asks for that.
 - `zero`: a job with DeepSpeed ZeRO keeps its size.
 - `atomic_save`, `saves`: saves that a kill cannot tear, and that a restart does not destroy.
 - `rollback`: repeated steps find the files that they found the first time, and logs keep their rows.
@@ -96,11 +96,9 @@ def install(*, takes_over_script: bool = False, command: Sequence[str] = ()) -> 
     for attachment in ATTACHMENTS:
         if not (attachment.is_integration and level == OBSERVE_LEVEL):
             when_imported(attachment.trigger, partial(_attach, attachment))
-    if level != OBSERVE_LEVEL:
+    if level != OBSERVE_LEVEL and loading.is_searching():
         loading.install()
-        loading.on_rewrite = partial(when_imported, _LOOPS.trigger, partial(_attach, _LOOPS))
-        if loading.is_searching() or loading.source_ids:
-            loading.on_rewrite()
+        when_imported(_LOOPS.trigger, partial(_attach, _LOOPS))
         if takes_over_script:
             loading.take_over_script()
 

@@ -14,7 +14,6 @@ pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(300)]
 SCRIPT = """
 import itertools, os, time
 import torch
-from disttrain_runtime import resumable
 
 rank = os.environ["RANK"]
 print(f"top of rank {rank} pid {os.getpid()} restarts {os.environ['TORCHELASTIC_RESTART_COUNT']}")
@@ -26,7 +25,7 @@ with open(f"starts-{rank}", "a") as file:
 torch.distributed.init_process_group("gloo")
 print(f"train: rank {rank} pid {os.getpid()}")
 ddp = torch.nn.parallel.DistributedDataParallel(model)
-for step in resumable(itertools.count()):
+for step in itertools.count():
     optimizer.zero_grad()
     ddp(torch.randn(2, 4)).square().mean().backward()
     time.sleep(0.05)
@@ -36,7 +35,8 @@ for step in resumable(itertools.count()):
 
 def test_spare_waits_before_side_effect_and_replaces_its_rank(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
-    with LocalRun(tmp_path, ["python", "train.py"], workers=1, processesPerWorker=2, snapshot_steps=1) as run:
+    spec = {"workers": 1, "processesPerWorker": 2, "recovery": {"resumeLoops": True}}
+    with LocalRun(tmp_path, ["python", "train.py"], snapshot_steps=1, **spec) as run:
 
         def find_spares() -> set[int]:
             try:

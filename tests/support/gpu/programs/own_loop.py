@@ -10,7 +10,6 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from disttrain_runtime import resumable
 from support.gpu.programs.common import CASES, get_steps, plan_faults, print_evaluation, print_result, print_start
 
 inject = plan_faults(27, {"die-on-sigterm": 10, "kill-in-validation": 15, "link-error": 30})
@@ -50,8 +49,8 @@ print_start(0, model)
 ddp = model if "fsdp" in CASES else nn.parallel.DistributedDataParallel(model)
 average = model[0].weight.detach().clone() if "average" in CASES else None
 step = 0
-for epoch in resumable(range(get_steps(45) // len(data))):
-    for inputs, targets in resumable(data):
+for epoch in range(get_steps(45) // len(data)):
+    for inputs, targets in data:
         inject("start", step, model)
         optimizer.zero_grad()
         loss = (ddp(inputs.to(device)) - targets.to(device)).square().mean()

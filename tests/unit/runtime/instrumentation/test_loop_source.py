@@ -13,9 +13,9 @@ from disttrain_runtime.instrumentation.loops.imports import find_imported_steps
 from disttrain_runtime.instrumentation.loops.rewrite import rewrite_loops
 
 
-def rewrite(source: str, *, searches: bool = True) -> ast.Module:
+def rewrite(source: str) -> ast.Module:
     tree = ast.parse(textwrap.dedent(source))
-    rewrite_loops(tree, "id", searches=searches)
+    rewrite_loops(tree, "id")
     return tree
 
 
@@ -61,7 +61,6 @@ from __future__ import annotations
 def take(items): return next(items)
 def forward(x): return take(x * n for n in (2, 3))
 '''
-    monkeypatch.setenv(loading.SEARCH_VARIABLE, "1")
     monkeypatch.setattr(marks, "advance", lambda _, text, __: text)
     monkeypatch.setattr(marks, "is_compiling", torch.compiler.is_dynamo_compiling)
     module = {}
@@ -70,28 +69,23 @@ def forward(x): return take(x * n for n in (2, 3))
     assert torch.compile(module["forward"], backend="eager", fullgraph=True)(torch.ones(())) == 2
 
 
-def test_only_marked_loops_count_without_the_option() -> None:
-    tree = rewrite("for x in d:\n x.backward()\nfor i, x in enumerate(resumable(d)):\n pass", searches=False)
-    assert [node.lineno for node in ast.walk(tree) if isinstance(node, ast.With)] == [3]
-
-
 def test_rewritten_loop_keeps_its_behavior_and_its_lines() -> None:
     source = """
-        seen, items = [], iter("ab")
-        while (item := resumable(next(items, None))) is not None:
-            for number in resumable(range(4)):
+        items = iter("ab")
+        while (item := next(items, None)) is not None:
+            for number in range(4):
                 if number == 1:
                     continue
                 if number == 3 and item == "a":
                     break
-                seen.append(f"{item}{number}")
+                train_step(f"{item}{number}")
             else:
                 raise KeyError
     """
-    variables = {"resumable": marks.resumable}
+    seen = []
     with pytest.raises(KeyError) as raised:
-        exec(compile(rewrite(source), "train.py", "exec"), variables)
-    assert variables["seen"] == ["a0", "a2", "b0", "b2", "b3"]
+        exec(compile(rewrite(source), "train.py", "exec"), {"train_step": seen.append})
+    assert seen == ["a0", "a2", "b0", "b2", "b3"]
     assert traceback.extract_tb(raised.tb)[-1][:2] == ("train.py", 11)
 
 

@@ -26,7 +26,7 @@ SOURCE = "for epoch in range(3):\n    for batch in loader:\n        optimizer.st
     ],
 )
 def test_keys_follow_the_structure(edited, is_kept):
-    old, new = (rewrite_loops(ast.parse(text), "train.py", searches=True).keys() for text in (SOURCE, edited))
+    old, new = (rewrite_loops(ast.parse(text), "train.py").keys() for text in (SOURCE, edited))
     assert len(old & new) == (2 if is_kept else 0)
 
 

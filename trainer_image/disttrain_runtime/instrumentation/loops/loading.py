@@ -1,14 +1,13 @@
 """Passes the source of the main script and of imported modules through `rewrite`, if it may have a training loop.
 
-With `spec.recovery.resumeLoops` that includes installed packages. Otherwise only the program's own files are read, and
-only those that mention `resumable`. A rewritten module is never cached, so `__pycache__` stays valid outside a job.
+This happens only with `spec.recovery.resumeLoops`, and includes installed packages. A rewritten module is never cached,
+so `__pycache__` stays valid outside a job.
 """
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
 from importlib.machinery import SourceFileLoader
 from types import CodeType
 from typing import Any
@@ -31,20 +30,19 @@ source_ids: list[str] = []
 """A digest of each of the program's own files that was rewritten."""
 loop_digests: dict[str, str] = {}
 """A digest of the code of each rewritten loop, by its key."""
-on_rewrite: Callable[[], object] = lambda: None  # noqa: E731 - a rank replaces it, and the fork server does not
 is_installed = False
 
 
 def is_searching() -> bool:
-    """Return whether the job asks for loops without a mark."""
+    """Return whether the job asks for its training loops to be found."""
     return os.environ.get(SEARCH_VARIABLE) == "1"
 
 
 def compile_rewritten(source: bytes, path: str) -> CodeType | None:
     """Return the code of a module with its loops and `next` calls rewritten, or None if nothing needs that."""
     has_loop = b"for " in source or b"while " in source
-    has_loop = has_loop and (b"resumable(" in source or (is_searching() and any(word in source for word in _WORDS)))
-    is_own = is_searching() and not _is_installed_file(path)
+    has_loop = has_loop and any(word in source for word in _WORDS)
+    is_own = not _is_installed_file(path)
     has_next = is_own and b"next(" in source
     if not has_loop and not has_next:
         return None
@@ -62,14 +60,13 @@ def compile_rewritten(source: bytes, path: str) -> CodeType | None:
     code = None
     with guard(FEATURE):
         name = path.rpartition("/")[2]
-        digests = rewrite_loops(tree, name, searches=is_searching()) if has_loop else {}
+        digests = rewrite_loops(tree, name) if has_loop else {}
         if has_loop and is_own and not digests and (imported := find_imported_steps(path)):
-            digests = rewrite_loops(tree, name, searches=True, imported=imported)
+            digests = rewrite_loops(tree, name, imported=imported)
         if digests:
             code = compile(tree, path, "exec", dont_inherit=True)
             source_ids.extend([] if _is_installed_file(path) else [source_id])
             loop_digests.update(digests)
-            on_rewrite()
         elif has_next and rewrite_advances(tree):
             code = compile(tree, path, "exec", dont_inherit=True)
     return code
@@ -98,8 +95,7 @@ def install() -> None:
     def get_rewritten_code(loader: SourceFileLoader, name: str) -> CodeType | None:
         package = name.partition(".")[0]
         is_library = package in _LIBRARIES or (package in sys.stdlib_module_names and package != "__main__")
-        is_read = not is_library and (is_searching() or not _is_installed_file(loader.path))
-        return (_compile_file(loader.path) if is_read else None) or get_code(loader, name)
+        return (None if is_library else _compile_file(loader.path)) or get_code(loader, name)
 
     SourceFileLoader.get_code = get_rewritten_code  # type: ignore[method-assign, assignment]
     import runpy

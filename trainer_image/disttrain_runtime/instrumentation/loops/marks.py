@@ -1,4 +1,4 @@
-"""What rewritten code calls, and `resumable`, with which a script marks a loop itself."""
+"""What rewritten code calls, and `log_metrics`, which a script calls itself."""
 
 from __future__ import annotations
 
@@ -10,28 +10,8 @@ from typing import Any, Protocol, TypeVar
 T = TypeVar("T")
 
 
-def resumable(iterable: T) -> T:
-    """Mark a training loop, so that a job continues it exactly where it has stopped. Outside a job it only iterates.
-
-    Mark the loop over the steps and each loop around it, such as that over the epochs. The model and the optimizer must
-    exist when the outermost one starts. `spec.recovery.resumeLoops` finds these loops without a mark.
-
-    Example:
-        for epoch in resumable(range(epochs)):
-            for batch in resumable(loader):
-                ...
-
-    Args:
-        iterable: What a `for` iterates over, or the condition of a `while`. The call must be in the loop's header.
-
-    Returns:
-        `iterable` itself.
-    """
-    return iterable
-
-
 def log_metrics(**values: Any) -> None:
-    """Add values of the current step to the job's status and curves. Outside a resumable loop this does nothing.
+    """Add values of the current step to the job's status and curves. Outside a protected loop this does nothing.
 
     Only rank zero's values are kept, except that `loss` is also averaged over the ranks. This does not communicate.
     Until any rank passes `loss`, the job shows the sum of the values on which each step calls `backward`.

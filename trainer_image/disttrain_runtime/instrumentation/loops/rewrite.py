@@ -4,9 +4,9 @@
         ...           ->          for x in loop.iterate(items):
                                       ...
 
-A loop may train if its header calls `resumable`. When loops are searched for, it also may if it calls `backward`, an
-optimizer's `step`, a function of its module that does, or a function that is named like one. A module without
-such a loop is searched again for calls of the imported functions that step an optimizer.
+A loop may train if it calls `backward`, an optimizer's `step`, a function of its module that does, or a function that
+is named like one. A module without such a loop is searched again for calls of the imported functions that step an
+optimizer.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ import re
 from collections.abc import Collection, Iterator
 
 MARKS_MODULE = "disttrain_runtime.instrumentation.loops.marks"
-MARK = "resumable"
 STEP = ".step("
 """Stands for a training step among the names of functions. Like them, it occurs in the source of its callers."""
 _TRAINING_NAME = re.compile(
@@ -28,18 +27,15 @@ _Function = ast.FunctionDef | ast.AsyncFunctionDef
 _Loop = ast.For | ast.While
 
 
-def rewrite_loops(
-    tree: ast.Module, file_name: str, *, searches: bool, imported: Collection[str] = ()
-) -> dict[str, str]:
+def rewrite_loops(tree: ast.Module, file_name: str, *, imported: Collection[str] = ()) -> dict[str, str]:
     """Rewrite a module in place, and return a digest of the code of each loop that may train, by its key.
 
     Args:
         tree: The parsed module.
         file_name: The name of its file, which becomes part of each loop's key.
-        searches: Whether to choose loops that have no mark.
         imported: The names of further functions and methods that train, whichever module or object has them.
     """
-    rewriter = _Rewriter(_find_training_functions(tree, imported) if searches else None, imported)
+    rewriter = _Rewriter(_find_training_functions(tree, imported), imported)
     if not (loops := {node for node in ast.walk(tree) if isinstance(node, _Loop) and rewriter.may_train(node)}):
         return {}
     nests = list(_list_nests(tree, loops, file_name))
@@ -187,17 +183,13 @@ def _parse_call(text: str, at: ast.AST) -> ast.Call:
 class _Rewriter(ast.NodeTransformer):
     _MARKS = f"__import__({MARKS_MODULE!r}, None, None, ('Loop',))"
 
-    def __init__(self, functions: Collection[str] | None, imported: Collection[str]) -> None:
+    def __init__(self, functions: Collection[str], imported: Collection[str]) -> None:
         self.keys: dict[ast.AST, str] = {}
         self._functions = functions
         self._imported = imported
 
     def may_train(self, loop: _Loop) -> bool:
-        header = loop.iter if isinstance(loop, ast.For) else loop.test
-        if any(_get_name(call.func) == MARK for call in _list_calls(header)):
-            return True
-        functions = self._functions
-        return functions is not None and any(_may_update(call, functions, self._imported) for call in _list_calls(loop))
+        return any(_may_update(call, self._functions, self._imported) for call in _list_calls(loop))
 
     def visit(self, node: ast.AST) -> ast.AST:  # type: ignore[explicit-override]  # Any Python loads this.
         if _is_compiled(node):

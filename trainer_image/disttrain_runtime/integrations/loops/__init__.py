@@ -165,8 +165,8 @@ def _before_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
         if _unprotected_steps == _STEPS_WITHOUT_LOOP:
             switch_off(
                 FEATURE,
-                "an optimizer steps outside the loops that were found, so a failure restarts the script. Mark its loop "
-                "with disttrain_runtime.resumable(), and create the optimizer before that loop",
+                "an optimizer steps outside the loops that were found, so a failure restarts the script. Put its loop "
+                "inside disttrain_runtime.protect()",
             )
 
 
