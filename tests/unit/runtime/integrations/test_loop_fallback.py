@@ -11,6 +11,7 @@ from disttrain_runtime.instrumentation.loops.rewrite import rewrite_loops
 from disttrain_runtime.instrumentation.saves.recorder import SaveRecorder
 from disttrain_runtime.integrations.loops import fallback
 from disttrain_runtime.integrations.loops.fallback import EpochRestart, advance_counters, plan_restart, skip_items
+from disttrain_runtime.integrations.loops.position import CursorPosition, LoaderPosition, LoopPosition, OpenLoopPosition
 
 pytestmark = pytest.mark.torch
 SOURCE = "for epoch in range(3):\n    for batch in loader:\n        optimizer.step()\n"
@@ -31,7 +32,8 @@ def test_keys_follow_the_structure(edited, is_kept):
 
 
 def at(count, number=None, length=None):
-    return {"count": count, "number": number, "loaders": [{"length": length}] if length else [], "feed": None}
+    loaders = [LoaderPosition(lengths=[], length=length, record=b"", start=0)] if length else []
+    return CursorPosition(count=count, number=number, loaders=loaders)
 
 
 @pytest.mark.parametrize(
@@ -46,9 +48,9 @@ def at(count, number=None, length=None):
     ],
 )
 def test_data_starts_again(cursors, expected):
-    position = {"loops": [{"name": "", "cursor": each} for each in cursors], "is_inside": False, "is_result": False}
     entry = SimpleNamespace(loop="", source="")
-    assert plan_restart(position, entry, entry) == expected
+    position = LoopPosition(entry=entry, loops=[OpenLoopPosition(name="", line=1, cursor=each) for each in cursors])
+    assert plan_restart(position, entry) == expected
 
 
 def test_counters_continue():

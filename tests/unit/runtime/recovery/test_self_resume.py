@@ -196,7 +196,7 @@ def test_many_small_items_are_only_counted(monkeypatch, is_training, num_records
     words = map(str, range(1001))
     assert [cursor.advance_named(next, "words", words) for _ in range(1000)] == list(map(str, range(1000)))
     position = cursor.named["words"].capture()
-    assert (position["count"], len(records)) == (1000, num_records)
+    assert (position.count, len(records)) == (1000, num_records)
     assert [cursor.advance_named(next, "words", words, "end") for _ in range(2)] == ["1000", "end"]
     if is_training:
         assert next(seek(Cursor("words", map(str, range(1001))), position)) == "1000"

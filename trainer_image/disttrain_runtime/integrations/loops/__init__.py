@@ -4,7 +4,10 @@ The outermost loop that may train is one training call. Its sync point is the to
 position is that of the open loops, and its state is what the variables of their frames refer to.
 
 - `client`: the session, and the weights in snapshots and checkpoints.
-- `call`: steps, sync points and checkpoints, and the way back to a position.
+- `call`: steps, sync points and checkpoints.
+- `nest`, `updates`: the open loops, and the backward passes and updates that make a step.
+- `state`, `position`, `files`: the state besides the weights, and the form in which it is saved.
+- `resume`: the way of a new process to a position.
 - `entry`: what the outermost loop starts with, which tells its executions apart.
 - `roots`: finds the models, the optimizers and the other objects when the outermost loop starts.
 - `partition`, `pipelines`: which part of the model each rank holds, and the extra forward pass of a pipeline.

@@ -16,7 +16,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from types import GeneratorType
 from typing import Any, cast
@@ -27,6 +27,7 @@ from torch.utils.data import DataLoader
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.errors import PositionError
 from disttrain_runtime.integrations.loops import threads
+from disttrain_runtime.integrations.loops.position import CursorPosition, LoaderPosition
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.recovery.data.digests import BatchDigests
@@ -186,11 +187,6 @@ def rename(iterator: Iterator[Any], text: str) -> Cursor:
         named[f"{text} {id(other)}"] = other  # Several holders of one class use the same name.
     named[text] = cursor
     return cursor
-
-
-def count_loaders(position: Mapping[str, Any]) -> int:
-    """Return from how many loaders the items of a captured cursor come. A thread counts as one."""
-    return len(position["loaders"]) + bool(position.get("feed"))
 
 
 def _find_named(iterator: object) -> Cursor | None:
@@ -362,9 +358,9 @@ class Cursor:
         self._unrecorded: Any = None
         """The last item, if `count_next` has taken it during training."""
         self._first_rng = self._last_rng = b""
-        self._unread: list[Mapping[str, Any]] = []
+        self._unread: list[LoaderPosition] = []
         """During a seek, the records of the loaders that the iterator has not asked for a batch yet."""
-        self._start_replay: Callable[[LoaderPass, Mapping[str, Any]], _Replay] | None = None
+        self._start_replay: Callable[[LoaderPass, LoaderPosition], _Replay] | None = None
         self._offset = 0
         self._must_match = False
         self._has_passed = False
@@ -498,47 +494,47 @@ class Cursor:
             current.recorder.end_data(epoch, current.length)
             current.recorder.check_step_count(0, None)
 
-    def capture_loaders(self) -> list[dict[str, Any]]:
+    def capture_loaders(self) -> list[LoaderPosition]:
         """Return the position of each loader, or nothing while one of them yields placeholders."""
         if any(use.replay is not None for use in self._uses.values()):
             return []
         return [
-            {
-                "lengths": list(use.lengths),
-                "length": use.current.length,
-                "record": use.current.recorder.capture(),
-                "start": use.current.start,
-            }
+            LoaderPosition(
+                lengths=list(use.lengths),
+                length=use.current.length,
+                record=use.current.recorder.capture(),
+                start=use.current.start,
+            )
             for use in self._uses.values()
         ]
 
-    def replay_loaders(self, saved: list[dict[str, Any]], checks: RecoveryChecks, on_item: Callable[[], None]) -> None:
+    def replay_loaders(self, saved: list[LoaderPosition], checks: RecoveryChecks, on_item: Callable[[], None]) -> None:
         """Let the loaders yield placeholders up to the result of `capture_loaders`, if all of them are in use."""
         if len(saved) == len(self._uses):
             for use, record in zip(self._uses.values(), saved, strict=True):
                 use.replay = self._resume_loader(use.current, record, checks, on_item)
 
-    def capture(self) -> dict[str, Any]:
-        """Return the position as numbers, strings and bytes."""
+    def capture(self) -> CursorPosition:
+        """Return the position of the iterator."""
         if self._unrecorded is not None and not self._uses:
             self._digests = BatchDigests(self._unrecorded)
         self._unrecorded = None
-        digests = self._digests.read() if self._digests is not None else {}
-        rng = [self._first_rng, b"" if self.has_loaders else self._last_rng]  # The first item may create the data.
-        return {
-            "count": self.count,
-            "number": self._number,
-            "stride": self._stride,
-            "counters": {n: v for n, v in _read_counters(self.iterator).items() if v != self._counters.get(n)},
-            "digests": digests,
-            "rng": rng,
-            "loaders": self.capture_loaders(),
-            "feed": self.feed and self.feed.capture() | {"number": self._num_feeds},
-        }
+        return CursorPosition(
+            count=self.count,
+            number=self._number,
+            stride=self._stride,
+            counters={n: v for n, v in _read_counters(self.iterator).items() if v != self._counters.get(n)},
+            digests=self._digests.read() if self._digests is not None else {},
+            first_rng=self._first_rng,
+            last_rng=b"" if self.has_loaders else self._last_rng,
+            loaders=self.capture_loaders(),
+            feed=None if self.feed is None else self.feed.capture(),
+            num_feeds=self._num_feeds,
+        )
 
     def seek(
         self,
-        position: Mapping[str, Any],
+        position: CursorPosition,
         checks: RecoveryChecks,
         on_item: Callable[[], None],
         *,
@@ -559,10 +555,10 @@ class Cursor:
             PositionError: The iterator ends before that position, keeps earlier batches, or `must_match` and its item
                 there differs.
         """
-        self._first_rng, self._last_rng = position["rng"]
-        if position["number"] is not None and not position["loaders"]:
-            item = self._seek_number(position["number"], position["count"], position["stride"], on_first_item)
-            if counters := position["counters"]:  # The program may read them, and its own resume may be ahead.
+        self._first_rng, self._last_rng = position.first_rng, position.last_rng
+        if position.number is not None and not position.loaders:
+            item = self._seek_number(position.number, position.count, position.stride, on_first_item)
+            if counters := position.counters:  # The program may read them, and its own resume may be ahead.
                 vars(self.iterator).update(counters)
                 self._counters = {name: value for name, value in self._counters.items() if name not in counters}
                 self._put_back = []
@@ -572,24 +568,24 @@ class Cursor:
             self._must_match = must_match
             replays: list[_Replay] = []
 
-            def start_replay(current: LoaderPass, record: Mapping[str, Any]) -> _Replay:
+            def start_replay(current: LoaderPass, record: LoaderPosition) -> _Replay:
                 replays.append(self._resume_loader(current, record, checks, on_item))
                 return replays[-1]
 
             self._start_replay = start_replay
-            self._unread = list(position["loaders"])
+            self._unread = list(position.loaders)
             for use in self._uses.values():
                 use.replay = self._start_replay(use.current, self._unread.pop(0)) if self._unread else None
             item = self._seek_count(position, checks, on_item, on_first_item)
-            self.starts_late = bool(self._offset) or (item is None and self.count > position["count"])
+            self.starts_late = bool(self._offset) or (item is None and self.count > position.count)
             older = [parts for replay in replays for parts in replay.placeholders[:-_STALE_PLACEHOLDERS]]
             if _list_alive(older):
                 gc.collect()
             self._refuse_placeholders(_list_alive(older))
             self._placeholders = [parts for replay in replays for parts in replay.placeholders]
             self._finish_seek(position, item, checks)
-        self.count = position["count"]
-        self._number, self._stride = position["number"], position["stride"]
+        self.count = position.count
+        self._number, self._stride = position.number, position.stride
         return item
 
     def _seek_number(self, number: int, count: int, stride: int, on_first_item: Callable[[], None]) -> int:
@@ -615,20 +611,20 @@ class Cursor:
 
     def _seek_count(
         self,
-        position: Mapping[str, Any],
+        position: CursorPosition,
         checks: RecoveryChecks,
         on_item: Callable[[], None],
         on_first_item: Callable[[], None],
     ) -> Any:
         item = feed = None
         first = max(self.count, 1)
-        while self.count < position["count"] - self._offset:
+        while self.count < position.count - self._offset:
             if self.count == first:
                 on_first_item()
-            if not feed and self.feed and position.get("feed") and position["feed"]["number"] == self._num_feeds:
+            if not feed and self.feed and position.feed and position.num_feeds == self._num_feeds:
                 feed = self.feed
-                feed.begin_seek(position["feed"], checks, on_item)
-            rng = self._last_rng if self.count == position["count"] - 1 else b"" if self.count else self._first_rng
+                feed.begin_seek(position.feed, checks, on_item)
+            rng = self._last_rng if self.count == position.count - 1 else b"" if self.count else self._first_rng
             if rng:
                 restore_rng(rng)
             try:
@@ -636,18 +632,18 @@ class Cursor:
             except StopIteration:
                 raise PositionError(
                     f"{self._name} ends after {self.count} items, but training had stopped at item "
-                    f"{position['count']}. It must yield the same items each time the script runs. {_SEED_FIX}"
+                    f"{position.count}. It must yield the same items each time the script runs. {_SEED_FIX}"
                 ) from None
             on_item()
-        if self.feed and position.get("feed"):
+        if self.feed and position.feed:
             if not feed:
-                self.feed.begin_seek(position["feed"] | {"mark": None}, checks, on_item)
-            self.feed.end_seek(position["feed"], checks, on_item)
-        if self.count > position["count"] - self._offset and item is not None:  # The program had skipped them all.
+                self.feed.begin_seek(replace(position.feed, mark=None), checks, on_item)
+            self.feed.end_seek(position.feed, checks, on_item)
+        if self.count > position.count - self._offset and item is not None:  # The program had skipped them all.
             self._put_back = [item]
         return item
 
-    def _finish_seek(self, position: Mapping[str, Any], item: Any, checks: RecoveryChecks) -> None:
+    def _finish_seek(self, position: CursorPosition, item: Any, checks: RecoveryChecks) -> None:
         is_exact = not self._unread and (not self._has_passed or bool(self._put_back))
         for use in self._uses.values():
             if (replay := use.replay) is not None:
@@ -657,17 +653,17 @@ class Cursor:
                 )
                 use.current.finish_replay(use, replay)
         self._start_replay = None
-        if position["digests"] and item is not None:
+        if position.digests and item is not None:
             self._digests = BatchDigests(item)
-            is_exact = self._digests.read() == position["digests"]
+            is_exact = self._digests.read() == position.digests
             if is_exact:
                 checks.add_passed(Check.DATA_POSITION)
-        elif position["count"] and not position["loaders"]:
+        elif position.count and not position.loaders:
             self._require_match(is_proven=False)
         self._require_match(is_proven=is_exact)
         if not is_exact:
             checks.add_not_restored(
-                f"the position of {self._name} (item {position['count']} differs when it is repeated)",
+                f"the position of {self._name} (item {position.count} differs when it is repeated)",
                 Check.DATA_POSITION,
             )
 
@@ -679,11 +675,11 @@ class Cursor:
             )
 
     def _resume_loader(
-        self, current: LoaderPass, saved: Mapping[str, Any], checks: RecoveryChecks, on_item: Callable[[], None]
+        self, current: LoaderPass, saved: LoaderPosition, checks: RecoveryChecks, on_item: Callable[[], None]
     ) -> _Replay:
         loader = current.loader
         recorder = DataRecorder(checks)
-        recorder.load(saved["record"])
+        recorder.load(saved.record)
         rngs: deque[bytes] = deque(maxlen=2)
 
         def end_batch() -> None:
@@ -692,18 +688,18 @@ class Cursor:
 
         def build_replay(resumed: Resumed, offset: int) -> _Replay:
             self._require_match(is_proven=resumed.match is not Match.DIFFERENT)
-            lengths, batches = list(saved["lengths"]), resumed.batches or [None]
-            return _Replay(lengths, recorder, resumed.iterator, batches, [*rngs], offset, saved["start"])
+            lengths, batches = list(saved.lengths), resumed.batches or [None]
+            return _Replay(lengths, recorder, resumed.iterator, batches, [*rngs], offset, saved.start)
 
         source = EpochSource(lambda: open_loader(loader), _list_methods(loader), on_batch=end_batch, on_skip=on_item)
-        if current.iterator is not None and not saved["lengths"] and _has_one_pass(loader):
+        if current.iterator is not None and not saved.lengths and _has_one_pass(loader):
             return build_replay(_continue_pass(current, current.iterator, recorder, source), 0)
         current.iterator = None  # This ends its workers, unless they are persistent.
         # A program that resumes by itself may have made a shorter loader, which leaves out the first batches.
-        offset = self._offset = max(0, (saved["length"] or 0) - (current.length or saved["length"] or 0))
+        offset = self._offset = max(0, (saved.length or 0) - (current.length or saved.length or 0))
         if offset >= recorder.batches:
             recorder.move_to(offset)
-        source = replace(source, shift=Shift(saved["start"] - offset))
+        source = replace(source, shift=Shift(saved.start - offset))
         # A subclass may keep its pass in the attribute that resuming clears, and would then begin another one.
         holds_pass = vars(loader).get(LOADER_ITERATOR) is current
         resumed = recorder.resume(_ALONE, loader, source)

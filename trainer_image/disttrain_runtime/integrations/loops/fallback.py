@@ -1,6 +1,6 @@
 """Where the loops continue if their exact position is lost: at the start of the interrupted epoch, with all state.
 
-`LoopCall` uses this after a `PositionError`, after an edit of the loops' structure, and on another number of ranks. The
+`Resume` uses this after a `PositionError`, after an edit of the loops' structure, and on another number of ranks. The
 loops that count keep their count, and the data starts again. No batch is skipped or compared, so that cannot fail.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import sys
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -22,7 +22,7 @@ from disttrain_runtime.checkpoint.framework.calls import LoopEntry
 from disttrain_runtime.errors import WorkerError, classify_failure
 from disttrain_runtime.instrumentation.observer import count_updates
 from disttrain_runtime.instrumentation.saves.recorder import RECORDER
-from disttrain_runtime.integrations.loops.cursor import count_loaders
+from disttrain_runtime.integrations.loops.position import LoopPosition
 from disttrain_runtime.system.patching import patch_attribute
 
 
@@ -45,30 +45,31 @@ class EpochRestart:
     offset: int = 0
 
 
-def is_restructured(position: Mapping[str, Any], old: LoopEntry, new: LoopEntry) -> bool:
+def is_restructured(position: LoopPosition, new: LoopEntry) -> bool:
     """Return whether an edit has changed the structure of a loop that was open at a position."""
-    keys = {loop["name"].partition("/")[0] for loop in position["loops"]}
+    old = position.entry
+    keys = {loop.name.partition("/")[0] for loop in position.loops}
     return old.loop != new.loop or (old.source != new.source and bool(keys & {*old.loops} - {*new.loops}))
 
 
-def plan_restart(position: Mapping[str, Any], old: LoopEntry, new: LoopEntry) -> EpochRestart:
+def plan_restart(position: LoopPosition, new: LoopEntry) -> EpochRestart:
     """Return the place nearest to a position that does not depend on the data."""
-    cursors = [loop["cursor"] for loop in position["loops"]]
+    cursors = [loop.cursor for loop in position.loops]
     last = len(cursors) - 1
-    depth = next((index for index, each in enumerate(cursors) if each and count_loaders(each)), last)
-    if is_restructured(position, old, new):
-        if old.target != new.target:  # The outermost loop may count something else now.
+    depth = next((index for index, each in enumerate(cursors) if each and each.num_loaders), last)
+    if is_restructured(position, new):
+        if position.entry.target != new.target:  # The outermost loop may count something else now.
             return EpochRestart()
         depth = 0
     if (cursor := cursors[depth]) is None:
         return EpochRestart(depth=depth)
-    is_interrupted = depth < last or position["is_inside"]
-    count = cursor["count"] - is_interrupted
-    if not depth and not count_loaders(cursor) and cursor["number"] is not None:
-        return EpochRestart(count=count, number=cursor["number"] + (not is_interrupted))
-    if not count_loaders(cursor) and (depth < last or position["is_result"]):
+    is_interrupted = depth < last or position.is_inside
+    count = cursor.count - is_interrupted
+    if not depth and not cursor.num_loaders and cursor.number is not None:
+        return EpochRestart(count=count, number=cursor.number + (not is_interrupted))
+    if not cursor.num_loaders and (depth < last or position.is_result):
         return EpochRestart(count=count)
-    is_complete = position["is_result"] or (depth > 0 and [each["length"] for each in cursor["loaders"]] == [count])
+    is_complete = position.is_result or (depth > 0 and [each.length for each in cursor.loaders] == [count])
     return EpochRestart(depth=depth, is_complete=is_complete, offset=0 if depth else count)
 
 

@@ -1,33 +1,94 @@
-"""The position of the loops as bytes, and the weights of a loop's checkpoint. Neither holds pickle."""
+"""The position of a loop as bytes, and the weights of its checkpoint. Neither holds pickle.
+
+A checkpoint of a loop with two ranks has these files besides the files of the session:
+
+    model.safetensors        the weights, unless each rank has a shard of its own
+    disttrain_position_0     {"kind": "loops", "version": 1, "loops": [...], "rng": {"<bytes>": 0}, ...}
+    disttrain_position_1     the same for rank 1. The bytes to which the JSON refers precede it.
+"""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from dataclasses import fields, is_dataclass
 from pathlib import Path
-from typing import Any
+from types import UnionType
+from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
 
 import safetensors.torch
 from torch import Tensor
 
 from disttrain_contract.loop_shards import SHARD_WEIGHTS
+from disttrain_runtime.errors import ForeignCheckpointError
 from disttrain_runtime.recovery.rank_state import join_parts, split_parts
+from disttrain_runtime.system.wording import choose_wording
+
+T = TypeVar("T")
 
 POSITION_FILE = "disttrain_position_{}"
+_BYTES = "<bytes>"
+_WRITERS = {"loops": "with resumeLoops or resumable()", "protect": "with disttrain_runtime.protect()"}
+"""How a script is protected that saves each kind of position."""
 
 
-def encode_position(position: Mapping[str, Any]) -> bytes:
-    """Encode nested JSON values and bytes."""
+def encode_position(position: object) -> bytes:
+    """Encode nested dataclasses, JSON values and bytes."""
     parts: dict[bytes, int] = {}
-    text = json.dumps(position, default=lambda part: {"bytes": parts.setdefault(part, len(parts))})
+
+    def convert(value: Any) -> dict[str, Any]:
+        if isinstance(value, bytes):
+            return {_BYTES: parts.setdefault(value, len(parts))}
+        return {field.name: getattr(value, field.name) for field in fields(value)}
+
+    text = json.dumps(position, default=convert)
     return join_parts(*parts, text.encode())
 
 
 def decode_position(data: bytes) -> dict[str, Any]:
-    """Invert `encode_position`."""
+    """Invert `encode_position`, with a dict for each dataclass."""
     *parts, text = split_parts(data)
-    position: dict[str, Any] = json.loads(text, object_hook=lambda o: parts[o["bytes"]] if o.keys() == {"bytes"} else o)
+    position: dict[str, Any] = json.loads(text, object_hook=lambda o: parts[o[_BYTES]] if o.keys() == {_BYTES} else o)
     return position
+
+
+def build_position(cls: type[T], data: bytes, *, kind: str, version: int) -> T:
+    """Invert `encode_position` for a dataclass with the fields `kind` and `version`.
+
+    Raises:
+        ForeignCheckpointError: The position has another kind or version. The job fails, and its state is kept.
+    """
+    position = decode_position(data)
+    fresh = choose_wording(cluster="spec.checkpoint.resume: Never", local="--fresh")
+    if (saved := position.get("kind", kind)) != kind:
+        writer = _WRITERS.get(saved, f"as {saved!r}")
+        raise ForeignCheckpointError(
+            f"the loop's state was saved {writer}, so it cannot be continued {_WRITERS[kind]}. It is kept. Protect "
+            f"the loop as before, or run the job with {fresh} to start from step 0"
+        )
+    if (saved := position.get("version")) != version:
+        found = "no format version" if saved is None else f"format version {saved}"
+        raise ForeignCheckpointError(
+            f"the loop's saved position has {found}, but this release of disttrain reads only version {version}. The "
+            f"state is kept. Run the job with the release that has saved it, or with {fresh} to start from step 0"
+        )
+    return cast(T, _build(cls, position))
+
+
+def _build(hint: Any, value: Any) -> Any:
+    """Turn the dicts in a decoded value into the dataclasses that its type names."""
+    origin, arguments = get_origin(hint), get_args(hint)
+    if value is None:
+        return None
+    if origin is UnionType:  # Each union is an optional type.
+        return _build(arguments[0], value)
+    if origin is list:
+        return [_build(arguments[0], item) for item in value]
+    if origin in (dict, Mapping):
+        return {key: _build(arguments[1], item) for key, item in value.items()}
+    if isinstance(hint, type) and is_dataclass(hint):
+        return hint(**{name: _build(each, value[name]) for name, each in get_type_hints(hint).items()})
+    return value
 
 
 def name_weights_file(shard: int | None) -> str:

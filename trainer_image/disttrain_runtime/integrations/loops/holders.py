@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from queue import Queue
 from types import FrameType, FunctionType, GeneratorType
@@ -23,6 +23,7 @@ from disttrain_runtime.integrations.frames import read_frame, write_frame
 from disttrain_runtime.integrations.loops import cursor, expressions, streams, threads
 from disttrain_runtime.integrations.loops.cursor import Cursor, LoaderPass
 from disttrain_runtime.integrations.loops.layers import Layer, list_layers
+from disttrain_runtime.integrations.loops.position import CursorPosition, SourcePositions
 from disttrain_runtime.integrations.loops.variables import list_live_names
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.tracking.classes import get_package, is_buffer, read_attributes
@@ -108,29 +109,29 @@ class Holders:
             elif issubclass(type(value), Queue | threading.Thread | GeneratorType):
                 self._positioned[id(value)] = value
 
-    def capture(self) -> dict[str, Any]:
+    def capture(self) -> SourcePositions:
         """Return the position of what `locate` has found."""
         paths = {id(loader): path for path, loader in self._loaders.items()}
         iterators = {text: each.iterator for text, each in self._cursors.items()}
-        return {
-            "iterators": {text: each.capture() for text, each in self._cursors.items()},
-            "passes": {text: paths.get(id(it.loader)) for text, it in iterators.items() if type(it) is LoaderPass},
-            "streams": {t: streams.capture_stream(c.iterator) for t, c in self._cursors.items() if not c.has_loaders},
-            "queues": {text: threads.capture_queue(queue) for text, queue in self._queues.items()},
-            "held": list(self._held),
-        }
+        return SourcePositions(
+            iterators={text: each.capture() for text, each in self._cursors.items()},
+            passes={text: paths.get(id(it.loader)) for text, it in iterators.items() if type(it) is LoaderPass},
+            streams={t: streams.capture_stream(c.iterator) for t, c in self._cursors.items() if not c.has_loaders},
+            queues={text: threads.capture_queue(queue) for text, queue in self._queues.items()},
+            held=list(self._held),
+        )
 
-    def prepare_load(self, frames: Sequence[FrameType], loops: Sequence[Cursor], target: Mapping[str, Any]) -> None:
+    def prepare_load(self, frames: Sequence[FrameType], loops: Sequence[Cursor], target: SourcePositions) -> None:
         """Fill `live` with this process's counterparts of the objects in the result of `capture`."""
-        self._held = _evaluate_all(target.get("held", ()), frames)
-        self._collect_live(loops, _evaluate_all(target["iterators"], frames))
+        self._held = _evaluate_all(target.held, frames)
+        self._collect_live(loops, _evaluate_all(target.iterators, frames))
 
     def seek(
         self,
         frames: Sequence[FrameType],
-        target: Mapping[str, Any],
+        target: SourcePositions,
         checks: RecoveryChecks,
-        seek_cursor: Callable[[Cursor, Mapping[str, Any]], object],
+        seek_cursor: Callable[[Cursor, CursorPosition], object],
         on_item: Callable[[], None],
     ) -> None:
         """Move the sources to the result of `capture`.
@@ -138,8 +139,8 @@ class Holders:
         Raises:
             PositionError: One of them cannot get there.
         """
-        for text, position in target["iterators"].items():
-            loader = self._loaders.get(target.get("passes", {}).get(text))
+        for text, position in target.iterators.items():
+            loader = self._loaders.get(target.passes.get(text) or "")
             if loader is not None and _evaluate(text, frames) is None:
                 _assign(text, frames, LoaderPass(loader))
             if not isinstance(iterator := _evaluate(text, frames), Iterator):
@@ -148,22 +149,22 @@ class Holders:
                 continue
             items = cursor.rename(iterator, text)
             if type(iterator) is LoaderPass:
-                items = cursor.named[text] = Cursor.from_pass(text, iterator, max_count=position["count"])
-            elif streams.load_stream(text, iterator, target.get("streams", {}).get(text, b""), checks):
-                items.count = position["count"]
+                items = cursor.named[text] = Cursor.from_pass(text, iterator, max_count=position.count)
+            elif streams.load_stream(text, iterator, target.streams.get(text, b""), checks):
+                items.count = position.count
                 continue
             # The attributes of the script's own iterator are tracked, so it needs only its loaders.
-            if cursor.count_loaders(position) or classify(iterator) is not Kind.OBJECT:
+            if position.num_loaders or classify(iterator) is not Kind.OBJECT:
                 seek_cursor(items, position)
-        for text, position in target.get("queues", {}).items():
+        for text, saved in target.queues.items():
             if not isinstance(queue := _evaluate(text, frames), Queue):
                 raise PositionError(f"the queue {text} does not exist yet. Create it before the loop that reads it")
-            threads.seek_queue(text, queue, position, checks, on_item)
+            threads.seek_queue(text, queue, saved, checks, on_item)
 
 
-def list_named_layers(frames: Sequence[FrameType], target: Mapping[str, Any]) -> list[Layer]:
+def list_named_layers(frames: Sequence[FrameType], target: SourcePositions) -> list[Layer]:
     """Return the layers of this process's counterparts of the iterators in the result of `Holders.capture`."""
-    return [layer for each in _evaluate_all(target["iterators"], frames).values() for layer in list_layers(each)]
+    return [layer for each in _evaluate_all(target.iterators, frames).values() for layer in list_layers(each)]
 
 
 def _rename_cursors(frames: Sequence[FrameType], paths: Sequence[_Path]) -> None:
@@ -233,7 +234,7 @@ def _list_parts(path: _Path) -> dict[str, Any]:
     return parts
 
 
-def _evaluate_all(texts: Sequence[str], frames: Sequence[FrameType]) -> dict[str, object]:
+def _evaluate_all(texts: Iterable[str], frames: Sequence[FrameType]) -> dict[str, object]:
     return {text: value for text in texts if (value := _evaluate(text, frames)) is not None}
 
 

@@ -8,7 +8,7 @@ import os
 import re
 import sys
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from traceback import walk_stack
@@ -20,6 +20,7 @@ from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 from disttrain_runtime.instrumentation.set_up import folders, record
 from disttrain_runtime.instrumentation.set_up.cleared import ClearedFiles
 from disttrain_runtime.instrumentation.set_up.probes import PathProbes
+from disttrain_runtime.integrations.loops.position import OutputPosition
 from disttrain_runtime.rank import spare, training_start
 from disttrain_runtime.rank.features import guard
 from disttrain_runtime.rank.identity import remove_times
@@ -88,16 +89,16 @@ class OutputFiles:
         self._probes.close()
         self._files.close()
 
-    def capture(self) -> dict[str, Any]:
+    def capture(self) -> OutputPosition:
         """Return the part of the loop's position that `restore` needs."""
-        return {"rank": self._rank, "names": self._names, "links": self._links}
+        return OutputPosition(rank=self._rank, names=self._names, links=self._links)
 
     def restore(
         self,
         session: TrainingSession,
         frame: FrameType,
         variables: Iterable[tuple[str, Any]],
-        position: Mapping[str, Any],
+        position: OutputPosition | None,
         *,
         is_continued: bool,
     ) -> None:
@@ -107,12 +108,13 @@ class OutputFiles:
             session: That of the loop.
             frame: The frame of the loop.
             variables: The values that the loop can reach, by name.
-            position: An earlier result of `capture`, or nothing.
+            position: An earlier result of `capture`, if there is one.
             is_continued: Whether the runtime restores the state of training.
         """
         group, files = session.group, self._files
         self._rank = group.rank
-        position = position if position.get("rank") == group.rank else {}
+        if position is None or position.rank != group.rank:
+            position = OutputPosition(rank=group.rank)
         # A script that loads its own saves may name a folder after their step, and remove the incomplete ones.
         earliest, loaded_step = group.all_reduce_max([-int(files.began * 1000), RECORDER.loaded_step])
         began = -earliest / 1000 - 0.05  # The times of files are coarse.
@@ -157,13 +159,13 @@ class OutputFiles:
             if caller.partition(".")[0] in packages or is_script_module(caller.rpartition(".")[0])
         }
 
-    def _join_folders(self, position: Mapping[str, Any], began: float, *, only_dates: bool) -> None:
-        earlier = position.get("names", {})
+    def _join_folders(self, position: OutputPosition, began: float, *, only_dates: bool) -> None:
+        earlier = position.names
         pairs = folders.find_pairs(earlier, self._names, RECORDER.earlier_steps)
         pairs = {new: old for new, old in pairs.items() if not self._start.is_new_job or self._is_generated(new, old)}
         pairs = {new: old for new, old in pairs.items() if not only_dates or _is_dated(new, old)}
         # A bucket does not store the links of earlier starts.
-        missing = {Path(new): Path(old) for new, old in position.get("links", {}).items()}
+        missing = {Path(new): Path(old) for new, old in position.links.items()}
         for new, old in (missing | pairs).items():
             try:
                 if old.exists() and folders.is_new(new, began):
@@ -174,9 +176,9 @@ class OutputFiles:
             except OSError:
                 self._files.lost.append(str(old))
         self._names = earlier | self._names
-        for key, old in earlier.items():  # The journal has only the first name.
-            if os.sep not in old and any(old in path for path in self._links.values()):
-                self._names[key] = old
+        for key, name in earlier.items():  # The journal has only the first name.
+            if os.sep not in name and any(name in path for path in self._links.values()):
+                self._names[key] = name
         if self._links:
             folders.allow_removal(map(Path, self._links))
 

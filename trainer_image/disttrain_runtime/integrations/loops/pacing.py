@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 FOLLOW_SECONDS = 10.0
 COST_FACTOR = 20
@@ -49,6 +49,57 @@ class SaveFollower:
         is_due = self.needs_checkpoint and now >= self.next_checkpoint
         self.needs_checkpoint &= not is_due
         return is_due
+
+
+@dataclass(slots=True)
+class SyncSchedule:
+    """Decides which steps end in a sync point of the session, and which outer iterations may contain one.
+
+    Attributes:
+        gap: The multiples of this number are sync points. All ranks have the same.
+        intervals: The multiples of these numbers are sync points too. All ranks have the same.
+        num_steps: The steps that this process has made.
+        record_seconds: How long the last record of an outer iteration's start has taken.
+    """
+
+    gap: int = 1
+    intervals: Sequence[int] = ()
+    num_steps: int = 0
+    record_seconds: float = 0.0
+    _lengths: dict[str, int] = field(default_factory=dict)
+    """The most steps that an iteration of each loop has had."""
+    _num_iterations: int = 0
+    _first_step_at: float = 0.0
+
+    def add_step(self, now: float) -> None:
+        """Count a step that has ended."""
+        self.num_steps += 1
+        if self.num_steps == 1:
+            self._first_step_at = now
+
+    def add_length(self, key: str, steps: int) -> None:
+        """Record how many steps an iteration of an outer loop has had."""
+        self._lengths[key] = max(self._lengths.get(key, 0), steps)
+
+    def begin_iteration(self, key: str | None, step: int, *, is_sync_pending: bool) -> bool:
+        """Count an iteration of an outer loop, and return whether a sync point is expected inside it.
+
+        Args:
+            key: The key of the loop, or None if the step loop is not known yet.
+            step: The number of completed steps.
+            is_sync_pending: Whether the last of these steps has not had its sync point.
+        """
+        length = math.inf if key is None else self._lengths.get(key, math.inf)
+        self._num_iterations += bool(length)
+        return step + length >= find_next_multiple(step + (not is_sync_pending), [self.gap, *self.intervals])
+
+    def is_sync_step(self, step: int) -> bool:
+        """Return whether a step ends in a sync point."""
+        return step == find_next_multiple(step, [self.gap, *self.intervals])
+
+    def propose_gap(self, now: float) -> int:
+        """Return the value of `gap` that this rank needs."""
+        return choose_gap(self.num_steps, now - self._first_step_at, self._num_iterations, self.record_seconds)
 
 
 def choose_gap(steps: int, seconds: float, tops: int, top_seconds: float) -> int:

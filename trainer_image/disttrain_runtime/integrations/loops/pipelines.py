@@ -1,7 +1,7 @@
 """`ShapeInference`: hides the extra forward pass with which a pipeline's schedule starts in a new process.
 
 torch puts back its own generator and the buffers after that pass, but not a counter or Python's generator. Only a pass
-that the interrupted process would have made too may have an effect, so `LoopCall` saves the mode of each schedule.
+that the interrupted process would have made too may have an effect, so a position has the mode of each schedule.
 """
 
 from __future__ import annotations

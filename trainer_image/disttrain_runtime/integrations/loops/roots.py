@@ -27,7 +27,7 @@ from disttrain_runtime.integrations.deepspeed.state import ZeroState, get_local_
 from disttrain_runtime.integrations.deepspeed.support import find_obstacle, is_engine
 from disttrain_runtime.integrations.frames import read_frame
 from disttrain_runtime.integrations.loops.variables import list_live_names
-from disttrain_runtime.recovery.data.passes import IdleWorkers
+from disttrain_runtime.recovery.data.passes import OtherLoaders, unwrap_loader
 from disttrain_runtime.recovery.dtensors import get_local_tensor, is_dtensor
 from disttrain_runtime.recovery.tracking.graph import BASE_ATTRIBUTES, list_module_variables
 from disttrain_runtime.recovery.tracking.kinds import (
@@ -170,6 +170,7 @@ class LoopObjects:
         objects[frame.f_code.co_name.replace("<module>", "__main__")] = SimpleNamespace(**variables)
         objects["the loop's function"] = _as_function(frame)
         objects |= self.others | {"the counters of the wrappers": _Counters(self.wrappers)}
+        objects["the persistent workers"] = _follow_workers(self.wrappers)
         objects |= {f"the loss of {path}": pipelining.get_loss_function(x) for path, x in self.schedules.items()}
         objects |= {f"the counters of engine {index}": each.counters for index, each in enumerate(self.engines)}
         return StateRoots(
@@ -404,15 +405,20 @@ def _as_function(frame: FrameType) -> types.FunctionType:
     return types.FunctionType(code, frame.f_globals, closure=tuple(types.CellType() for _ in code.co_freevars))
 
 
-class _Counters(Adapter):
-    """The numbers and public flags that training changes in wrappers, such as the epoch of Accelerate's loader.
+def _follow_workers(wrappers: Mapping[str, Any]) -> OtherLoaders:
+    """Return the state of the loaders' persistent workers between two passes, such as two evaluations."""
+    loaders = {id(unwrap_loader(v)): (path, v) for path, v in wrappers.items() if issubclass(type(v), DataLoader)}
+    workers = OtherLoaders()
+    for path, loader in loaders.values():
+        workers.add(path, loader)
+    return workers
 
-    It also has the state of persistent workers between two passes, such as those of an evaluation.
-    """
+
+class _Counters(Adapter):
+    """The numbers and public flags that training changes in wrappers, such as the epoch of Accelerate's loader."""
 
     def __init__(self, wrappers: Mapping[str, Any]) -> None:
         self._tables = {path: vars(value) for path, value in wrappers.items() if hasattr(value, "__dict__")}
-        self._workers = {path: IdleWorkers(v) for path, v in wrappers.items() if issubclass(type(v), DataLoader)}
         self._initial = self._read_all()
         self._changed: set[tuple[str, str]] = set()
 
@@ -428,15 +434,10 @@ class _Counters(Adapter):
     def read(self) -> Any:
         values = self._read_all()
         self._changed.update(key for key, _ in values.items() - self._initial.items())
-        started = [[path, state] for path, workers in self._workers.items() if (state := workers.capture())]
-        return [[*key, values[key]] for key in sorted(self._changed & values.keys())], started
+        return [[*key, values[key]] for key in sorted(self._changed & values.keys())]
 
     @override
     def write(self, state: Any) -> None:
-        numbers, started = state
         values = {key: self._initial[key] for key in self._changed & self._initial.keys()}
-        for (path, name), value in (values | {(path, name): value for path, name, value in numbers}).items():
+        for (path, name), value in (values | {(path, name): value for path, name, value in state}).items():
             self._tables.get(path, {})[name] = value  # A single rank may have no DDP wrapper and no sampler.
-        for path, workers in started:
-            if path in self._workers:
-                self._workers[path].restore(workers)

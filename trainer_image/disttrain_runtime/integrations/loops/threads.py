@@ -13,7 +13,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from queue import Empty, Queue
 from typing import Any, Protocol
@@ -21,6 +21,7 @@ from typing import Any, Protocol
 from torch import Tensor
 
 from disttrain_runtime.errors import PositionError
+from disttrain_runtime.integrations.loops.position import FeedMark, FeedPosition, LoaderPosition, QueuePosition
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.data.digests import BatchDigests
 from disttrain_runtime.recovery.rank_state import capture_rng
@@ -46,10 +47,10 @@ _paused: set[Producer] = set()
 class LoaderPositions(Protocol):
     """The loaders that one thread uses."""
 
-    def capture_loaders(self) -> list[dict[str, Any]]:
+    def capture_loaders(self) -> list[LoaderPosition]:
         """Return the position of each."""
 
-    def replay_loaders(self, saved: list[dict[str, Any]], checks: RecoveryChecks, on_item: Callable[[], None]) -> None:
+    def replay_loaders(self, saved: list[LoaderPosition], checks: RecoveryChecks, on_item: Callable[[], None]) -> None:
         """Let them yield placeholders up to the result of `capture_loaders`."""
 
 
@@ -164,7 +165,7 @@ class Producer:
             _local.positions = None
         if loaders:
             for feed in self.feeds:
-                feed.add_mark({"calls": self.calls - 1, "puts": feed.puts, "loaders": loaders})
+                feed.add_mark(FeedMark(calls=self.calls - 1, puts=feed.puts, loaders=loaders))
 
     def set_limit(self, calls: float) -> None:
         """Let the thread wait when it has made this many calls."""
@@ -204,10 +205,10 @@ class Feed:
         self.gets = -num_earlier_items
         self.has_batches = self.is_shared = False
         self.digests: BatchDigests | None = None
-        self._marks: deque[dict[str, Any]] = deque()
-        self._passed_mark: dict[str, Any] | None = None
+        self._marks: deque[FeedMark] = deque()
+        self._passed_mark: FeedMark | None = None
 
-    def add_mark(self, mark: dict[str, Any]) -> None:
+    def add_mark(self, mark: FeedMark) -> None:
         """Keep a position of the loaders until the main thread has passed a later one."""
         if len(self._marks) < _MAX_MARKS:
             self._marks.append(mark)
@@ -219,56 +220,57 @@ class Feed:
             self.has_batches = True
             self.producer.num_read_feeds += 1
         self.digests = BatchDigests(item) if self.has_batches and not claim(self) else None
-        while self._marks and self._marks[0]["puts"] + _REAL_ITEMS <= self.gets:
+        while self._marks and self._marks[0].puts + _REAL_ITEMS <= self.gets:
             self._passed_mark = self._marks.popleft()
 
-    def capture(self) -> dict[str, Any]:
+    def capture(self) -> FeedPosition:
         """Return the position. The thread should be paused."""
         # A thread that has served earlier epochs through other queues makes fewer calls in a new process.
         is_comparable = self.producer.num_read_feeds == 1 and not self.is_shared
-        return {
-            "gets": self.gets,
-            "digests": self.digests.read() if self.digests is not None else {},
-            "calls": self.producer.calls if is_comparable else None,
-            "mark": self._passed_mark if is_comparable else None,
-        }
+        return FeedPosition(
+            gets=self.gets,
+            digests=self.digests.read() if self.digests is not None else {},
+            calls=self.producer.calls if is_comparable else None,
+            mark=self._passed_mark if is_comparable else None,
+        )
 
-    def begin_seek(self, position: Mapping[str, Any], checks: RecoveryChecks, on_item: Callable[[], None]) -> None:
+    def begin_seek(self, position: FeedPosition, checks: RecoveryChecks, on_item: Callable[[], None]) -> None:
         """Let the thread run as far as it had at `capture`, without loading what was consumed long before."""
-        if position["calls"] is None:
+        if position.calls is None:
             return
-        producer, mark = self.producer, position["mark"]
+        producer, mark = self.producer, position.mark
         producer.pause(timeout=None)
-        if producer.calls < min(_MARK_CALLS, position["calls"]):  # Its loaders are known only after its first item.
+        if producer.calls < min(_MARK_CALLS, position.calls):  # Its loaders are known only after its first item.
             producer.set_limit(producer.calls + 1)
             producer.wait_for_limit(on_item)
-        if mark is not None and producer.calls < mark["calls"] and (positions := producer.get_positions()) is not None:
-            positions.replay_loaders(mark["loaders"], checks, on_item)
+        if mark is not None and producer.calls < mark.calls and (positions := producer.get_positions()) is not None:
+            positions.replay_loaders(mark.loaders, checks, on_item)
             self.add_mark(mark)
-        producer.set_limit(position["calls"])
+        producer.set_limit(position.calls)
 
-    def end_seek(self, position: Mapping[str, Any], checks: RecoveryChecks, on_item: Callable[[], None]) -> None:
+    def end_seek(self, position: FeedPosition, checks: RecoveryChecks, on_item: Callable[[], None]) -> None:
         """Wait for the thread after the items have been taken. It stays paused."""
-        if position["calls"] is not None:
+        if position.calls is not None:
             self.producer.wait_for_limit(on_item)
-        if self.producer.draws_numbers and self.producer.calls != position["calls"]:
+        if self.producer.draws_numbers and self.producer.calls != position.calls:
             checks.add_unchecked("the random numbers that a thread draws while it loads batches")
 
 
-def capture_queue(queue: Queue[Any]) -> dict[str, Any]:
+def capture_queue(queue: Queue[Any]) -> QueuePosition:
     """Return the position of a queue that has a feed."""
     feed = _feeds[queue]
-    return feed.capture() | {"calls_task_done": queue.unfinished_tasks < feed.puts}
+    return QueuePosition(feed=feed.capture(), calls_task_done=queue.unfinished_tasks < feed.puts)
 
 
 def seek_queue(
-    name: str, queue: Queue[Any], position: Mapping[str, Any], checks: RecoveryChecks, on_item: Callable[[], None]
+    name: str, queue: Queue[Any], saved: QueuePosition, checks: RecoveryChecks, on_item: Callable[[], None]
 ) -> None:
     """Take items from a queue up to the result of `capture_queue`.
 
     Raises:
         PositionError: Its thread does not supply them.
     """
+    position = saved.feed
 
     def take_until(count: int) -> None:
         active_at = time.monotonic()
@@ -280,22 +282,22 @@ def seek_queue(
                     active_at = time.monotonic()
                 elif time.monotonic() - active_at > _IDLE_SECONDS:
                     raise PositionError(
-                        f"{name} does not get item {position['gets']} again, at which training had stopped. Let its "
+                        f"{name} does not get item {position.gets} again, at which training had stopped. Let its "
                         "thread fill it without waiting for the loop"
                     ) from None
             else:
                 active_at = time.monotonic()
-                if position["calls_task_done"]:
+                if saved.calls_task_done:
                     queue.task_done()
                 on_item()
 
     take_until(1)
     feed = _feeds[queue]
     feed.begin_seek(position, checks, on_item)
-    take_until(position["gets"])
+    take_until(position.gets)
     feed.end_seek(position, checks, on_item)
-    if feed.gets != position["gets"] or position["digests"] not in ({}, feed.capture()["digests"]):
-        lost = f"the position of {name} (item {position['gets']} differs when it is repeated)"
+    if feed.gets != position.gets or position.digests not in ({}, feed.capture().digests):
+        lost = f"the position of {name} (item {position.gets} differs when it is repeated)"
         checks.add_not_restored(lost, Check.DATA_POSITION)
-    elif position["digests"]:
+    elif position.digests:
         checks.add_passed(Check.DATA_POSITION)
