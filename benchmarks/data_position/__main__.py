@@ -48,7 +48,7 @@ def count_batches(directory: Path, kind: str, batch: int) -> int:
     """Return how many batches a restarted rank loads without training on them."""
     ours, reference = directory / kind, directory / f"{kind}-torchrun"
     program = prepare_script(ours, "counted_script.py", batch + _LATER_STEPS, batch + _LATER_STEPS - 2, kind)
-    recovery = {"resumeLoops": kind == "loop", "spares": False}
+    recovery = {"resumeLoops": kind == "loop"}
     restored = run_job(ours, program, workers=1, recovery=recovery, snapshot_steps=batch)
     program = prepare_script(reference, "counted_script.py", batch + _LATER_STEPS, 0, kind)
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone", *program]

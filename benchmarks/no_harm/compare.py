@@ -52,7 +52,7 @@ def list_findings(ours: Outcome, baseline: Outcome, *, with_timings: bool = True
     """Return a sentence for each difference.
 
     Args:
-        with_timings: Whether to compare the step times and the launchers, whose spares start late on a busy machine.
+        with_timings: Whether to compare the step times and the launchers, which depend on the machine's load.
     """
     findings = list(ours.problems)
     for path in sorted({path for path, _ in ours.files.items() ^ baseline.files.items()}):

@@ -22,18 +22,14 @@ from benchmarks.recovery.systems.torchft import Torchft
 from benchmarks.recovery.systems.torchrun import Torchrun
 from benchmarks.recovery.workload import SAMPLES, STEPS_PER_EPOCH
 from dev.cluster.progress import print_line, step
-from disttrain_runtime.agent.spares import SPARE_DELAY_SECONDS
 
 MEGABYTES = 40
 KILLED_RANK = 1
 SYSTEMS: dict[str, System] = {
     "disttrain": OwnLoop(),
-    "no-spares": OwnLoop(spares=False),
     "torchrun": Torchrun(),
     "torchft": Torchft(),
 }
-SPARE_SECONDS = SPARE_DELAY_SECONDS + 1.0
-"""The pause before each fault in disttrain, in which a new spare starts. The other systems have nothing to replace."""
 
 
 def main() -> None:
@@ -58,9 +54,8 @@ def _run_round(system: System, scratch: Path, number: int, trials: int) -> list[
     every_steps = EVERY_STEPS[MEGABYTES]
     run = Run(folder=scratch / f"{number}-{system.name}", megabytes=MEGABYTES, every_steps=every_steps)
     faults = draw_faults(number, [KILLED_RANK] * trials, every_steps)
-    pause = SPARE_SECONDS if system is SYSTEMS["disttrain"] else 0.0
     with step(f"round {number + 1}, {system.name}: {trials} faults"):
-        outcome = run_session(system, run, faults, settle=pause, warm_up=pause)
+        outcome = run_session(system, run, faults, settle=0.0)
     audit = audit_run(outcome.step_log.records, STEPS_PER_EPOCH, SAMPLES)
     if isinstance(system, OwnLoop) and (audit.doubled or audit.missed or audit.changed or audit.replicas_differ):
         raise SystemExit(f"the run was not exact ({audit}); its logs are in {run.folder}")

@@ -70,7 +70,6 @@ def run_session(
     run: Run,
     faults: Sequence[Fault],
     settle: float,
-    warm_up: float = 0.0,
 ) -> SessionResult:
     """Start a job, inject the faults and train on to the next checkpoint step.
 
@@ -79,7 +78,6 @@ def run_session(
         run: The workload and its directory.
         faults: The faults, in order.
         settle: Seconds to wait after each recovery, so that spares are replaced and reports are written.
-        warm_up: Seconds to wait before the first fault.
 
     Raises:
         SystemExit: The job did not recover.
@@ -92,7 +90,6 @@ def run_session(
         ready = time.monotonic() - start
         step_seconds = compute_step_seconds(step_log)
         samples = []
-        time.sleep(warm_up)
         for fault in faults:
             result = _measure_fault(job, run, step_log, fault, settle, step_seconds)
             samples.append({"arm": system.name, "megabytes": run.megabytes, "start": ready, **result})

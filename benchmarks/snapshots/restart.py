@@ -25,7 +25,7 @@ SCRIPT = Path(__file__).with_name("trainer_script.py")
 TRIALS = 7
 RANKS = 2
 STEPS_BEFORE_KILL = 7
-"""The next spare starts during the first steps of a process. The last three give the step time."""
+"""The first steps of a process are slower. The last three give the step time."""
 MODEL_BYTES = 4 * 81_912_576
 STATE_BYTES = 3 * MODEL_BYTES
 """The weights and the two moments of AdamW."""

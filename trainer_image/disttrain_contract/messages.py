@@ -592,7 +592,7 @@ class Membership:
     image_digest: str = ""
     """Digest of the image in rank zero's pod, for the run record. Empty if it is unknown or not needed."""
     expects_snapshot: bool = False
-    """The ranks should find a snapshot, so a script's spare may be used, and the command need not start again."""
+    """The ranks should find a snapshot, so the command need not start again."""
     completed_launches: int = 0
     """The number of launchers in the command that precede the one whose ranks form this group."""
     rejects_snapshot: bool = False

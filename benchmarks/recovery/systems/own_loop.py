@@ -15,11 +15,9 @@ from disttrain.local.directory import JOB_FILE, STATE
 
 
 class OwnLoop:
-    """disttrain with a user's own loop, with or without spares."""
+    """disttrain with a user's own loop."""
 
-    def __init__(self, *, spares: bool = True) -> None:
-        self._spares = spares
-        self.name = "disttrain" if spares else "disttrain, no spares"
+    name = "disttrain"
 
     def find_missing_requirement(self) -> str | None:
         return None
@@ -31,7 +29,7 @@ class OwnLoop:
             "image": "none", "workers": RANKS, "processesPerWorker": 1,
             "command": [sys.executable, "-m", "benchmarks.recovery.systems.torchrun_script"],
             "checkpoint": {"volume": {"size": "10Gi"}, "everySteps": run.every_steps, "keep": 2},
-            "recovery": {"budget": {"failures": 1000}, "spares": self._spares, "resumeLoops": True},
+            "recovery": {"budget": {"failures": 1000}, "resumeLoops": True},
         }  # fmt: skip
         job = {"apiVersion": "disttrain.dev/v1alpha1", "kind": "DistTrainJob", "metadata": {"name": "bench"}}
         file = run.folder / "job.json"

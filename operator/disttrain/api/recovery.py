@@ -135,11 +135,8 @@ class Recovery(ApiModel):
     )
     spares: bool | None = Field(
         None,
-        description="Whether each pod starts its next ranks in advance, if there is memory for them. This applies to "
-        "a Task, and to a script that restarts from memory and whose model is not sharded. The default is true. "
-        "A script's spare runs it until that would write a file, open a connection, start a process or use a GPU. "
-        "Set this to false if the script does such things from native code "
-        "before training. Existing pods keep their value.",
+        description="Whether each pod builds the Task for its next ranks in advance, if there is memory for them "
+        "(entrypoint jobs). The default is true. Existing pods keep their value.",
     )
     rules: list[RecoveryRule] | None = Field(
         None,

@@ -62,7 +62,7 @@ def find_pending_method(snapshot: ObservedJob, status: Status) -> RecoveryMode |
 
 def _uses_memory(report: Report | None, status: Status) -> bool:
     if status.snapshot_use is SnapshotUse.EXPECTED:
-        return True  # Even if the ranks have found no snapshot, because the spares may be at fault.
+        return True  # Even if the ranks have found no snapshot, because the shortcut may be at fault.
     if report is not None and report.restore is not None and not program.is_earlier_call(report.restore, status):
         return report.restore.source == "memory"
     return status.snapshot_use is SnapshotUse.RETRIED

@@ -492,9 +492,9 @@ class SnapshotUse(StrEnum):
     """What an incarnation does with the snapshot in the memory of its pods."""
 
     EXPECTED = "Expected"
-    """It loads the snapshot in the fastest way: with spares, and without starting the command again."""
+    """It loads the snapshot in the fastest way, without starting the command again."""
     RETRIED = "Retried"
-    """It loads the snapshot without those shortcuts, which may have caused the previous attempt to fail."""
+    """It loads the snapshot without that shortcut, which may have caused the previous attempt to fail."""
     REJECTED = "Rejected"
     """It drops the snapshot."""
 

@@ -159,7 +159,7 @@ def test_pods_upload_their_own_shards(bucket: Bucket) -> None:
 @pytest.mark.parametrize("kind", ["fsdp", "ddp"])
 def test_loop_survives_the_loss_of_all_pods(bucket: Bucket, kind: str) -> None:
     command = ["python", str(SCRIPTS / "with_fault.py"), "none", "0", "0", str(SCRIPTS / "large_loop.py"), kind]
-    recovery = {"resumeLoops": True, "spares": False}
+    recovery = {"resumeLoops": True}
     with bucket.start(
         command, {"everySteps": 8}, env={"STEP_SECONDS": "0.3"}, recovery=recovery, snapshot_steps=None
     ) as run:

@@ -44,7 +44,7 @@ def run_with_faults(folder: Path, arguments: str, faults: str, *, snapshot_steps
     (folder / "main.py").write_text("\n".join(["import runpy", "import torch", *imports, start]))
     command = ["python", folder / "main.py", "--output-dir", OUT, *arguments.split()]
     env = {"FAULTS": faults, **build_overlay_environment(arguments)}
-    recovery = {"budget": {"failures": 20}, "spares": False, "resumeLoops": arguments.startswith("loop")}
+    recovery = {"budget": {"failures": 20}, "resumeLoops": arguments.startswith("loop")}
     with LocalRun(
         folder,
         command,

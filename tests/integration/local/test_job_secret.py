@@ -23,7 +23,7 @@ def test_replacement_with_wrong_secret_is_refused(
     tmp_path: Path, script: str, options: tuple[str, ...], reference_options: tuple[str, ...]
 ) -> None:
     command = ["sh", "-c", LOSE_SECRET, "sh", *with_fault("kill", 1, 25, script, *options)]
-    with LocalRun(tmp_path, command, workers=2, recovery={"spares": False}, snapshot_steps=1) as run:
+    with LocalRun(tmp_path, command, workers=2, snapshot_steps=1) as run:
         status = run.wait()["status"]
 
     assert "does not have the job's secret" in run.log

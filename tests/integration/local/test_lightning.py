@@ -43,7 +43,7 @@ def run_variant(
 ):
     """Run a variant with faults, check its result against plain torchrun, and return the run and the job's status."""
     command = ["python", SCRIPTS / VARIANTS, "--output-dir", OUT, "--variant", variant, *arguments]
-    recovery = {"budget": {"failures": 20}, "spares": False, "rules": [FAIL_ON_HANG]}
+    recovery = {"budget": {"failures": 20}, "rules": [FAIL_ON_HANG]}
     spec["recovery"] = recovery | spec.get("recovery", {})
     with LocalRun(folder, command, env={"FAULTS": faults}, workers=workers, **spec) as run:
         status = run.wait()["status"]

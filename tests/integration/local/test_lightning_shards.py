@@ -18,7 +18,7 @@ SCRIPT = SCRIPTS / "sharded_lightning.py"
 def recover(folder: Path, faults: str, *arguments: str, repeated_steps: int, **spec: Any) -> list[dict[str, Any]]:
     """Check that the job ends with the undisturbed weights, and return its recoveries."""
     command = ["python", SCRIPT, "--output-dir", OUT, *arguments]
-    spec |= {"checkpoint": {"everySteps": 10}, "recovery": {"spares": False}}
+    spec |= {"checkpoint": {"everySteps": 10}}
     with LocalRun(folder, command, env={"FAULTS": faults}, workers=2, snapshot_steps=5, **spec) as run:
         status = run.wait(300)["status"]
     assert status["state"] == "Succeeded"

@@ -30,7 +30,7 @@ def start(folder: Path, case: str, pauses: str = "", **spec: Any) -> LocalRun:
     defaults = {
         "workers": 2,
         "processesPerWorker": 2 if "+" in case else 1,
-        "recovery": {"resumeLoops": True, "spares": False},
+        "recovery": {"resumeLoops": True},
         "checkpoint": {"everySteps": 20, "async": False, "resume": "Always"},
     }
     command = ["python", str(SCRIPT), *list_arguments(case)]

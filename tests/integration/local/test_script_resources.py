@@ -56,7 +56,7 @@ def test_setup_peak_causes_no_oom_kill(tmp_path: Path) -> None:
         group.limit_memory(3200 * 2**20)
         group.enter(run.process.pid)  # The CLI is still importing, so both workers inherit the cgroup.
         assert run.wait()["status"]["state"] == "Succeeded"
-        assert group.count_oom_kills() == 0 and "no spares are started" in run.log
+        assert group.count_oom_kills() == 0
 
 
 def test_restart_can_create_same_shared_memory(tmp_path: Path) -> None:

@@ -38,7 +38,6 @@ def start(folder, switches, script=None, *arguments, snapshot_steps=None, recove
         text = (SCRIPTS / script).read_text().replace("\nimport torch\n", "\nimport torch, support.slow_volume\n")
         (folder / script).write_text(text)
         command = ["python", folder / script, "--output-dir", OUT, *arguments]
-    recovery = {"spares": False, **(recovery or {})}
     spec.setdefault("template", TEMPLATE)
     env = {"CONTROL": str(folder), **(env or {})}
     return LocalRun(
@@ -46,7 +45,7 @@ def start(folder, switches, script=None, *arguments, snapshot_steps=None, recove
         command,
         env=env,
         workers=workers,
-        recovery=recovery,
+        recovery=recovery or {},
         snapshot_steps=snapshot_steps,
         **spec,
     )

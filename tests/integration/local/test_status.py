@@ -97,7 +97,6 @@ def test_hung_trainer_rank_is_replaced_on_request(tmp_path: Path) -> None:
 
 @pytest.mark.more
 def test_restart_that_times_out_is_repeated_from_memory(tmp_path: Path) -> None:
-    """The pod is lost, because a spare in the same pod would already be past the delay."""
     (tmp_path / "slow.py").write_text(SLOW_TO_JOIN)
     command = ["python", str(tmp_path / "slow.py"), *with_fault("none", 0, 0, "hf_trainer.py")[1:]]
     recovery, env = {"timeoutSeconds": 2}, {"STEP_SECONDS": "0.2"}

@@ -39,7 +39,7 @@ def test_killed_rank_ends_with_weights_of_torchrun(tmp_path, ranks, recovery, li
 @pytest.mark.timeout(900)
 def test_32_ranks_survive_killed_rank_and_lost_pod(tmp_path):
     """The reference is the same job without faults, because each of torchrun's ranks would import torch."""
-    spec = {"workers": 4, "processesPerWorker": 8, "recovery": {"spares": False}}
+    spec = {"workers": 4, "processesPerWorker": 8}
     command = with_fault("kill", 13, 4, "toy_integration.py")
     with LocalRun(tmp_path / "faults", command, env={"STEP_SECONDS": "0.6"}, snapshot_steps=1, **spec) as run:
         run.wait_for_step(7, timeout=400)

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from playwright.sync_api import ConsoleMessage, Page
 
 SCRIPT = SCRIPTS / "dashboard_job.py"
-SPEC = {"workers": 2, "recovery": {"hangTimeoutSeconds": 60, "spares": False, "resumeLoops": True}}
+SPEC = {"workers": 2, "recovery": {"hangTimeoutSeconds": 60, "resumeLoops": True}}
 HTML = "<img src=x onerror=alert(1)>"
 TIMEOUT_MILLISECONDS = 120_000
 

@@ -77,7 +77,6 @@ def main():
         for inputs, targets in loader:
             step += 1
             if str(step) == FAULT and RANK == 1:
-                time.sleep(3)  # The spares start meanwhile.
                 os.kill(os.getpid(), signal.SIGKILL)
             if f"pod:{step}" == FAULT:
                 print("waiting for the test", flush=True)

@@ -57,7 +57,6 @@ from disttrain_runtime.agent.host_network import build_interface_env, reserve_po
 from disttrain_runtime.agent.launch import (
     SPARE,
     RankSpec,
-    build_script_spare_spec,
     build_spare_spec,
     find_interpreter,
     get_job_directory,
@@ -523,7 +522,6 @@ class App:
 
         A fork server is kept while a shell line runs, because after a restart that line reaches the same script again.
         """
-        self._spares.maintain([])
         if not program.runs_per_pod and (key := describe_fork_server(program)) != self._fork_server_key:
             self._fork_server_key = key
             self._fork_server = create_fork_server(
@@ -593,27 +591,17 @@ class App:
         self._maintain_spares()
 
     def _prepare_standby(self) -> None:
-        """Start a spare for every rank, so that the group does not wait for this pod when it becomes a member."""
+        """Start a task's spares, so that the group does not wait for this pod when it becomes a member."""
         if self._fork_server is not None:
             self._fork_server.startup.add_done_callback(lambda _: self._maintain_spares())
 
     def _maintain_spares(self) -> None:
-        """Keep a spare for each rank: always for a task, and for a script while it takes snapshots of a whole model."""
+        """Keep a spare for each rank of a task."""
         run = self._worker.run
-        if self._config.standalone or not run.spares or not run.recovers_from_memory:
+        if not self._runs_task or self._config.standalone or not run.spares or not run.recovers_from_memory:
             return
-        if self._runs_task:
-            self._snapshot_memory.reserve(self._processes)  # These spares have no position that would tell the number.
-            self._spares.maintain(
-                [build_spare_spec(self._worker, self._processes, self._environment)] * self._processes
-            )
-        elif self._has_replicated_snapshots():
-            self._spares.maintain([build_script_spare_spec(rank.spec) for rank in self._supervisor.ranks])
-
-    def _has_replicated_snapshots(self) -> bool:
-        """Leave out a sharded model, because a script's spare would build all of it."""
-        modes = self._rank_reports.instrumentation
-        return any(modes[rank].can_resize for rank in self._agent.snapshot_ranks & modes.keys())
+        self._snapshot_memory.reserve(self._processes)  # A spare has no position that would tell the number.
+        self._spares.maintain([build_spare_spec(self._worker, self._processes, self._environment)] * self._processes)
 
     # Memory
 
@@ -706,14 +694,7 @@ class App:
         self._announce_tolerated()  # A command that was parked behind its launcher may have missed it.
         takes_snapshots = attached.recovery is RecoveryMode.MEMORY
         self._integration = attached.integration if takes_snapshots else self._integration
-        took_snapshots = bool(self._agent.snapshot_ranks)
         self._handle(sm.RankModeChanged(local_rank, takes_snapshots))
-        if self._runs_task or not self._is_running():  # A task's spares do not depend on what the ranks do.
-            return
-        if takes_snapshots:
-            self._maintain_spares()
-        elif took_snapshots and not self._agent.snapshot_ranks:
-            self._spares.maintain([])  # What the script does after this call may change the files that they have read.
 
     def _on_stall(self) -> None:
         self._activity = self._activity and self._activity.with_stall(self._watchdog.stall, self._loop.time())

@@ -40,13 +40,6 @@ MALLOC_ENV = {"MALLOC_TRIM_THRESHOLD_": str(1 << 40), "MALLOC_MMAP_THRESHOLD_": 
 With the defaults, the resulting page faults take up to a third of a CPU step, depending on the address layout. The trim
 threshold is never reached. The mmap threshold is the largest that glibc accepts; larger tensors use huge pages.
 """
-_RESTART_COUNT = "TORCHELASTIC_RESTART_COUNT"
-_INCARNATION_VARIABLES = frozenset(
-    {"MASTER_ADDR", "MASTER_PORT", "PET_MASTER_ADDR", "PET_MASTER_PORT", _RESTART_COUNT}
-    | {env.ASSIGNED_ADDRESS, env.INCARNATION, env.IMAGE_DIGEST, env.JOB_SECRET, env.SPARE}
-    | {env.REJECTS_SNAPSHOT, env.WAS_OOM_KILLED, env.PLAIN_RESUME, env.DAMAGED_STEP}
-)
-"""The variables in which a script's spare may differ from the rank that it becomes."""
 _VARIABLE_REFERENCE = re.compile(r"(\$)?\$\(([A-Za-z_][\w.-]*)\)")
 
 
@@ -130,27 +123,6 @@ def build_spare_spec(worker: WorkerEnv, processes: int, base: Mapping[str, str])
     """Return the spec of a spare, which builds its task and then waits for a `Reconfigure` that assigns it a rank."""
     environment = build_base_environment(worker, processes, base) | _job_directory_env(worker) | {env.SPARE: "1"}
     return RankSpec(SPARE, SPARE, build_rank_command(worker.run), environment)
-
-
-def build_script_spare_spec(rank: RankSpec) -> RankSpec:
-    """Return the spec of a spare that runs the script of `rank`, with its position, as its replacement would."""
-    restarts = int(rank.environment[_RESTART_COUNT]) + 1
-    changes = {env.SPARE: "1", _RESTART_COUNT: str(restarts)}
-    return RankSpec(SPARE, SPARE, rank.argv, {**rank.environment, **changes})
-
-
-def is_script_spare(spare: RankSpec) -> bool:
-    """Return whether a spare runs a user's script, and therefore has a position from its start."""
-    return "RANK" in spare.environment
-
-
-def can_replace(spare: RankSpec, rank: RankSpec) -> bool:
-    """Return whether a spare may become `rank`. A script may have read its arguments and its position already."""
-
-    def get_position(spec: RankSpec) -> dict[str, str]:
-        return {name: value for name, value in spec.environment.items() if name not in _INCARNATION_VARIABLES}
-
-    return not is_script_spare(spare) or (spare.argv, get_position(spare)) == (rank.argv, get_position(rank))
 
 
 def build_rank_specs(

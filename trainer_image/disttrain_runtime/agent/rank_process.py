@@ -172,10 +172,6 @@ class RankProcess:
             for fd, lines in self._outputs.items():
                 self._loop.add_reader(fd, partial(self._read_output, fd, lines))
 
-    def discard_output(self) -> None:
-        """Pass no further output to the listener."""
-        self._listener = replace(self._listener, on_lines=lambda *_: None)
-
     def close(self) -> None:
         """Read the remaining output and messages of the reaped rank, and close its descriptors."""
         for fd, lines in list(self._outputs.items()):

@@ -25,7 +25,6 @@ from disttrain_runtime.agent.launch import (
     build_rank_specs,
     find_interpreter,
     get_job_directory,
-    is_script_spare,
     select_preload_modules,
 )
 from disttrain_runtime.agent.supervisor import Supervisor
@@ -102,8 +101,6 @@ class RankStarter:
             The local ranks that now have a process, and the failure of the rank that could not be started, if any.
         """
         self._program_read = None
-        if not members.expects_snapshot:  # The script resumes from files that have changed since its spare read them.
-            self._supervisor.kill_spares(is_script_spare)
         live: frozenset[int] = frozenset()
         for spec in build_rank_specs(self._worker, members, group_rank, self._environment):
             position = build_position_environment(self._worker, members, group_rank, spec.local_rank)

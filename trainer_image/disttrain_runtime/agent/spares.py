@@ -1,4 +1,4 @@
-"""Keeps spares: rank processes that are started in advance, so that the ranks restart without a cold start.
+"""Keeps spares: processes that build a `Task` in advance, and can then become any of its ranks.
 
 A spare is only useful while there is memory for it. When a container runs out of memory, the kernel kills all its
 processes at once, regardless of their OOM scores (cgroup v2, since Kubernetes 1.28). Spares repeat what the ranks have
@@ -8,7 +8,7 @@ measurement predicts a higher peak that comes later, so they are also killed wel
 Snapshots come first. Under a memory limit, spares wait for the first one. It is part of the peak that must fit twice,
 which leaves room for a second generation.
 
-A task's spare can become any rank. A script's spare has the position of one running rank (see `rank.spare`).
+Scripts have no spares. See docs/design/0076-no-script-spares.md.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import logging
 from collections.abc import Callable, Sequence
 
 from disttrain_contract.sizes import format_size
-from disttrain_runtime.agent.launch import RankSpec, can_replace
+from disttrain_runtime.agent.launch import RankSpec
 from disttrain_runtime.agent.rank_process import RankProcess
 from disttrain_runtime.agent.supervisor import Supervisor
 from disttrain_runtime.system import procfs
@@ -87,9 +87,8 @@ class SparePool:
         self._has_shortage = False
 
     def maintain(self, wanted: Sequence[RankSpec]) -> None:
-        """Kill the spares for other positions, and start the missing ones after a short delay."""
+        """Start the missing spares after a short delay."""
         self._wanted = wanted
-        self._supervisor.kill_spares(lambda spare: not any(can_replace(spare, spec) for spec in wanted))
         self._schedule(SPARE_DELAY_SECONDS)
         self._check_memory()
 
@@ -103,10 +102,7 @@ class SparePool:
         self._timer = self._loop.call_later(seconds, self._start_missing)
 
     def _start_missing(self) -> None:
-        missing = list(self._wanted)
-        for spare in self._supervisor.spares:
-            if (match := next((spec for spec in missing if can_replace(spare.spec, spec)), None)) is not None:
-                missing.remove(match)
+        missing = self._wanted[len(self._supervisor.spares) :]
         if self._is_stopping() or not missing:
             return
         ranks = self._supervisor.ranks

@@ -17,7 +17,7 @@ from disttrain_contract.messages import Reconfigure
 from disttrain_runtime.agent.cleanup import is_cleanup_process, is_resource_tracker, kill_processes
 from disttrain_runtime.agent.execute import Launcher, execute
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
-from disttrain_runtime.agent.launch import RankSpec, can_replace, is_script_spare
+from disttrain_runtime.agent.launch import RankSpec
 from disttrain_runtime.agent.rank_process import RankListener, RankProcess
 from disttrain_runtime.agent.snapshot_memory import SnapshotMemory
 from disttrain_runtime.system import process, procfs
@@ -119,11 +119,7 @@ class Supervisor:
         if self._fork_server is None or not self._fork_server.ready:
             return
         with suppress(OSError, ValueError):
-            # Only a forked script waits before its side effects.
-            launch = self._fork_server.fork if is_script_spare(spec) else self._fork_server.launch
-            spare = self._spawn(spec, launch)
-            if is_script_spare(spec):
-                spare.pause()  # Its output would repeat that of the running rank, so it stays in the pipe for now.
+            spare = self._spawn(spec, self._fork_server.launch)
             process.set_oom_preference(spare.pid)
             self._spares[spare.pid] = spare
 
@@ -153,23 +149,20 @@ class Supervisor:
         return tuple(spare for spare in self._spares.values() if not spare.killed)
 
     def promote_spare(self, spec: RankSpec, message: Reconfigure) -> bool:
-        """Turn a spare into the rank that `spec` describes. Return False if no spare can become it."""
-        pid = next((spare.pid for spare in self.spares if can_replace(spare.spec, spec)), None)
+        """Turn a spare into the rank that `spec` describes. Return False if there is no spare."""
+        pid = next((spare.pid for spare in self.spares), None)
         if pid is None:
             return False
         spare = self._ranks[pid] = self._spares.pop(pid)
         process.set_oom_preference(pid, prefer=False)
         spare.spec = spec
         spare.send_reconfigure(message)
-        spare.resume()
         return True
 
-    def kill_spares(self, select: Callable[[RankSpec], bool] = lambda _: True) -> None:
-        """Kill the selected spares, by default all of them."""
+    def kill_spares(self) -> None:
+        """Send SIGKILL to all spares."""
         for spare in self._spares.values():
-            if select(spare.spec):
-                spare.discard_output()
-                spare.kill()
+            spare.kill()
 
     def terminate(self, skip: int | None = None) -> None:
         """Send SIGTERM to every rank except the local rank `skip`."""

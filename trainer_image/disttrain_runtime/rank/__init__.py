@@ -7,5 +7,5 @@
 - `checks`: what a recovery has verified, and what it could not restore.
 - `features`: turns an error in a feature into a logged and reported "feature off".
 - `import_hooks`: attaches a feature when the program imports a module.
-- `spare`: lets a process that was started in advance wait for its rank.
+- `spare`: protects the running ranks from a process that builds its task in advance.
 """

@@ -25,7 +25,6 @@ from disttrain_runtime.distributed.rendezvous import join_default_group
 from disttrain_runtime.distributed.reverse_lookups import disable_reverse_lookups
 from disttrain_runtime.rank.connection import connect
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.rank.spare import wait_for_promotion
 from disttrain_runtime.recovery.snapshots.pod import get_pod_memory
 from disttrain_runtime.recovery.tracking.watchers import compute_checksums, view_samples
 from disttrain_runtime.system.versions import describe_old_torch
@@ -68,7 +67,6 @@ def install() -> None:
         global _has_group
         options = _find_repeatable_options(inspect.signature(original).bind(*args, **kwargs).arguments, os.environ)
         if options is not None and not _has_group and not dist.is_initialized():
-            wait_for_promotion()
             connection = connect()
             if connection is not None and connection.runtime.is_supervised:
                 _has_group = True

@@ -42,7 +42,6 @@ from disttrain_runtime.rank.connection import AgentConnection, Connection, conne
 from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.rank.spare import wait_for_promotion
 from disttrain_runtime.rank.step_timer import TIMER, Part
 from disttrain_runtime.rank.training_start import StartKind
 from disttrain_runtime.recovery.check import Reviewer
@@ -91,7 +90,6 @@ def connect_for_training(world_size: int | None = None) -> AgentConnection | Non
     """
     if threading.current_thread() is not threading.main_thread():
         return None
-    wait_for_promotion()
     connection = connect()
     if connection is None or connection.is_taken_over:
         return None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
 from typing import Any
 
 COMPILER_MODULE = "torch._dynamo"
@@ -24,8 +23,3 @@ def has_default_group() -> bool:
 def find_compiler_callbacks() -> Any:
     """Return the module with the callbacks of torch.compile, or None if it has not been imported."""
     return sys.modules.get("torch._dynamo.callback")
-
-
-def call_on_cuda_init(torch: Any, callback: Callable[[], object]) -> None:
-    """Run `callback` when CUDA is initialized."""
-    torch.cuda._lazy_call(callback)

@@ -1,7 +1,7 @@
 """Refuses changes to files outside the scratch directory of a run.
 
-An absolute output path may hold the user's earlier results. Like a spare, the guard sees the interpreter's audit events
-and the common native writers. It is not a security boundary.
+An absolute output path may hold the user's earlier results. The guard sees the interpreter's audit events and the
+common native writers. It is not a security boundary.
 """
 
 from __future__ import annotations
@@ -18,12 +18,18 @@ from typing import Any
 
 from disttrain_contract import env, paths
 from disttrain_contract.verification import RecordKind
+from disttrain_runtime.rank.audit import NATIVE_WRITERS
 from disttrain_runtime.rank.import_hooks import when_imported
-from disttrain_runtime.rank.spare import NATIVE_WRITERS, list_changed_paths
 from disttrain_runtime.verification.files import RecordFiles
 
 _HOME_CACHES = (".cache", ".config", ".lightning", ".local", ".nv", ".triton")
 _CACHE_VARIABLE_SUFFIXES = ("_CACHE", "_CACHE_DIR", "_CACHE_HOME", "HF_HOME", "TORCH_HOME", "PYTHONPYCACHEPREFIX")
+_WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_APPEND
+_FILE_EVENTS = {
+    "os.chmod": 1, "os.chown": 1, "os.link": 2, "os.mkdir": 1, "os.remove": 1, "os.removexattr": 1, "os.rename": 2,
+    "os.rmdir": 1, "os.setxattr": 1, "os.symlink": 2, "os.truncate": 1, "os.utime": 1, "shutil.rmtree": 1,
+}  # fmt: skip
+"""The audit events that change files, with the number of leading arguments that are paths."""
 
 
 def list_cache_directories(environment: Mapping[str, str]) -> list[Path]:
@@ -44,15 +50,38 @@ def guard_writes(files: RecordFiles, writable: Sequence[str]) -> None:
             return
         if event in ("os.link", "os.symlink"):  # The source does not change.
             arguments = (arguments[1], *arguments[1:])
-        for changed in list_changed_paths(event, arguments):
+        for changed in _list_changed_paths(event, arguments):
             path = changed.resolve() if event == "open" and changed.parts[1:2] not in [("dev",), ("proc",)] else changed
             if not any(path.is_relative_to(root) for root in allowed):
                 files.append(RecordKind.REFUSED_WRITE, path=str(path))
                 raise PermissionError(errno.EACCES, "disttrain verify protects files outside its directory", str(path))
 
-    for module_name, function_name, _ in NATIVE_WRITERS:
+    for module_name, function_name in NATIVE_WRITERS:
         when_imported(module_name, partial(_wrap_writer, audit, function_name))
     sys.addaudithook(audit)
+
+
+def _list_changed_paths(event: str, arguments: tuple[Any, ...]) -> list[Path]:
+    """Return the absolute paths that the action of an audit event changes, except for bytecode files."""
+    if event == "open":
+        paths = arguments[:1] if arguments[2] & _WRITE_FLAGS and not isinstance(arguments[0], int) else ()
+    elif event in _FILE_EVENTS:
+        paths = arguments[: _FILE_EVENTS[event]]
+    else:
+        return []
+    directory = arguments[1] if event in ("os.remove", "os.rmdir") else -1
+    return [
+        path
+        for path in (_resolve(path, directory) for path in paths)
+        if not (path == Path(os.devnull) or "__pycache__" in path.parts or (event == "os.mkdir" and path.is_dir()))
+    ]
+
+
+def _resolve(path: Any, directory_fd: int = -1) -> Path:
+    if isinstance(path, int):
+        return Path(f"/proc/self/fd/{path}").resolve()
+    joined = Path(f"/proc/self/fd/{directory_fd}" if directory_fd >= 0 else "", os.fsdecode(path))
+    return joined.parent.resolve() / joined.name
 
 
 def _wrap_writer(audit: Callable[[str, tuple[Any, ...]], None], name: str, module: ModuleType) -> None:

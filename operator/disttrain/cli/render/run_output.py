@@ -24,7 +24,7 @@ _OMITTED = re.compile(
     r"step \d+(/\d+)?(  epoch \d+)?  (mean loss \S+|[\d.]+ samples/s)(  |$)|\[agent\] rank \d+ failed: "
     r"|\[agent\] rank \d+ has a communication error: "
     # A spare repeats what the ranks printed when they started.
-    r"|\[spare\] |this rank was started in advance as a spare"
+    r"|\[spare\] "
 )
 
 

@@ -1,15 +1,16 @@
 """Which version of a file a repeated set-up ends with."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from disttrain_contract import env
 from disttrain_runtime.instrumentation.saves import journal
+from disttrain_runtime.instrumentation.set_up import cleared
 from disttrain_runtime.instrumentation.set_up.cleared import ClearedFiles
 from disttrain_runtime.instrumentation.set_up.record import SetUpRecord
 from disttrain_runtime.integrations.loops.outputs import _is_dated
-from disttrain_runtime.rank import spare
 
 pytestmark = pytest.mark.torch
 
@@ -23,7 +24,8 @@ def path(tmp_path):
 def start(path, monkeypatch):
     """Return a function that starts a later set-up, which is about to write the file."""
     monkeypatch.setenv(env.JOB_DIR, str(path.parent))
-    monkeypatch.setattr(spare, "call_when_promoted", lambda _: None)
+    monkeypatch.setattr(cleared, "RECORDER", Mock(earlier_steps={}))
+    monkeypatch.setattr(cleared, "audit", Mock())
     path.write_text("header")
     record = SetUpRecord(seed="", written={str(path): journal.read_version(path)}, periods=[[1, 2]])
 

@@ -29,7 +29,7 @@ from disttrain_runtime.agent.command.group_check import ExpectedGroup, GroupChec
 from disttrain_runtime.agent.command.program import Program, decide_launch, name_script, plan_per_pod, plan_program
 from disttrain_runtime.agent.command.server import CommandServer, Connection
 from disttrain_runtime.agent.command.shims import create_shims
-from disttrain_runtime.agent.launch import SPARE, build_rank_command
+from disttrain_runtime.agent.launch import build_rank_command
 from disttrain_runtime.agent.rank_process import RankProcess
 from disttrain_runtime.agent.supervisor import Supervisor
 from disttrain_runtime.instrumentation.launch import DIRECTORY_VARIABLE, SCRIPT_VARIABLE, SOCKET_VARIABLE, protocol
@@ -200,7 +200,7 @@ class CommandController:
     def redirect_output(self, rank: RankProcess, fd: int, lines: list[bytes]) -> bool:
         """Pass a rank's lines to the launcher if the shell has redirected descriptor `fd`. Return whether it has."""
         launch = self._launch
-        if launch is None or fd not in launch.redirected or rank is launch.command or rank.spec.rank == SPARE:
+        if launch is None or fd not in launch.redirected or rank is launch.command:
             return False
         launch.connection.send(protocol.Output(fd, (b"\n".join(lines) + b"\n").decode("latin-1")))
         if launch.connection.is_full:

@@ -138,12 +138,6 @@ class ForkServerClient:
         pid = self._fork(spec, fds)
         return execute(spec, fds) if pid is None else pid
 
-    def fork(self, spec: RankSpec, fds: RankDescriptors) -> int:
-        """Fork the rank, or raise OSError. This is a `Launcher`."""
-        if (pid := self._fork(spec, fds)) is None:
-            raise OSError("the fork server is unavailable")
-        return pid
-
     def handle_exit(self, status: int) -> None:
         """Clean up after the reaped server, and start a new one, at once or after a back-off."""
         server = self._server

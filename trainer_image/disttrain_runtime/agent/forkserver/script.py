@@ -36,7 +36,6 @@ from disttrain_runtime.agent.launch import build_rank_command
 from disttrain_runtime.agent.python_command import PythonCommand, parse_python_command
 from disttrain_runtime.bundle.bytecode import compile_in_background
 from disttrain_runtime.instrumentation.loops import loading
-from disttrain_runtime.rank import spare
 from disttrain_runtime.rank.features import guard
 from disttrain_runtime.rank.heartbeat import enable_stack_dumps
 from disttrain_runtime.system import procfs
@@ -76,10 +75,6 @@ def preload(required: Sequence[str]) -> None:
 
 def _execute_again(argv: Sequence[str], environment: Mapping[str, str], directory: Path, reason: str) -> None:
     """Replace this rank with a new interpreter that runs the command from its start."""
-    if spare.is_waiting():  # Only a forked spare waits before it has side effects.
-        os._exit(0)
-    if env.SPARE in environment:  # It has been promoted, so its first environment is out of date.
-        environment = dict(os.environ)
     tracker = getattr(sys.modules.get("multiprocessing.resource_tracker"), "_resource_tracker", None)
     if tracker is not None and list(procfs.list_descendants(os.getpid())) == [tracker._pid]:  # It has no other client.
         tracker._stop()  # It must unlink the shared memory before the script creates the same names again.
@@ -95,7 +90,6 @@ def main(argv: Sequence[str], environment: Mapping[str, str]) -> int:
     restart = partial(_execute_again, argv, dict(environment), Path.cwd())
     adopt_in_rank(_preloaded)
     instrumentation.install(command=argv)
-    spare.install()
     watch_imports(_preloaded, restart)
     try:
         _run_as_main(program)

@@ -23,7 +23,7 @@ from disttrain_contract import paths
 from disttrain_runtime.instrumentation.rollback.restore import is_folder, is_table, list_tree
 from disttrain_runtime.instrumentation.rollback.tracker import TRACKER, TrackerPhase
 from disttrain_runtime.instrumentation.saves import journal
-from disttrain_runtime.rank import script_files, spare
+from disttrain_runtime.rank import audit, script_files
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.system.patching import Patches, replace_in_modules
 from disttrain_runtime.torch_compat.lazy import COMPILER_PREFIXES
@@ -42,7 +42,7 @@ _FORWARDERS = tuple(
     f"disttrain_runtime.{name}."
     for name in (
         "system.patching", "instrumentation.rollback.calls", "instrumentation.atomic_save", "checkpoint.script_saves",
-        "recovery.collective_save", "rank.spare", "verification.write_guard", "instrumentation.trackers.tensorboard",
+        "recovery.collective_save", "verification.write_guard", "instrumentation.trackers.tensorboard",
         "instrumentation.set_up.folders._remove_tree", "integrations.lightning.files",
         "integrations.lightning.fit._save_script_checkpoint",
     )
@@ -79,7 +79,7 @@ def _wrap_changes(patches: Patches) -> None:
             setattr(posix, name, original)  # Otherwise the original could not be pickled.
         if name != "open" and hasattr(_ACCESSOR, name):
             patches.wrap(_ACCESSOR, name, handler)
-    for module, name, _ in spare.NATIVE_WRITERS:
+    for module, name in audit.NATIVE_WRITERS:
         when_imported(module, partial(_wrap_writer, patches, name))
 
 
@@ -150,8 +150,6 @@ def _open(original: Function, /, file: Any, mode: Any = "r", *args: Any, **kwarg
     if not is_write or not (path := _resolve(file, follows_link=True)):
         return original(file, mode, *args, **kwargs)
     is_log = "b" not in mode or "a" in mode or is_table(path) or path.endswith((".log", ".txt"))
-    if spare.is_waiting():  # What follows must see the file as it is after the promotion.
-        sys.audit("open", path, mode, os.O_WRONLY)
     if path in TRACKER.closed_logs:  # The script opens it when it first needs it.
         TRACKER.closed_logs.discard(path)
         mode = re.sub("[wx]", "a", mode)

@@ -26,7 +26,6 @@ from disttrain_runtime.instrumentation.exits import exit_rank
 from disttrain_runtime.instrumentation.saves import backups, journal
 from disttrain_runtime.instrumentation.saves.journal import Save, get_kind, read_version
 from disttrain_runtime.instrumentation.saves.recorder import RECORDER
-from disttrain_runtime.rank import spare
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.system.patching import replace_in_modules
@@ -37,11 +36,6 @@ _OTHER_CAUSE = re.compile(
 )
 """Matches the errors that say nothing about the files that a script has loaded."""
 _guards: list[LoadGuard] = []
-
-
-def install() -> None:
-    """Repair the last saves. For a spare, they are those at the time of its promotion."""
-    spare.call_when_promoted(_repair)
 
 
 def describe_repairs() -> tuple[str, ...]:
@@ -64,7 +58,8 @@ def settle(*, has_started_over: bool) -> None:
 
 
 @guarded(journal.FEATURE)
-def _repair() -> None:
+def install() -> None:
+    """Repair the last saves."""
     saves = journal.read_saves()
     if not saves:
         return

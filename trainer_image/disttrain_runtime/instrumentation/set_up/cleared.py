@@ -24,7 +24,7 @@ from disttrain_runtime.instrumentation import records
 from disttrain_runtime.instrumentation.saves import backups, journal
 from disttrain_runtime.instrumentation.saves.recorder import MAX_FILES, RECORDER
 from disttrain_runtime.instrumentation.set_up.record import FEATURE, SetUpRecord
-from disttrain_runtime.rank import audit, spare
+from disttrain_runtime.rank import audit
 from disttrain_runtime.rank.features import guarded
 
 
@@ -42,14 +42,10 @@ class ClearedFiles:
         self._earlier = earlier
         self._reusable = set(earlier.created if may_reuse else ())
         self._pid = os.getpid()
-        self.began = 0.0
+        self.began = time.time()  # noqa: TID251 - it is compared with the times of files
         self.written: set[str] = set()
         self.exclusive: set[str] = set()
         self.lost: list[str] = []
-        spare.call_when_promoted(self._begin)
-
-    def _begin(self) -> None:
-        self.began = time.time()  # noqa: TID251 - it is compared with the times of files
         RECORDER.on_change = self._note_change
         RECORDER.listen()
         audit.add_handler(["open", "os.system", "subprocess.Popen"], self._handle_event)

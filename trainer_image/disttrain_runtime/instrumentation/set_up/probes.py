@@ -1,7 +1,7 @@
 """Lets a set-up that insists on a new output folder accept the one that its own first start has created.
 
-No file is moved, so a kill at any moment is harmless, and a spare may run while the rank trains. A path appears to be
-missing only to a check that would end the script, and only if it was missing in the first start.
+No file is moved, so a kill at any moment is harmless. A path appears to be missing only to a check that would end the
+script, and only if it was missing in the first start.
 """
 
 from __future__ import annotations

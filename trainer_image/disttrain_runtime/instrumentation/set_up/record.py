@@ -62,8 +62,8 @@ class ProgramStart:
         digest = hashlib.sha256(os.fsencode(f"{self._run.stage} {program}")).hexdigest()[:12]
         self._name = f"set-up-{digest}-{records.get_rank()}"
         self._index = 0
-        # A shell line may run one program several times. A spare has the incarnation of the running rank.
-        while (found := self._read()) and _is_in_use(found) and env.SPARE not in os.environ:
+        # A shell line may run one program several times.
+        while (found := self._read()) and _is_in_use(found):
             self._index += 1
         self.is_new_job = found is not None and found.job_uid != records.get_job_uid()
         if self.is_new_job and not self._continues_earlier_job():
@@ -76,7 +76,7 @@ class ProgramStart:
         has_no_storage = env.JOB_DIR not in os.environ and self._run.resume_loops
         if has_no_storage and is_agents_child and (secret := os.environ.get(env.JOB_SECRET)):
             self.record.seed = hashlib.sha256(f"{self._name} {secret}".encode()).hexdigest()  # A new pod has no record.
-            self.is_repeated = records.get_incarnation() > 1 or env.SPARE in os.environ
+            self.is_repeated = records.get_incarnation() > 1
 
     def save(self) -> None:
         """Write the record. An error of the volume does not fail the script."""

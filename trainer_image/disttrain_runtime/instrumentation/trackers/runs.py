@@ -20,7 +20,6 @@ from disttrain_contract import env
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.features import guarded
-from disttrain_runtime.rank.spare import wait_for_promotion
 from disttrain_runtime.system.volume_state import run_or_defer
 
 FEATURE = "continuation of tracker runs"
@@ -73,7 +72,6 @@ class RunHistory:
     @guarded(FEATURE)
     def find_run(self, name: object) -> str | None:
         """Return the ID of the run to continue, if there is one. Call `add_run` once a run has been started."""
-        wait_for_promotion("starting a run in an experiment tracker")
         if os.environ.get(env.PLAIN_RESUME) == "1":
             return None
         runs = self._read_runs()

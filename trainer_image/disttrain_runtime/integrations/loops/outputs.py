@@ -21,7 +21,7 @@ from disttrain_runtime.instrumentation.set_up import folders, record
 from disttrain_runtime.instrumentation.set_up.cleared import ClearedFiles
 from disttrain_runtime.instrumentation.set_up.probes import PathProbes
 from disttrain_runtime.integrations.loops.position import OutputPosition
-from disttrain_runtime.rank import spare, training_start
+from disttrain_runtime.rank import training_start
 from disttrain_runtime.rank.features import guard
 from disttrain_runtime.rank.identity import remove_times
 from disttrain_runtime.recovery.session import TrainingSession
@@ -75,7 +75,7 @@ class OutputFiles:
 
     def _save_draft(self) -> None:
         saved = self._start.record
-        if not saved.incarnation and not spare.is_waiting():
+        if not saved.incarnation:
             self._record_paths()
             self._start.save_draft()
 
