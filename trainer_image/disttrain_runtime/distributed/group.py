@@ -74,10 +74,10 @@ class Group:
 
     def all_gather_ints(self, row: Sequence[int]) -> list[list[int]]:
         """Return the values of each rank, which must all pass the same number of them. Collective."""
-        gathered: list[list[int]] = self.all_gather(torch.tensor(row, dtype=torch.int64)).tolist()
+        gathered: list[list[int]] = self.all_gather_tensor(torch.tensor(row, dtype=torch.int64)).tolist()
         return gathered
 
-    def all_gather(self, row: Tensor) -> Tensor:
+    def all_gather_tensor(self, row: Tensor) -> Tensor:
         """Return a small CPU tensor of shape (n,) from each rank, as one of shape (world_size, n). Collective."""
         rows, work = all_gather_async(row)
         work.wait()
@@ -86,7 +86,7 @@ class Group:
     def all_gather_bytes(self, message: bytes) -> list[bytes]:
         """Return the message of each rank. The lengths may differ. Collective."""
         lengths = self.all_gather_int(len(message))
-        table = self.all_gather(torch.frombuffer(bytearray(message.ljust(max(1, *lengths))), dtype=torch.uint8))
+        table = self.all_gather_tensor(torch.frombuffer(bytearray(message.ljust(max(1, *lengths))), dtype=torch.uint8))
         return [bytes(view_bytes(row)[:length]) for row, length in zip(table, lengths, strict=True)]
 
     def gather_bytes(self, message: bytes) -> list[bytes]:
@@ -132,7 +132,7 @@ class Group:
 
     def all_gather_floats(self, values: Sequence[float] | Tensor) -> Tensor:
         """Return the values of all ranks as a float64 tensor of shape (world_size, len(values)). Collective."""
-        return self.all_gather(torch.as_tensor(values, dtype=torch.float64).cpu())
+        return self.all_gather_tensor(torch.as_tensor(values, dtype=torch.float64).cpu())
 
     def broadcast_bytes(self, data: bytes | None, src_rank: int = 0) -> bytes:
         """Return the bytes of `src_rank` on every rank. Collective."""
@@ -194,7 +194,7 @@ class SoloGroup(Group):
         return lambda: [int(value) for value in values]
 
     @override
-    def all_gather(self, row: Tensor) -> Tensor:
+    def all_gather_tensor(self, row: Tensor) -> Tensor:
         return row.unsqueeze(0)
 
     @override

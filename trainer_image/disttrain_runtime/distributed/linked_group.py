@@ -63,7 +63,7 @@ class LinkedGroup(Group):
         return lambda: list(row.unpack(wait()))
 
     @override
-    def all_gather(self, row: Tensor) -> Tensor:
+    def all_gather_tensor(self, row: Tensor) -> Tensor:
         table = bytearray(b"".join(self.all_gather_bytes(bytes(view_bytes(row.contiguous())))))
         return torch.frombuffer(table, dtype=row.dtype).view(self.world_size, -1)
 

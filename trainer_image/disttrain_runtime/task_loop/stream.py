@@ -326,7 +326,7 @@ def _gather_states(strategy: Strategy, state: str) -> list[str]:
     data = state.encode()
     rows = group.all_gather_ints([strategy.dp_info.dp_rank, len(data)])
     padded = bytearray(data.ljust(1 + max(length for _, length in rows)))
-    gathered = group.all_gather(torch.frombuffer(padded, dtype=torch.uint8))
+    gathered = group.all_gather_tensor(torch.frombuffer(padded, dtype=torch.uint8))
     states = {part: bytes(row[:length].tolist()).decode() for (part, length), row in zip(rows, gathered, strict=True)}
     return [states[part] for part in sorted(states)]
 
