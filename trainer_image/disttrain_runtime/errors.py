@@ -55,6 +55,17 @@ class ForeignCheckpointError(EntrypointError):
     """The volume holds intact checkpoints of another task, which continuing would overwrite."""
 
 
+class StateVersionError(EntrypointError):
+    """Another release has saved the state. The job fails, because a fallback would give up intact checkpoints."""
+
+    def __init__(self, name: str, found: object, expected: int) -> None:
+        super().__init__(
+            f"{name} was saved {'without a version' if found is None else f'in version {found}'}, but this runtime "
+            f"reads only version {expected}. The checkpoints have been kept. Resume with the release of disttrain that "
+            "wrote them, or set spec.checkpoint.resume to Never to start at step 0"
+        )
+
+
 class RunChangedError(EntrypointError):
     """The checkpoints are from a different run, and the resume policy forbids continuing from them."""
 

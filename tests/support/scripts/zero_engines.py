@@ -113,7 +113,7 @@ def run(name):
         if name in ("2-fp32", "3-fp32", "2-fp16"):
             assert checked.optimizers.is_plain, "a checkpoint of the Trainer would have the optimizer twice"
             engine.save_checkpoint(folder / name)
-            group = Mock(rank=rank, is_rank_zero=True, broadcast_bytes=bytes, all_reduce_max=list)
+            group = Mock(rank=rank, is_rank_zero=True, broadcast=lambda record: record, all_reduce_max=list)
             write_directly(folder / name, checked.prepare_save(group)())
     else:
         with torch.no_grad():

@@ -6,7 +6,6 @@ for it. A disk error on one rank never leaves another one waiting.
 
 from __future__ import annotations
 
-import json
 import math
 import shutil
 from collections.abc import Callable, Iterator, Mapping
@@ -53,6 +52,13 @@ class Gathered:
     """Whether files have stayed in other pods than that of rank zero."""
     kept: tuple[str, ...] = ()
     """Those of them that this rank acts for."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Listing:
+    """The size in bytes of each file that a pod has written, by its name."""
+
+    sizes: dict[str, int]
 
 
 class PodTransfer:
@@ -136,7 +142,7 @@ class PodTransfer:
         if self._group.rank in self._first_ranks:
             with self._record_problem():
                 sizes = {name: now[1] for name, now in list_signatures(directory).items() if now != before.get(name)}
-        return [json.loads(listing) for listing in self._group.all_gather_bytes(json.dumps(sizes).encode())]
+        return [listing.sizes for listing in self._group.all_gather(_Listing(sizes))]
 
     def _exchange_problems(self) -> str:
         return next(filter(None, self._group.all_gather_bytes(self._problem.encode())), b"").decode()

@@ -1,7 +1,7 @@
 """`Group`, the runtime's handle on the default process group, and the function that leaves a group.
 
 `Group` offers the small collectives that recovery and checkpoints need. It avoids torch's object collectives, which use
-pickle: anything that is not a tensor travels as bytes.
+pickle: anything that is not a tensor travels as a dataclass in JSON (`serialization.records`), or as bytes.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from typing import cast
 from weakref import WeakMethod
 
 import torch
@@ -19,6 +20,7 @@ from typing_extensions import override
 from disttrain_runtime.distributed.authentication import authenticate_peers
 from disttrain_runtime.distributed.links import Links
 from disttrain_runtime.errors import PeerGoneError
+from disttrain_runtime.serialization.records import RecordT, decode_record, encode_record
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
 from disttrain_runtime.torch_compat.groups import list_cuda_backends, list_process_groups
@@ -53,6 +55,25 @@ class Group:
         With gloo, only sends and receives are kept apart.
         """
         return replace(self, channel=new_p2p_group())
+
+    def all_gather(self, record: RecordT) -> list[RecordT]:
+        """Return the dataclass of each rank. See `encode_record` for the types of its fields. Collective."""
+        return [decode_record(type(record), data) for data in self.all_gather_bytes(encode_record(record))]
+
+    def gather(self, record: RecordT) -> list[RecordT]:
+        """Return the dataclass of each rank on rank zero. The other ranks may get an empty list. Collective."""
+        return [decode_record(type(record), data) for data in self.gather_bytes(encode_record(record))]
+
+    def broadcast(self, record: RecordT | None, kind: type[RecordT] | None = None) -> RecordT:
+        """Return the dataclass of rank zero on every rank. Collective.
+
+        Args:
+            record: This rank's own record. The other ranks may pass None.
+            kind: The class of the record, which is required if a rank passes None.
+        """
+        assert record is not None or (kind is not None and not self.is_rank_zero)
+        data = self.broadcast_bytes(encode_record(record) if self.is_rank_zero else None)
+        return decode_record(kind or cast("type[RecordT]", type(record)), data)
 
     def all_reduce_max(self, values: Sequence[int]) -> list[int]:
         """Return the maximum of each value over all ranks. Collective."""
@@ -174,7 +195,7 @@ class Group:
 
 
 class SoloGroup(Group):
-    """The only rank of a program that has no process group. It supports the gathers and `broadcast_bytes`."""
+    """The only rank of a program that has no process group. It cannot send, receive or broadcast tensors."""
 
     @override
     def open_channel(self) -> Group:

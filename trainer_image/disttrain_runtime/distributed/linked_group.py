@@ -35,6 +35,13 @@ _links: weakref.WeakKeyDictionary[dist.ProcessGroup, Links] = weakref.WeakKeyDic
 
 
 @dataclass(frozen=True, slots=True)
+class _Listener:
+    """Where a rank accepts the connections of its peers."""
+
+    address: tuple[Any, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class _Work:
     wait: Callable[[], None]
 
@@ -140,10 +147,8 @@ def link_ranks(device: torch.device) -> Group:
             authenticate_peers()  # The script's own messages use these connections.
         links = _links[world] = _connect_tree()
         weakref.finalize(world, links.close)
-        rows = attach(links=links, channel_id=links.create_channel()).all_gather_bytes(
-            json.dumps(links.address).encode()
-        )
-        links.addresses = {rank: tuple(json.loads(row)) for rank, row in enumerate(rows)}
+        listeners = attach(links=links, channel_id=links.create_channel()).all_gather(_Listener(links.address))
+        links.addresses = {rank: listener.address for rank, listener in enumerate(listeners)}
     return attach(links=_links[world], channel_id=_links[world].create_channel())
 
 

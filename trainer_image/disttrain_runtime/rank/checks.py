@@ -7,8 +7,8 @@ training. The operator derives the RecoveryExact condition from that report. The
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
 from disttrain_contract.compat import StrEnum
 from disttrain_contract.losses import MIN_EQUAL_STEPS, Difference, StepComparison
@@ -27,6 +27,29 @@ class Check(StrEnum):
     DATA_POSITION = "data position"
     REPLICAS = "replicas"
     STEP_COUNT = "number of steps"
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class _DifferentStep:
+    """A repeated step that differs from its first attempt. The earliest step of the lowest rank is reported."""
+
+    step: int
+    rank: int
+    description: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _RankOutcomes:
+    """One rank's part of a `RecoveryReport`, which describes the fields."""
+
+    checked: list[str]
+    not_restored: list[str]
+    unchecked: list[str]
+    is_comparing: bool
+    repeated_steps: int
+    rounding: float
+    difference: _DifferentStep | None
+    doubt: _DifferentStep | None
 
 
 class RecoveryChecks:
@@ -118,25 +141,29 @@ class RecoveryChecks:
         """
         if not self.has_restored:
             return
-        own = [sorted(self._checked - self._failed), self._not_restored, self._unchecked]
-        found = [
-            each and (each.step, group.rank, each.describe(group.rank)) for each in (self._difference, self._doubt)
-        ]
-        repeated = [self.is_comparing, self._num_equal, self._rounding, *found]
-        rows = map(json.loads, group.all_gather_bytes(json.dumps([*own, *repeated]).encode()))
-        checked, not_restored, unchecked, comparing, counts, roundings, *columns = zip(*rows, strict=True)
-        difference, doubt = (min(filter(None, column), default=[""])[-1] for column in columns)
+        own = _RankOutcomes(
+            checked=sorted(self._checked - self._failed),
+            not_restored=self._not_restored,
+            unchecked=self._unchecked,
+            is_comparing=self.is_comparing,
+            repeated_steps=self._num_equal,
+            rounding=self._rounding,
+            difference=_locate_difference(self._difference, group.rank),
+            doubt=_locate_difference(self._doubt, group.rank),
+        )
+        ranks = group.all_gather(own)
+        difference = _describe_first(rank.difference for rank in ranks)
         # A rank has nothing to compare if its pod is new, or if its pipeline stage has no loss.
-        count = min(filter(None, counts), default=0)
+        count = min((rank.repeated_steps for rank in ranks if rank.repeated_steps), default=0)
         report = RecoveryReport(
             step=self._step,
-            checked=tuple(check.value for check in Check if all(check.value in passed for passed in checked)),
-            not_restored=_merge(not_restored),
-            unchecked=_merge(unchecked),
+            checked=tuple(check.value for check in Check if all(check.value in rank.checked for rank in ranks)),
+            not_restored=_merge(rank.not_restored for rank in ranks),
+            unchecked=_merge(rank.unchecked for rank in ranks),
             repeated_steps=count if count >= MIN_EQUAL_STEPS else 0,
-            is_comparing=any(comparing),
-            rounding=max(roundings),
-            doubt="" if difference else doubt,
+            is_comparing=any(rank.is_comparing for rank in ranks),
+            rounding=max(rank.rounding for rank in ranks),
+            doubt="" if difference else _describe_first(rank.doubt for rank in ranks),
             difference=difference,
         )
         self.is_pending = False
@@ -156,5 +183,14 @@ class RecoveryChecks:
             )
 
 
-def _merge(rows: Iterable[Sequence[str]]) -> tuple[str, ...]:
-    return tuple(dict.fromkeys(description for row in rows for description in row))
+def _locate_difference(difference: Difference | None, rank: int) -> _DifferentStep | None:
+    return _DifferentStep(difference.step, rank, difference.describe(rank)) if difference else None
+
+
+def _describe_first(steps: Iterable[_DifferentStep | None]) -> str:
+    first = min(filter(None, steps), default=None)
+    return first.description if first else ""
+
+
+def _merge(lists: Iterable[Sequence[str]]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(description for descriptions in lists for description in descriptions))

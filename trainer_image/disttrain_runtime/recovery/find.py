@@ -6,9 +6,8 @@ itself. `snapshots.pod` knows which state in memory is complete, and `checkpoint
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
-from dataclasses import asdict
+from dataclasses import dataclass
 from pathlib import Path
 
 from disttrain_runtime.checkpoint.manager import CheckpointManager, StartingPoint
@@ -27,6 +26,14 @@ from disttrain_runtime.recovery.client import (
 )
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.tracking.records import find_tensors_file
+
+
+@dataclass(frozen=True, slots=True)
+class _SearchResult:
+    """The starting point that rank zero has found, and the name of the call's directory."""
+
+    point: StartingPoint
+    call_name: str
 
 
 class StateFinder:
@@ -121,7 +128,7 @@ class StateFinder:
     def _ask_rank_zero(
         self, named: Path | None, read_step: Callable[[Path], int], own_step: int, repeatable_steps: int
     ) -> StartingPoint:
-        message = None
+        result = None
         uses_snapshots = self._snapshots.is_enabled and not self._uses_framework_resume
         if self._group.is_rank_zero:
             found = self._checkpoints.restore(
@@ -134,6 +141,7 @@ class StateFinder:
                 snapshot_owner=self._snapshots.owner if uses_snapshots else 0,
                 num_shards=self._call.num_shards or 1,
             )
-            message = json.dumps([asdict(found), self._checkpoints.find_call_name()], default=str).encode()
-        fields, self._checkpoints.call_name = json.loads(self._group.broadcast_bytes(message))
-        return StartingPoint(**{**fields, "path": fields["path"] and Path(fields["path"])})
+            result = _SearchResult(found, self._checkpoints.find_call_name())
+        result = self._group.broadcast(result, _SearchResult)
+        self._checkpoints.call_name = result.call_name
+        return result.point

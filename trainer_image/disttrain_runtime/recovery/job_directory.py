@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
+from dataclasses import dataclass
 from pathlib import Path
 
 from disttrain_runtime.checkpoint.manager import CheckpointManager
@@ -12,6 +12,14 @@ from disttrain_runtime.checkpoint.pod_transfer import open_transfer
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import StorageError
 from disttrain_runtime.rank.runtime import RankRuntime
+
+
+@dataclass(frozen=True, slots=True)
+class _Folders:
+    """A path relative to the job's directory, and the names of the folders that rank zero has in it."""
+
+    parent: str
+    names: list[str]
 
 
 class JobDirectory:
@@ -47,8 +55,8 @@ class JobDirectory:
     def share_deletions(self, parent: Path, pattern: str) -> None:
         """Delete in the other pods the matching folders in rank zero's `parent` that it no longer has. Collective."""
         if self.transfer is not None and self.path is not None:
-            own = os.path.relpath(parent.resolve(), self.path.resolve()), [p.name for p in parent.glob(pattern)]
-            name, kept = json.loads(self._group.broadcast_bytes(json.dumps(own).encode()))
-            if self.is_owner and not self._group.is_rank_zero and os.pardir not in Path(name).parts:
-                for path in [path for path in (self.path / name).glob(pattern) if path.name not in kept]:
+            relative = os.path.relpath(parent.resolve(), self.path.resolve())
+            kept = self._group.broadcast(_Folders(relative, [path.name for path in parent.glob(pattern)]))
+            if self.is_owner and not self._group.is_rank_zero and os.pardir not in Path(kept.parent).parts:
+                for path in [path for path in (self.path / kept.parent).glob(pattern) if path.name not in kept.names]:
                     shutil.rmtree(path, ignore_errors=True)

@@ -14,7 +14,7 @@ from typing import Any
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.stall import Phase
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.errors import RecoveryError, is_device_failure, is_peer_failure
+from disttrain_runtime.errors import RecoveryError, StateVersionError, is_device_failure, is_peer_failure
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import (
     Finished,
@@ -117,6 +117,6 @@ def convert_to_recovery_error(problem: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if isinstance(error, RecoveryError) or is_peer_failure(error) or is_device_failure(error):
+        if isinstance(error, RecoveryError | StateVersionError) or is_peer_failure(error) or is_device_failure(error):
             raise
         raise RecoveryError(f"{problem}: {type(error).__name__}: {error}") from error

@@ -9,7 +9,6 @@ Without a volume, each pod uploads its large files itself, and rank zero commits
 
 from __future__ import annotations
 
-import json
 import logging
 import math
 import os
@@ -21,10 +20,10 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent import futures
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from dataclasses import astuple, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.manager import CheckpointManager
@@ -62,11 +61,12 @@ _NO_FILES: Future[list[FileEntry]] = Future()
 _NO_FILES.set_result([])
 
 
-class _ShardReport(NamedTuple):
-    """What a rank tells rank zero about its files of a checkpoint."""
+@dataclass(frozen=True, slots=True)
+class _ShardReport:
+    """A rank's report to rank zero about its files of a checkpoint."""
 
     errno: int
-    entries: Sequence[Sequence[Any]]
+    entries: list[FileEntry]
     upload_reason: str
     upload_message: str
     idle_seconds: float
@@ -407,11 +407,11 @@ class CheckpointSaver:
         self._write_error = None
         entries = []
         with self.catch_write_errors():
-            entries = list(map(astuple, save.written.result()))
+            entries = list(save.written.result())
         upload = (save.upload and save.upload.result) or MirrorResponse()
         idle = max(0.0, time.monotonic() - self._write.ended) if save.upload is None else 0.0
         own = _ShardReport(self._errno, entries, upload.reason, upload.message, idle)
-        reports = [_ShardReport(*json.loads(row)) for row in self._group.gather_bytes(json.dumps(own).encode())]
+        reports = self._group.gather(own)
         lost = ""
         if self._transfer is not None and not save.is_gathered:
             gathered = self._transfer.gather(save.draft)
@@ -426,7 +426,7 @@ class CheckpointSaver:
         if problem := self._write_error or _find_write_error([report.errno for report in reports]) or lost:
             self._checkpoints.abandon(save.draft, save.step, problem, save.stalled_seconds)
             return
-        files = [FileEntry(*entry) for report in reports for entry in report.entries]
+        files = [entry for report in reports for entry in report.entries]
         self._checkpoints.commit(
             save.draft,
             save.step,

@@ -6,24 +6,22 @@ It owns the order of a recovery, which the docstring of this package describes.
 from __future__ import annotations
 
 import inspect
-import json
 import logging
 import signal
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
-from dataclasses import asdict
 from functools import cache
 from pathlib import Path
 from typing import Any, NoReturn
 
 from torch import Tensor
 
-from disttrain_contract.decode import build
 from disttrain_contract.env import LaunchMode
 from disttrain_contract.stall import Phase
-from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints
+from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints
+from disttrain_runtime.checkpoint.framework.calls import normalize_identity
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.linked_group import LinkedGroup, link_ranks
@@ -118,7 +116,7 @@ def _begin_call(connection: Connection, call: TrainingCall, group: Group) -> Fra
     """Return the checkpoints of a script's next call. Collective."""
     checkpoints = _get_checkpoints(connection)
     # All ranks must choose the same directory.
-    identity = build(CallIdentity, json.loads(group.broadcast_bytes(json.dumps(asdict(call.identity)).encode())))
+    identity = group.broadcast(normalize_identity(call.identity))
     checkpoints.begin_call(identity, call.kept_checkpoints, has_own_resume=call.plain_resume is PlainResume.SCRIPT)
     checkpoints.join(connection.runtime.config)
     return checkpoints

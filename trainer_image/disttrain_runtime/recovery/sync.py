@@ -9,12 +9,11 @@ While a checkpoint is written from the snapshot, the next one is put off. That o
 
 from __future__ import annotations
 
-import json
 import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from enum import IntFlag, auto
 from pathlib import Path
 from typing import NoReturn
@@ -44,6 +43,26 @@ SLOW_WRITE_SECONDS = 30.0
 """The status says so if a snapshot that is due has waited this long for a checkpoint."""
 CALL_LISTENERS: list[Callable[[SyncPoints], None]] = []
 """They are told when a training call begins. Only `disttrain verify` adds one."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _StopEstimate:
+    """One rank's input for the plan of a stop.
+
+    Attributes:
+        seconds_left: The time until its pod is killed. See `Heartbeat.read_seconds_left`.
+        save_seconds: The expected duration of a checkpoint.
+        transfer_seconds: The expected duration of the transfer of a snapshot to the buddy.
+        is_reading: Whether it is writing a checkpoint from the snapshot.
+        is_saving_best: Whether that checkpoint has the best evaluation so far.
+    """
+
+    seconds_left: float | None
+    save_seconds: float
+    transfer_seconds: float
+    is_reading: bool
+    is_saving_best: bool
+    is_volume_hanging: bool
 
 
 class Request(IntFlag):
@@ -404,15 +423,24 @@ class SyncPoints:
         """Return the plan, and whether a checkpoint that is being written from the snapshot is worth a wait."""
         group, saver, checkpoints = self._group, self._saver, self._checkpoints
         checkpoints.poll()
-        save_seconds = max(checkpoints.save_seconds, saver.write_seconds)
-        own = [self._runtime.heartbeat.read_seconds_left(), save_seconds, saver.is_reading, checkpoints.is_saving_best]
-        own += [self._snapshots.read_transfer_seconds(), is_volume_hanging()]
-        rows = map(json.loads, group.all_gather_bytes(json.dumps(own).encode()))
-        left, saves, is_reading, is_best, links, hangs = zip(*rows, strict=True)
-        plan = plan_stop(left[:: group.local_world_size], max(saves), max(links), has_volume=self._has_volume)
-        if plan.is_drain and any(hangs):  # A blocked checkpoint would keep the ranks of the other pods from restarting.
-            return plan_stop(left[:: group.local_world_size], math.inf, max(links), has_volume=self._has_volume), False
-        return plan, any(is_reading) and (any(is_best) or (plan.is_too_slow and not plan.is_drain))
+        own = _StopEstimate(
+            seconds_left=self._runtime.heartbeat.read_seconds_left(),
+            save_seconds=max(checkpoints.save_seconds, saver.write_seconds),
+            transfer_seconds=self._snapshots.read_transfer_seconds(),
+            is_reading=saver.is_reading,
+            is_saving_best=checkpoints.is_saving_best,
+            is_volume_hanging=is_volume_hanging(),
+        )
+        ranks = group.all_gather(own)
+        seconds_left = [rank.seconds_left for rank in ranks[:: group.local_world_size]]
+        save_seconds = max(rank.save_seconds for rank in ranks)
+        transfer_seconds = max(rank.transfer_seconds for rank in ranks)
+        plan = plan_stop(seconds_left, save_seconds, transfer_seconds, has_volume=self._has_volume)
+        # A blocked checkpoint would keep the ranks of the other pods from restarting.
+        if plan.is_drain and any(rank.is_volume_hanging for rank in ranks):
+            return plan_stop(seconds_left, math.inf, transfer_seconds, has_volume=self._has_volume), False
+        is_needed = any(rank.is_saving_best for rank in ranks) or (plan.is_too_slow and not plan.is_drain)
+        return plan, is_needed and any(rank.is_reading for rank in ranks)
 
     def _save_for_stop(self) -> None:
         """Hand a new snapshot over and write a checkpoint, so that neither a slow link nor the volume delays both."""

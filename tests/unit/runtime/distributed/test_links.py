@@ -10,6 +10,7 @@ pytest.importorskip("torch")
 
 import torch
 
+from disttrain_runtime.checkpoint.manifest import FileEntry
 from disttrain_runtime.distributed import links as module
 from disttrain_runtime.distributed.linked_group import LinkedGroup
 from disttrain_runtime.errors import PeerGoneError
@@ -23,6 +24,7 @@ pytestmark = pytest.mark.torch
 @pytest.mark.parametrize("size", [1, 2, 5, 6, 21, 22, 40])
 def test_collectives(size: int) -> None:
     messages = [bytes([rank]) * rank for rank in range(size)]
+    records = [FileEntry("file", rank, "") for rank in range(size)]
 
     def run(group: LinkedGroup) -> None:
         rank = group.rank
@@ -33,6 +35,9 @@ def test_collectives(size: int) -> None:
         assert group.sum_floats([rank / 2]) == [size * (size - 1) / 4]
         assert group.broadcast_bytes(messages[rank], size - 1) == messages[-1]
         assert group.broadcast_bytes(None if rank else b"first") == b"first"
+        assert group.all_gather(records[rank]) == records
+        assert group.gather(records[rank]) == ([] if rank else records)
+        assert group.broadcast(records[rank]) == group.broadcast(None if rank else records[0], FileEntry) == records[0]
 
     with link_threads(size) as groups:
         run_ranks(groups, run)

@@ -5,7 +5,9 @@ from __future__ import annotations
 from unittest.mock import Mock
 
 import pytest
+import torch
 
+from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.errors import InexactRecoveryError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 
@@ -13,7 +15,7 @@ pytestmark = pytest.mark.torch
 
 
 def test_require_exact_accepts_unchecked_state() -> None:
-    group = Mock(is_rank_zero=True, all_gather_bytes=lambda own: [own])
+    group = SoloGroup(0, 1, torch.device("cpu"))
     checks = RecoveryChecks(Mock(), require_exact=True)
     checks.set_restored_step(7)
     checks.add_unchecked("data")
@@ -29,5 +31,5 @@ def test_partly_lost_state_is_not_listed_as_checked() -> None:
     checks.add_not_restored("the position of a second loader", Check.DATA_POSITION)
     checks.add_passed(Check.DATA_POSITION)
     checks.add_passed(Check.WEIGHTS)
-    checks.publish(Mock(is_rank_zero=True, all_gather_bytes=lambda own: [own]))
+    checks.publish(SoloGroup(0, 1, torch.device("cpu")))
     assert reporter.report_recovery.call_args[0][0].checked == ("weights and buffers",)

@@ -10,6 +10,7 @@ import torch
 from torch.utils.checkpoint import checkpoint
 
 from disttrain_contract.losses import Precision, StepOutcome
+from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.repeats.check import SAMPLED_STEPS, RepeatCheck
 from disttrain_runtime.recovery.repeats.history import StepHistory
@@ -48,7 +49,7 @@ def train(history, losses, *, is_first=False, scope="job", was_damaged=False):
             repeats.end_step(step, [0.1], list)
             run_backward(torch.rand(()))  # An evaluation.
     repeats.report_progress(is_final=True)
-    checks.publish(Mock(rank=0, is_rank_zero=True, all_gather_bytes=lambda own: [own]))
+    checks.publish(SoloGroup(0, 1, torch.device("cpu")))
     return reporter.report_recovery.call_args[0][0]
 
 

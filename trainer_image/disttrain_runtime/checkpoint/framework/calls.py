@@ -381,6 +381,11 @@ def choose_directories(
     return taken[len(used) :]
 
 
+def normalize_identity(identity: CallIdentity) -> CallIdentity:
+    """Return an identity as it would be read from call.json, for example without its infinite numbers."""
+    return build(CallIdentity, json.loads(json.dumps(asdict(identity))))
+
+
 def encode_call(record: CallRecord) -> bytes:
     """Return the contents of call.json."""
     return json.dumps(asdict(record), indent=1).encode() + b"\n"

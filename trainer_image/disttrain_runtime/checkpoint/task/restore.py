@@ -11,6 +11,7 @@ import json
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -50,6 +51,14 @@ from disttrain_runtime.serialization.tensor_file import parse
 logger = logging.getLogger(__name__)
 
 
+@dataclass(frozen=True, slots=True)
+class _Listing:
+    """The files whose headers rank zero sends next, and the size in bytes of each file of the checkpoint."""
+
+    names: list[str]
+    sizes: dict[str, int]
+
+
 def verify(path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheckpoint:
     """Verify one checkpoint, and keep the digests of its blocks. Static files and unlisted ones are ignored.
 
@@ -85,9 +94,11 @@ def read_checkpoint(
         group: The ranks.
         frozen: This rank's frozen parameters. They take the place of a file that has the same values.
     """
-    header = verified and [list(verified.files), {entry.name: entry.bytes for entry in verified.manifest.files}]
-    names, sizes = json.loads(group.broadcast_bytes(json.dumps(header).encode()))
-    files = {name: group.broadcast_bytes(verified.files[name] if verified else None) for name in names}
+    listing = None
+    if verified is not None:
+        listing = _Listing(list(verified.files), {entry.name: entry.bytes for entry in verified.manifest.files})
+    listing = group.broadcast(listing, _Listing)
+    files = {name: group.broadcast_bytes(verified.files[name] if verified else None) for name in listing.names}
     reused = {}
     for key in (key for key in frozen if name_frozen_file(key) in files):
         if equal := select_equal(frozen[key], parse_digests(files[name_digests_file(key)])):
@@ -95,7 +106,7 @@ def read_checkpoint(
             del files[name_frozen_file(key)]
         elif group.is_rank_zero:
             logger.warning("The model's frozen parameters differ from those of the checkpoint, which replace them.")
-    return dict(read_tensors(_assemble_lazily(path, files, sizes, reused), only_scalars=True))
+    return dict(read_tensors(_assemble_lazily(path, files, listing.sizes, reused), only_scalars=True))
 
 
 def parse_digests(data: bytes) -> dict[str, str]:

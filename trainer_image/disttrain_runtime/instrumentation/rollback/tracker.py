@@ -11,7 +11,7 @@ import shutil
 import threading
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from functools import partial
 from pathlib import Path
@@ -48,6 +48,19 @@ _DOCUMENTS = (".json", ".yaml", ".yml", ".toml", ".xml", ".html", ".svg")
 """A file with two such documents is invalid."""
 _UNCHECKED_SHARE = 0.01
 """A rank lists the backups again when it has added this share of their room. Listing for each file is quadratic."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _RankChanges:
+    """The files that one rank has changed since the restored step.
+
+    Attributes:
+        entries: The first entry for each path, with the pod that sees the path, or -1 if all pods do.
+        open_paths: The files that the rank has open for writing.
+    """
+
+    entries: list[tuple[Entry, int]]
+    open_paths: list[str]
 
 
 class TrackerPhase(Enum):
@@ -407,12 +420,9 @@ class FileTracker(ScriptFiles):
     def _apply(self, own: dict[Entry, int], group: Group) -> list[Entry]:
         """Roll back the paths that this rank was the first to change, and return those that stay. Collective."""
         pod = group.rank // group.local_world_size
-        message = [
-            [[asdict(entry), own[entry]] for entry in restore.select_first(own)],
-            [*self._list_streams().values()],
-        ]
-        rows = [json.loads(row) for row in group.all_gather_bytes(json.dumps(message).encode())]
-        visible = [Entry(**fields) for entries, _ in rows for fields, scope in entries if scope in (-1, pod)]
+        first = [(entry, own[entry]) for entry in restore.select_first(own)]
+        ranks = group.all_gather(_RankChanges(entries=first, open_paths=[*self._list_streams().values()]))
+        visible = [entry for rank in ranks for entry, scope in rank.entries if scope in (-1, pod)]
         entries = [entry for entry in restore.select_first(visible) if entry in own]
         lacks_backups, self._undone_step = group.all_reduce_max(
             [any(map(restore.is_missing, entries)), max([self._step, *(entry.step for entry in own)])]
@@ -422,7 +432,7 @@ class FileTracker(ScriptFiles):
                 "the earlier versions of some of the script's files were not kept, so repeated steps find the newer "
                 "files. That matters only if they read them. A volume with more free space may prevent it"
             )
-        open_paths = {path for _, paths in rows for path in paths}
+        open_paths = {path for rank in ranks for path in rank.open_paths}
         changed = {entry.path for entry in visible}
         locate = partial(self._locate_undone, recorded=changed)
         rollback = restore.Rollback(entries, open_paths, locate, is_complete=not lacks_backups)

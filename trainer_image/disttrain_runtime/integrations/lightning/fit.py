@@ -227,12 +227,12 @@ class FitCall(SessionClient):
                 )
             checkpoint = self._dump_checkpoint()
         weights = self._export_weights()
-        point = {
-            "shared": snapshot.capture_shared(trainer, self._files),
-            "own": snapshot.capture_rank(self._package, trainer, self._outputs, self._data.capture()),
-            "gradients": self._read_gradients(),
+        shared = snapshot.capture_shared(trainer, self._files)
+        own = snapshot.capture_rank(self._package, trainer, self._outputs, self._data.capture())
+        position = {
+            "point": resume.pack_resume_point(shared, own, self._read_gradients()),
+            "checkpoint": resume.pack_objects(checkpoint, weights),
         }
-        position = {"point": resume.pack_objects(point, {}), "checkpoint": resume.pack_objects(checkpoint, weights)}
         return Capture(position=position, state=weights)
 
     @override

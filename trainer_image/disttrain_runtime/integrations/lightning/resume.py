@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import json
 import math
 import pickle
 from collections.abc import Mapping
@@ -20,10 +19,14 @@ from disttrain_runtime.integrations.lightning.data import BatchPosition, EpochSt
 from disttrain_runtime.integrations.lightning.snapshot import RankSnapshot, SharedSnapshot, decode_rank_snapshot
 from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
 from disttrain_runtime.serialization.frozen import identify_view
+from disttrain_runtime.serialization.records import check_version
 from disttrain_runtime.serialization.tensor_file import DTYPE_NAMES
 
 CHECKPOINT_FILE = "model.ckpt"
 """The name of Lightning's file in a checkpoint. Those of version 0.3.0 may have the name that the script chose."""
+POINT_VERSION = 1
+"""The version of a saved `ResumePoint`. Increase it with any change to its fields or to the classes in them."""
+_POINT_NAME = "the position of Lightning's loops"
 _SHARED_FILE = "disttrain-shared.pt"
 _RANK_FILE = "disttrain-rank-{}.pt"
 _MAX_INLINE_BYTES = 256
@@ -54,6 +57,13 @@ class ResumePoint:
         return self.own.data is None
 
 
+@dataclass(frozen=True, slots=True)
+class _CheckpointKeys:
+    """The keys of the checkpoint that Lightning has built on one rank."""
+
+    names: list[str]
+
+
 def pack_objects(objects: Mapping[str, Any], weights: Mapping[str, Tensor]) -> dict[str, Any]:
     """Pickle objects as `torch.save` would, but return their tensors without copies, and only name the `weights`."""
     file = io.BytesIO()
@@ -68,8 +78,14 @@ def unpack_objects(packed: Mapping[str, Any], weights: Mapping[str, Tensor]) -> 
     return objects
 
 
+def pack_resume_point(shared: SharedSnapshot, own: bytes, gradients: Mapping[str, Tensor]) -> dict[str, Any]:
+    """Return the point for a snapshot, given the result of `capture_rank` as `own`."""
+    return {"version": POINT_VERSION, **pack_objects({"shared": shared, "own": own, "gradients": gradients}, {})}
+
+
 def unpack_resume_point(packed: Mapping[str, Any], world_size: int) -> ResumePoint:
     """Return the point of a snapshot that `world_size` ranks took."""
+    check_version(_POINT_NAME, packed, POINT_VERSION)
     objects = unpack_objects(packed, {})
     own = decode_rank_snapshot(objects["own"])
     return ResumePoint(shared=objects["shared"], own=own, world_size=world_size, gradients=objects["gradients"])
@@ -77,9 +93,10 @@ def unpack_resume_point(packed: Mapping[str, Any], world_size: int) -> ResumePoi
 
 def add_rank_zero_entries(checkpoint: dict[str, Any], group: Group) -> None:
     """Add what a hook has saved only on rank zero, whose file Lightning would give to all ranks. Collective."""
-    rows = [json.loads(row) for row in group.gather_bytes(json.dumps(list(map(str, checkpoint))).encode())]
+    ranks = group.gather(_CheckpointKeys(list(map(str, checkpoint))))
+    missing = {key: value for key, value in checkpoint.items() if any(str(key) not in rank.names for rank in ranks)}
     file = io.BytesIO()
-    torch.save({key: value for key, value in checkpoint.items() if any(str(key) not in row for row in rows)}, file)
+    torch.save(missing, file)
     for key, value in torch.load(io.BytesIO(group.broadcast_bytes(file.getvalue())), "cpu", weights_only=False).items():
         checkpoint.setdefault(key, value)
 
@@ -128,7 +145,12 @@ def write_resume_point(
 ) -> None:
     """Write this rank's files next to Lightning's checkpoint."""
     files: dict[str, Any] = {
-        _RANK_FILE.format(rank): {"snapshot": from_bytes(own), "gradients": gradients, "supplement": supplement}
+        _RANK_FILE.format(rank): {
+            "version": POINT_VERSION,
+            "snapshot": from_bytes(own),
+            "gradients": gradients,
+            "supplement": supplement,
+        }
     }
     if rank == 0:
         files[_SHARED_FILE] = {"checkpoint": CHECKPOINT_FILE, "snapshot": shared}
@@ -139,15 +161,16 @@ def write_resume_point(
 
 def read_resume_point(directory: Path, rank: int, world_size: int) -> ResumePoint:
     """Read a verified checkpoint that `world_size` ranks wrote. An additional rank gets the files of rank zero."""
-    shared = torch.load(directory / _SHARED_FILE, map_location="cpu", weights_only=False)
     own = torch.load(directory / _RANK_FILE.format(rank if rank < world_size else 0), "cpu", weights_only=True)
+    check_version(_POINT_NAME, own, POINT_VERSION)  # The classes in the pickles of another version may not exist.
+    shared = torch.load(directory / _SHARED_FILE, map_location="cpu", weights_only=False)
     return ResumePoint(
         shared=shared["snapshot"],
         own=decode_rank_snapshot(to_bytes(own["snapshot"])),
         world_size=world_size,
         file=directory / shared["checkpoint"],
         gradients=own["gradients"],
-        supplement=own.get("supplement"),
+        supplement=own["supplement"],
     )
 
 

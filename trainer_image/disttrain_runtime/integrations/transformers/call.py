@@ -184,7 +184,7 @@ class TrainerCall(SessionClient):
         """Enter the trainer's loop where the session has decided."""
         self._start = start
         if (position := self._session.read_position()) is not None:
-            self._saved = SavedLoop(**position)
+            self._saved = SavedLoop.from_position(position)
             self._layout = self._saved.layout
         with patch_attribute(self, "_is_in_loop", True):
             if not self._is_restored_result:
@@ -222,14 +222,14 @@ class TrainerCall(SessionClient):
     @override
     def capture(self) -> Capture:
         """Return the fields of a `SavedLoop`, and the live weights."""
-        position = {
-            "common": self._loop.describe(self._step_part),
-            "local": from_bytes(self._loop.capture_local()),
-            "layout": self._layout,
-            "trainer_state": encode_trainer_state(self._trainer.state, self._list_state_fields()),
-            "schedule": self._loop.get_schedule(),
-        }
-        return Capture(position=position, state=self._live.state_dict())
+        saved = SavedLoop(
+            common=self._loop.describe(self._step_part),
+            local=from_bytes(self._loop.capture_local()),
+            layout=self._layout,
+            trainer_state=encode_trainer_state(self._trainer.state, self._list_state_fields()),
+            schedule=self._loop.get_schedule(),
+        )
+        return Capture(position=saved.to_position(), state=self._live.state_dict())
 
     def _list_state_fields(self) -> Sequence[str]:
         return TRAINED_FIELDS

@@ -11,7 +11,7 @@ import copy
 import json
 import struct
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +32,7 @@ from disttrain_runtime.recovery.rank_state import (
 )
 from disttrain_runtime.recovery.save import read_state_file, write_state_file
 from disttrain_runtime.serialization.digests import digest_state, find_differences
+from disttrain_runtime.serialization.records import check_version
 from disttrain_runtime.torch_compat.ddp import BucketLayout
 
 TRAINED_FIELDS = (
@@ -40,6 +41,9 @@ TRAINED_FIELDS = (
 )  # fmt: skip
 """The fields of `TrainerState` that training changes."""
 _LOSS_ATTRIBUTES = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step")
+POSITION_VERSION = 1
+"""The version of `SavedLoop`. Increase it with any change to its fields or to their contents."""
+_POSITION_NAME = "the position of the Trainer's loop"
 _SUMS = struct.Struct("=dd")
 """The loss and the floating-point operations that a rank has accumulated since it last logged them."""
 
@@ -73,6 +77,20 @@ class SavedLoop:
     trainer_state: str = "{}"
     schedule: Mapping[str, Any] = field(default_factory=dict)
 
+    def to_position(self) -> dict[str, Any]:
+        """Return the fields and the version, for `Capture.position`."""
+        return {"version": POSITION_VERSION} | {item.name: getattr(self, item.name) for item in fields(self)}
+
+    @classmethod
+    def from_position(cls, position: Mapping[str, Any]) -> SavedLoop:
+        """Invert `to_position`.
+
+        Raises:
+            StateVersionError: Another release has saved the position.
+        """
+        check_version(_POSITION_NAME, position, POSITION_VERSION)
+        return cls(**{item.name: position[item.name] for item in fields(cls)})
+
     @property
     def lacks_callbacks(self) -> bool:
         """Whether this is a checkpoint that version 0.3.0 has written after a failure, before `on_step_end`."""
@@ -85,18 +103,20 @@ class SavedLoop:
 
 
 def read_saved_loop(checkpoint: Path, rank: int) -> dict[str, Any] | None:
-    """Return the fields of a rank's `SavedLoop`, or None if the checkpoint was written before the first step."""
+    """Return a rank's `SavedLoop.to_position`, or None if the checkpoint was written before the first step."""
     if (saved := read_state_file(checkpoint)) is None:
         return None
+    check_version(_POSITION_NAME, saved, POSITION_VERSION)
     local = saved["locals"][rank % len(saved["locals"])]
-    return {"common": saved["snapshot"], "local": local, "layout": saved["layout"]}
+    return SavedLoop(common=saved["common"], local=local, layout=saved["layout"]).to_position()
 
 
 def write_saved_loop(
     draft: Path, common: Mapping[str, Any], locals_: Sequence[bytes], layout: BucketLayout | None
 ) -> None:
     """Add the result of `LoopState.describe` and each rank's `LoopState.capture_local` to a checkpoint."""
-    write_state_file(draft, {"snapshot": common, "locals": [from_bytes(local) for local in locals_], "layout": layout})
+    tensors = [from_bytes(local) for local in locals_]
+    write_state_file(draft, {"version": POSITION_VERSION, "common": common, "locals": tensors, "layout": layout})
 
 
 def encode_trainer_state(state: Any, names: Sequence[str]) -> str:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from torch import Tensor
 
@@ -23,6 +23,19 @@ from disttrain_runtime.recovery.damage.values import ValueCheck, ValueClass
 from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.recovery.tracking.watchers import compute_checksums
 from disttrain_runtime.serialization.digests import list_dense_parts, summarize_names
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _RankDamage:
+    """One rank's evidence about the origin of a NaN. See `find_nan_origin` for the first two fields.
+
+    Attributes:
+        loss_step: The first step since the last check in which the loss was not finite, or 0.
+    """
+
+    is_damaged: bool
+    has_finite_gradients: bool | None
+    loss_step: int
 
 
 class Damage(IntEnum):
@@ -105,9 +118,13 @@ class DamageDetector:
         own = trace.damaged_step == first if first else bool(self._damage)
         # At the earlier, higher scales, the gradients of healthy ranks may have overflowed too.
         traced = max(trace.has_finite_gradients, default=0) if damage is Damage.LOSS_SCALE else first
-        row = json.dumps([own, trace.has_finite_gradients.get(traced), loss_step]).encode()
-        is_damaged, gradients, loss_steps = zip(*map(json.loads, self._group.all_gather_bytes(row)), strict=True)
-        ranks = find_nan_origin(is_damaged, gradients, num_shards)
+        is_finite = trace.has_finite_gradients.get(traced)
+        evidence = self._group.all_gather(
+            _RankDamage(is_damaged=own, has_finite_gradients=is_finite, loss_step=loss_step)
+        )
+        loss_steps = [each.loss_step for each in evidence]
+        gradients = [each.has_finite_gradients for each in evidence]
+        ranks = find_nan_origin([each.is_damaged for each in evidence], gradients, num_shards)
         message = f"{_DESCRIPTIONS[damage]} after step {step}"
         if ranks:
             message += f", which began on {_name_ranks(ranks)}" + (f" in step {first}" if first else "")

@@ -34,8 +34,11 @@ from disttrain_runtime.recovery.data.workers import (
     rewind_dataset,
 )
 from disttrain_runtime.recovery.tracking.kinds import Adapter
+from disttrain_runtime.serialization.records import check_version
 from disttrain_runtime.torch_compat import data as compat
 
+PASS_VERSION = 1
+"""The version of `PassTracker.capture`. Increase it with any change to its fields, `_Point` or `WorkerState`."""
 _MAX_POINTS = 1024
 """Bounds the memory of a pass whose batches the recorder does not see."""
 _expected: MutableMapping[Any, PassTracker] = WeakIdKeyDictionary()
@@ -62,6 +65,7 @@ class _Point(NamedTuple):
     states: tuple[WorkerState, ...] = ()
 
     def to_list(self) -> list[Any]:
+        """Return the fields without their names, because `read_state` may encode a point for every batch."""
         return [self.worker, *map(tuple, self.states)]
 
     @staticmethod
@@ -215,11 +219,18 @@ class PassTracker:
         while self._points and (count := next(iter(self._points))) < index * self.stride:
             del self._points[count]
 
-    def capture(self, index: int) -> list[Any]:
-        """Return what `load` needs to go to a batch, as values for `encode_state`."""
+    def capture(self, index: int) -> dict[str, Any]:
+        """Return the state with which `load` goes to a batch, as values for `encode_state`."""
         count = index * self.stride
         point = self._points.get(count)
-        return [asdict(self.origin), self._start.to_list(), self.stride, count, point and point.to_list()]
+        return {
+            "version": PASS_VERSION,
+            "origin": asdict(self.origin),
+            "first_point": self._start.to_list(),
+            "stride": self.stride,
+            "inner_batches": count,
+            "point": point and point.to_list(),
+        }
 
     # The hooks of the iterator
 
@@ -299,12 +310,17 @@ class PassTracker:
     # Resuming
 
     @classmethod
-    def load(cls, values: list[Any]) -> PassTracker:
-        """Return a tracker with the result of `capture`."""
+    def load(cls, saved: Mapping[str, Any]) -> PassTracker:
+        """Return a tracker with the result of `capture`.
+
+        Raises:
+            StateVersionError: Another release has saved it.
+        """
+        check_version("the state of a data loader's workers", saved, PASS_VERSION)
         tracker = cls()
-        origin, start, tracker.stride, count, point = values
-        tracker.origin, tracker._start = _Origin(**origin), _Point.from_list(start)
-        tracker._points = {count: _Point.from_list(point)} if point else {}
+        tracker.origin, tracker.stride = _Origin(**saved["origin"]), saved["stride"]
+        tracker._start = _Point.from_list(saved["first_point"])
+        tracker._points = {saved["inner_batches"]: _Point.from_list(saved["point"])} if saved["point"] else {}
         return tracker
 
     def can_skip(self, loader: Any, index: int, *, is_recorded: bool) -> bool:

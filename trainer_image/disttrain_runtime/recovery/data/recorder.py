@@ -39,10 +39,13 @@ from disttrain_runtime.recovery.data.passes import (
 from disttrain_runtime.recovery.data.states import StateSchedule, decode_state, encode_state
 from disttrain_runtime.recovery.rank_state import capture_rng, join_parts, restore_rng, split_parts
 from disttrain_runtime.serialization.digests import summarize_names
+from disttrain_runtime.serialization.records import check_version, decode_record, encode_record
 from disttrain_runtime.torch_compat.data import is_torchdata_loader
 
 logger = logging.getLogger(__name__)
 
+RECORD_VERSION = 1
+"""The version of `DataRecorder.capture`. Increase it with any change to `_Header` or to the parts that follow it."""
 _LOG_SECONDS = 10
 _NO_RECORD = "the data position (there is no earlier batch to compare with)"
 
@@ -117,6 +120,69 @@ class _Load:
             self.digests = self.unread.read()
             self.unread = None
         return self.digests
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _SavedLoad:
+    """A `_Load` in a record. Most generators are the same in several loads, so each state is stored once, as a part.
+
+    Attributes:
+        rng: The index of the part for each global generator.
+        numbers: The loader's attributes other than generators, by their paths.
+        generators: The index of the part for each generator among the attributes, by its path.
+    """
+
+    first: int
+    count: int
+    digests: dict[str, int]
+    rng: list[int]
+    numbers: Values
+    generators: dict[str, int]
+
+    @classmethod
+    def from_load(cls, load: _Load, parts: dict[bytes, int]) -> _SavedLoad:
+        """Convert a load, and add the states of its generators to `parts`, which maps each state to its index."""
+
+        def add(part: bytes) -> int:
+            return parts.setdefault(part, len(parts))
+
+        return cls(
+            first=load.first,
+            count=load.count,
+            digests=load.read_digests(),
+            rng=list(map(add, split_parts(load.rng))),
+            numbers={path: value for path, value in load.values.items() if not isinstance(value, str)},
+            generators={path: add(value.encode()) for path, value in load.values.items() if isinstance(value, str)},
+        )
+
+    def to_load(self, parts: Sequence[bytes]) -> _Load:
+        """Invert `from_load`."""
+        values = self.numbers | {path: parts[index].decode() for path, index in self.generators.items()}
+        return _Load(self.first, join_parts(*(parts[index] for index in self.rng)), values, self.digests, self.count)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Header:
+    """The first part of a record. The passes with the loaders' states follow, and then the states of the generators.
+
+    Attributes:
+        batches: How many batches of the epoch had been loaded.
+        shortest_epoch: The fewest batches in any completed epoch, or 0.
+        missing_steps: Why the run has certainly lost steps, or an empty string.
+        doubtful_steps: Why it may have lost steps, or an empty string.
+        epoch_start: The generators and the loader's attributes at the start of the epoch.
+        latest: The loader's attributes when the record was taken.
+        loads: The first load of the epoch and the last two.
+    """
+
+    version: int = RECORD_VERSION
+    batches: int
+    shortest_epoch: int
+    missing_steps: str
+    doubtful_steps: str
+    epoch_start: _SavedLoad
+    latest: _SavedLoad
+    loads: list[_SavedLoad]
 
 
 class DataRecorder:
@@ -270,37 +336,39 @@ class DataRecorder:
         if self._is_live:
             self._values = self._attributes.capture()
             self._start.values = self._attributes.get_epoch_start()
-        parts: dict[bytes, int] = {}  # Most generators are the same in several loads, and are stored once.
-
-        def add(part: bytes) -> int:
-            return parts.setdefault(part, len(parts))
-
-        rows = []
-        for load in (self._start, _Load(values=self._values), *self._loads):
-            numbers = {path: value for path, value in load.values.items() if not isinstance(value, str)}
-            generators = {path: add(value.encode()) for path, value in load.values.items() if isinstance(value, str)}
-            rng = list(map(add, split_parts(load.rng)))
-            rows.append([load.first, rng, numbers, generators, load.read_digests(), load.count])
-        header = [self.batches, self._shortest_epoch, self._missing_steps, self._doubtful_steps, rows]
+        parts: dict[bytes, int] = {}
+        header = _Header(
+            batches=self.batches,
+            shortest_epoch=self._shortest_epoch,
+            missing_steps=self._missing_steps,
+            doubtful_steps=self._doubtful_steps,
+            epoch_start=_SavedLoad.from_load(self._start, parts),
+            latest=_SavedLoad.from_load(_Load(values=self._values), parts),
+            loads=[_SavedLoad.from_load(load, parts) for load in self._loads],
+        )
         first = self.first_repeated
         states = {index: state for index, state in self._states.items() if index <= first}
-        passes = encode_state(lambda: ([tracker.capture(first) for tracker in self._passes], states))
-        return join_parts(json.dumps(header).encode(), passes, *parts)
+        passes = encode_state(lambda: {"passes": [each.capture(first) for each in self._passes], "states": states})
+        return join_parts(encode_record(header), passes, *parts)
 
     # Resuming
 
     def load(self, record: bytes) -> None:
-        """Take over the result of `capture`, or the initial state if `record` is empty. The loader is not touched."""
-        header, passes, *parts = split_parts(record) or [b'[0, 0, "", "", []]', b""]
-        trackers, self._states = decode_state(passes) if passes else ([], {})
-        self._passes = list(map(PassTracker.load, trackers))
-        self.batches, self._shortest_epoch, self._missing_steps, self._doubtful_steps, rows = json.loads(header)
-        loads = []
-        for first, rng, numbers, generators, digests, count in rows:
-            values = numbers | {path: parts[index].decode() for path, index in generators.items()}
-            loads.append(_Load(first, join_parts(*(parts[index] for index in rng)), values, digests, count))
-        self._start, latest, *self._loads = loads or [_Load(), _Load()]
-        self._values = latest.values
+        """Take over the result of `capture`, or the initial state if `record` is empty. The loader is not touched.
+
+        Raises:
+            StateVersionError: Another release has saved the record.
+        """
+        encoded_header, passes, *parts = split_parts(record or DataRecorder(self._checks).capture())
+        check_version("the position of the data loader", json.loads(encoded_header), RECORD_VERSION)
+        header = decode_record(_Header, encoded_header)
+        saved = decode_state(passes) if passes else {"passes": [], "states": {}}
+        self._passes, self._states = list(map(PassTracker.load, saved["passes"])), saved["states"]
+        self.batches, self._shortest_epoch = header.batches, header.shortest_epoch
+        self._missing_steps, self._doubtful_steps = header.missing_steps, header.doubtful_steps
+        self._start = header.epoch_start.to_load(parts)
+        self._values = header.latest.to_load(parts).values
+        self._loads = [load.to_load(parts) for load in header.loads]
         self._is_live = False
 
     def move_to(self, batches: int) -> None:

@@ -7,13 +7,12 @@ data. That snapshot stays until a newer one is complete, so a further failure lo
 
 from __future__ import annotations
 
-import json
 import math
 import os
 import random
 import weakref
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import asdict
+from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -39,6 +38,23 @@ _GROUP_ID_BITS = 62
 _NO_ROOM_LOSS = (
     "the snapshot was dropped from memory, because the program may not have fit beside it. Raise the memory limit"
 )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _RankInventory:
+    """The snapshots that one rank finds in its files at a start.
+
+    Attributes:
+        has_files: Whether the agent has given the rank any files.
+        has_room: Whether its agent has never dropped a snapshot for lack of memory.
+        group_id: A random number. The number of rank zero identifies the process group.
+        labels: The labels of the parts that this group could load.
+    """
+
+    has_files: bool
+    has_room: bool
+    group_id: int
+    labels: list[Label]
 
 
 class PodMemory:
@@ -106,17 +122,17 @@ class PodMemory:
         if isinstance(group, LinkedGroup):
             self._close_links = group.links.close
         labels = [label for file in self._files if (label := file.label) and label.fits(group.world_size, num_shards)]
-        own = {
-            "has_files": bool(self._files),
-            "has_room": all(file.label != NO_ROOM for file in self._files),
-            "id": random.SystemRandom().getrandbits(_GROUP_ID_BITS),
-            "labels": list(map(asdict, labels)),
-        }
-        rows = [json.loads(row) for row in group.all_gather_bytes(json.dumps(own).encode())]
-        self.is_available = all(row["has_files"] for row in rows)
-        self.group_id = rows[0]["id"]
-        inventory = [[Label(**fields) for fields in row["labels"] if self.is_available] for row in rows]
-        self.has_room = all(row["has_room"] for row in rows)
+        own = _RankInventory(
+            has_files=bool(self._files),
+            has_room=all(file.label != NO_ROOM for file in self._files),
+            group_id=random.SystemRandom().getrandbits(_GROUP_ID_BITS),
+            labels=labels,
+        )
+        ranks = group.all_gather(own)
+        self.is_available = all(rank.has_files for rank in ranks)
+        self.group_id = ranks[0].group_id
+        inventory = [rank.labels if self.is_available else [] for rank in ranks]
+        self.has_room = all(rank.has_room for rank in ranks)
         plan = self._plan = plan_fetch(inventory, group.local_world_size) if self.has_room else None
         if plan is None:  # Pods that have exited or had no room may have stored the other parts.
             self.store(only_completes=True)

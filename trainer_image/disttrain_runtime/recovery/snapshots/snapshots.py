@@ -15,7 +15,6 @@ import xxhash
 from torch import Tensor
 
 from disttrain_contract import env
-from disttrain_contract.decode import build
 from disttrain_contract.env import estimate_handover_seconds
 from disttrain_contract.messages import SnapshotReport
 from disttrain_contract.stall import Phase
@@ -405,10 +404,9 @@ class Snapshots:
             size = format_quantity(wanted - optional)
             problem = f"a process of this job was killed for lack of memory, and they take {size} per rank"
         own = self._measure_memory(wanted, optional, allocated, problem)
-        rows = group.gather_bytes(json.dumps(asdict(own)).encode())
-        message = None
+        ranks = group.gather(own)
+        verdict = None
         if group.is_rank_zero:
-            ranks = [build(RankMemory, json.loads(row)) for row in rows]
             describe = partial(describe_shortage, ranks, has_started=bool(self._total_bytes or self.latest))
             shortage = self.shortage or (describe(2) if any(rank.optional for rank in ranks) else "")
             transfer_seconds = 0.0 if plan.is_small else self._history.transfer_seconds or math.inf
@@ -418,8 +416,7 @@ class Snapshots:
                 missing_bytes=max(rank.count_bytes(1 if shortage else 2) - rank.allocated for rank in ranks),
                 is_too_slow=estimate_handover_seconds(self._history.pause_seconds, transfer_seconds) > seconds,
             )
-            message = json.dumps(asdict(verdict)).encode()
-        return build(_Verdict, json.loads(group.broadcast_bytes(message)))
+        return group.broadcast(verdict, _Verdict)
 
     # Ending
 

@@ -8,7 +8,6 @@ the optimizers if the framework would not restore them exactly, and each rank's 
 
 from __future__ import annotations
 
-import json
 import os
 import secrets
 from collections.abc import Callable, Collection, Hashable, Mapping
@@ -36,10 +35,13 @@ from disttrain_runtime.recovery.tracking.watchers import compute_checksums
 from disttrain_runtime.serialization.digests import digest_state, find_differences, list_dense_parts, summarize_names
 from disttrain_runtime.serialization.frozen import identify_view
 from disttrain_runtime.serialization.packed import PackedState
+from disttrain_runtime.serialization.records import check_version
 from disttrain_runtime.torch_compat.pytree import tree_leaves
 
 MIN_FROZEN_BYTES = 16 * 1024 * 1024
 """Fewer frozen weights are copied, because that is cheap and a set-up without a seed would build others."""
+RECORD_VERSION = 1
+"""The version of `StateRecord`. Increase it with any change to its fields, to `Export` or to the saved optimizers."""
 RECORD_FILE = RECORD_PREFIX + "rank_{}"
 TENSORS_FILE = RECORD_PREFIX + "tensors_{}"
 """The optimizers and any weights that the framework's files lack, of one rank or of "all"."""
@@ -83,15 +85,26 @@ class StateRecord:
 
     def state_dict(self, shared: Collection[str] = ()) -> dict[str, Any]:
         """Return the record as nested strings and tensors."""
-        return {item.name: getattr(self, item.name) for item in fields(self)} | {
-            "export": self.export.state_dict(shared)
-        }
+        state = {item.name: getattr(self, item.name) for item in fields(self)}
+        return state | {"version": RECORD_VERSION, "export": self.export.state_dict(shared)}
 
     @classmethod
     def from_state_dict(cls, state: Mapping[str, Any], base: Export | None = None) -> StateRecord:
-        """Invert `state_dict`."""
-        known = {item.name: state[item.name] for item in fields(cls) if item.name in state}
-        return cls(**{**known, "export": Export.from_state_dict(state["export"], base)})
+        """Invert `state_dict`.
+
+        Raises:
+            StateVersionError: Another release has saved the record.
+        """
+        check_version("the record of the training state", state, RECORD_VERSION)
+        values = {item.name: state[item.name] for item in fields(cls)}
+        return cls(**values | {"export": Export.from_state_dict(state["export"], base)})
+
+
+@dataclass(frozen=True, slots=True)
+class _EntryChecksums:
+    """The checksum of each tracked value of a rank, by its key."""
+
+    values: dict[str, str]
 
 
 class CheckedState:
@@ -315,7 +328,7 @@ class CheckedState:
         record = record if with_client else replace(record, client={}, is_client_plain=True)
         script_files.current.note_checkpoint()
         checksums = checksum_entries(record.export.values)
-        first = json.loads(group.broadcast_bytes(json.dumps(checksums).encode()))
+        first = group.broadcast(_EntryChecksums(checksums)).values
         shared = [key for key in checksums if not group.is_rank_zero and checksums[key] == first.get(key)]
         is_plain = not group.all_reduce_max([not self._is_plain])[0]
 

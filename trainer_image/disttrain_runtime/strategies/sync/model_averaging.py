@@ -15,7 +15,8 @@ With compression or worker-level privacy only deltas may be sent, and `DiLoCo` i
 
 from __future__ import annotations
 
-import json
+from dataclasses import dataclass
+from typing import Any
 
 from typing_extensions import override
 
@@ -23,6 +24,13 @@ from disttrain_runtime.distributed.buckets import average_
 from disttrain_runtime.strategies.sync.local_sgd import LocalSynchronizer
 from disttrain_runtime.strategies.sync.moments import MomentCollector
 from disttrain_runtime.strategies.sync.synchronizer import NoisePlacement, StepInfo, SyncContext
+
+
+@dataclass(frozen=True, slots=True)
+class _LossScale:
+    """The state dict of a rank's loss scaler."""
+
+    state: dict[str, Any]
 
 
 class ModelAveraging(LocalSynchronizer):
@@ -51,4 +59,4 @@ class ModelAveraging(LocalSynchronizer):
         tensors = [*self.params, *self._moments.collect(self.state.optimizer_state_dict()["state"])]
         average_(tensors, self.samples.weight, self.pool, self.shard.replica_group)
         if loss_scale := precision.state_dict():
-            precision.load_state_dict(json.loads(self.group.broadcast_bytes(json.dumps(loss_scale).encode())))
+            precision.load_state_dict(self.group.broadcast(_LossScale(loss_scale)).state)

@@ -12,11 +12,10 @@ before the first microbatch, and the gradients are reduce-scattered after the la
 
 from __future__ import annotations
 
-import json
 import logging
 import math
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
 from typing import Any
@@ -80,6 +79,13 @@ _MAX_SCHEDULES = 16
 """With padding to the longest sample, most steps have a new shape, and a schedule may keep its receive buffers."""
 _DEFAULT_MICROBATCHES_PER_STAGE = 4
 """This limits the pipeline bubble to a fifth of the step."""
+
+
+@dataclass(frozen=True, slots=True)
+class _LayerCosts:
+    """The measured cost of each layer."""
+
+    values: list[float]
 
 
 class Pipeline(ShardedPlan):
@@ -275,8 +281,7 @@ class Pipeline(ShardedPlan):
         """Return the layers of each chunk. Collective. Measurements differ between ranks, so rank zero's are used."""
         if self._options.split or self._adopted_ranges:
             return self._adopted_ranges or self._ranges
-        message = json.dumps(self._layer_costs).encode() if self.group.is_rank_zero else None
-        costs = json.loads(self.group.broadcast_bytes(message))
+        costs = self.group.broadcast(_LayerCosts(self._layer_costs)).values
         edges = [*self._allowed_starts, len(self._layer_names)]
         merged_costs = [sum(costs[first:end]) for first, end in pairwise(edges)]
         ranges = partition_by_cost(merged_costs, self._options.stages, self._options.schedule)
