@@ -13,6 +13,7 @@ from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank import features
 from disttrain_runtime.recovery.rank_state import capture_rng, export_weights, load_weights, restore_rng
 from disttrain_runtime.recovery.script_group import _find_repeatable_options
+from disttrain_runtime.recovery.tracking.tracker import StateTracker
 
 pytestmark = pytest.mark.torch
 
@@ -99,3 +100,23 @@ def test_auto_find_batch_size_is_followed_through_events(tmp_path, finds_size, c
 
     trainer = Trainer(nn.Linear(1, 1), TrainingArguments(str(tmp_path), use_cpu=True, auto_find_batch_size=finds_size))
     assert plan_call(trainer, {})[0].__name__ == client
+
+
+def test_step_that_trl_has_sent_to_vllm_is_not_restored(tmp_path):
+    from transformers import Trainer, TrainingArguments
+
+    from disttrain_runtime.integrations.transformers.roots import find_state_roots
+
+    def start():
+        trainer = Trainer(nn.Linear(1, 1), TrainingArguments(tmp_path, use_cpu=True))
+        trainer.create_optimizer()
+        trainer._last_loaded_step = trainer._step = -1
+        return trainer, StateTracker(find_state_roots(trainer, is_sharded=False), torch.device("cpu"))
+
+    old, tracker = start()
+    old._last_loaded_step = old._step = 5
+    tracker.find_changes(is_full=True)
+    entries, _ = tracker.encode()
+    new, tracker = start()
+    assert tracker.load(entries, {}) == []
+    assert (new._last_loaded_step, new._step) == (-1, 5)

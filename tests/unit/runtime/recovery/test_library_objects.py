@@ -29,7 +29,7 @@ def library(monkeypatch):
     """Provide the module of the classes below, as if they were installed."""
     module = types.ModuleType("some_library")
     module.__file__ = "/site-packages/some_library.py"
-    for cls in (Thing, MetricsLogger, Stream, Engine, Rollouts):
+    for cls in (Thing, MetricsLogger, Stream):
         cls.__module__ = module.__name__
         setattr(module, cls.__name__, cls)
     monkeypatch.setitem(sys.modules, module.__name__, module)
@@ -62,29 +62,6 @@ class Stream(Thing):
     def load_state_dict(self, state):
         while len(self.taken) < len(state["taken"]):
             self.taken.append(next(self.numbers))
-
-
-class Engine:
-    def __init__(self, client):
-        self.client = client
-
-    def send(self, step):
-        if self.client is not None:
-            self.client.write(str(step))
-
-
-class Rollouts(Thing):
-    def __init__(self, client):
-        super().__init__(engine=Engine(client), model=nn.ReLU(), _sent_step=-1, _counted_step=-1)
-
-    def generate(self, step):
-        if step != self._sent_step:
-            self.engine.send(step)
-            self._sent_step = step
-        if step != self._counted_step:
-            self.engine.send("")
-            self.count += 1
-            self._counted_step = step
 
 
 def track(value, **options):
@@ -170,16 +147,6 @@ def test_state_dict_is_loaded_and_attributes_complete_it():
 def test_state_behind_a_failing_state_dict_is_named(monkeypatch):
     monkeypatch.setattr(Stream, "state_dict", lambda _: 1 / 0)
     assert restart(Stream)[1] == ["the position of the iterator all[0].numbers"]
-
-
-def test_restarted_server_gets_the_weights_again():
-    new, problems = restart(lambda: Rollouts(io.StringIO()), lambda value: value.generate(5))
-    new.generate(5)
-    assert (new.engine.client.getvalue(), new.count, problems) == ("5", 1, [])
-
-
-def test_rank_without_the_client_sends_too():
-    assert restart(lambda: Rollouts(None), lambda value: value.generate(5))[0]._sent_step == -1
 
 
 def test_unreachable_optimizer_created_in_training_is_named():

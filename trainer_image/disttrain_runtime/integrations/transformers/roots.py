@@ -16,6 +16,8 @@ from disttrain_runtime.torch_compat.fsdp import is_fully_sharded
 
 _BASE_ATTRIBUTES = frozenset(list_assigned_attributes(Trainer) - {"compute_loss_func", "compute_metrics"})
 """What the base class keeps. The integration restores that itself, whereas the attributes of a subclass are tracked."""
+_SERVER_ATTRIBUTES = frozenset({"_last_loaded_step"})
+"""TRL's record of the weights that it has sent to vLLM. That engine may have restarted too, and needs them again."""
 _EXCLUDED = ("lr_scheduler", "args", "train_dataset", "eval_dataset", "data_collator", "processing_class")
 
 
@@ -66,7 +68,7 @@ def find_state_roots(trainer: Any, *, is_sharded: bool) -> StateRoots:
         objects=objects,
         get_optimizers=lambda: [] if trainer.is_deepspeed_enabled else [trainer.optimizer],
         excluded=excluded,
-        ignored={"trainer": _BASE_ATTRIBUTES | methods},
+        ignored={"trainer": _BASE_ATTRIBUTES | _SERVER_ATTRIBUTES | methods},
         is_sharded=is_sharded,
         is_opaque=is_sharded and not (is_fully_sharded(trainer.model) or is_sharded_at_load(trainer)),
         finds_optimizers=True,

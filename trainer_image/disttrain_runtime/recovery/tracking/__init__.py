@@ -14,7 +14,6 @@ the weights, a teacher, a queue of negatives, a counter. Read from the top down:
 - `graph`: walks the objects, and names each by a path that is the same in every process.
 - `kinds`: which objects hold training state, and how their contents are read and written.
 - `classes`: what a library's class says about its instances, such as that they are clients.
-- `markers`: attributes that describe another process, and are therefore not restored.
 - `other_optimizers`: optimizers that step although no root leads to them.
 - `adapters`: state that is reached through methods instead of attributes, including `register_state`.
 """

@@ -55,7 +55,6 @@ from disttrain_runtime.recovery.tracking.graph import (
     list_hooks,
 )
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify
-from disttrain_runtime.recovery.tracking.markers import is_remote_marker
 from disttrain_runtime.recovery.tracking.other_optimizers import OtherOptimizers
 from disttrain_runtime.recovery.tracking.watchers import (
     SMALL_BYTES,
@@ -205,7 +204,6 @@ class StateTracker:
         self._reset_objects: dict[str, Any] = {}
         self._reset_variables: dict[str, Any] = {}
         """The initial values of what has changed before the first step, to which `load` returns."""
-        self._markers: set[tuple[Scope, str]] = set()
         self._new_optimizers: set[int] = set()
         """The IDs of the optimizers that training has created and that the last `encode` has copied."""
         self._other_optimizers: OtherOptimizers | None = None
@@ -391,7 +389,7 @@ class StateTracker:
                 now.pop(name, None)
 
     def _is_state(self, scope: Scope, name: str, value: Any) -> bool:
-        if name in scope.ignored or (scope, name) in self._markers or self.roots.is_restored(value):
+        if name in scope.ignored or self.roots.is_restored(value):
             return False
         if self._is_set_up_by_process(value):
             if self._resource_reviews.get((scope, name)) == self._num_reviews - 1:
@@ -403,13 +401,10 @@ class StateTracker:
         if type(value) is int and name.rpartition("_")[2] in _HANDLE_NAMES and not scope.is_script:
             self._opened_resources.add((scope, name))
             return False
-        owner = self._graph.objects.get(scope.path.removesuffix(":slots"))
-        if type(value) in (bool, int) and is_remote_marker(owner, name):
-            self._markers.add((scope, name))
-            return False
         if scope.is_script or type(value) is not bool or not name.startswith("_"):
             return True
         # A library's private flag may record what this process has done, such as installing hooks on first use.
+        owner = self._graph.objects.get(scope.path.removesuffix(":slots"))
         if isinstance(owner, nn.Module):
             return not count_hooks(owner.modules())
         return not any(issubclass(type(member), nn.Module) for member in kinds.list_members(owner))
