@@ -16,6 +16,7 @@ from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 
 from disttrain_runtime.agent.python_command import PythonCommand
+from disttrain_runtime.system.user_code import OWN_PACKAGES, is_installed_file
 
 HEAVY_PACKAGES = frozenset({
     "accelerate", "datasets", "deepspeed", "diffusers", "lightning", "peft", "pytorch_lightning",
@@ -25,8 +26,6 @@ HEAVY_PACKAGES = frozenset({
 """The packages that are preloaded even if a function or a branch imports them, which may never run."""
 _PATCHING_PACKAGES = frozenset({"comet_ml", "dotenv", "eventlet", "gevent", "unsloth"})
 """Packages that affect the imports that follow them."""
-_OWN_PACKAGES = frozenset({"disttrain_contract", "disttrain_runtime"})
-_INSTALL_DIRECTORIES = frozenset({"site-packages", "dist-packages"})
 _COMMAND_FUNCTIONS = frozenset({"system", "run", "call", "check_call", "check_output", "Popen", "main"})
 _PIP_INSTALL = re.compile(r"\bpip3?\b.*\binstall\b")
 _MAX_FILES = 300
@@ -177,7 +176,7 @@ class _Scanner:
 
 def _is_installed(spec: ModuleSpec) -> bool:
     location = spec.origin or next(iter(spec.submodule_search_locations or ()), "")
-    return spec.name in _OWN_PACKAGES or not _INSTALL_DIRECTORIES.isdisjoint(Path(location).parts)
+    return spec.name in OWN_PACKAGES or is_installed_file(location)
 
 
 def _list_statements(body: Iterable[ast.stmt], *, is_certain: bool) -> Iterator[tuple[ast.stmt, bool]]:

@@ -13,6 +13,7 @@ from pathlib import PurePath
 from disttrain_contract.messages import MAX_TRACEBACK
 from disttrain_contract.stall import HANG_TIMEOUT_HINT, Severity, Stall
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
+from disttrain_runtime.system.user_code import is_installed_file
 
 _FRAME_PATTERNS = (
     re.compile(r'^  File "(?P<file>.*)", line (?P<line>\d+) in (?P<name>.*)$'),
@@ -25,7 +26,6 @@ _SEND_OR_RECEIVE = re.compile(
 )
 _CONNECTING = re.compile(r"\b(?:_connect_to_store|init_default_group)\b")
 _DEBUGGER = re.compile(r"\b(?:[bp]db|pydevd)\.py\b|/debugpy/")
-_PACKAGE_FILES = re.compile(r"/(?:site|dist)-packages/")
 _SYSTEM_FILES = re.compile(r"^<frozen |/disttrain_runtime/|/lib(?:64)?/python3[^/]*/(?!(?:site|dist)-packages/)")
 
 
@@ -81,7 +81,7 @@ def find_pause_location(frames: list[str], *, is_busy: bool = False) -> str:
     The line at which a package waits is added, because one call such as `trainer.train()` contains many waits.
     """
     matches = [m for m in map(_parse_frame, frames) if m is not None and not _SYSTEM_FILES.search(m["file"])]
-    own = [match for match in matches if not _PACKAGE_FILES.search(match["file"])][-1:]
+    own = [match for match in matches if not is_installed_file(match["file"])][-1:]
     chosen = own if own and is_busy else own + matches[-1:]
     return " > ".join(dict.fromkeys(f"{PurePath(m['file']).name}:{m['line']}" for m in chosen)) or "an unknown line"
 

@@ -14,6 +14,7 @@ from typing import Any
 
 from disttrain_runtime.rank import audit
 from disttrain_runtime.rank.features import guard
+from disttrain_runtime.system.user_code import is_installed_file
 
 FEATURE = "resuming loops"
 SEARCH_VARIABLE = "DISTTRAIN_RESUME_LOOPS"
@@ -42,7 +43,7 @@ def compile_rewritten(source: bytes, path: str) -> CodeType | None:
     """Return the code of a module with its loops and `next` calls rewritten, or None if nothing needs that."""
     has_loop = b"for " in source or b"while " in source
     has_loop = has_loop and any(word in source for word in _WORDS)
-    is_own = not _is_installed_file(path)
+    is_own = not is_installed_file(path)
     has_next = is_own and b"next(" in source
     if not has_loop and not has_next:
         return None
@@ -65,15 +66,11 @@ def compile_rewritten(source: bytes, path: str) -> CodeType | None:
             digests = rewrite_loops(tree, name, imported=imported)
         if digests:
             code = compile(tree, path, "exec", dont_inherit=True)
-            source_ids.extend([] if _is_installed_file(path) else [source_id])
+            source_ids.extend([] if is_installed_file(path) else [source_id])
             loop_digests.update(digests)
         elif has_next and rewrite_advances(tree):
             code = compile(tree, path, "exec", dont_inherit=True)
     return code
-
-
-def _is_installed_file(path: str) -> bool:
-    return "-packages/" in path
 
 
 def _compile_file(path: str) -> CodeType | None:

@@ -26,6 +26,7 @@ from disttrain_runtime.instrumentation.saves import journal
 from disttrain_runtime.rank import audit, script_files
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.system.patching import Patches, replace_in_modules
+from disttrain_runtime.system.user_code import is_user_frame
 from disttrain_runtime.torch_compat.lazy import COMPILER_PREFIXES
 
 Function = Callable[..., Any]
@@ -99,7 +100,7 @@ def _is_for_script() -> bool:
         if package == "disttrain_runtime":
             if not name.startswith(_FORWARDERS):
                 return name.startswith(("disttrain_runtime.agent.", "disttrain_runtime.instrumentation.loops."))
-        elif package == "__main__" or not ("-packages/" in code.co_filename or package in sys.stdlib_module_names):
+        elif is_user_frame(frame):
             return True
         elif name.startswith(_IGNORED_CALLERS):
             return False

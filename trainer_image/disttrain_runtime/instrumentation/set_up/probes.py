@@ -20,6 +20,7 @@ from disttrain_runtime.instrumentation.set_up.record import FEATURE, SetUpRecord
 from disttrain_runtime.instrumentation.set_up.refusals import is_refusal
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.system.patching import Patches
+from disttrain_runtime.system.user_code import is_user_frame
 
 MAX_PATHS = 1024
 _MAX_PATHS_PER_LINE = 16
@@ -132,7 +133,7 @@ def _normalize(path: Any, options: dict[str, Any] | None = None) -> str:
 
 
 def _is_for_script() -> bool:
-    return "-packages/" not in next(_list_callers()).f_code.co_filename
+    return is_user_frame(next(_list_callers()))
 
 
 def _list_callers() -> Iterator[FrameType]:

@@ -23,6 +23,7 @@ from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.rank.training_start import StartKind
 from disttrain_runtime.system.patching import Patches
+from disttrain_runtime.system.user_code import is_user_frame
 
 _MAX_GENERATORS = 1024
 """Further generators of the script are seeded by the system, because each one is held until training begins."""
@@ -143,9 +144,7 @@ class SetUpSeeds:
         frame: Any = sys._getframe(3)
         while frame.f_globals is vars(random):
             frame = frame.f_back
-        package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        is_library = package in sys.stdlib_module_names or "-packages/" in frame.f_code.co_filename
-        return (package == "__main__" or not is_library) and len(self._generators) < _MAX_GENERATORS
+        return is_user_frame(frame) and len(self._generators) < _MAX_GENERATORS
 
     def _watch_state(self, name: str, owners: Sequence[Any], pattern: str) -> None:
         """Tell a state that the script loads from one that it only puts back, as `fork_rng` does."""

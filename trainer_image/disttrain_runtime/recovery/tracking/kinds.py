@@ -33,9 +33,9 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
 from disttrain_runtime.recovery.tracking import classes
 from disttrain_runtime.recovery.tracking.classes import get_package, read_attributes
+from disttrain_runtime.system.user_code import OWN_PACKAGES, is_user_module
 
 SCALAR_TYPES = frozenset({bool, int, float, str, type(None)})
-OWN_PACKAGES = frozenset({"disttrain_runtime", "disttrain_contract"})
 FRAMEWORKS = frozenset({"torch", "transformers", "accelerate", "lightning", "pytorch_lightning", "lightning_fabric"})
 _SERVICES = frozenset({
     "tqdm", "rich", "loguru", "psutil", "matplotlib", "fsspec", "huggingface_hub", "tokenizers", "datasets", "evaluate",
@@ -234,20 +234,21 @@ def _classify_by_origin(cls: type) -> Kind:
 def is_script_module(name: str | None) -> bool:
     """Return whether a module is the user's own code, and not part of Python or of an installed package."""
     package = str(name).partition(".")[0]
+    file = getattr(sys.modules.get(str(name)), "__file__", None) or ""
+    if name is None or package in FRAMEWORKS or not is_user_module(name, file):
+        return False
     if package == "__main__":
         return True
-    if name is None or package in sys.stdlib_module_names or package in OWN_PACKAGES | FRAMEWORKS:
-        return False
-    file = getattr(sys.modules.get(name), "__file__", None)
     if not file:
         return package not in sys.modules  # It was loaded from a path, without being registered.
     depth = name.count(".") + (Path(file).stem == "__init__")
-    return not any(map(_has_installed_packages, Path(file).parents[depth : depth + 1]))
+    return not any(map(_has_distributions, Path(file).parents[depth : depth + 1]))
 
 
 @functools.cache
-def _has_installed_packages(directory: Path) -> bool:
-    return directory.name in ("site-packages", "dist-packages") or any(directory.glob("*.dist-info"))
+def _has_distributions(directory: Path) -> bool:
+    """Return whether `pip install --target` has installed packages into a directory."""
+    return any(directory.glob("*.dist-info"))
 
 
 def copy_items(container: Any) -> Any:

@@ -32,11 +32,12 @@ from disttrain_runtime.recovery.tracking import kinds
 from disttrain_runtime.recovery.tracking.adapters import get_ignored_state
 from disttrain_runtime.recovery.tracking.classes import cache_by_class, get_package, is_service, list_slots
 from disttrain_runtime.recovery.tracking.kinds import Kind
+from disttrain_runtime.system.user_code import OWN_PACKAGES
 
 Place = tuple[Any, ...]
 """The name of a module, followed by attributes, keys and indices."""
 _SKIPPED_PACKAGES = frozenset({
-    *sys.stdlib_module_names, *kinds.FRAMEWORKS, *kinds.OWN_PACKAGES, "__main__", "__mp_main__", "numpy", "scipy",
+    *sys.stdlib_module_names, *kinds.FRAMEWORKS, *OWN_PACKAGES, "__main__", "__mp_main__", "numpy", "scipy",
     "pandas", "sympy",
 })  # fmt: skip
 """They are large and train with the default generators. The tracker searches the main module."""
