@@ -9,6 +9,7 @@ import random
 import runpy
 import shutil
 import sys
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -64,6 +65,37 @@ def test_folder_of_user_is_still_refused(tmp_path, source):
     (tmp_path / "out").mkdir()
     with pytest.raises(FileExistsError):
         run_check(tmp_path, source, SetUpRecord(seed=""))
+
+
+@pytest.mark.parametrize("create", ["os.makedirs(path)", "path.mkdir(parents=True)"])
+@pytest.mark.parametrize("name", ["out", "runs/today/out"])
+@pytest.mark.parametrize("caller", ["train.py", "site-packages/library.py"])
+def test_peer_may_create_folder_while_record_is_written(tmp_path, caller, name, create):
+    path, make_folder, records = tmp_path / name, os.mkdir, []
+
+    def write_record():
+        records.append({*probes.absent, *probes.created})
+        for folder in (*reversed(path.parents), path):
+            with suppress(FileExistsError):
+                make_folder(folder)
+
+    code = compile(f"if not os.path.exists(path): {create}", tmp_path / caller, "exec")
+    probes = PathProbes(SetUpRecord(seed=""), may_hide=True, on_new_path=write_record)
+    try:
+        exec(code, {"__name__": Path(caller).stem, "os": os, "path": path})
+    finally:
+        probes.close()
+    assert len(records) == 1 and str(path) in records[0]
+
+
+def test_new_folder_is_recorded_with_its_parents(tmp_path):
+    records = []
+    probes = PathProbes(SetUpRecord(seed=""), may_hide=True, on_new_path=lambda: records.append(set(probes.created)))
+    try:
+        (tmp_path / "runs/out").mkdir(parents=True)
+    finally:
+        probes.close()
+    assert records == [{str(tmp_path / "runs"), str(tmp_path / "runs/out")}]
 
 
 @pytest.mark.parametrize(

@@ -193,6 +193,8 @@ class SaveRecorder:
             self.on_read(path)
 
     def _handle_event(self, event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "os.mkdir" and not self._count:  # It is no part of a save, and a delay could lose a race for it.
+            return
         is_read = event == "open" and not arguments[2] & (os.O_WRONLY | os.O_TRUNC | os.O_EXCL)
         if (not is_read or self.on_read is not None) and _is_script(sys._getframe(1).f_back):
             self.record_read(arguments[0]) if is_read else self._handle_change(event, arguments)

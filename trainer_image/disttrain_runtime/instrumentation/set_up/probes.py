@@ -1,7 +1,10 @@
 """Lets a set-up that insists on a new output folder accept the one that its own first start has created.
 
-No file is moved, so a kill at any moment is harmless. A path appears to be missing only to a check that would end the
-script, and only if it was missing in the first start.
+No file is moved. A path appears to be missing only to a check that would end the script, and only if it was missing in
+the first start.
+
+Many programs run `if not exists(path): makedirs(path)` on every rank, which fails if another rank creates the folder in
+between. Nothing may therefore be written from the answer of a check until the folder exists.
 """
 
 from __future__ import annotations
@@ -26,6 +29,8 @@ MAX_PATHS = 1024
 _MAX_PATHS_PER_LINE = 16
 _MAX_DEPTH = 3
 """How many functions may be between a check and the file system."""
+_TARGET_VARIABLES = {("os", "makedirs"): "name", ("pathlib", "mkdir"): "self"}
+"""The functions that create a folder with its parents, and the variable that holds the folder."""
 
 
 class PathProbes:
@@ -39,7 +44,7 @@ class PathProbes:
     """
 
     def __init__(self, earlier: SetUpRecord, *, may_hide: bool, on_new_path: Callable[[], object]) -> None:
-        """Start watching. `on_new_path` is called before the script can create a path that it may refuse later."""
+        """Start watching. `on_new_path` is called for a missing or new path that the script may refuse later."""
         self._on_new_path = on_new_path
         self._was_absent = set(earlier.absent)
         self._reusable = set(earlier.created if may_hide else ())
@@ -49,6 +54,7 @@ class PathProbes:
         self.created: set[str] = set()
         self.requested: dict[str, list[str]] = {}
         self.inspected: set[str] = set()
+        self._has_new_folders = False
         self._counts: dict[tuple[str, int], int] = {}
         patches = Patches()
         self.close = patches.close
@@ -65,9 +71,13 @@ class PathProbes:
             status = original(path, **options)
         except FileNotFoundError:
             name = _normalize(path, options)
-            if self._note(self.absent, name) and (str(pathlib.Path(name).parent) in self.created or _is_for_script()):
+            if not self._note(self.absent, name) or _is_creating_parent(name):
+                raise
+            if str(pathlib.Path(name).parent) in self.created or _is_for_script():
                 self._on_new_path()
-            raise
+            status = None
+        if status is None:
+            return original(path, **options)  # The first answer is out of date by now.
         if self._was_absent and self._is_hidden(_normalize(path, options)):
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), os.fspath(path))
         return status
@@ -87,17 +97,19 @@ class PathProbes:
         return entries
 
     def _create(self, original: Callable[..., None], path: Any, *args: Any, **options: Any) -> None:
-        name = _normalize(path, options)
-        if not os.path.lexists(name) and self._note(self.created, name):
-            self._on_new_path()
         try:
             original(path, *args, **options)
         except FileExistsError:
-            self._note_request(name)
+            self._note_request(name := _normalize(path, options))
             if name not in self._reusable:
                 raise
         else:
-            self._note_request(name)
+            self._note_request(name := _normalize(path, options))
+            self._has_new_folders |= self._note(self.created, name)
+        finally:
+            if self._has_new_folders and not _is_creating_parent(_normalize(path, options)):
+                self._has_new_folders = False
+                self._on_new_path()
         self._reusable.discard(name)
 
     def _note(self, paths: set[str], path: str) -> bool:
@@ -130,6 +142,18 @@ def _normalize(path: Any, options: dict[str, Any] | None = None) -> str:
         with suppress(OSError):
             return os.path.abspath(os.fsdecode(path))  # noqa: PTH100 - `resolve` would call the wrapped functions
     return ""
+
+
+def _is_creating_parent(path: str) -> bool:
+    """Return whether the standard library needs a path only as a parent of the folder that it is about to create."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and not is_user_frame(frame):
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        variable = _TARGET_VARIABLES.get((package, frame.f_code.co_name))
+        if path and variable and _normalize(frame.f_locals.get(variable)).startswith(path + os.sep):
+            return True
+        frame = frame.f_back
+    return False
 
 
 def _is_for_script() -> bool:
