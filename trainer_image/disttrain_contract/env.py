@@ -12,6 +12,7 @@ from dataclasses import MISSING, asdict, dataclass, field, fields, is_dataclass
 from typing import Any
 
 from disttrain_contract.compat import StrEnum
+from disttrain_contract.features import DISABLE_VARIABLE
 from disttrain_contract.strategy import StrategyConfig, strategy_from_json
 
 PREFIX = "DISTTRAIN_"
@@ -90,7 +91,7 @@ RESERVED = frozenset(
         "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS", "TORCHELASTIC_RUN_ID",
     }
 )  # fmt: skip
-"""Variables that the runtime sets. A job may not set these, nor any variable that starts with PREFIX."""
+"""Variables that the runtime sets. See `is_reserved`."""
 
 DEFAULT_KEEP = 3
 """With this `spec.checkpoint.keep`, the lower limit of a Trainer or Lightning script applies."""
@@ -315,3 +316,8 @@ def compute_stop_seconds(grace_seconds: float) -> float:
 def estimate_handover_seconds(pause_seconds: float, transfer_seconds: float) -> float:
     """Return the time to allow for a snapshot and its transfer, given the last ones. The next may be slower."""
     return 1.5 * (pause_seconds + transfer_seconds)
+
+
+def is_reserved(name: str) -> bool:
+    """Return whether the runtime sets a variable, so that a job may not."""
+    return name in RESERVED or (name.startswith(PREFIX) and name != DISABLE_VARIABLE)

@@ -54,15 +54,14 @@ class Feature(str, Enum):
     )  # fmt: skip
     SPARES = (
         "spares", "starting spares",
-        "Starts processes ahead of a restart, and holds them before their first side effect.",
+        "Starts the processes of a task ahead of a restart, and keeps them from opening named shared memory.",
         "A restart takes longer",
         Switch.ENTRY,
     )  # fmt: skip
     LAUNCHERS = (
         "launchers", "starting the ranks of a launcher in the agent",
         "Lets the agent start the ranks of a launcher that runs inside a shell line or another program.",
-        "That launcher starts its own ranks, and a restart runs the whole command again",
-        Switch.ENTRY,
+        "A launcher starts its own ranks, and a script without one runs once in each pod",
     )  # fmt: skip
     PIP_LOCK = (
         "pip-lock", "the lock around pip install",
@@ -113,9 +112,9 @@ class Feature(str, Enum):
         "Slow ranks and slow loaders are not found",
     )  # fmt: skip
     EXIT_DETECTION = (
-        "exit-detection", "detection of os._exit",
-        "Records the exit code of a rank whose shell would hide it.",
-        "A rank below a shell that ends with os._exit(0) counts as crashed",
+        "exit-detection", "detection of hidden crashes",
+        "Records how a rank ends if its shell would hide the exit code.",
+        "A crash that a shell hides, as in a pipe to tee, is not noticed",
     )  # fmt: skip
     PEER_TRACEBACKS = (
         "peer-tracebacks", "shortening the tracebacks of lost peers",
@@ -131,7 +130,7 @@ class Feature(str, Enum):
     # Protecting a script's files
     ATOMIC_SAVES = (
         "atomic-saves", "atomic saving",
-        "Writes the files of `torch.save` and of Lightning under another name, and renames them.",
+        "Writes the file of `torch.save` under another name, and renames it.",
         "A kill during a save can leave an incomplete file",
     )  # fmt: skip
     SAVE_PROTECTION = (
@@ -208,22 +207,40 @@ class Feature(str, Enum):
         "It acts only in that command",
         Switch.NONE,
     )  # fmt: skip
+    ELASTICITY = (
+        "elasticity", "spec.elastic",
+        "Changes the number of workers, unless the program's checkpoints depend on it.",
+        "Remove spec.elastic instead",
+        Switch.NONE,
+    )  # fmt: skip
     IMPORT_HOOKS = (
-        "import-hooks", "attaching to imported packages",
+        "import-hooks", "attaching",
         "Attaches the other features when the program imports their packages.",
         "It only acts for other features",
         Switch.NONE,
     )  # fmt: skip
 
 
-def parse_disabled(text: str) -> frozenset[Feature]:
-    """Return the features that a value of `DISABLE_VARIABLE` switches off. `describe_mistake` finds the other names."""
+DEPENDENTS = {
+    Feature.RECOVERY: (Feature.EARLY_FETCH, Feature.TRAINER, Feature.LIGHTNING, Feature.LOOPS),
+    # The records of saves tell a loop whether its script has resumed by itself, and which files its set-up has cleared.
+    Feature.SAVE_PROTECTION: (Feature.ATOMIC_SAVES, Feature.OUTPUT_FOLDERS, Feature.LOOPS),
+}
+"""The features that are switched off together with another, because they would not work or give a wrong result."""
+
+
+def parse_disabled(text: str) -> dict[Feature, Feature]:
+    """Return each feature that a value of `DISABLE_VARIABLE` switches off, with the named one that causes it.
+
+    This ignores the wrong names, which `describe_mistake` finds.
+    """
     names = _split_names(text)
-    return frozenset(each for each in Feature if each.value in names and each.switch is not Switch.NONE)
+    named = {each: each for each in Feature if each.value in names and each.switch is not Switch.NONE}
+    return named | {each: cause for cause in named for each in DEPENDENTS.get(cause, ()) if each not in named}
 
 
 def describe_mistake(text: str) -> str | None:
-    """Return an error message if a value of `DISABLE_VARIABLE` has a name that is not that of a switch."""
+    """Return an error message if a value of `DISABLE_VARIABLE` names anything but a feature with a switch."""
     switches = [each.value for each in Feature if each.switch is not Switch.NONE]
     if (name := next((name for name in _split_names(text) if name not in switches), None)) is None:
         return None

@@ -28,6 +28,7 @@ from disttrain.api.source import Pip, Source
 from disttrain.api.strategy import Strategy
 from disttrain_contract import env
 from disttrain_contract.combinations import NO_REPLICAS, TOO_MANY_SERVERS
+from disttrain_contract.features import DISABLE_VARIABLE
 from disttrain_contract.preflight import DEFAULT_SLOWDOWN_FACTOR, DEFAULT_TIMEOUT_SECONDS
 from disttrain_contract.remote import URL_PATTERN
 
@@ -452,9 +453,10 @@ SPEC_RULES = (
         f"spec.processesPerWorker must be auto or a number from 1 to {MAX_PROCESSES}",
     ),
     Rule(
-        f"!has(self.env) || self.env.all(e, !e.name.startsWith('{env.PREFIX}') && !(e.name in {sorted(env.RESERVED)}))",
+        f"!has(self.env) || self.env.all(e, e.name == '{DISABLE_VARIABLE}' || "
+        f"(!e.name.startsWith('{env.PREFIX}') && !(e.name in {sorted(env.RESERVED)})))",
         "spec.env sets a name that is reserved for the runtime (such as RANK, WORLD_SIZE, MASTER_ADDR, "
-        "PET_* or DISTTRAIN_*). Remove the variable.",
+        f"PET_* or DISTTRAIN_* except {DISABLE_VARIABLE}). Remove the variable.",
     ),
 )
 

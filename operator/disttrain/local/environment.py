@@ -49,7 +49,7 @@ class WorkerEnvironment:
         spec = self.job.manifest["spec"]
         requested = {variable["name"] for variable in spec.get("env") or ()}
         # A run that is started from inside another job must not inherit that job's identity.
-        result = {k: v for k, v in self.user.items() if k not in env.RESERVED and not k.startswith(env.PREFIX)}
+        result = {k: v for k, v in self.user.items() if not env.is_reserved(k)}
         result.setdefault("GLOO_SOCKET_IFNAME", "lo")  # The host name of a laptop often has no usable address.
         if self.gpus:
             index = int(pod["metadata"]["labels"][labels.WORKER_INDEX])

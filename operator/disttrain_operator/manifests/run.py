@@ -11,6 +11,7 @@ from typing import Any
 
 from disttrain_contract import env, paths
 from disttrain_contract.env import WorkerEnv
+from disttrain_contract.features import DISABLE_VARIABLE, describe_mistake
 from disttrain_operator.core.model import Job
 from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.errors import SpecError
@@ -80,12 +81,15 @@ def _build_record_env(job: Job) -> dict[str, str]:
 
 
 def _check_user_env(job: Job) -> list[dict[str, Any]]:
-    """Return the variables that the job sets. Raises `SpecError` if one is reserved."""
+    """Return the variables that the job sets. Raises `SpecError` if one is reserved or names an unknown feature."""
     variables = job.template.trainer.env
     for i, variable in enumerate(variables):
         name = raw.required(variable, "name", f"spec.env[{i}]")
-        if name in env.RESERVED or name.startswith(env.PREFIX):
+        if env.is_reserved(name):
             raise SpecError(f"spec.env[{i}]", f"{name} is set by the runtime: remove it")
+        value = str(variable.get("value") or "")
+        if name == DISABLE_VARIABLE and "$(" not in value and (mistake := describe_mistake(value)):
+            raise SpecError(f"spec.env[{i}]", mistake)
     return variables
 
 

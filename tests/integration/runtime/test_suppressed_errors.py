@@ -15,8 +15,9 @@ import pytest
 from support.harness.local_run import LocalRun
 from support.suppressed_errors import record_from_output
 
-RAISES = "from disttrain_runtime.rank.features import guarded; guarded('dividing')(lambda: 1 / 0)()"
-SWITCHES_OFF = "from disttrain_runtime.rank.features import switch_off; switch_off('dividing', 'it is not needed')"
+IMPORTS = "from disttrain_runtime.rank.features import Feature, guarded, switch_off; "
+RAISES = IMPORTS + "guarded(Feature.PIP_LOCK)(lambda: 1 / 0)()"
+SWITCHES_OFF = IMPORTS + "switch_off(Feature.PIP_LOCK, 'it is not needed')"
 
 def run_as_pod(code):
     env = {"PYTHONPATH": os.environ["PYTHONPATH"]}
@@ -35,11 +36,11 @@ def test_pod():
 def test_without_exception():
     run_as_pod(SWITCHES_OFF)
 
-@pytest.mark.suppresses("dividing is off: ZeroDivisionError")
+@pytest.mark.suppresses("pip install is off: ZeroDivisionError")
 def test_expected():
     subprocess.run([sys.executable, "-c", RAISES])
 
-@pytest.mark.suppresses("dividing is off: OSError")
+@pytest.mark.suppresses("pip install is off: OSError")
 def test_other_expected():
     subprocess.run([sys.executable, "-c", RAISES])
 """

@@ -84,11 +84,13 @@ from disttrain_runtime.checkpoint.fence import FenceHolder
 from disttrain_runtime.checkpoint.previous_run import is_run_refused
 from disttrain_runtime.checkpoint.step_rows import StepRowWriter
 from disttrain_runtime.checkpoint.stored_snapshots import SnapshotStore
+from disttrain_runtime.rank.features import is_enabled
 from disttrain_runtime.rank.heartbeat import ExitState
 from disttrain_runtime.run_record import RunRecord, build_record
 from disttrain_runtime.system import procfs
 from disttrain_runtime.system.devices import count_visible_gpus, resolve_processes_per_worker
 from disttrain_runtime.system.memory import MemoryMonitor, find_memory_cgroup
+from disttrain_runtime.system.patching import Feature
 
 if TYPE_CHECKING:
     from disttrain_runtime.agent.bucket.file_sync import FileSync
@@ -598,7 +600,8 @@ class App:
     def _maintain_spares(self) -> None:
         """Keep a spare for each rank of a task."""
         run = self._worker.run
-        if not self._runs_task or self._config.standalone or not run.spares or not run.recovers_from_memory:
+        wants_spares = self._runs_task and run.spares and is_enabled(Feature.SPARES)
+        if not wants_spares or self._config.standalone or not run.recovers_from_memory:
             return
         self._snapshot_memory.reserve(self._processes)  # A spare has no position that would tell the number.
         self._spares.maintain([build_spare_spec(self._worker, self._processes, self._environment)] * self._processes)

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 
 from disttrain_contract.env import WorkerEnv
 from disttrain_contract.exits import ExitCode
+from disttrain_contract.features import DISABLE_VARIABLE, describe_mistake
 from disttrain_contract.messages import Report
 from disttrain_runtime.agent.app import App, PodPaths
 from disttrain_runtime.agent.launch import build_rank_command
@@ -40,6 +41,8 @@ def run_agent(environment: Mapping[str, str], pod_paths: PodPaths, early_signals
             raise LookupError("neither an entrypoint nor a command is given")
         if worker.workers != 1 and not worker.operator_url:
             raise LookupError(f"a job of {worker.workers} workers needs an operator, but no operator URL is set")
+        if mistake := describe_mistake(environment.get(DISABLE_VARIABLE, "")):
+            raise ValueError(mistake)
         if worker.run.source is not None or worker.run.pip is not None:
             from disttrain_runtime.agent.preparation.job import prepare_pod  # Other jobs save its imports.
 

@@ -116,7 +116,7 @@ def filter_static_environment(environment: Mapping[str, str]) -> dict[str, str]:
 
     The interpreter and libraries read them at load time, so a rank can be forked only if they match the fork server's.
     """
-    return {k: v for k, v in environment.items() if k not in env.RESERVED and not k.startswith(env.PREFIX)}
+    return {k: v for k, v in environment.items() if not env.is_reserved(k)}
 
 
 def build_spare_spec(worker: WorkerEnv, processes: int, base: Mapping[str, str]) -> RankSpec:

@@ -28,8 +28,10 @@ from disttrain_runtime.agent.launch import (
     select_preload_modules,
 )
 from disttrain_runtime.agent.supervisor import Supervisor
+from disttrain_runtime.rank.features import is_enabled
 from disttrain_runtime.system.durable import ensure_directory
 from disttrain_runtime.system.memory import MemoryMonitor
+from disttrain_runtime.system.patching import Feature
 
 VOLUME_SECONDS = 5.0
 """How long the first ranks wait for the job's directory to be created."""
@@ -45,6 +47,8 @@ def create_fork_server(
     on_change: Callable[[], None],
 ) -> ForkServerClient | None:
     """Return a client for the job's fork server, which is not started yet, or None if the job should have none."""
+    if not is_enabled(Feature.PRELOADING):
+        return None
     modules = select_preload_modules(worker.run, environment.get("PATH"))
     limit = memory.limit_bytes()
     if not modules or (modules == SCRIPT_PRELOAD and limit is not None and limit < MIN_SCRIPT_PRELOAD_BYTES):

@@ -22,14 +22,17 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed import distributed_c10d
 
 from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.torch_compat.c10d import Store
 from disttrain_runtime.torch_compat.groups import load_backend_plugins, reset_group_count
 
 _POLL_SECONDS = 0.05
+
+_GLOO = Patch("torch.distributed.distributed_c10d:ProcessGroupGloo", feature=Feature.RENDEZVOUS, scope=Scope.BLOCK)
+_NCCL = Patch("torch.distributed:Backend._plugins.NCCL", feature=Feature.RENDEZVOUS, scope=Scope.BLOCK)
 
 
 def init_default_group(
@@ -58,23 +61,21 @@ def init_default_group(
     Raises:
         PeerGoneError: The ranks did not connect in time, or `cancelled` returned True.
     """
+
     # Only a backend's constructor may be abandoned in a thread. If all of init_process_group ran there, a peer that
     # connects late would let it register the old group in place of the next one.
-    namespace = vars(distributed_c10d)
-    constructor = namespace["ProcessGroupGloo"]
+    def connect_gloo(constructor: Handler, /, *args: Any, **kwargs: Any) -> Any:
+        return _connect(partial(constructor, *args, **kwargs), connect_timeout, cancelled)
+
     excepthook = sys.excepthook
-    namespace["ProcessGroupGloo"] = lambda *args, **kwargs: _connect(
-        partial(constructor, *args, **kwargs), connect_timeout, cancelled
-    )
     try:
-        with batch_scheduled_threads(), _make_nccl_cancellable(cancelled):
+        with _GLOO.apply(connect_gloo), batch_scheduled_threads(), _make_nccl_cancellable(cancelled):
             dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=timeout, **options)
     except Exception:
         # The counter is part of the store keys. torch counts a failed attempt too, and a new process starts at zero.
         reset_group_count()
         raise
     finally:
-        namespace["ProcessGroupGloo"] = constructor
         sys.excepthook = excepthook  # torch wraps the hook once more for every group and never unwraps it.
 
 
@@ -92,13 +93,11 @@ def _make_nccl_cancellable(cancelled: Callable[[], bool]) -> Iterator[None]:
             torch.cuda.set_device(device)  # A new thread would create a context on GPU 0.
         return plugin.creator_fn(*args)
 
-    plugins["NCCL"] = plugin._replace(
-        creator_fn=lambda *args: _connect(partial(construct, *args), timedelta.max, cancelled)
-    )
-    try:
+    def connect(*args: Any) -> Any:
+        return _connect(partial(construct, *args), timedelta.max, cancelled)
+
+    with _NCCL.replace(lambda _: plugin._replace(creator_fn=connect), owner=plugins):
         yield
-    finally:
-        plugins["NCCL"] = plugin
 
 
 def _connect(construct: Callable[[], Any], timeout: timedelta, cancelled: Callable[[], bool]) -> Any:

@@ -12,7 +12,7 @@ runs the script. Nothing else happens until the program imports one of the modul
 - `set_up`: a restarted script gets its first seeds and its output folder again.
 - `trackers`: a restarted rank continues its runs in MLflow, Weights & Biases and TensorBoard.
 
-This module, `rank.import_hooks` and `rank.features` load in every process, such as pip, so they import little.
+This module and its imports load in every process, such as pip, so they import little.
 """
 
 from __future__ import annotations
@@ -24,10 +24,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from disttrain_contract.features import DISABLE_VARIABLE, describe_mistake
 from disttrain_runtime.instrumentation import launch
 from disttrain_runtime.instrumentation.loops import loading
-from disttrain_runtime.rank.features import guard, switch_off
+from disttrain_runtime.rank.features import guard, is_enabled, switch_off
 from disttrain_runtime.rank.import_hooks import when_imported
+from disttrain_runtime.system.patching import Feature
 
 SITE_DIRECTORY = os.path.join(os.path.dirname(__file__), "site")  # noqa: PTH118, PTH120 - pathlib is slow to import
 LEVEL_VARIABLE = "DISTTRAIN_INSTRUMENTATION"
@@ -42,32 +44,33 @@ PRELOAD_CONFLICT_VARIABLE = "DISTTRAIN_PRELOAD_CONFLICT"
 class Attachment(NamedTuple):
     """A feature that attaches itself when the program imports a module."""
 
-    feature: str
-    """The name of the feature in messages."""
+    feature: Feature
     trigger: str
     """The module after whose import the feature attaches."""
     module: str
     """The module whose `install()` is called, once for each of its triggers."""
     is_integration: bool = False
     """Whether it is left out at the level Observe."""
+    part: str = ""
+    """The words that name the part of the feature that is off if this module fails."""
 
 
 _LIGHTNING = "disttrain_runtime.integrations.lightning"
 ATTACHMENTS = (
-    Attachment("step counting", "torch", f"{__name__}.observer"),
-    Attachment("atomic saving", "torch", f"{__name__}.atomic_save"),
-    Attachment("protection of the script's saves", "torch", f"{__name__}.saves.repair"),
-    Attachment("rollback of the script's files", "torch", f"{__name__}.rollback.calls", True),
-    Attachment("continuation of MLflow runs", "mlflow.tracking.client", f"{__name__}.trackers.mlflow", True),
-    Attachment("continuation of Weights & Biases runs", "wandb", f"{__name__}.trackers.wandb", True),
-    Attachment("continuation of TensorBoard runs", "torch", f"{__name__}.trackers.tensorboard", True),
-    Attachment("detection of DeepSpeed ZeRO", "deepspeed.runtime.engine", f"{__name__}.zero"),
-    Attachment("the Trainer integration", "transformers.trainer", "disttrain_runtime.integrations.transformers", True),
-    Attachment("the Lightning integration", "lightning.pytorch", _LIGHTNING, True),
-    Attachment("the Lightning integration", "pytorch_lightning", _LIGHTNING, True),
+    Attachment(Feature.STEP_COUNTING, "torch", f"{__name__}.observer"),
+    Attachment(Feature.SAVE_PROTECTION, "torch", f"{__name__}.atomic_save", part="by torch.save and safetensors"),
+    Attachment(Feature.SAVE_PROTECTION, "torch", f"{__name__}.saves.repair"),
+    Attachment(Feature.FILE_ROLLBACK, "torch", f"{__name__}.rollback.calls", True),
+    Attachment(Feature.TRACKERS, "mlflow.tracking.client", f"{__name__}.trackers.mlflow", True, "in MLflow"),
+    Attachment(Feature.TRACKERS, "wandb", f"{__name__}.trackers.wandb", True, "in Weights & Biases"),
+    Attachment(Feature.TRACKERS, "torch", f"{__name__}.trackers.tensorboard", True, "in TensorBoard"),
+    Attachment(Feature.ZERO_DETECTION, "deepspeed.runtime.engine", f"{__name__}.zero"),
+    Attachment(Feature.TRAINER, "transformers.trainer", "disttrain_runtime.integrations.transformers", True),
+    Attachment(Feature.LIGHTNING, "lightning.pytorch", _LIGHTNING, True),
+    Attachment(Feature.LIGHTNING, "pytorch_lightning", _LIGHTNING, True),
 )
 
-_LOOPS = Attachment(loading.FEATURE, "torch", "disttrain_runtime.integrations.loops", True)
+_LOOPS = Attachment(Feature.LOOPS, "torch", "disttrain_runtime.integrations.loops", True)
 
 _is_installed = False
 
@@ -84,15 +87,16 @@ def install(*, takes_over_script: bool = False, command: Sequence[str] = ()) -> 
     if _is_installed or not level:
         return
     _is_installed = True
+    _check_disabled_features()
     if level != OBSERVE_LEVEL and "LOCAL_RANK" in os.environ and (command or sys.argv[:1] != ["-c"]):
-        with guard("repeating the script's seeds"):
+        with guard(Feature.SEEDS):
             seeds = importlib.import_module(f"{__name__}.set_up.seeds")
             seeds.install(command or sys.orig_argv, is_forked=bool(command))
     if VERIFY_VARIABLE in os.environ:
         importlib.import_module("disttrain_runtime.verification").install()
     launch.install()
     if reason := os.environ.pop(PRELOAD_CONFLICT_VARIABLE, None):
-        switch_off("preloading", reason)
+        switch_off(Feature.PRELOADING, reason)
     for attachment in ATTACHMENTS:
         if not (attachment.is_integration and level == OBSERVE_LEVEL):
             when_imported(attachment.trigger, partial(_attach, attachment))
@@ -106,18 +110,33 @@ def install(*, takes_over_script: bool = False, command: Sequence[str] = ()) -> 
 def install_for_task() -> None:
     """Attach the features for the files and the trackers of a task's callbacks."""
     for attachment in ATTACHMENTS:
-        if attachment.module.startswith((f"{__name__}.rollback.", f"{__name__}.trackers.")):
+        if attachment.feature in (Feature.FILE_ROLLBACK, Feature.TRACKERS):
             when_imported(attachment.trigger, partial(_attach, attachment))
 
 
 def list_modules(is_imported: Callable[[str], bool] = sys.modules.__contains__) -> list[str]:
     """Return the modules that `install` would import, so that the fork server can prepare them in advance."""
     attachments = (*ATTACHMENTS, _LOOPS) if loading.is_searching() else ATTACHMENTS
-    return [attachment.module for attachment in attachments if is_imported(attachment.trigger)]
+    return [
+        attachment.module
+        for attachment in attachments
+        if is_enabled(attachment.feature) and is_imported(attachment.trigger)
+    ]
+
+
+def _check_disabled_features() -> None:
+    """End the process if a name is wrong. The agent checks the pod's variable, but not one that a shell line sets."""
+    if mistake := describe_mistake(os.environ.get(DISABLE_VARIABLE, "")):
+        from disttrain_contract.exits import ExitCode
+
+        os.write(2, f"disttrain: {mistake}\n".encode())
+        os._exit(ExitCode.USER_ERROR)  # An exception would only switch the instrumentation off.
 
 
 def _attach(attachment: Attachment, _trigger: object) -> None:
-    with guard(attachment.feature):
+    if not is_enabled(attachment.feature):
+        return
+    with guard(attachment.feature, attachment.part):
         module = importlib.import_module(attachment.module)
         # A program that imports an integration explicitly fires the trigger while that module is still loading.
         if hasattr(module, "install") or not getattr(module.__spec__, "_initializing", False):

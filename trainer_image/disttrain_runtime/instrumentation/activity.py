@@ -20,8 +20,9 @@ from itertools import pairwise
 from types import FrameType
 
 from disttrain_runtime.distributed.traffic import count_traffic
-from disttrain_runtime.rank.features import guard
+from disttrain_runtime.rank.features import guard, is_enabled
 from disttrain_runtime.rank.heartbeat import Heartbeat
+from disttrain_runtime.system.patching import Feature
 from disttrain_runtime.system.procfs import MIN_PROGRESS_BYTES
 
 SAMPLE_SECONDS = 0.25
@@ -106,12 +107,13 @@ def start_sampler(heartbeat: Heartbeat) -> ActivitySampler:
     sampler = ActivitySampler(heartbeat)
 
     def run() -> None:
-        with guard("stack sampling"):
+        with guard(Feature.STACK_SAMPLING):
             while True:
                 time.sleep(SAMPLE_SECONDS)
                 sampler.sample()
 
-    threading.Thread(target=run, name="disttrain-sampler", daemon=True).start()
+    if is_enabled(Feature.STACK_SAMPLING):
+        threading.Thread(target=run, name="disttrain-sampler", daemon=True).start()
     return sampler
 
 

@@ -24,14 +24,17 @@ from disttrain_runtime.instrumentation import records
 from disttrain_runtime.instrumentation.replacement import can_replace, copy_permissions
 from disttrain_runtime.rank.features import guarded, switch_off
 from disttrain_runtime.rank.import_hooks import when_imported
-from disttrain_runtime.system.patching import replace_in_modules
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 
-FEATURE = "atomic saving"
 _TEMPORARY_NAME = re.compile(r"\.disttrain-(?P<job>\w*)-(?P<incarnation>\d+)-[0-9a-f]{32}\.tmp")
 """It shares nothing with the target's name, so that the patterns with which a script finds its files do not match."""
 
 _cleaned_directories: set[Path] = set()
 _devices_without_rename: set[int] = set()
+
+_SAVE = Patch("torch:save", feature=Feature.SAVE_PROTECTION, scope=Scope.PROCESS)
+_SERIALIZE = Patch("safetensors.{torch, numpy}:serialize_file", feature=Feature.SAVE_PROTECTION, scope=Scope.PROCESS)
+"""Libraries have their own references to `save_file`, which calls this function."""
 
 
 def install() -> None:
@@ -42,10 +45,7 @@ def install() -> None:
     from disttrain_runtime.instrumentation.observer import check_before_save
     from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 
-    original = torch.save
-
-    @functools.wraps(original)
-    def save(obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
+    def save(original: Handler, obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
         is_path = isinstance(f, str | os.PathLike)
         if is_path or isinstance(obj, Mapping | torch.nn.Module):  # Pickling a tensor also calls this, with a buffer.
             check_before_save()
@@ -69,23 +69,17 @@ def install() -> None:
             write(f)
         RECORDER.record_tensors(path, "done", caller)
 
-    def wrap_safetensors(module: Any) -> None:
-        serialize_file = module.serialize_file  # Libraries have their own references to `save_file`, which calls this.
+    def serialize(original: Handler, *args: Any, **kwargs: Any) -> Any:
+        check_before_save()
+        path = args[1] if len(args) > 1 else kwargs.get("filename")
+        RECORDER.record_tensors(path, "tensors", sys._getframe().f_back)
+        result = retry_when_full(path, lambda: original(*args, **kwargs))
+        RECORDER.record_tensors(path, "done", sys._getframe().f_back)
+        return result
 
-        def check_and_serialize(*args: Any, **kwargs: Any) -> Any:
-            check_before_save()
-            path = args[1] if len(args) > 1 else kwargs.get("filename")
-            RECORDER.record_tensors(path, "tensors", sys._getframe().f_back)
-            result = retry_when_full(path, lambda: serialize_file(*args, **kwargs))
-            RECORDER.record_tensors(path, "done", sys._getframe().f_back)
-            return result
-
-        module.serialize_file = check_and_serialize
-
-    torch.save = torch.serialization.save = save
-    replace_in_modules("save", original, save)  # In a forked rank, libraries are already imported.
+    _SAVE.install(save).replace_copies()  # `torch.serialization` has one, and so do the libraries of a forked rank.
     for name in ("safetensors.torch", "safetensors.numpy"):
-        when_imported(name, wrap_safetensors)
+        when_imported(name, lambda module: _SERIALIZE.install(serialize, owner=module))
 
 
 def write_atomically(path: str | os.PathLike[str], write: Callable[[Any], object]) -> None:
@@ -144,7 +138,9 @@ class _StagedFile:
             self._temporary.replace(self._target)
         except OSError as error:
             _devices_without_rename.add(self._device)
-            switch_off(f"{FEATURE} to the file system of {self._target}", f"renaming failed ({error.strerror})")
+            switch_off(
+                Feature.ATOMIC_SAVES, f"renaming failed ({error.strerror})", f"to the file system of {self._target}"
+            )
             return False
         return True
 
@@ -161,7 +157,7 @@ class _StagedFile:
             self._temporary.unlink()
 
 
-@guarded(FEATURE)
+@guarded(Feature.ATOMIC_SAVES)
 def _stage(path: str | os.PathLike[str], cleanup: ExitStack) -> _StagedFile | None:
     """Create the temporary file, or return None if the target must be written in place."""
     name = os.fsdecode(path).rpartition("/")[2]

@@ -7,7 +7,6 @@ thread sends the progress reports, and the weights are checked only now and then
 from __future__ import annotations
 
 import atexit
-import functools
 import math
 import os
 import sys
@@ -37,16 +36,15 @@ from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 from disttrain_runtime.instrumentation.steps import PartialUpdates, StepCounter
 from disttrain_runtime.rank import training_start
 from disttrain_runtime.rank.connection import AgentConnection, connect, get_connection
-from disttrain_runtime.rank.features import guarded
+from disttrain_runtime.rank.features import guarded, is_enabled
 from disttrain_runtime.rank.identity import identify_training
 from disttrain_runtime.rank.step_timer import TIMER
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.torch_compat.autograd import is_capturing_graph
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.lazy import has_default_group
 from disttrain_runtime.torch_compat.optimizers import INIT_OPTIMIZER_STATE, record_step
 
-STEPS = "step counting"
-WEIGHTS = "NaN detection"
 CHECK_SECONDS, MAX_CHECK_FRACTION = 1.0, 0.002
 """The shortest interval between two periodic checks of the weights, and the fraction of the time that they may take."""
 MAX_DISCARDED_OPTIMIZERS = 100
@@ -56,6 +54,9 @@ TIMES_SECONDS, MAX_TIMES_PER_SECOND = 5.0, 20
 """The shortest interval between two reports of a rank's step times, and the rate of these reports in a large job."""
 TIMED_STEPS = 3 * MIN_STEPS
 """The steps in such a report. The operator warns after a single comparison, so it needs more than a session."""
+
+_DESTRUCTOR = Patch("torch.optim:Optimizer.__del__", feature=Feature.NAN_DETECTION, scope=Scope.PROCESS)
+_LOAD_WEIGHTS = Patch("torch.nn:Module.load_state_dict", feature=Feature.RESUME_DETECTION, scope=Scope.PROCESS)
 
 
 @dataclass(slots=True)
@@ -172,7 +173,7 @@ class ScriptObserver:
         if not self.connection.is_taken_over:  # The check waits for the device, as only a session's review may.
             self._check_periodically()
 
-    @guarded(WEIGHTS)
+    @guarded(Feature.NAN_DETECTION)
     def check_before_save(self) -> None:
         """Check the weights, and record their step so that a later incarnation recognizes them."""
         # One checkpoint often consists of several files. A session has its own checks, and can repeat the steps,
@@ -193,7 +194,7 @@ class ScriptObserver:
     def finish(self) -> None:
         """Report the last step and check the final weights."""
         self.report_progress()
-        guarded(WEIGHTS)(self._check_weights)()
+        guarded(Feature.NAN_DETECTION)(self._check_weights)()
         self._entries.clear()
         if not hasattr(sys, "last_value"):  # An uncaught exception sets it.
             RECORDER.record_exit()
@@ -259,7 +260,7 @@ class ScriptObserver:
             self._report_restore(optimizer, fingerprint or "")
         return entry
 
-    @guarded(WEIGHTS)
+    @guarded(Feature.NAN_DETECTION)
     def _read_initial_weights(self, optimizer: Optimizer, entry: _OptimizerEntry) -> str:
         if self._optimizer_count - len(self._entries) > MAX_DISCARDED_OPTIMIZERS or not self._can_check():
             return ""
@@ -272,7 +273,7 @@ class ScriptObserver:
         evidence = ResumeEvidence(
             recorded_step=steps.get(fingerprint),
             optimizer_step=read_optimizer_step(optimizer),
-            has_loaded_weights=_has_loaded_weights,
+            has_loaded_weights=_has_loaded_weights or not is_enabled(Feature.RESUME_DETECTION),
             is_first_run=records.get_incarnation() == 1 or (env.JOB_DIR in os.environ and not steps),
         )
         restore = infer_restore(evidence)
@@ -290,7 +291,7 @@ class ScriptObserver:
             self._check_at = math.inf  # It stays so if the check fails.
             self._check_and_schedule()
 
-    @guarded(WEIGHTS)
+    @guarded(Feature.NAN_DETECTION)
     def _check_and_schedule(self) -> None:
         seconds = 0.0
         if self._can_check():
@@ -326,8 +327,8 @@ def install() -> None:
     # torch.compile would otherwise trace the hooks of a compiled optimizer, and compile again for each step number.
     register_optimizer_step_pre_hook(disable_dynamo(_before_step))
     register_optimizer_step_post_hook(disable_dynamo(_after_step))
-    Optimizer.__del__ = _before_destruction  # type: ignore[attr-defined]
-    torch.nn.Module.load_state_dict = _record_calls(torch.nn.Module.load_state_dict)  # type: ignore[method-assign]
+    _DESTRUCTOR.replace(lambda _: _before_destruction)
+    _LOAD_WEIGHTS.install(_record_load)
 
 
 def check_before_save() -> None:
@@ -336,7 +337,7 @@ def check_before_save() -> None:
         observer.check_before_save()
 
 
-@guarded(STEPS)
+@guarded(Feature.STEP_COUNTING)
 def resume_saves(step: int) -> None:
     """Call `ScriptObserver.resume_saves`, even before the first step of the process."""
     if observer := _get_observer() or _start_observer():
@@ -353,14 +354,14 @@ def _get_observer() -> ScriptObserver | None:
     return _observer if get_connection() is not None else None
 
 
-@guarded(STEPS)
+@guarded(Feature.STEP_COUNTING)
 def _before_step(optimizer: Optimizer, *_: object) -> None:
     record_step(optimizer)
     if not _is_helper and not _is_initializing_state(optimizer) and (observer := _get_observer() or _start_observer()):
         observer.begin_update(optimizer)
 
 
-@guarded(STEPS)
+@guarded(Feature.STEP_COUNTING)
 def _after_step(optimizer: Optimizer, *_: object) -> None:
     if (observer := _get_observer()) is not None:
         observer.end_update(optimizer)
@@ -369,7 +370,7 @@ def _after_step(optimizer: Optimizer, *_: object) -> None:
 def _before_destruction(optimizer: Optimizer, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
     # During finalization, the globals of this module may already be gone.
     if not is_finalizing() and (observer := _get_observer()) is not None:
-        guarded(WEIGHTS)(observer.discard)(optimizer)
+        guarded(Feature.NAN_DETECTION)(observer.discard)(optimizer)
 
 
 def _start_observer() -> ScriptObserver | None:
@@ -389,14 +390,10 @@ def _finish() -> None:
         observer.finish()
 
 
-def _record_calls(load_state_dict: Callable[..., Any]) -> Callable[..., Any]:
-    @functools.wraps(load_state_dict)
-    def load(*args: Any, **kwargs: Any) -> Any:
-        global _has_loaded_weights
-        _has_loaded_weights = True
-        return load_state_dict(*args, **kwargs)
-
-    return load
+def _record_load(load_state_dict: Handler, /, *args: Any, **kwargs: Any) -> Any:
+    global _has_loaded_weights
+    _has_loaded_weights = True
+    return load_state_dict(*args, **kwargs)
 
 
 def _is_initializing_state(optimizer: Optimizer) -> bool:

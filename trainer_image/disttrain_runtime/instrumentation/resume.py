@@ -24,7 +24,7 @@ class ResumeEvidence:
     optimizer_step: int | None
     """The step count in the optimizer's state: 0 if it has no state, and None if its state has no count."""
     has_loaded_weights: bool
-    """Whether the script has called `load_state_dict` on a module."""
+    """Whether the script has called `load_state_dict` on a module, or may have done so unseen."""
     is_first_run: bool
     """Whether no earlier process of the job can have trained."""
 

@@ -9,16 +9,7 @@ import sys
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from disttrain_runtime.torch_compat.lazy import OPEN_SAVE_FILE
-
 Handler = Callable[[str, tuple[Any, ...]], None]
-NATIVE_WRITERS = (
-    ("torch.serialization", OPEN_SAVE_FILE),
-    ("safetensors.torch", "serialize_file"),
-    ("safetensors.numpy", "serialize_file"),
-    ("h5py._hl.files", "make_fid"),
-)
-"""The module and the name of the common functions that write a file in native code, which raises no audit event."""
 
 _handlers: dict[str, list[Handler]] = {}
 

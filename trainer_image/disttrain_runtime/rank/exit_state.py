@@ -14,12 +14,16 @@ import os
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 from weakref import WeakSet
 
+from disttrain_runtime.rank.features import is_enabled
 from disttrain_runtime.rank.heartbeat import ExitState, Heartbeat
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 
 _SHELLS = frozenset({"sh", "bash", "dash", "ash", "zsh"})
+
+_EXIT = Patch("os:_exit", feature=Feature.EXIT_DETECTION, scope=Scope.PROCESS)
 
 
 def record_exit_state(heartbeat: Heartbeat, *, is_rank: bool) -> None:
@@ -29,24 +33,23 @@ def record_exit_state(heartbeat: Heartbeat, *, is_rank: bool) -> None:
         heartbeat: The page of the rank.
         is_rank: False for a process that the rank has started, whose end need not be that of the program.
     """
-    is_below_shell = _is_child_of_shell()
+    is_below_shell = is_enabled(Feature.EXIT_DETECTION) and _is_child_of_shell()
     if not is_below_shell and not is_rank:
         return
     pid = os.getpid()
-    exit_now = os._exit
 
     def record(*, has_failed: bool) -> None:
         if os.getpid() == pid and (is_below_shell or not has_failed):  # A forked child shares the page.
             heartbeat.set_exit_state(ExitState.FAILED if has_failed else ExitState.ENDED)
 
-    def record_and_exit(status: int) -> NoReturn:
+    def record_and_exit(exit_now: Handler, status: int) -> None:
         record(has_failed=status != 0)
         exit_now(status)
 
     atexit.register(lambda: record(has_failed=hasattr(sys, "last_value")))  # An uncaught exception sets it.
     if is_below_shell:
         heartbeat.set_exit_state(ExitState.RUNNING)
-        os._exit = record_and_exit
+        _EXIT.install(record_and_exit)
 
 
 def _is_child_of_shell() -> bool:

@@ -1,6 +1,7 @@
-"""Keeps an error in the instrumentation from breaking the program.
+"""Tracks which features are off, and keeps an error in one from breaking the program.
 
-The error is logged once, the feature is switched off, and `connection` adds the reason to the job's status.
+A feature is off if the user has named it in DISTTRAIN_DISABLE, or from its first error on, which is logged once.
+`connection` adds the reasons to the job's status. `disttrain_contract.features` lists the features.
 """
 
 from __future__ import annotations
@@ -12,6 +13,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import ParamSpec, TypeVar
 
+from disttrain_contract.features import DISABLE_VARIABLE
+from disttrain_runtime.system.patching import DISABLED, Feature
+
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -19,24 +23,39 @@ ERROR_FILE_VARIABLE = "_DISTTRAIN_ERROR_FILE"
 """Names a file that gets one line of JSON for each suppressed exception. The tests set it."""
 
 _reasons: dict[str, str] = {}
-"""Why each feature is off."""
+"""Why each feature, or a part of one, has been switched off in this process, by its label."""
 _listeners: list[Callable[[], None]] = []
 
 
-def switch_off(feature: str, reason: str) -> None:
-    """Record and log that a feature is off. Only the first call for a feature acts."""
-    if feature in _reasons:
+def is_enabled(feature: Feature) -> bool:
+    """Return whether the user has left a feature on."""
+    return feature not in DISABLED
+
+
+def switch_off(feature: Feature, reason: str, part: str = "") -> None:
+    """Record and log that a feature is off. Only the first call for a feature acts.
+
+    Args:
+        feature: The feature.
+        reason: The end of the message.
+        part: Words that follow the feature's label, such as "for this Trainer". The rest of the feature then stays on.
+    """
+    if (label := _build_label(feature, part)) in _reasons or feature in DISABLED:
         return
-    _reasons[feature] = reason
+    _reasons[label] = reason
     with suppress(Exception):  # The program may have closed or replaced stderr.
-        sys.stderr.write(f"disttrain: {feature} is off: {reason}\n")
+        sys.stderr.write(f"disttrain: {label} is off: {reason}\n")
     for listener in _listeners:
         listener()
 
 
 def describe_features_off() -> list[str]:
-    """Return one sentence for each feature that is off."""
-    return [f"{feature} is off: {reason}" for feature, reason in _reasons.items()]
+    """Return one message for each feature that is off."""
+    disabled = [
+        f"{feature.label} is off: {DISABLE_VARIABLE} names {cause.value}. {feature.loss}"
+        for feature, cause in DISABLED.items()
+    ]
+    return disabled + [f"{label} is off: {reason}" for label, reason in _reasons.items()]
 
 
 def add_listener(listener: Callable[[], None]) -> None:
@@ -45,21 +64,22 @@ def add_listener(listener: Callable[[], None]) -> None:
 
 
 @contextmanager
-def guard(feature: str) -> Iterator[None]:
+def guard(feature: Feature, part: str = "") -> Iterator[None]:
     """Switch a feature off if the block raises, and suppress the exception. Never run the program's code inside."""
     try:
         yield
     except Exception as error:
-        _handle_error(feature, error)
+        _handle_error(feature, error, part)
 
 
-def guarded(feature: str) -> Callable[[Callable[P, T]], Callable[P, T | None]]:
-    """Decorate a function so that an error switches the feature off. From then on, calls return None at once."""
+def guarded(feature: Feature) -> Callable[[Callable[P, T]], Callable[P, T | None]]:
+    """Decorate a function so that an error switches the feature off. While it is off, calls return None at once."""
+    label = feature.label
 
     def decorate(function: Callable[P, T]) -> Callable[P, T | None]:
         @functools.wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> T | None:
-            if feature not in _reasons:
+            if label not in _reasons and feature not in DISABLED:
                 try:
                     return function(*args, **kwargs)
                 except Exception as error:
@@ -71,17 +91,22 @@ def guarded(feature: str) -> Callable[[Callable[P, T]], Callable[P, T | None]]:
     return decorate
 
 
-def _handle_error(feature: str, error: Exception) -> None:
+def _build_label(feature: Feature, part: str) -> str:
+    return f"{feature.label} {part}".rstrip()
+
+
+def _handle_error(feature: Feature, error: Exception, part: str = "") -> None:
     if type(error).__name__ == "PeerGoneError":  # Reading a tensor raises it after an abort. Importing it is slow.
         raise error
     reason = _describe_error(error)
-    switch_off(feature, reason)
+    switch_off(feature, reason, part)
     if path := os.environ.get(ERROR_FILE_VARIABLE):
         with suppress(Exception), open(path, "a") as file:  # noqa: PTH123 - Every process would import pathlib.
             import json
             import traceback
 
-            file.write(json.dumps(f"{feature} is off: {reason}\n{''.join(traceback.format_exception(error))}") + "\n")
+            label = _build_label(feature, part)
+            file.write(json.dumps(f"{label} is off: {reason}\n{''.join(traceback.format_exception(error))}") + "\n")
 
 
 def _describe_error(error: Exception) -> str:

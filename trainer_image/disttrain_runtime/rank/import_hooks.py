@@ -13,6 +13,7 @@ from types import ModuleType
 from typing import Any
 
 from disttrain_runtime.rank.features import guard
+from disttrain_runtime.system.patching import Feature
 
 Callback = Callable[[ModuleType], object]
 
@@ -34,7 +35,7 @@ def when_imported(module_name: str, callback: Callback) -> None:
 
 
 def _run_callback(module_name: str, callback: Callback, module: ModuleType) -> None:
-    with guard(f"a hook on the import of {module_name}"):
+    with guard(Feature.IMPORT_HOOKS, f"to {module_name}"):
         callback(module)
 
 

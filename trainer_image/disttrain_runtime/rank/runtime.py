@@ -37,9 +37,12 @@ from disttrain_runtime.rank.control import is_control_socket, receive_environmen
 from disttrain_runtime.rank.exit_state import flush_writers
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.reporting import Reporter
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.system.process import process_name, set_process_name
 
 LOST_PEER_MESSAGE = "disttrain: this rank exits because its communication with another rank has failed"
+
+_EXCEPTION_HOOK = Patch("sys:excepthook", feature=Feature.PEER_TRACEBACKS, scope=Scope.PROCESS)
 
 
 class RankRuntime:
@@ -180,9 +183,11 @@ class RankRuntime:
 
     def hide_peer_tracebacks(self) -> None:
         """Send the traceback to the agent instead of the log if the loss of a peer ends the script."""
-        previous, pid = sys.excepthook, os.getpid()
+        pid = os.getpid()
 
-        def handle(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        def handle(
+            previous: Handler, kind: type[BaseException], error: BaseException, trace: TracebackType | None
+        ) -> None:
             if os.getpid() == pid and is_only_lost_peer(error):
                 self.report_failure(error)
                 with redirect_stderr(io.StringIO()):  # The script's own hook may do more than print.
@@ -190,7 +195,7 @@ class RankRuntime:
             else:
                 previous(kind, error, trace)
 
-        sys.excepthook = handle
+        _EXCEPTION_HOOK.install(handle)
 
     def _build_failure(self, error: BaseException, step: int | None) -> Failure:
         rank_info = self.config.rank_info

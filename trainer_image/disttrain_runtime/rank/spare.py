@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-import importlib
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
+
+_OPEN_SHARED_MEMORY = Patch("_posixshmem:shm_open", feature=Feature.SPARES, scope=Scope.BLOCK)
 
 
 class SharedMemoryRefused(BaseException):
@@ -19,16 +22,12 @@ def refuse_shared_memory() -> Iterator[None]:
 
     The name may be that of a running rank's segment, which the spare's resource tracker would unlink.
     """
-    module: Any = importlib.import_module("_posixshmem")
-    original, pid = module.shm_open, os.getpid()
+    pid = os.getpid()
 
-    def refuse(name: str, *args: Any, **kwargs: Any) -> Any:
-        if os.getpid() == pid and module.shm_open is refuse:  # A forked child or a reference may outlive the block.
+    def refuse(original: Handler, name: str, *args: Any, **kwargs: Any) -> Any:
+        if os.getpid() == pid:  # A forked child never leaves the block.
             raise SharedMemoryRefused(name)
         return original(name, *args, **kwargs)
 
-    module.shm_open = refuse
-    try:
+    with _OPEN_SHARED_MEMORY.apply(refuse):
         yield
-    finally:
-        module.shm_open = original

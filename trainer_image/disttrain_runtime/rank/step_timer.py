@@ -22,13 +22,13 @@ import torch
 from disttrain_contract.compat import IntEnum
 from disttrain_contract.step_times import MIN_STEPS, RankTimes
 from disttrain_runtime.rank.features import guarded
+from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.torch_compat import waits
 from disttrain_runtime.torch_compat.autograd import is_backward_running, is_capturing_graph
 from disttrain_runtime.torch_compat.compiler import disable_dynamo, skip_compilation
 
 T = TypeVar("T")
 
-FEATURE = "step timing"
 WINDOW_SECONDS, MAX_STEPS = 5.0, 128
 """A summary of short steps covers this time, up to this number of steps."""
 MAX_DELAY_SECONDS = 0.1
@@ -37,6 +37,12 @@ MAX_MARKS = 10_000
 """A step with more changes between its parts is not measured."""
 MARKS_PER_SECOND = 250
 """Limits the cost. After consecutive steps with this many changes, steps are skipped to keep this rate."""
+
+_OWN_COLLECTIVES = Patch(
+    "disttrain_runtime.distributed.linked_group:LinkedGroup.{all_reduce_max, all_gather_bytes, broadcast_bytes}",
+    feature=Feature.STEP_TIMING,
+    scope=Scope.PROCESS,
+)
 
 
 class Part(IntEnum):
@@ -83,7 +89,7 @@ class StepTimer:
         """Whether steps are measured."""
         return self._device is not None
 
-    @guarded(FEATURE)
+    @guarded(Feature.STEP_TIMING)
     def start(self, device: torch.device) -> None:
         """Forget earlier steps, and measure from the end of the next one, which may compile and connect."""
         self.stop()
@@ -135,7 +141,7 @@ class StepTimer:
             yield batch
             self.switch(Part.DATA)
 
-    @guarded(FEATURE)
+    @guarded(Feature.STEP_TIMING)
     def end_step(self, step: int) -> None:
         """End a step and begin the next one, given the number of completed steps."""
         if self._device is None:
@@ -175,7 +181,7 @@ class StepTimer:
 
 
 @disable_dynamo
-@guarded(FEATURE)
+@guarded(Feature.STEP_TIMING)
 def _record_event(stream: Any) -> Any:
     if is_capturing_graph():
         return None
@@ -224,7 +230,9 @@ def _install_wrappers() -> None:
     for function in (StepTimer.switch, StepTimer.is_measuring, is_backward_running):
         skip_compilation(function)
     switch = TIMER.switch
-    own_collectives = [(LinkedGroup, name) for name in ("all_reduce_max", "all_gather_bytes", "broadcast_bytes")]
+    own_collectives = [
+        (_OWN_COLLECTIVES, LinkedGroup, name) for name in ("all_reduce_max", "all_gather_bytes", "broadcast_bytes")
+    ]
     for place in (*waits.list_waits(), *own_collectives):
         waits.wrap_function(place, switch, Part.WAIT)
     waits.wrap_function(waits.NEXT_BATCH, switch, Part.DATA)

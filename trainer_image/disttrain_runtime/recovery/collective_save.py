@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from disttrain_runtime.errors import StorageError, is_device_failure, is_peer_failure, unwrap_checkpoint_error
-from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.torch_compat.groups import get_default_store
 
 AGREEMENT_SECONDS = 10.0
@@ -26,6 +26,10 @@ _POLL_SECONDS = 0.05
 _KEY = "disttrain/ranks-after-save"
 _WRITERS = (("torch", "save", "f"), ("safetensors.torch", "serialize_file", "filename"))
 """The module and the name of each function that writes tensors, and the name of its second argument, the file."""
+
+_WRITE = Patch(
+    "{torch:save, safetensors.torch:serialize_file}", feature=Feature.RECOVERY, scope=Scope.BLOCK, is_optional=True
+)
 
 
 @contextmanager
@@ -38,9 +42,8 @@ def catch_collective_errors(draft: Path, world_size: int, record: Callable[[Exce
     try:
         with ExitStack() as patches:
             for module_name, name, keyword in _WRITERS:
-                module = sys.modules.get(module_name)
-                if (write := getattr(module, name, None)) is not None:
-                    patches.enter_context(patch_attribute(module, name, _defer_errors(write, keyword, draft, record)))
+                if (module := sys.modules.get(module_name)) is not None:
+                    patches.enter_context(_WRITE.apply(_defer_errors(keyword, draft, record), owner=module, name=name))
             yield
     except BaseException as error:
         cause = unwrap_checkpoint_error(error)
@@ -57,10 +60,8 @@ def catch_collective_errors(draft: Path, world_size: int, record: Callable[[Exce
             _leave_save(world_size, 0.0)
 
 
-def _defer_errors(
-    write: Callable[..., Any], keyword: str, draft: Path, record: Callable[[Exception], None]
-) -> Callable[..., None]:
-    def write_or_record(*args: Any, **kwargs: Any) -> None:
+def _defer_errors(keyword: str, draft: Path, record: Callable[[Exception], None]) -> Handler:
+    def write_or_record(write: Handler, /, *args: Any, **kwargs: Any) -> None:
         try:
             write(*args, **kwargs)
         except Exception as error:

@@ -6,10 +6,8 @@ timeout.
 
 from __future__ import annotations
 
-import functools
 import inspect
 import os
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -27,6 +25,7 @@ from disttrain_runtime.rank.connection import connect
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.snapshots.pod import get_pod_memory
 from disttrain_runtime.recovery.tracking.watchers import compute_checksums, view_samples
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.system.versions import describe_old_torch
 from disttrain_runtime.torch_compat.ddp import watch_initial_broadcasts
 
@@ -37,6 +36,8 @@ _REPEATABLE_OPTIONS = frozenset({"backend", "timeout", "device_id"})
 _is_installed = False
 _has_group = False
 _has_replaced_frozen = False
+
+_INIT_GROUP = Patch("torch.distributed:init_process_group", feature=Feature.EARLY_FETCH, scope=Scope.PROCESS)
 
 
 def has_replaced_frozen_weights() -> bool:
@@ -60,10 +61,9 @@ def install() -> None:
         return
     _is_installed = True
     watch_initial_broadcasts(_watch_frozen_weights)
-    original = dist.init_process_group
+    unwrapped = inspect.unwrap(dist.init_process_group)
 
-    @functools.wraps(original)
-    def init_process_group(*args: Any, **kwargs: Any) -> None:
+    def init_process_group(original: Handler, *args: Any, **kwargs: Any) -> None:
         global _has_group
         options = _find_repeatable_options(inspect.signature(original).bind(*args, **kwargs).arguments, os.environ)
         if options is not None and not _has_group and not dist.is_initialized():
@@ -74,11 +74,10 @@ def install() -> None:
                 return
         original(*args, **kwargs)
 
-    dist.init_process_group = init_process_group
-    for name, module in list(sys.modules.items()):  # The script may have imported the function by its name.
-        namespace = vars(module) if type(module) is type(sys) and not name.startswith("torch.") else {}
-        if (imported := namespace.get("init_process_group")) and inspect.unwrap(imported) is inspect.unwrap(original):
-            namespace["init_process_group"] = init_process_group
+    def is_imported_by_script(module: str, value: Any) -> bool:
+        return not module.startswith("torch.") and inspect.unwrap(value) is unwrapped
+
+    _INIT_GROUP.install(init_process_group).replace_copies(is_imported_by_script)
 
 
 def _find_repeatable_options(arguments: Mapping[str, Any], environment: Mapping[str, str]) -> dict[str, Any] | None:

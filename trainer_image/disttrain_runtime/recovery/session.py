@@ -37,6 +37,7 @@ from disttrain_runtime.errors import (
 )
 from disttrain_runtime.rank import script_files, training_start
 from disttrain_runtime.rank.connection import AgentConnection, Connection, connect
+from disttrain_runtime.rank.features import is_enabled
 from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.runtime import RankRuntime
@@ -71,7 +72,7 @@ from disttrain_runtime.recovery.sync import SyncPoints
 from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.recovery.weights import digest_tensors
-from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.system.patching import Feature, override_value
 from disttrain_runtime.torch_compat.ddp import skip_equal_broadcast
 
 logger = logging.getLogger(__name__)
@@ -86,7 +87,7 @@ def connect_for_training(world_size: int | None = None) -> AgentConnection | Non
     Args:
         world_size: The number of ranks according to the framework. Ranks that train independently get no session.
     """
-    if threading.current_thread() is not threading.main_thread():
+    if not is_enabled(Feature.RECOVERY) or threading.current_thread() is not threading.main_thread():
         return None
     connection = connect()
     if connection is None or connection.is_taken_over:
@@ -228,7 +229,7 @@ class TrainingSession:
             cleanup.callback(self._release)
             cleanup.enter_context(_defer_sigterm_handler(runtime))
             cleanup.callback(self._wait_for_writes)
-            cleanup.enter_context(patch_attribute(runtime, "on_stop", self._points.request_barrier))
+            cleanup.enter_context(override_value(runtime, "on_stop", self._points.request_barrier))
             cleanup.enter_context(self._repeats.record_steps())
             cleanup.enter_context(self._reviewer.loss_scale.watch())
             try:

@@ -7,7 +7,6 @@ optimizer factory.
 from __future__ import annotations
 
 import inspect
-import sys
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -82,10 +81,8 @@ def gather_whole_matrices() -> Iterator[None]:
 
     On DTensors it would communicate in each iteration, and its partial sums in bf16 would change the result.
     """
-    namespace = vars(sys.modules[Muon.__init__.__module__])  # torch.optim does not expose this module.
-    orthogonalize: Callable[..., Tensor] = namespace[ORTHOGONALIZE]
 
-    def orthogonalize_whole(update: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+    def orthogonalize_whole(orthogonalize: Callable[..., Tensor], update: Tensor, *args: Any, **kwargs: Any) -> Tensor:
         if not isinstance(update, DTensor):
             return orthogonalize(update, *args, **kwargs)
         whole = orthogonalize(update.full_tensor(), *args, **kwargs)
@@ -93,11 +90,8 @@ def gather_whole_matrices() -> Iterator[None]:
         local = select_local(whole, update).contiguous()
         return DTensor.from_local(local, mesh, update.placements, shape=update.shape, stride=update.stride())
 
-    namespace[ORTHOGONALIZE] = orthogonalize_whole
-    try:
+    with ORTHOGONALIZE.apply(orthogonalize_whole):
         yield
-    finally:
-        namespace[ORTHOGONALIZE] = orthogonalize
 
 
 def _create_optimizer(task: Task, parameters: Sequence[nn.Parameter]) -> Optimizer:

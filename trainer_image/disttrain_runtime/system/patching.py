@@ -19,8 +19,8 @@ import functools
 import importlib
 import os
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from enum import Enum
 from types import MethodType, ModuleType
 from typing import Any
@@ -32,7 +32,7 @@ __all__ = ["DISABLED", "Feature", "Handler", "Patch", "Replacement", "Scope", "e
 Handler = Callable[..., Any]
 """Gets the original function, and then the arguments of the call."""
 
-DISABLED = set(parse_disabled(os.environ.get(DISABLE_VARIABLE, "")))
+DISABLED = parse_disabled(os.environ.get(DISABLE_VARIABLE, ""))
 """The features that the user has switched off. A later change of the variable could leave one half attached."""
 
 _MISSING: Any = object()
@@ -99,23 +99,41 @@ class Patch:
         with self.install(handler, owner=owner, name=name):
             yield
 
+    @contextmanager
+    def apply_each(self, handlers: Mapping[str, Handler], *, owner: Any = None) -> Iterator[None]:
+        """Do as `apply` for several functions of one owner, given the handlers by name."""
+        with ExitStack() as stack:
+            for name, handler in handlers.items():
+                stack.enter_context(self.install(handler, owner=owner, name=name))
+            yield
+
     def replace(self, build: Callable[[Any], Any], *, owner: Any = None, name: str = "") -> Replacement:
         """Put `build(original)` itself in place of the target, with None for an original that is missing.
 
         This is for a value that is no function, and for a call that must not get a second frame, because it is part of
         every step or because torch.compile, pybind11 or a traceback would see that frame. The value cannot be bypassed,
-        so it stays until the later patches of the same target are undone as well.
+        so it stays until the later patches of the same target are undone as well. The owner may also be a dict.
         """
         replacement = self._prepare(owner, name)
         if self._applies_to(replacement):
-            replacement.put(build(getattr(replacement.owner, replacement.name, None)))
+            owner, name = replacement.owner, replacement.name
+            replacement.original = owner.get(name) if type(owner) is dict else getattr(owner, name, None)
+            replacement.put(build(replacement.original))
         return replacement
+
+    def declares(self, name: str) -> bool:
+        """Return whether the target includes an attribute of this name."""
+        return any(name == each or (each[-1] == "*" and name.startswith(each[:-1])) for each in self._names)
+
+    def list_functions(self) -> list[tuple[str, str]]:
+        """Return the module and the attribute of each alternative in the target."""
+        return [(module, path) for module, _, path in (each.partition(":") for each in expand_target(self.target))]
 
     def _prepare(self, owner: Any, name: str) -> Replacement:
         if (owner is None and len(self._owners) > 1) or (not name and len(self._names) > 1):
             raise ValueError(f"the patch of {self.target} has alternatives. Pass `owner` and `name`")
         name = name or self._names[0]
-        if not any(name == each or (each[-1] == "*" and name.startswith(each[:-1])) for each in self._names):
+        if not self.declares(name):
             raise ValueError(f"the patch of {self.target} does not declare {name}. Add it to the target")
         if owner is None:
             module, _, path = self._owners[0].partition(":")
@@ -280,7 +298,7 @@ def override_value(owner: Any, name: str, value: Any) -> Iterator[None]:
 
 
 def _read(owner: Any, name: str) -> Any:
-    return type(owner) if name == "__class__" else vars(owner).get(name, _MISSING)
+    return type(owner) if name == "__class__" else _get_namespace(owner).get(name, _MISSING)
 
 
 def _write(owner: Any, name: str, value: Any) -> None:
@@ -288,105 +306,23 @@ def _write(owner: Any, name: str, value: Any) -> None:
     if isinstance(owner, type) or name == "__class__":
         delattr(owner, name) if value is _MISSING else setattr(owner, name, value)
     elif value is _MISSING:
-        vars(owner).pop(name, None)
+        _get_namespace(owner).pop(name, None)
     else:
-        vars(owner)[name] = value
+        _get_namespace(owner)[name] = value
+
+
+def _get_namespace(owner: Any) -> Any:
+    return owner if type(owner) is dict else vars(owner)
 
 
 def _undo_in_child() -> None:
     global _lock
-    _lock = _thread.RLock()  # type: ignore[attr-defined]
+    _lock = _thread.RLock()
     for replacement in [each for stack in _stacks.values() for each in stack if each.scope is Scope.PARENT]:
         replacement.undo()
 
 
-_lock = _thread.RLock()  # type: ignore[attr-defined]  # `threading` is slow to import.
+_lock = _thread.RLock()  # `threading` is slow to import.
 _stacks: dict[tuple[int, str], list[Replacement]] = {}
 """The patches of each owner's attribute, with the latest last."""
 os.register_at_fork(after_in_child=_undo_in_child)
-
-
-@contextmanager
-def patch_attribute(owner: Any, name: str, value: Any) -> Iterator[None]:
-    """Give an instance or a module its own attribute inside the block, which also hides a method of its class."""
-    previous = vars(owner).get(name, _MISSING)
-    vars(owner)[name] = value
-    try:
-        yield
-    finally:
-        if previous is _MISSING:
-            vars(owner).pop(name, None)
-        else:
-            vars(owner)[name] = previous
-
-
-def replace_in_modules(name: str, original: object, replacement: object) -> None:
-    """Replace a function in every module that has it under this name, as after `from torch import save`."""
-    for module in list(sys.modules.values()):
-        if type(module) is type(sys) and module.__dict__.get(name) is original:
-            setattr(module, name, replacement)
-
-
-class Patches:
-    """Some wrapped functions. A forked child, such as a loader's worker, gets the originals."""
-
-    def __init__(self) -> None:
-        self.is_active = True
-        self._wrapped: list[tuple[Any, str, _Wrapper]] = []
-        os.register_at_fork(after_in_child=self.close)
-
-    def wrap(self, owner: Any, name: str, handler: Callable[..., Any]) -> None:
-        """Pass the calls of a function to `handler`, with the original as the first argument."""
-        if self.is_active:
-            wrapper = (_MethodWrapper if isinstance(owner, type) else _Wrapper)(self, getattr(owner, name), handler)
-            wrapper.location = f"{getattr(owner, '__name__', 'os')}:{name}"
-            self._wrapped.append((owner, name, wrapper))
-            setattr(owner, name, wrapper)
-
-    def close(self) -> None:
-        """Put the originals back. The references that the script has taken then only call those."""
-        self.is_active = False
-        while self._wrapped:
-            owner, name, wrapper = self._wrapped.pop()
-            if vars(owner).get(name) is wrapper:
-                setattr(owner, name, wrapper.__wrapped__)
-
-
-class _Wrapper:
-    """Compares and pickles as the original, which `os.supports_fd` and a loader's `worker_init_fn` need."""
-
-    def __init__(self, patches: Patches, original: Any, handler: Callable[..., Any]) -> None:
-        self.__wrapped__ = original
-        self.__doc__ = original.__doc__
-        self.location = ""
-        self._patches = patches
-        self._handler = handler
-
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        try:
-            if self._patches.is_active:
-                return self._handler(self.__wrapped__, *args, **kwargs)
-            return self.__wrapped__(*args, **kwargs)
-        except OSError as error:  # The traceback of a missing file should end in the script.
-            while (first := error.__traceback__) and "/disttrain_runtime/" in first.tb_frame.f_code.co_filename:
-                error.__traceback__ = first.tb_next
-            raise
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.__wrapped__, name)
-
-    def __eq__(self, other: object) -> bool:  # type: ignore[explicit-override]
-        return other is self or bool(self.__wrapped__ == other)
-
-    def __hash__(self) -> int:  # type: ignore[explicit-override]
-        return hash(self.__wrapped__)
-
-    def __reduce__(self) -> Any:  # type: ignore[explicit-override]
-        import pkgutil
-
-        return pkgutil.resolve_name, (self.location,)
-
-
-class _MethodWrapper(_Wrapper):
-    def __get__(self, instance: object, _: object = None) -> Any:
-        return self if instance is None else MethodType(self, instance)

@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 
 get_input_metadata = attrgetter("_input_metadata")
@@ -24,6 +25,8 @@ BackwardListener = Callable[[object], None]
 """Gets the first argument of `torch.autograd.backward`, in the thread that calls it."""
 
 _listeners: list[BackwardListener] = []
+
+_BACKWARD = Patch("torch.autograd:backward", feature=Feature.RECOVERY, scope=Scope.PROCESS)
 
 
 def is_backward_running() -> bool:
@@ -64,7 +67,7 @@ def _wrap_backward() -> None:
         (notify_uncompiled if "torch._dynamo" in sys.modules else notify_backward_listeners)(tensors)
         original(tensors, *args, **kwargs)
 
-    torch.autograd.backward = backward
+    _BACKWARD.replace(lambda _: backward)
 
 
 def list_accumulators(tensors: object) -> list[Any]:

@@ -11,8 +11,10 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.data._utils.pin_memory import pin_memory as pin_memory
 from torch.utils.data._utils.worker import _ResumeIteration
-from torch.utils.data.dataloader import _BaseDataLoaderIter, _DatasetKind
+from torch.utils.data.dataloader import _BaseDataLoaderIter
 from typing_extensions import override
+
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 
 _HOOKS = "_disttrain_hooks"
 LOADER_ITERATOR = "_iterator"
@@ -20,6 +22,20 @@ LOADER_ITERATOR = "_iterator"
 NEXT_DATA = "_next_data"
 """The method of an iterator that some scripts call instead of `next`."""
 _STANDARD_MODULES = ("torch.utils.data.", "torchdata.stateful_dataloader.")
+
+_CREATE_FETCHER = Patch(
+    "torch.utils.data.dataloader:_DatasetKind.create_fetcher", feature=Feature.RECOVERY, scope=Scope.PROCESS
+)
+_ITERATOR = Patch(
+    "torch.utils.data.dataloader:_BaseDataLoaderIter.{__init__, _reset, _next_index, __next__}",
+    feature=Feature.RECOVERY,
+    scope=Scope.PROCESS,
+)
+_BEGIN_PASS = Patch(
+    "torch.utils.data.dataloader:_BaseDataLoaderIter.{__init__, _reset}",
+    feature=Feature.VERIFICATION,
+    scope=Scope.PROCESS,
+)
 
 
 def has_own_iterators(cls: type[DataLoader[Any]]) -> bool:
@@ -76,15 +92,15 @@ class _Collate:
 
 @functools.cache
 def _hook_fetchers() -> None:
-    original: Any = _DatasetKind.create_fetcher
-
-    def create_fetcher(kind: int, dataset: Any, auto_collation: bool, collate_fn: Any, drop_last: bool) -> Any:
+    def create_fetcher(
+        original: Handler, kind: int, dataset: Any, auto_collation: bool, collate_fn: Any, drop_last: bool
+    ) -> Any:
         if not isinstance(collate_fn, _Collate):
             return original(kind, dataset, auto_collation, collate_fn, drop_last)
         create = functools.partial(original, kind, dataset, auto_collation, collate_fn.function, drop_last)
         return collate_fn.factory.create_fetcher(create, dataset, collate_fn.function)
 
-    _DatasetKind.create_fetcher = staticmethod(create_fetcher)  # type: ignore[method-assign]
+    _CREATE_FETCHER.install(create_fetcher)
 
 
 class _InertLoader:
@@ -103,10 +119,8 @@ class _InertLoader:
 def hook_iterators(find: Callable[[Any, bool], IteratorHooks | None]) -> None:
     """Let `find` choose the hooks of each pass, given the loader and whether its iterator has had hooks before."""
     _hook_fetchers()
-    base: Any = _BaseDataLoaderIter
-    create, reset, next_index, next_batch = base.__init__, base._reset, base._next_index, base.__next__
 
-    def create_with_hooks(self: Any, loader: Any) -> None:
+    def create_with_hooks(create: Handler, self: Any, loader: Any) -> None:
         hooks = find(loader, False)
         create(self, _InertLoader(loader) if hooks and hooks.reuses_workers else loader)
         if hooks:
@@ -116,39 +130,37 @@ def hook_iterators(find: Callable[[Any, bool], IteratorHooks | None]) -> None:
             if factory:
                 self._collate_fn = _Collate(self._collate_fn, factory)
 
-    def reset_with_hooks(self: Any, loader: Any, first_iter: bool = False) -> None:
+    def reset_with_hooks(reset: Handler, self: Any, loader: Any, first_iter: bool = False) -> None:
         reset(self, loader, first_iter)
         earlier = get_hooks(self)
         if not first_iter and (hooks := find(loader, earlier is not None)):
             vars(self)[_HOOKS] = hooks
             hooks.on_reuse(self, loader, earlier)
 
-    def next_index_with_hooks(self: Any) -> Any:
+    def next_index_with_hooks(next_index: Handler, self: Any) -> Any:
         if hooks := get_hooks(self):
             hooks.skip()
         return next_index(self)
 
-    def next_with_hooks(self: Any) -> Any:
+    def next_with_hooks(next_batch: Handler, self: Any) -> Any:
         hooks = get_hooks(self)
         return hooks.take_batch(functools.partial(next_batch, self)) if hooks else next_batch(self)
 
-    base.__init__, base._reset = create_with_hooks, reset_with_hooks
-    base._next_index, base.__next__ = next_index_with_hooks, next_with_hooks
+    _ITERATOR.install(create_with_hooks, name="__init__")
+    _ITERATOR.install(reset_with_hooks, name="_reset")
+    _ITERATOR.install(next_index_with_hooks, name="_next_index")
+    _ITERATOR.install(next_with_hooks, name="__next__")
 
 
 def add_pass_listener(listener: Callable[[], None]) -> None:
     """Call a function when any loader begins a pass, even one that does not use `DataLoader.__iter__`."""
 
-    def wrap(original: Any) -> Any:
-        @functools.wraps(original)
-        def call(*args: Any, **kwargs: Any) -> Any:
-            listener()
-            return original(*args, **kwargs)
+    def notify(original: Handler, /, *args: Any, **kwargs: Any) -> Any:
+        listener()
+        return original(*args, **kwargs)
 
-        return call
-
-    base: Any = _BaseDataLoaderIter
-    base.__init__, base._reset = wrap(base.__init__), wrap(base._reset)
+    for name in ("__init__", "_reset"):
+        _BEGIN_PASS.install(notify, name=name)
 
 
 def get_hooks(iterator: object) -> Any:

@@ -16,12 +16,21 @@ from typing import Any
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.nn.parallel import distributed as ddp_module
 
-from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 
 BucketLayout = list[list[int]]
 """The indices of the parameters in each bucket, in the order in which the buckets are reduced."""
+
+_ASSIGN_BUCKETS = Patch(
+    "torch.distributed:_compute_bucket_assignment_by_size", feature=Feature.RECOVERY, scope=Scope.BLOCK
+)
+_SKIP_BROADCAST = Patch(
+    "torch.nn.parallel.distributed:_sync_module_states", feature=Feature.RECOVERY, scope=Scope.BLOCK
+)
+_WATCH_BROADCAST = Patch(
+    "torch.nn.parallel.distributed:_sync_module_states", feature=Feature.RECOVERY, scope=Scope.PROCESS
+)
 
 
 def find_ddp(model: nn.Module | None) -> DistributedDataParallel | None:
@@ -61,42 +70,39 @@ def impose_bucket_layout(layout: Sequence[Sequence[int]] | None) -> Iterator[Non
 
     They are ignored if None, or if the wrapper has another number of parameters.
     """
-    compute = dist._compute_bucket_assignment_by_size  # type: ignore[attr-defined]
 
-    def assign_buckets(parameters: list[Tensor], limits: list[int], *args: Any) -> Any:
+    def assign_buckets(compute: Handler, parameters: list[Tensor], limits: list[int], *args: Any) -> Any:
         if layout is None or sum(map(len, layout)) != len(parameters):
             return compute(parameters, limits, *args)
         return [list(bucket) for bucket in reversed(layout)], [limits[-1]] * len(layout)  # DDP reverses them.
 
-    with patch_attribute(dist, "_compute_bucket_assignment_by_size", assign_buckets):
+    with _ASSIGN_BUCKETS.apply(assign_buckets):
         yield
 
 
 @contextmanager
 def skip_equal_broadcast(are_equal: Callable[[list[Tensor]], bool]) -> Iterator[None]:
     """Keep a wrapper of the default group from broadcasting parameters that `are_equal` on all ranks."""
-    broadcast = ddp_module._sync_module_states  # type: ignore[attr-defined]
 
-    def sync_states(*args: Any, **options: Any) -> None:
+    def sync_states(broadcast: Handler, *args: Any, **options: Any) -> None:
         if not args and options["process_group"] is dist.group.WORLD:
             parameters = dict(options["module"].named_parameters())
             if are_equal(list(parameters.values())):
                 options["params_and_buffers_to_ignore"] = {*options["params_and_buffers_to_ignore"], *parameters}
         broadcast(*args, **options)
 
-    with patch_attribute(ddp_module, "_sync_module_states", sync_states):
+    with _SKIP_BROADCAST.apply(sync_states):
         yield
 
 
 def watch_initial_broadcasts(watch: Callable[[nn.Module], AbstractContextManager[None]]) -> None:
     """Make each new wrapper broadcast the parameters of its module inside `watch(module)`."""
-    broadcast = ddp_module._sync_module_states  # type: ignore[attr-defined]
 
-    def sync_states(module: nn.Module, *args: Any, **options: Any) -> None:
+    def sync_states(broadcast: Handler, module: nn.Module, *args: Any, **options: Any) -> None:
         with watch(module):
             broadcast(module, *args, **options)
 
-    ddp_module._sync_module_states = sync_states  # type: ignore[attr-defined]
+    _WATCH_BROADCAST.install(sync_states)
 
 
 def release_ddp(ddp: DistributedDataParallel) -> None:

@@ -8,11 +8,6 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-COLLECTIVE_PREFIXES = (
-    "_allgather", "_end_coalescing", "_reduce_scatter", "all_gather", "all_to_all", "allgather", "allreduce",
-    "alltoall", "barrier", "broadcast", "gather", "recv", "reduce", "scatter", "send",
-)  # fmt: skip
-"""The prefixes of the methods of `ProcessGroup`, which torch's functions call however they were imported."""
 BROADCAST_COALESCED = "_broadcast_coalesced"
 """The function of `torch.distributed` with which DDP broadcasts buffers."""
 

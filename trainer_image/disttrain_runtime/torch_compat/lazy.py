@@ -7,9 +7,6 @@ from typing import Any
 
 COMPILER_MODULE = "torch._dynamo"
 DTENSOR_DISPATCH_MODULE = "torch.distributed.tensor._dispatch"
-OPEN_SAVE_FILE = "_open_zipfile_writer"
-"""The function of `torch.serialization` that opens a file in native code."""
-
 COMPILER_PREFIXES = ("torch._inductor.", "torch._dynamo.")
 """The names of the modules of torch.compile start with these."""
 

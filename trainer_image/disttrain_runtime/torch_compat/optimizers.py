@@ -11,6 +11,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 
 HAS_STEPPED = "_opt_called"
@@ -25,7 +26,7 @@ _BOOKKEEPING = (
 )
 INIT_OPTIMIZER_STATE = "_init_optim_state"
 """The function of `torch.distributed.checkpoint` that steps an optimizer only to create its state."""
-ORTHOGONALIZE = "_zeropower_via_newtonschulz"
+ORTHOGONALIZE = Patch("torch.optim._muon:_zeropower_via_newtonschulz", feature=Feature.STRATEGIES, scope=Scope.BLOCK)
 """The function with which Muon orthogonalizes an update."""
 STEP_COUNTERS = re.compile(r"\b(last_epoch|_step_count|_last_lr|T_cur|T_i)\b")
 """Scheduler fields that depend on the step, even if the first step leaves them unchanged, as in `SequentialLR`."""

@@ -11,10 +11,24 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.torch_compat.autograd import notify_backward_listeners
 
 _PACKAGE = "torch.distributed.pipelining"
+
+_INFER_SHAPES = Patch(
+    "torch.distributed.pipelining.schedules:{PipelineScheduleSingle._initialize_stage, "
+    "PipelineScheduleMulti._initialize_stages}",
+    feature=Feature.RECOVERY,
+    scope=Scope.BLOCK,
+    is_optional=True,
+)
+_SPLIT_BACKWARD = Patch(
+    "torch.distributed.pipelining.stage:stage_backward_input",
+    feature=Feature.RECOVERY,
+    scope=Scope.BLOCK,
+    is_optional=True,
+)
 
 
 def is_stage(value: object) -> bool:
@@ -66,25 +80,19 @@ def wrap_shape_inference(
     schedule: Any, wrap: Callable[[str], AbstractContextManager[None]]
 ) -> AbstractContextManager[None]:
     """Run the part of each call that may infer shapes inside `wrap(mode)`, where `mode` is the one that it needs."""
-    name = f"_initialize{_get_prefix(schedule)}"
-    if (original := getattr(schedule, name, None)) is None:
-        return nullcontext()
 
-    def initialize(*args: Any, **kwargs: Any) -> Any:
+    def initialize(original: Handler, /, *args: Any, **kwargs: Any) -> Any:
         with wrap("step" if schedule._has_backward else "eval"):
             return original(*args, **kwargs)
 
-    return patch_attribute(schedule, name, initialize)
+    return _INFER_SHAPES.apply(initialize, owner=schedule, name=f"_initialize{_get_prefix(schedule)}")
 
 
 def report_split_backward() -> AbstractContextManager[None]:
     """Let the backward listeners see the losses of zero-bubble schedules, which do not call `backward`."""
-    module = sys.modules.get(f"{_PACKAGE}.stage")
-    if (original := getattr(module, "stage_backward_input", None)) is None:
-        return nullcontext()
 
-    def compute_input_gradients(outputs: Any, *args: Any, **kwargs: Any) -> Any:
+    def compute_input_gradients(original: Handler, outputs: Any, *args: Any, **kwargs: Any) -> Any:
         notify_backward_listeners(outputs)
         return original(outputs, *args, **kwargs)
 
-    return patch_attribute(module, "stage_backward_input", compute_input_gradients)
+    return _SPLIT_BACKWARD.apply(compute_input_gradients) if f"{_PACKAGE}.stage" in sys.modules else nullcontext()

@@ -14,33 +14,64 @@ import torch
 import torch.distributed as dist
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.torch_compat.compiler import skip_compilation
-from disttrain_runtime.torch_compat.groups import BROADCAST_COALESCED, COLLECTIVE_PREFIXES
+from disttrain_runtime.torch_compat.groups import BROADCAST_COALESCED
 
 T = TypeVar("T")
-Place = tuple[Any, str]
-"""A class or a module, and the name of a function in it."""
+Place = tuple[Patch, Any, str]
+"""A patch, with the class or module and the name of one of its functions."""
 
-NEXT_BATCH: Place = (_BaseDataLoaderIter, "__next__")
+WAIT = Patch(
+    "{torch.distributed:Work, torch._C:Future, torch.distributed._functional_collectives:AsyncCollectiveTensor}.wait",
+    feature=Feature.STEP_TIMING,
+    scope=Scope.PROCESS,
+)
+_TRIGGER_WAIT = Patch(
+    "torch.distributed._functional_collectives:AsyncCollectiveTensor.trigger_wait",
+    feature=Feature.STEP_TIMING,
+    scope=Scope.PROCESS,
+)
+_BROADCAST = Patch("torch.distributed:_broadcast_coalesced", feature=Feature.STEP_TIMING, scope=Scope.PROCESS)
+_COLLECTIVES = Patch(
+    "torch.distributed:ProcessGroup.{_allgather*, _end_coalescing*, _reduce_scatter*, all_gather*, all_to_all*, "
+    "allgather*, allreduce*, alltoall*, barrier*, broadcast*, gather*, recv*, reduce*, scatter*, send*}",
+    feature=Feature.STEP_TIMING,
+    scope=Scope.PROCESS,
+)
+_WAIT_EVENT = Patch("torch.cuda:Stream.wait_event", feature=Feature.STEP_TIMING, scope=Scope.PROCESS)
+_NEXT_BATCH = Patch(
+    "torch.utils.data.dataloader:_BaseDataLoaderIter.__next__", feature=Feature.STEP_TIMING, scope=Scope.PROCESS
+)
+_RUN_BACKWARD = Patch("torch.autograd:_engine_run_backward", feature=Feature.STEP_TIMING, scope=Scope.PROCESS)
+_CLEAR_STAGE = Patch(
+    "torch.distributed.pipelining.stage:_PipelineStageBase.clear_runtime_states",
+    feature=Feature.STEP_TIMING,
+    scope=Scope.PROCESS,
+)
+
+NEXT_BATCH: Place = (_NEXT_BATCH, _BaseDataLoaderIter, "__next__")
 
 
 def list_waits() -> list[Place]:
     """Return the functions that wait for a collective. The reducer of DDP waits in C++; see `wrap_backward`."""
     from torch.distributed._functional_collectives import AsyncCollectiveTensor
 
-    methods = [(owner, "wait") for owner in (dist.Work, torch._C.Future, AsyncCollectiveTensor)]
-    return [*methods, (AsyncCollectiveTensor, "trigger_wait"), (dist, BROADCAST_COALESCED)]
+    methods = [(WAIT, owner, "wait") for owner in (dist.Work, torch._C.Future, AsyncCollectiveTensor)]
+    return [*methods, (_TRIGGER_WAIT, AsyncCollectiveTensor, "trigger_wait"), (_BROADCAST, dist, BROADCAST_COALESCED)]
 
 
 def list_device_waits() -> list[Place]:
     """Return where else a GPU waits. NCCL runs a synchronous collective on the current stream, and FSDP uses events."""
-    collectives = [(dist.ProcessGroup, name) for name in dir(dist.ProcessGroup) if name.startswith(COLLECTIVE_PREFIXES)]
-    return [*collectives, (torch.cuda.Stream, "wait_event")]
+    collectives = [
+        (_COLLECTIVES, dist.ProcessGroup, name) for name in dir(dist.ProcessGroup) if _COLLECTIVES.declares(name)
+    ]
+    return [*collectives, (_WAIT_EVENT, torch.cuda.Stream, "wait_event")]
 
 
 def wrap_function(place: Place, switch: Callable[[T], T | None], state: T) -> None:
     """Call `switch(state)` before a function, and afterward pass its result back to it unless that is None."""
-    owner, name = place
+    patch, owner, name = place
     original = getattr(owner, name)
     is_compiling = torch.compiler.is_compiling
 
@@ -56,7 +87,7 @@ def wrap_function(place: Place, switch: Callable[[T], T | None], state: T) -> No
     # pybind11 takes the wrapper for an override, and would call it again unless the frame has the method's name.
     call.__code__ = call.__code__.replace(co_name=name)  # type: ignore[attr-defined]
     skip_compilation(call)
-    setattr(owner, name, call)
+    patch.replace(lambda _: call, owner=owner, name=name)
 
 
 def wrap_backward(switch: Callable[[T], T | None], state: T, is_needed: Callable[[], bool]) -> None:
@@ -94,18 +125,15 @@ def wrap_backward(switch: Callable[[T], T | None], state: T, is_needed: Callable
 
     for function in (begin_wait, begin_pass, run_backward):
         skip_compilation(function)
-    autograd._engine_run_backward = run_backward
+    _RUN_BACKWARD.replace(lambda _: run_backward)
 
 
 def watch_pipeline_stage(set_stage: Callable[[int], None]) -> None:
     """Pass this rank's position to a function in each step of a pipeline, if the program has imported that package."""
-    if (module := sys.modules.get("torch.distributed.pipelining.stage")) is None:
-        return
-    original = module._PipelineStageBase.clear_runtime_states
 
-    @functools.wraps(original)
-    def clear_runtime_states(self: Any, *args: Any, **kwargs: Any) -> Any:
-        set_stage(self.group_rank)
-        return original(self, *args, **kwargs)
+    def clear_runtime_states(original: Handler, stage: Any, /, *args: Any, **kwargs: Any) -> Any:
+        set_stage(stage.group_rank)
+        return original(stage, *args, **kwargs)
 
-    module._PipelineStageBase.clear_runtime_states = clear_runtime_states
+    if "torch.distributed.pipelining.stage" in sys.modules:
+        _CLEAR_STAGE.install(clear_runtime_states)

@@ -31,6 +31,7 @@ from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.heartbeat import STEP_LISTENERS, Heartbeat
 from disttrain_runtime.recovery.repeats.recorder import OutcomeRecorder
 from disttrain_runtime.serialization.digests import digest_tensor, list_dense_parts
+from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.torch_compat.autograd import add_backward_listener, is_backward_running, is_capturing_graph
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.data import add_pass_listener
@@ -38,6 +39,8 @@ from disttrain_runtime.torch_compat.modules import get_non_persistent_names
 from disttrain_runtime.torch_compat.optimizers import add_update_listener
 from disttrain_runtime.verification.faults import FaultTrigger, report_step
 from disttrain_runtime.verification.files import RecordFiles
+
+_CALL_MODULE = Patch("torch.nn:Module.__call__", feature=Feature.VERIFICATION, scope=Scope.PROCESS)
 
 
 @dataclasses.dataclass(slots=True)
@@ -121,7 +124,7 @@ class StepRecorder:
                 state.is_nested = False
 
         add_pass_listener(self._begin_pass)
-        nn.Module.__call__ = call  # type: ignore[method-assign]
+        _CALL_MODULE.replace(lambda _: call)
         add_update_listener(self._begin_update, lambda optimizer: self._get_outcomes().end_update(optimizer))
         add_backward_listener(self._begin_backward)
         STEP_LISTENERS.append(self._end_step)

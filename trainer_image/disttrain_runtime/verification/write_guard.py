@@ -18,8 +18,8 @@ from typing import Any
 
 from disttrain_contract import env, paths
 from disttrain_contract.verification import RecordKind
-from disttrain_runtime.rank.audit import NATIVE_WRITERS
 from disttrain_runtime.rank.import_hooks import when_imported
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.verification.files import RecordFiles
 
 _HOME_CACHES = (".cache", ".config", ".lightning", ".local", ".nv", ".triton")
@@ -30,6 +30,15 @@ _FILE_EVENTS = {
     "os.rmdir": 1, "os.setxattr": 1, "os.symlink": 2, "os.truncate": 1, "os.utime": 1, "shutil.rmtree": 1,
 }  # fmt: skip
 """The audit events that change files, with the number of leading arguments that are paths."""
+
+_NATIVE_WRITERS = Patch(
+    "{torch.serialization:_open_zipfile_writer, safetensors.torch:serialize_file, safetensors.numpy:serialize_file, "
+    "h5py._hl.files:make_fid}",
+    feature=Feature.VERIFICATION,
+    scope=Scope.PROCESS,
+    is_optional=True,
+)
+"""The common functions that write a file in native code, which raises no audit event."""
 
 
 def list_cache_directories(environment: Mapping[str, str]) -> list[Path]:
@@ -56,7 +65,7 @@ def guard_writes(files: RecordFiles, writable: Sequence[str]) -> None:
                 files.append(RecordKind.REFUSED_WRITE, path=str(path))
                 raise PermissionError(errno.EACCES, "disttrain verify protects files outside its directory", str(path))
 
-    for module_name, function_name in NATIVE_WRITERS:
+    for module_name, function_name in _NATIVE_WRITERS.list_functions():
         when_imported(module_name, partial(_wrap_writer, audit, function_name))
     sys.addaudithook(audit)
 
@@ -85,12 +94,10 @@ def _resolve(path: Any, directory_fd: int = -1) -> Path:
 
 
 def _wrap_writer(audit: Callable[[str, tuple[Any, ...]], None], name: str, module: ModuleType) -> None:
-    def check_and_write(*args: Any, **kwargs: Any) -> Any:
+    def check_and_write(write: Handler, /, *args: Any, **kwargs: Any) -> Any:
         names = [value for value in args[:2] if isinstance(value, str | bytes | os.PathLike)]
         if names and names[1:] != ["r"]:  # The second one is a mode.
             audit("open", (names[0], None, os.O_WRONLY))
         return write(*args, **kwargs)
 
-    if hasattr(module, name):
-        write = getattr(module, name)
-        setattr(module, name, check_and_write)
+    _NATIVE_WRITERS.install(check_and_write, owner=module, name=name)

@@ -240,11 +240,12 @@ spec:
               rule: '!has(self.processesPerWorker) || type(self.processesPerWorker) == string || (self.processesPerWorker
                 >= 1 && self.processesPerWorker <= 64)'
             - message: spec.env sets a name that is reserved for the runtime (such as RANK, WORLD_SIZE, MASTER_ADDR, PET_*
-                or DISTTRAIN_*). Remove the variable.
-              rule: '!has(self.env) || self.env.all(e, !e.name.startsWith(''DISTTRAIN_'') && !(e.name in [''GROUP_RANK'',
-                ''GROUP_WORLD_SIZE'', ''LOCAL_RANK'', ''LOCAL_WORLD_SIZE'', ''MASTER_ADDR'', ''MASTER_PORT'', ''PET_MASTER_ADDR'',
-                ''PET_MASTER_PORT'', ''PET_NNODES'', ''PET_NODE_RANK'', ''PET_NPROC_PER_NODE'', ''RANK'', ''ROLE_RANK'', ''ROLE_WORLD_SIZE'',
-                ''TORCHELASTIC_MAX_RESTARTS'', ''TORCHELASTIC_RESTART_COUNT'', ''TORCHELASTIC_RUN_ID'', ''WORLD_SIZE'']))'
+                or DISTTRAIN_* except DISTTRAIN_DISABLE). Remove the variable.
+              rule: '!has(self.env) || self.env.all(e, e.name == ''DISTTRAIN_DISABLE'' || (!e.name.startsWith(''DISTTRAIN_'')
+                && !(e.name in [''GROUP_RANK'', ''GROUP_WORLD_SIZE'', ''LOCAL_RANK'', ''LOCAL_WORLD_SIZE'', ''MASTER_ADDR'',
+                ''MASTER_PORT'', ''PET_MASTER_ADDR'', ''PET_MASTER_PORT'', ''PET_NNODES'', ''PET_NODE_RANK'', ''PET_NPROC_PER_NODE'',
+                ''RANK'', ''ROLE_RANK'', ''ROLE_WORLD_SIZE'', ''TORCHELASTIC_MAX_RESTARTS'', ''TORCHELASTIC_RESTART_COUNT'',
+                ''TORCHELASTIC_RUN_ID'', ''WORLD_SIZE''])))'
             - rule: oldSelf.suspend || (has(self.image) == has(oldSelf.image) && (!has(self.image) || self.image == oldSelf.image))
               message: spec.image can be changed only while the job is suspended. Set spec.suspend to true, change the field,
                 and resume the job. If it has finished, delete it and create it again.

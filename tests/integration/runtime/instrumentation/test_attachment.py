@@ -24,11 +24,11 @@ print(connect() is connect() is not None, flush=True)
 subprocess.run(child, close_fds=False)
 if os.fork() == 0:
     print(connect(), flush=True)
-    features.switch_off("a child's feature", "no reason")
+    features.switch_off(features.Feature.SEEDS, "no reason")
     os._exit(0)
 os.wait()
 for _ in range(2):
-    with features.guard("dividing"):
+    with features.guard(features.Feature.STEP_TIMING):
         1 / 0
 """
 
@@ -53,7 +53,7 @@ def test_sitecustomize_of_image_still_runs(tmp_path: Path) -> None:
     assert run(code, tmp_path) == ("of the image False True\n", "")
 
 
-@pytest.mark.suppresses("import of library is off: ZeroDivisionError")
+@pytest.mark.suppresses("attaching to library is off: ZeroDivisionError")
 def test_hook_runs_after_import_and_cannot_break_it(tmp_path: Path) -> None:
     (tmp_path / "library.py").write_text("VALUE = 7")
     code = (
@@ -67,10 +67,10 @@ def test_hook_runs_after_import_and_cannot_break_it(tmp_path: Path) -> None:
     )
     output, errors = run(code, tmp_path)
     assert output == "True\nfirst 7\nsecond SourceFileLoader\n"
-    assert "a hook on the import of library is off: ZeroDivisionError" in errors
+    assert "attaching to library is off: ZeroDivisionError" in errors
 
 
-@pytest.mark.suppresses("dividing is off: ZeroDivisionError")
+@pytest.mark.suppresses("step timing is off: ZeroDivisionError")
 def test_only_one_process_is_rank_and_reports_features_off(tmp_path: Path) -> None:
     page, (agent, rank) = HeartbeatPage(), socket.socketpair()
     variables = {
@@ -81,9 +81,9 @@ def test_only_one_process_is_rank_and_reports_features_off(tmp_path: Path) -> No
     with agent, rank:
         for _ in range(2):  # The next program of a shell line takes the place of the first.
             output, errors = run(CONNECTS, tmp_path, variables, (rank.fileno(),))
-            assert output == "True\nNone\nNone\n" and errors.count("dividing is off") == 1
+            assert output == "True\nNone\nNone\n" and errors.count("step timing is off") == 1
             first, second = (decode_rank_message(line)[1] for line in agent.recv(1 << 16).splitlines())
-            assert first.message == "" and second.message.startswith("dividing is off: ZeroDivisionError")
+            assert first.message == "" and second.message.startswith("step timing is off: ZeroDivisionError")
     page.close()
 
 

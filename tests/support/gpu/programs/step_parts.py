@@ -10,7 +10,7 @@ from torch.distributed import _functional_collectives as functional
 from torch.distributed.fsdp import fully_shard
 
 from disttrain_runtime.rank.step_timer import TIMER, Part
-from disttrain_runtime.torch_compat.waits import wrap_function
+from disttrain_runtime.torch_compat.waits import WAIT, wrap_function
 
 CASES = [
     ("ddp", "data"),
@@ -97,7 +97,7 @@ if __name__ == "__main__":
     else:
         torch.accelerator.set_device_index(dist.get_rank())
     if simulator := sys.modules.get("simgpu.nccl"):  # It blocks the host there, where NCCL would block a stream.
-        wrap_function((simulator.Work, "wait"), TIMER.switch, Part.WAIT)
+        wrap_function((WAIT, simulator.Work, "wait"), TIMER.switch, Part.WAIT)
     for case in CASES:
         train(*case, torch.device("cpu") if is_cpu else torch.device(sys.argv[1], dist.get_rank()))
     dist.destroy_process_group()

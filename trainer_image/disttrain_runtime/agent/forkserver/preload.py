@@ -31,6 +31,7 @@ from disttrain_runtime.agent.forkserver.import_scan import Import, SetVariable, 
 from disttrain_runtime.agent.forkserver.randomness import RandomEffects, list_imported_modules
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.system import blas_threads, procfs
+from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.torch_compat.lazy import has_default_group
 
 EXCLUDED_VARIABLE = env.PREFIX + "PRELOAD_EXCLUDED"
@@ -61,6 +62,9 @@ _NATIVE_VARIABLES = (
 )  # fmt: skip
 """Variables that torch's native libraries read when they are loaded, where Python cannot see it."""
 _MAPPING_FILES = ("os", "_collections_abc", "collections.abc")
+
+_ENVIRONMENT = Patch("os:environ.__class__", feature=Feature.PRELOADING, scope=Scope.BLOCK)
+_IMPORT = Patch("builtins:__import__", feature=Feature.PRELOADING, scope=Scope.PROCESS)
 
 
 class UnsafeImportError(Exception):
@@ -173,12 +177,8 @@ def _record_import(package: str, result: Preloaded) -> Iterator[dict[str, str]]:
                 reads.setdefault(name, before.get(name))
             return super().__getitem__(name)
 
-    os.environ.__class__ = RecordingEnvironment
-    try:
-        with result.random_effects.record():
-            yield rank_readers
-    finally:
-        os.environ.__class__ = original
+    with _ENVIRONMENT.replace(lambda _: RecordingEnvironment), result.random_effects.record():
+        yield rank_readers
     result.writes |= {name: value for name, value in os.environ.items() if before.get(name) != value}
     added = sys.modules.keys() - loaded
     if "torch" in added:
@@ -248,8 +248,7 @@ def watch_imports(preloaded: Preloaded, on_conflict: Callable[[str], None]) -> N
     def check_and_import(name: str, globals: Any = None, locals: Any = None, fromlist: Any = (), level: int = 0) -> Any:
         if _has_started_training() or os.getpid() != pid:
             pending.clear()
-            if builtins.__import__ is check_and_import:
-                builtins.__import__ = original
+            replacement.undo()
         elif level == 0 and (package := name.partition(".")[0]) in pending and _is_new(package, globals, preloaded):
             pending.difference_update({package}, preloaded.dependencies.get(package, ()))
             if (conflict := find_conflict(preloaded, package, os.environ, sys.path)) is not None:
@@ -261,7 +260,7 @@ def watch_imports(preloaded: Preloaded, on_conflict: Callable[[str], None]) -> N
             error.with_traceback(error.__traceback__ and error.__traceback__.tb_next)
             raise
 
-    builtins.__import__ = check_and_import
+    replacement = _IMPORT.replace(lambda _: check_and_import)
 
 
 def _has_started_training() -> bool:

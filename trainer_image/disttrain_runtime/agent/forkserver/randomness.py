@@ -22,6 +22,8 @@ from importlib.util import resolve_name
 from types import FunctionType, ModuleType
 from typing import Any
 
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
+
 _MAX_WORDS = 2000
 """A state of Python's generator that is not reached by drawing this many 32-bit words is taken to be a new seed."""
 _STATE_READERS: dict[str, Callable[[Any], object]] = {
@@ -29,6 +31,14 @@ _STATE_READERS: dict[str, Callable[[Any], object]] = {
     "torch": lambda module: module.default_generator.get_state().tolist(),
 }
 _BOOTSTRAP: Any = sys.modules["_frozen_importlib"]
+
+_IMPORT_STATEMENT = Patch("builtins:__import__", feature=Feature.PRELOADING, scope=Scope.BLOCK)
+_IMPORT_CALL = Patch("_frozen_importlib:_gcd_import", feature=Feature.PRELOADING, scope=Scope.BLOCK)
+"""`importlib.import_module` calls this function."""
+_LOAD = Patch("_frozen_importlib:_load_unlocked", feature=Feature.PRELOADING, scope=Scope.BLOCK)
+_SEED = Patch("random:Random.seed", feature=Feature.PRELOADING, scope=Scope.BLOCK)
+_DRAWS = Patch("random:_inst.{random, getrandbits}", feature=Feature.PRELOADING, scope=Scope.BLOCK)
+"""Only the other methods of the global generator look these up."""
 
 
 class RandomEffects:
@@ -49,7 +59,7 @@ class RandomEffects:
     @contextmanager
     def record(self) -> Iterator[None]:
         """Record the imports of the block. In the server."""
-        load, seed = _BOOTSTRAP._load_unlocked, random.Random.seed
+        load = _BOOTSTRAP._load_unlocked
 
         def load_module(spec: ModuleSpec) -> Any:
             self._count_draws()
@@ -64,25 +74,21 @@ class RandomEffects:
                 self._count_draws()
                 self._loading.pop()
 
-        def record_seed(generator: random.Random, a: Any = None, version: int = 2) -> None:
+        def record_seed(seed: Handler, generator: random.Random, a: Any = None, version: int = 2) -> None:
             self._unseeded = [other for other in self._unseeded if other is not generator]
             self._unseeded += [generator] if a is None else []
             seed(generator, a, version)
 
-        def record_method(method: Callable[..., Any]) -> Callable[..., Any]:
-            def call(*args: Any) -> Any:
-                self.obstacle = "draws random numbers"
-                return method(*args)
-
-            return call
+        def record_draw(draw: Handler, *args: Any) -> Any:
+            self.obstacle = "draws random numbers"
+            return draw(*args)
 
         self.obstacle = ""
         self._python_state, self._states = random.getstate(), _read_states()
         with ExitStack() as stack:
-            _replace(stack, _BOOTSTRAP, "_load_unlocked", load_module)
-            _replace(stack, random.Random, "seed", record_seed)
-            for method in (random.random, random.getrandbits):  # Only the generator's other methods look these up.
-                _replace(stack, method.__self__, method.__name__, record_method(method))  # type: ignore[union-attr]
+            stack.enter_context(_LOAD.replace(lambda _: load_module))
+            stack.enter_context(_SEED.apply(record_seed))
+            stack.enter_context(_DRAWS.apply_each({"random": record_draw, "getrandbits": record_draw}))
             _watch_imports(stack, lambda names: self.link(self._loading[-1], names))
             yield
         self._count_draws()
@@ -180,12 +186,5 @@ def _watch_imports(stack: ExitStack, on_import: Callable[[Sequence[str]], None])
         report(name, package, level)
         return module
 
-    _replace(stack, builtins, "__import__", import_statement)
-    _replace(stack, _BOOTSTRAP, "_gcd_import", import_call)  # `importlib.import_module` calls it.
-
-
-def _replace(stack: ExitStack, owner: object, name: str, value: object) -> None:
-    """Set an attribute until `stack` is closed. If other code has replaced it by then, that replacement stays."""
-    original = getattr(owner, name)
-    setattr(owner, name, value)
-    stack.callback(lambda: setattr(owner, name, original) if getattr(owner, name) is value else None)
+    stack.enter_context(_IMPORT_STATEMENT.replace(lambda _: import_statement))
+    stack.enter_context(_IMPORT_CALL.replace(lambda _: import_call))

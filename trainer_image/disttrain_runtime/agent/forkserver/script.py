@@ -39,6 +39,7 @@ from disttrain_runtime.instrumentation.loops import loading
 from disttrain_runtime.rank.features import guard
 from disttrain_runtime.rank.heartbeat import enable_stack_dumps
 from disttrain_runtime.system import procfs
+from disttrain_runtime.system.patching import Feature
 
 _ARCHIVES = (("zipfile", "ZipFile"), ("h5py", "File"), ("shelve", "Shelf"))
 """Classes that are not streams, but write their last data when they are closed or finalized."""
@@ -59,7 +60,7 @@ def preload(required: Sequence[str]) -> None:
         loading.install()
     if program is not None:
         sys.argv = [program.file or program.module or "-c", *program.arguments]
-        with guard("scanning the program for imports"):
+        with guard(Feature.PRELOADING, "of the script's imports"):
             steps = scan_program(program, sys.path[1:])
     expected = {*required, *(step.package for step in steps if isinstance(step, Import))}
     compile_in_background(instrumentation.list_modules(lambda trigger: trigger.partition(".")[0] in expected))

@@ -17,8 +17,9 @@ import sys
 from functools import partial
 from types import ModuleType
 
-from disttrain_runtime.rank.features import guard
+from disttrain_runtime.rank.features import guard, is_enabled
 from disttrain_runtime.rank.import_hooks import when_imported
+from disttrain_runtime.system.patching import Feature
 
 SOCKET_VARIABLE = "DISTTRAIN_COMMAND_SOCKET"
 """The name of the agent's socket in the abstract namespace, which any descendant of the command can reach."""
@@ -49,17 +50,19 @@ def install() -> None:
     names = [word.rpartition("/")[2] for word in sys.orig_argv[1:4]]
     program = next((name for name in names if not name.startswith("-")), "")
     if any(name == "torchrun" or name.startswith("torch.distributed.") for name in names):
-        with guard("starting the ranks of torchrun in the agent"):
-            _import("launchers").replace_torchrun()
+        _take_over(Feature.LAUNCHERS, "launchers", "replace_torchrun")
     elif program in ("deepspeed", "deepspeed.launcher.runner"):
-        with guard("starting the ranks of deepspeed in the agent"):
-            _import("launchers").replace_deepspeed()
+        _take_over(Feature.LAUNCHERS, "launchers", "replace_deepspeed")
     elif os.environ.get(SCRIPT_VARIABLE) == program:
-        with guard("starting the ranks of a shell line in the agent"):
-            _import("launchers").replace_script()
+        _take_over(Feature.LAUNCHERS, "launchers", "replace_script")
     elif any(name.rstrip("0123456789.") == "pip" for name in names[:2]):
-        with guard("the lock around pip install"):
-            _import("pip_lock").install_once()
+        _take_over(Feature.PIP_LOCK, "pip_lock", "install_once")
+
+
+def _take_over(feature: Feature, submodule: str, function: str) -> None:
+    if is_enabled(feature):
+        with guard(feature):
+            getattr(_import(submodule), function)()
 
 
 def _import(submodule: str) -> ModuleType:

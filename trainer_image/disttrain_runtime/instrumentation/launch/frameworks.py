@@ -6,7 +6,6 @@ Without an accelerator, Accelerate ignores RANK unless it is told to use the CPU
 
 from __future__ import annotations
 
-import functools
 import os
 import sys
 from collections.abc import Mapping
@@ -18,11 +17,24 @@ from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
 from disttrain_runtime.instrumentation.launch.group import is_helper
 from disttrain_runtime.rank.features import guard
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 
 _USE_CPU = "ACCELERATE_USE_CPU"
 _NO_FSDP = (
     "the script asks for FSDP, which Accelerate ignores without an accelerator, so each rank would train alone. "
     f"Request GPUs, or set {_USE_CPU}=true to train with DDP instead"
+)
+
+_STATES = Patch(
+    "accelerate.state:{PartialState, AcceleratorState}.__init__",
+    feature=Feature.FRAMEWORK_DEFAULTS,
+    scope=Scope.PROCESS,
+)
+_CONNECTORS = Patch(
+    "lightning.{pytorch.trainer.connectors.accelerator_connector:_AcceleratorConnector, fabric.connector:_Connector}"
+    ".__init__",
+    feature=Feature.FRAMEWORK_DEFAULTS,
+    scope=Scope.PROCESS,
 )
 
 
@@ -32,21 +44,17 @@ def default_to_cpu_group(module: ModuleType) -> None:
     Only `PartialState` is told to use the CPU. ACCELERATE_USE_CPU would also reach `AcceleratorState`, which then
     replaces DeepSpeed with DDP.
     """
-    initialize_group = module.PartialState.__init__
-    initialize_plugins = module.AcceleratorState.__init__
     has_chosen_cpu = False
 
-    @functools.wraps(initialize_group)
-    def choose_device(self: Any, cpu: bool = False, *args: Any, **options: Any) -> None:
+    def choose_device(initialize_group: Handler, self: Any, cpu: bool = False, *args: Any, **options: Any) -> None:
         nonlocal has_chosen_cpu
-        with guard("the choice of the CPU for Accelerate"):
+        with guard(Feature.FRAMEWORK_DEFAULTS):
             if not type(self)._shared_state:
                 has_chosen_cpu = not cpu and _needs_group(options) and self.default_device.type == "cpu"
                 cpu = cpu or has_chosen_cpu
         initialize_group(self, cpu, *args, **options)
 
-    @functools.wraps(initialize_plugins)
-    def check_plugins(self: Any, *args: Any, **options: Any) -> None:
+    def check_plugins(initialize_plugins: Handler, self: Any, *args: Any, **options: Any) -> None:
         initialize_plugins(self, *args, **options)
         needs_fsdp = has_chosen_cpu and options.get("fsdp_plugin") is not None and _USE_CPU not in os.environ
         if needs_fsdp and self.distributed_type == "MULTI_CPU":
@@ -54,8 +62,8 @@ def default_to_cpu_group(module: ModuleType) -> None:
 
             exit_rank(FailureClass.LAUNCH, ExitCode.USER_ERROR, _NO_FSDP)
 
-    module.PartialState.__init__ = choose_device
-    module.AcceleratorState.__init__ = check_plugins
+    _STATES.install(choose_device, owner=module.PartialState)
+    _STATES.install(check_plugins, owner=module.AcceleratorState)
 
 
 def _needs_group(options: Mapping[str, Any]) -> bool:
@@ -69,15 +77,13 @@ def _needs_group(options: Mapping[str, Any]) -> bool:
 def default_to_job_size(module: ModuleType) -> None:
     """Wrap the constructor of the class through which Lightning chooses its devices and its strategy."""
     connector = getattr(module, "_AcceleratorConnector", None) or module._Connector
-    original = connector.__init__
 
-    @functools.wraps(original)
-    def initialize(self: object, *args: Any, **options: Any) -> None:
-        with guard("the default size of a Lightning trainer"):
+    def initialize(original: Handler, self: object, *args: Any, **options: Any) -> None:
+        with guard(Feature.FRAMEWORK_DEFAULTS):
             options |= {} if args or is_helper() else choose_size(options, os.environ)
         original(self, *args, **options)
 
-    connector.__init__ = initialize
+    _CONNECTORS.install(initialize, owner=connector)
 
 
 def choose_size(options: Mapping[str, Any], environment: Mapping[str, str]) -> dict[str, int]:

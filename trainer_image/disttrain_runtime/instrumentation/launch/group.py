@@ -6,7 +6,6 @@ agent draws the conclusions; see `agent.command.group_check`.
 
 from __future__ import annotations
 
-import functools
 import inspect
 import ipaddress
 import os
@@ -22,16 +21,20 @@ from disttrain_contract import env
 from disttrain_runtime.instrumentation.launch import SOCKET_VARIABLE
 from disttrain_runtime.instrumentation.launch.protocol import CONFIRM_SECONDS, GroupEvent, GroupEventKind, send_to_agent
 from disttrain_runtime.rank.features import guarded
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 
 _TRAINER_VARIABLE = "DISTTRAIN_TRAINING_PID"
 """Set by a process that has joined a group or taken a step, so that its descendants know that they are helpers."""
-_FEATURE = "the check of the process group"
 _SOCKET = os.environ.get(SOCKET_VARIABLE)
 _RESOLVE_SECONDS = 10
 """How long a host name is tried. The DNS record of a new pod can take some seconds to appear."""
 
 _has_joined = False
 """Whether the process has been in a group of several ranks. Its later groups are its own concern, or a recovery's."""
+
+_INIT_GROUP = Patch("torch.distributed:init_process_group", feature=Feature.GROUP_CHECK, scope=Scope.PROCESS)
+_IMPORTERS = ("torch.distributed.distributed_c10d", "torch.distributed.device_mesh")
+"""The modules that hold the function under their own name. A forked rank has imported them already."""
 
 
 def is_helper() -> bool:
@@ -43,10 +46,8 @@ def watch_groups(dist: ModuleType) -> None:
     """Wrap `init_process_group`, so that a group is reported before the process starts to wait for it."""
     if not dist.is_available():
         return
-    original = dist.init_process_group
 
-    @functools.wraps(original)
-    def init_process_group(*args: Any, **kwargs: Any) -> Any:
+    def init_process_group(original: Handler, *args: Any, **kwargs: Any) -> Any:
         if _has_joined or dist.is_initialized():
             return original(*args, **kwargs)
         _report_joining(original, args, kwargs)
@@ -60,10 +61,8 @@ def watch_groups(dist: ModuleType) -> None:
         _start_sampling()
         return result
 
-    # A forked rank has imported these modules already, and they hold the function under their own name.
-    for module in (dist, dist.distributed_c10d, sys.modules.get("torch.distributed.device_mesh")):
-        if getattr(module, "init_process_group", None) is original:
-            module.init_process_group = init_process_group  # type: ignore[union-attr]
+    replacement = _INIT_GROUP.install(init_process_group, owner=dist)
+    replacement.replace_copies(lambda module, value: module in _IMPORTERS and value is replacement.original)
 
 
 def watch_steps(optimizer_module: ModuleType) -> None:
@@ -78,6 +77,7 @@ def watch_steps(optimizer_module: ModuleType) -> None:
         if first_step_at is None:
             first_step_at = time.monotonic()
             _report_step(GroupEventKind.STEPPED)
+            os.environ.setdefault(_TRAINER_VARIABLE, str(os.getpid()))  # Other features need it if this one is off.
         elif time.monotonic() - first_step_at >= CONFIRM_SECONDS:
             is_done = True
             _report_step(GroupEventKind.STILL_STEPPING)
@@ -89,7 +89,7 @@ def _is_compiling() -> bool:
     return bool(sys.modules["torch"].compiler.is_compiling())
 
 
-@guarded("the suppression of reverse DNS lookups")
+@guarded(Feature.QUIET_LOOKUPS)
 def _disable_reverse_lookups() -> None:
     """Keep torch from warning that it cannot find the host name of a pod, whose DNS record may not exist yet."""
     from disttrain_runtime.distributed.reverse_lookups import disable_reverse_lookups
@@ -97,7 +97,7 @@ def _disable_reverse_lookups() -> None:
     disable_reverse_lookups()
 
 
-@guarded(_FEATURE)
+@guarded(Feature.GROUP_CHECK)
 def _report_joining(function: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
     try:
         given = inspect.signature(function).bind(*args, **kwargs).arguments
@@ -114,7 +114,7 @@ def _report_joining(function: Any, args: tuple[Any, ...], kwargs: Mapping[str, A
     _send(GroupEventKind.JOINING, size, rank, str(host) if is_unreachable else "")
 
 
-@guarded(_FEATURE)
+@guarded(Feature.GROUP_CHECK)
 def _report_joined(dist: ModuleType) -> None:
     global _has_joined
     _has_joined = dist.get_world_size() > 1
@@ -122,7 +122,7 @@ def _report_joined(dist: ModuleType) -> None:
     os.environ.setdefault(_TRAINER_VARIABLE, str(os.getpid()))
 
 
-@guarded("stack sampling")
+@guarded(Feature.STACK_SAMPLING)
 def _start_sampling() -> None:
     """Let the agent see whether this rank waits for the others, which it can from now on."""
     from disttrain_runtime.instrumentation.activity import start_sampler
@@ -133,14 +133,13 @@ def _start_sampling() -> None:
         start_sampler(connection.heartbeat)
 
 
-@guarded(_FEATURE)
+@guarded(Feature.GROUP_CHECK)
 def _report_step(kind: GroupEventKind) -> None:
     dist = sys.modules["torch"].distributed
     _send(kind, *((dist.get_world_size(), dist.get_rank()) if dist.is_available() and dist.is_initialized() else ()))
-    os.environ.setdefault(_TRAINER_VARIABLE, str(os.getpid()))
 
 
-@guarded(_FEATURE)
+@guarded(Feature.GROUP_CHECK)
 def _send(kind: GroupEventKind, size: int = 0, rank: int = 0, unreachable_address: str = "") -> None:
     multiprocessing = sys.modules.get("multiprocessing")
     event = GroupEvent(

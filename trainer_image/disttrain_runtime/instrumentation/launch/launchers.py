@@ -6,14 +6,13 @@ line runs as usual. Meanwhile the agent may restart the ranks any number of time
 
 from __future__ import annotations
 
-import functools
 import os
 import re
 import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
@@ -24,8 +23,8 @@ from disttrain_contract.launchers import LauncherCall, LaunchSize, format_line, 
 from disttrain_runtime.instrumentation.launch import SOCKET_VARIABLE, protocol
 from disttrain_runtime.instrumentation.launch.group import is_helper
 from disttrain_runtime.rank.features import guard
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 
-_FEATURE = "starting the ranks of a launcher in the agent"
 _RENDEZVOUS_DEFAULTS = ("PET_NNODES", "PET_NODE_RANK", "PET_MASTER_ADDR", "PET_MASTER_PORT")
 _VARIABLE = re.compile(r"\$\([A-Za-z_][\w.-]*\)")
 """What the agent would expand in a command, unless it is escaped."""
@@ -33,6 +32,14 @@ _STANDALONE_ENDPOINT = "localhost:0"
 _FLUSH_SECONDS = 0.1
 """The time that a reader such as `tee` gets for the last output before the pod's processes are stopped."""
 _has_asked = False
+
+_LAUNCH_AGENT = Patch("torch.distributed.launcher.api:launch_agent", feature=Feature.LAUNCHERS, scope=Scope.PROCESS)
+_PREPARATIONS = Patch(
+    "accelerate.utils.launch:{prepare_simple_launcher_cmd_env, prepare_multi_gpu_env, prepare_deepspeed_cmd_env}",
+    feature=Feature.LAUNCHERS,
+    scope=Scope.PROCESS,
+    is_optional=True,
+)
 
 
 def replace_torchrun() -> None:
@@ -76,13 +83,11 @@ def replace_script() -> None:
 
 def replace_elastic_agent(api: ModuleType) -> None:
     """Hand over the ranks of any program that calls torchrun's Python API with a command, as `tune run` does."""
-    launch_agent = api.launch_agent
 
-    @functools.wraps(launch_agent)
-    def launch(config: Any, entrypoint: Any, args: list[Any], *more: Any, **options: Any) -> Any:
+    def launch(launch_agent: Handler, config: Any, entrypoint: Any, args: list[Any], *more: Any, **options: Any) -> Any:
         code = None
         if isinstance(entrypoint, str):
-            with guard(_FEATURE):
+            with guard(Feature.LAUNCHERS):
                 argv = [entrypoint, *(str(word).replace("${local_rank}", "$(LOCAL_RANK)") for word in args)]
                 code = _hand_over(_describe_launch_config(config, argv), argv, os.environ)
         if code is None:
@@ -93,7 +98,7 @@ def replace_elastic_agent(api: ModuleType) -> None:
             raise SystemExit(code)
         return dict.fromkeys(range(config.nproc_per_node))
 
-    api.launch_agent = launch  # type: ignore[attr-defined]
+    _LAUNCH_AGENT.install(launch, owner=api)
 
 
 def _describe_launch_config(config: Any, argv: Sequence[str]) -> LauncherCall:
@@ -109,29 +114,24 @@ def _describe_launch_config(config: Any, argv: Sequence[str]) -> LauncherCall:
 def replace_accelerate_launchers(module: ModuleType) -> None:
     """Hand over the ranks of `accelerate launch`, once it has turned its options into environment variables."""
     for name in ("prepare_simple_launcher_cmd_env", "prepare_multi_gpu_env", "prepare_deepspeed_cmd_env"):
-        if hasattr(module, name):
-            setattr(module, name, _wrap_accelerate_preparation(getattr(module, name)))
+        _PREPARATIONS.install(_prepare_and_hand_over, owner=module, name=name)
 
 
-def _wrap_accelerate_preparation(prepare: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    @functools.wraps(prepare)
-    def prepare_and_hand_over(args: Any) -> Any:
-        # As one machine, Accelerate needs no address and does not reach for SSH or MPI.
-        single = {"num_machines": 1, "main_process_port": 0, "mpirun_hostfile": None}
-        prepared = prepare(type(args)(**vars(args) | single))
-        code = None
-        with guard(_FEATURE):
-            environment = dict(prepared[1] if isinstance(prepared, tuple) else prepared)
-            if environment.get("ACCELERATE_USE_CPU") == "False":  # With it, ranks without a GPU would train alone.
-                del environment["ACCELERATE_USE_CPU"]
-            interpreter = [] if args.no_python else [sys.executable, "-u", *(["-m"] if args.module else [])]
-            program = [args.training_script, *args.training_script_args]
-            code = _hand_over(_describe_accelerate_options(args, program), [*interpreter, *program], environment)
-        if code is not None:
-            raise SystemExit(code)
-        return prepare(args)
-
-    return prepare_and_hand_over
+def _prepare_and_hand_over(prepare: Handler, args: Any) -> Any:
+    # As one machine, Accelerate needs no address and does not reach for SSH or MPI.
+    single = {"num_machines": 1, "main_process_port": 0, "mpirun_hostfile": None}
+    prepared = prepare(type(args)(**vars(args) | single))
+    code = None
+    with guard(Feature.LAUNCHERS):
+        environment = dict(prepared[1] if isinstance(prepared, tuple) else prepared)
+        if environment.get("ACCELERATE_USE_CPU") == "False":  # With it, ranks without a GPU would train alone.
+            del environment["ACCELERATE_USE_CPU"]
+        interpreter = [] if args.no_python else [sys.executable, "-u", *(["-m"] if args.module else [])]
+        program = [args.training_script, *args.training_script_args]
+        code = _hand_over(_describe_accelerate_options(args, program), [*interpreter, *program], environment)
+    if code is not None:
+        raise SystemExit(code)
+    return prepare(args)
 
 
 def _describe_accelerate_options(args: Any, program: Sequence[str]) -> LauncherCall:

@@ -13,10 +13,10 @@ from types import CodeType
 from typing import Any
 
 from disttrain_runtime.rank import audit
-from disttrain_runtime.rank.features import guard
+from disttrain_runtime.rank.features import guard, is_enabled
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.system.user_code import is_installed_file
 
-FEATURE = "resuming loops"
 SEARCH_VARIABLE = "DISTTRAIN_RESUME_LOOPS"
 """The same as `disttrain_contract.env.RESUME_LOOPS`, which takes too long to import for every Python process."""
 _WORDS = (b"backward(", b"train", b"optim")
@@ -33,10 +33,13 @@ loop_digests: dict[str, str] = {}
 """A digest of the code of each rewritten loop, by its key."""
 is_installed = False
 
+_GET_CODE = Patch("importlib.machinery:SourceFileLoader.get_code", feature=Feature.LOOPS, scope=Scope.PROCESS)
+_RUN_CODE = Patch("runpy:_run_module_code", feature=Feature.LOOPS, scope=Scope.PROCESS)
+
 
 def is_searching() -> bool:
     """Return whether the job asks for its training loops to be found."""
-    return os.environ.get(SEARCH_VARIABLE) == "1"
+    return os.environ.get(SEARCH_VARIABLE) == "1" and is_enabled(Feature.LOOPS)
 
 
 def compile_rewritten(source: bytes, path: str) -> CodeType | None:
@@ -59,7 +62,7 @@ def compile_rewritten(source: bytes, path: str) -> CodeType | None:
         return None
     source_id = hashlib.sha256(source).hexdigest()[:12]
     code = None
-    with guard(FEATURE):
+    with guard(Feature.LOOPS):
         name = path.rpartition("/")[2]
         digests = rewrite_loops(tree, name) if has_loop else {}
         if has_loop and is_own and not digests and (imported := find_imported_steps(path)):
@@ -87,23 +90,19 @@ def install() -> None:
     if is_installed:
         return
     is_installed = True
-    get_code = SourceFileLoader.get_code
+    _GET_CODE.install(_get_rewritten_code)
+    _RUN_CODE.install(_run_rewritten)
 
-    def get_rewritten_code(loader: SourceFileLoader, name: str) -> CodeType | None:
-        package = name.partition(".")[0]
-        is_library = package in _LIBRARIES or (package in sys.stdlib_module_names and package != "__main__")
-        return (None if is_library else _compile_file(loader.path)) or get_code(loader, name)
 
-    SourceFileLoader.get_code = get_rewritten_code  # type: ignore[method-assign, assignment]
-    import runpy
+def _get_rewritten_code(get_code: Handler, loader: SourceFileLoader, name: str) -> Any:
+    package = name.partition(".")[0]
+    is_library = package in _LIBRARIES or (package in sys.stdlib_module_names and package != "__main__")
+    return (None if is_library else _compile_file(loader.path)) or get_code(loader, name)
 
-    run_code = vars(runpy)["_run_module_code"]
 
-    def run_rewritten(code: CodeType, *args: Any, **kwargs: Any) -> Any:
-        is_file = "script_name" in kwargs and code.co_filename.endswith(".py")
-        return run_code((_compile_file(code.co_filename) if is_file else None) or code, *args, **kwargs)
-
-    vars(runpy)["_run_module_code"] = run_rewritten
+def _run_rewritten(run_code: Handler, code: CodeType, *args: Any, **kwargs: Any) -> Any:
+    is_file = "script_name" in kwargs and code.co_filename.endswith(".py")
+    return run_code((_compile_file(code.co_filename) if is_file else None) or code, *args, **kwargs)
 
 
 def take_over_script() -> None:

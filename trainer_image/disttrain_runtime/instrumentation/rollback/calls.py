@@ -11,9 +11,7 @@ import io
 import os
 import pathlib
 import re
-import shutil
 import sys
-from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
 from types import FrameType, ModuleType
@@ -23,13 +21,11 @@ from disttrain_contract import paths
 from disttrain_runtime.instrumentation.rollback.restore import is_folder, is_table, list_tree
 from disttrain_runtime.instrumentation.rollback.tracker import TRACKER, TrackerPhase
 from disttrain_runtime.instrumentation.saves import journal
-from disttrain_runtime.rank import audit, script_files
+from disttrain_runtime.rank import script_files
 from disttrain_runtime.rank.import_hooks import when_imported
-from disttrain_runtime.system.patching import Patches, replace_in_modules
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.system.user_code import is_user_frame
 from disttrain_runtime.torch_compat.lazy import COMPILER_PREFIXES
-
-Function = Callable[..., Any]
 
 _IGNORED_PATH = re.compile(
     rf"^/(dev/(?!shm/)|proc/|sys/)|/\.disttrain-|/__pycache__|/{paths.CHECKPOINTS}/{paths.CALL_PREFIX}\d+/"
@@ -53,41 +49,55 @@ _FRAMEWORKS = ("transformers.", "lightning.", "pytorch_lightning.")
 _ACCESSOR = vars(pathlib).get("_normal_accessor")
 """In Python 3.10, pathlib has its own references."""
 
+_OPEN = Patch("{builtins, io}:open", feature=Feature.FILE_ROLLBACK, scope=Scope.PARENT)
+_CHANGES = Patch(
+    "os:{open, mkdir, link, symlink, rename, replace, remove, unlink, rmdir}",
+    feature=Feature.FILE_ROLLBACK,
+    scope=Scope.PARENT,
+    is_optional=True,
+)
+_TREES = Patch("shutil:{rmtree, move}", feature=Feature.FILE_ROLLBACK, scope=Scope.PARENT)
+_NATIVE_WRITERS = Patch(
+    "{torch.serialization:_open_zipfile_writer, safetensors.torch:serialize_file, safetensors.numpy:serialize_file, "
+    "h5py._hl.files:make_fid}",
+    feature=Feature.FILE_ROLLBACK,
+    scope=Scope.PARENT,
+    is_optional=True,
+)
+"""The common functions that write a file in native code, which raises no audit event."""
+
 
 @cache
 def install() -> None:
     """Follow the files of this process. A forked child gets the original functions."""
-    patches = Patches()
     for owner in filter(None, [builtins, io, _ACCESSOR]):
-        patches.wrap(owner, "open", _open)
-    TRACKER.on_begin = partial(_wrap_changes, patches)
+        _OPEN.install(_open, owner=owner)
+    TRACKER.on_begin = partial(_wrap_changes, os.getpid())
     script_files.current = TRACKER
 
 
 @cache
-def _wrap_changes(patches: Patches) -> None:
-    handlers: dict[str, Function] = {
+def _wrap_changes(pid: int) -> None:
+    if os.getpid() != pid:
+        return
+    handlers: dict[str, Handler] = {
         "open": _open_descriptor, "mkdir": _create_folder, "link": _link, "symlink": _link, "rename": _rename,
-        "replace": _rename, "remove": _remove, "unlink": _remove, "rmdir": _remove, "rmtree": _remove_tree,
-        "move": _move,
+        "replace": _rename, "remove": _remove, "unlink": _remove, "rmdir": _remove,
     }  # fmt: skip
     for name, handler in handlers.items():
-        owner = os if hasattr(os, name) else shutil
-        original = getattr(owner, name)
-        patches.wrap(owner, name, handler)
-        replace_in_modules(name, original, getattr(owner, name))
-        if name in vars(posix := sys.modules["posix"]) and type(original) is type(len):
-            setattr(posix, name, original)  # Otherwise the original could not be pickled.
-        if name != "open" and hasattr(_ACCESSOR, name):
-            patches.wrap(_ACCESSOR, name, handler)
-    for module, name in audit.NATIVE_WRITERS:
-        when_imported(module, partial(_wrap_writer, patches, name))
+        _CHANGES.install(handler, name=name).replace_copies()
+        if _ACCESSOR is not None and name != "open":
+            _CHANGES.install(handler, owner=_ACCESSOR, name=name)
+    _TREES.install(_remove_tree, name="rmtree").replace_copies()
+    _TREES.install(_move, name="move").replace_copies()
+    for module, name in _NATIVE_WRITERS.list_functions():
+        when_imported(module, partial(_wrap_writer, pid, name))
 
 
-def _wrap_writer(patches: Patches, name: str, module: ModuleType) -> None:
-    if hasattr(module, name):
-        # safetensors writes another file and renames it.
-        patches.wrap(module, name, partial(_write_natively, not module.__name__.startswith("safetensors")))
+def _wrap_writer(pid: int, name: str, module: ModuleType) -> None:
+    if os.getpid() == pid:
+        is_in_place = not module.__name__.startswith("safetensors")  # It writes another file and renames it.
+        _NATIVE_WRITERS.install(partial(_write_natively, is_in_place), owner=module, name=name)
 
 
 def _is_for_script() -> bool:
@@ -145,7 +155,7 @@ def _read_size(path: str) -> int:
     return 0
 
 
-def _open(original: Function, /, file: Any, mode: Any = "r", *args: Any, **kwargs: Any) -> Any:
+def _open(original: Handler, /, file: Any, mode: Any = "r", *args: Any, **kwargs: Any) -> Any:
     # With an opener, as in tempfile, the name need not be that of the file.
     is_write = isinstance(mode, str) and "r" not in mode and kwargs.get("opener") is None
     if not is_write or not (path := _resolve(file, follows_link=True)):
@@ -168,7 +178,7 @@ def _open(original: Function, /, file: Any, mode: Any = "r", *args: Any, **kwarg
     return stream
 
 
-def _open_descriptor(original: Function, /, path: Any, flags: int, *args: Any, **kwargs: Any) -> Any:
+def _open_descriptor(original: Handler, /, path: Any, flags: int, *args: Any, **kwargs: Any) -> Any:
     name = _resolve_in_call(path, kwargs.get("dir_fd"), follows_link=True) if flags & os.O_CREAT else ""
     if name and (flags & (os.O_EXCL | os.O_TRUNC) or not (flags & os.O_APPEND or os.path.lexists(name))):
         _prepare_write(name, is_exclusive=bool(flags & os.O_EXCL))
@@ -178,7 +188,7 @@ def _open_descriptor(original: Function, /, path: Any, flags: int, *args: Any, *
     return descriptor
 
 
-def _write_natively(is_in_place: bool, original: Function, /, *args: Any, **kwargs: Any) -> Any:
+def _write_natively(is_in_place: bool, original: Handler, /, *args: Any, **kwargs: Any) -> Any:
     names = [value for value in args[:2] if isinstance(value, str | bytes | os.PathLike)]
     mode = names[1] if len(names) > 1 else "w"
     if not names or mode not in ("w", "w-", "x") or not (path := _resolve_in_call(names[0], follows_link=True)):
@@ -191,7 +201,7 @@ def _write_natively(is_in_place: bool, original: Function, /, *args: Any, **kwar
     return result
 
 
-def _create_folder(original: Function, /, path: Any, *args: Any, **kwargs: Any) -> None:
+def _create_folder(original: Handler, /, path: Any, *args: Any, **kwargs: Any) -> None:
     name = _resolve_in_call(path, kwargs.get("dir_fd"))
     if name and not os.path.isdir(name):  # noqa: PTH112 - `exist_ok` also accepts a link to a folder
         _prepare_write(name, is_exclusive=True)
@@ -201,7 +211,7 @@ def _create_folder(original: Function, /, path: Any, *args: Any, **kwargs: Any) 
         TRACKER.note_result(name, exists=True)
 
 
-def _link(original: Function, /, src: Any, dst: Any, *args: Any, **kwargs: Any) -> None:
+def _link(original: Handler, /, src: Any, dst: Any, *args: Any, **kwargs: Any) -> None:
     if name := _resolve_in_call(dst, kwargs.get("dst_dir_fd", kwargs.get("dir_fd"))):
         _prepare_write(name, is_exclusive=True)
     original(src, dst, *args, **kwargs)
@@ -209,7 +219,7 @@ def _link(original: Function, /, src: Any, dst: Any, *args: Any, **kwargs: Any) 
         TRACKER.note_result(name, exists=True)
 
 
-def _remove(original: Function, /, path: Any, **kwargs: Any) -> None:
+def _remove(original: Handler, /, path: Any, **kwargs: Any) -> None:
     name = _resolve_in_call(path, kwargs.get("dir_fd"))
     size = _read_size(name)
     if os.path.lexists(name):
@@ -221,20 +231,20 @@ def _remove(original: Function, /, path: Any, **kwargs: Any) -> None:
         TRACKER.free_room(name, size)
 
 
-def _remove_tree(original: Function, /, path: Any, *args: Any, **kwargs: Any) -> None:
+def _remove_tree(original: Handler, /, path: Any, *args: Any, **kwargs: Any) -> None:
     if _is_excused(name := _resolve_in_call(path, kwargs.get("dir_fd"))):
         TRACKER.note_result(name, exists=False)
     else:
         original(path, *args, **kwargs)
 
 
-def _move(original: Function, /, src: Any, dst: Any, *args: Any, **kwargs: Any) -> Any:
+def _move(original: Handler, /, src: Any, dst: Any, *args: Any, **kwargs: Any) -> Any:
     if (target := _resolve_in_call(dst)) in TRACKER.mark.surplus:  # Otherwise the source would go into this folder.
         TRACKER.clear_path(target)
     return original(src, dst, *args, **kwargs)
 
 
-def _rename(original: Function, /, src: Any, dst: Any, **kwargs: Any) -> None:
+def _rename(original: Handler, /, src: Any, dst: Any, **kwargs: Any) -> None:
     if not (target := _resolve_in_call(dst, kwargs.get("dst_dir_fd"))):
         original(src, dst, **kwargs)
         return

@@ -28,6 +28,7 @@ from disttrain_runtime.instrumentation.saves import backups, journal
 from disttrain_runtime.rank.exit_state import flush_writers
 from disttrain_runtime.rank.features import guard, guarded
 from disttrain_runtime.rank.script_files import ScriptFiles
+from disttrain_runtime.system.patching import Feature
 from disttrain_runtime.system.volume_state import is_volume_hanging
 
 if TYPE_CHECKING:
@@ -35,7 +36,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-FEATURE = "rollback of the script's files"
 FLUSH_SECONDS = 3.0
 """How long a mark waits for the logs. No later mark waits while that flush hangs."""
 _RECENT_MARKS = 3
@@ -134,7 +134,7 @@ class FileTracker(ScriptFiles):
 
     # Changes
 
-    @guarded(FEATURE)
+    @guarded(Feature.FILE_ROLLBACK)
     def record(self, path: str, absent: Kind | None = "absent", *, is_in_place: bool = False) -> None:
         """Record what a path is, before it changes. `absent` is the kind of the entry if the path does not exist."""
         self._note_rewrite(path)
@@ -158,7 +158,7 @@ class FileTracker(ScriptFiles):
         backup = undo_log.back_up(path, directory, is_in_place=is_in_place) if version and not is_lenient else ""
         log.add(self._build_entry(path, kind, version=version, backup=backup, is_lenient=is_lenient))
 
-    @guarded(FEATURE)
+    @guarded(Feature.FILE_ROLLBACK)
     def record_append(self, path: str) -> None:
         """Record the length of a table that is about to get rows."""
         self._note_rewrite(path)
@@ -174,7 +174,7 @@ class FileTracker(ScriptFiles):
                 self.record(path)
         self._recorded.add((path, "length"))
 
-    @guarded(FEATURE)
+    @guarded(Feature.FILE_ROLLBACK)
     def prepare_log(self, path: str, *, is_emptied: bool) -> None:
         """Handle the opening of a file that may be a log. If the set-up empties a log of training, keep its rows."""
         is_set_up = self.phase is TrackerPhase.OUTSIDE and not self._has_stepped
@@ -192,7 +192,7 @@ class FileTracker(ScriptFiles):
             backup = undo_log.back_up(path, directory, is_in_place=True, is_log=True)
             log.add(self._build_entry(path, "file", version=version, backup=backup))
 
-    @guarded(FEATURE)
+    @guarded(Feature.FILE_ROLLBACK)
     def note_result(self, path: str, *, exists: bool) -> None:
         """Note that an operation has created or removed a path."""
         mark = self.mark
@@ -203,7 +203,7 @@ class FileTracker(ScriptFiles):
             if len(mark.names) > _MAX_NAMES:
                 mark.names.pop(next(iter(mark.names)), None)
 
-    @guarded(FEATURE)
+    @guarded(Feature.FILE_ROLLBACK)
     def free_room(self, path: str, size: int) -> None:
         """Limit the backups, after the script has removed or replaced a file of `size` bytes."""
         if size > backups.SMALL_BYTES:
@@ -214,7 +214,7 @@ class FileTracker(ScriptFiles):
                     self._unchecked_bytes[directory] = 0
                     undo_log.limit_backups(directory)
 
-    @guarded(FEATURE)
+    @guarded(Feature.FILE_ROLLBACK)
     def clear_path(self, path: str) -> None:
         """Make way for a new path, if an earlier attempt has created it."""
         if self.mark.surplus.pop(path, False) or self.phase is TrackerPhase.SEEKING:
@@ -264,7 +264,7 @@ class FileTracker(ScriptFiles):
         self._step = self._undone_step = step
         self._add_note = add_note
         self._enter(TrackerPhase.SEEKING if is_restored else TrackerPhase.TRAINING)
-        with guard(FEATURE):
+        with guard(Feature.FILE_ROLLBACK):
             self.on_begin()
 
     def _enter(self, phase: TrackerPhase) -> None:
@@ -283,7 +283,7 @@ class FileTracker(ScriptFiles):
         self._flush_in_time()  # First, because a writer's thread appends the rows from before the mark.
         mark.number += 1
         self._recorded = set()
-        with guard(FEATURE):
+        with guard(Feature.FILE_ROLLBACK):
             open_paths = {*self._list_streams().values(), *self.closed_logs}
             mark.open_paths = sorted(path for path in open_paths - self._rewritten if not path.endswith(_DOCUMENTS))
             if self.phase is TrackerPhase.TRAINING and (open_paths or self._has_entries()):
@@ -335,7 +335,7 @@ class FileTracker(ScriptFiles):
         """Record the lengths of the open tables. A length that is measured late could cut a row in two."""
         is_late = not self._is_flushed
 
-        @guarded(FEATURE)
+        @guarded(Feature.FILE_ROLLBACK)
         def measure() -> None:
             for path in set(self._list_streams().values()):
                 if path.startswith(self._places.root) and is_volume_hanging():
@@ -367,7 +367,7 @@ class FileTracker(ScriptFiles):
         self._enter(TrackerPhase.OUTSIDE)
         self._add_note = logger.warning
         self.closed_logs.clear()
-        with guard(FEATURE):
+        with guard(Feature.FILE_ROLLBACK):
             if was_training and error is not None:
                 # The script may test for a path before it creates it. The next attempt must not fail in the same way.
                 words = re.findall(r"[\w.=+-]*\w", str(error))
@@ -399,7 +399,7 @@ class FileTracker(ScriptFiles):
         self._enter(TrackerPhase.TRAINING)
         self._continue(own.keys(), lenient)
 
-    @guarded(FEATURE)
+    @guarded(Feature.FILE_ROLLBACK)
     def _read_entries(self, group: Group) -> dict[Entry, int]:
         """Return the entries from the mark on, each with the pod that sees its path, or -1 if all pods do."""
         mark, places = self.mark, self._places
@@ -438,7 +438,7 @@ class FileTracker(ScriptFiles):
         rollback = restore.Rollback(entries, open_paths, locate, is_complete=not lacks_backups)
         for action in (rollback.remove_new_files, rollback.remove_new_folders, rollback.put_back, rollback.cut_tables):
             group.barrier()
-            with guard(FEATURE):
+            with guard(Feature.FILE_ROLLBACK):
                 action()
         group.barrier()
         for stream, path in self._list_streams().items():
@@ -447,7 +447,7 @@ class FileTracker(ScriptFiles):
                     stream.seek(0, os.SEEK_END)
         return rollback.lenient
 
-    @guarded(FEATURE)
+    @guarded(Feature.FILE_ROLLBACK)
     def _continue(self, applied: Iterable[Entry], lenient: list[Entry]) -> None:
         """Forget the changes that were undone, and prepare for the repetition of the others."""
         mark, done = self.mark, set(applied)

@@ -20,7 +20,6 @@ from typing import Literal
 from disttrain_contract import env
 from disttrain_runtime.instrumentation import records
 
-FEATURE = "protection of the script's saves"
 _NOTE = re.compile(r"(/[^./]*|\.(txt|jsonl?|ya?ml|toml|[ct]sv|md|html|png|jpe?g|gif|svg|pdf|wav|mp\d))(\.te?mp)?$")
 _LOG_OR_CACHE = re.compile(r"(^|/)(__pycache__|\.cache|\.triton|torchinductor_[^/]*|wandb)/|tfevents|\.(log|lock)$")
 _TAIL_BYTES = 64 * 1024

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from disttrain_contract import env
 from disttrain_runtime.instrumentation import records
@@ -26,9 +26,7 @@ from disttrain_runtime.instrumentation.saves import backups, journal
 from disttrain_runtime.instrumentation.saves.journal import Action, get_kind, is_state
 from disttrain_runtime.rank import audit
 from disttrain_runtime.rank.features import guarded
-
-if TYPE_CHECKING:
-    from disttrain_runtime.instrumentation.observer import ScriptObserver
+from disttrain_runtime.system.patching import Feature
 
 MAX_FILES = 1024
 """The limit on a rank's files in one save, for scripts that write a file for each sample."""
@@ -47,6 +45,19 @@ _REPLACED_WRITERS = frozenset(
     for name in ("integrations.lightning.files", "instrumentation.rollback.calls", "system.patching")
 )
 """The modules that write in place of a function of Lightning, also for `Fabric.save`, or of the standard library."""
+
+
+class SaveObserver(Protocol):
+    """The part of the observer of a rank's steps that the recorder calls."""
+
+    def owns_saves(self) -> bool:
+        """Return whether the script saves with its own code."""
+
+    def check_before_save(self) -> None:
+        """Check the weights that are about to be written."""
+
+    def report_progress(self) -> None:
+        """Report the step, and the last one that was saved."""
 
 
 @dataclass(slots=True)
@@ -72,7 +83,7 @@ class SaveRecorder:
         num_written: How many files with tensors the script has written on this rank since training began.
         has_loaded_state: Whether the script has read a file of an earlier save that may hold tensors.
         saved_step: The last step that this rank has saved or resumed from, if that is known.
-        observer: That of this rank, once it trains.
+        observer: The observer of this rank's steps, once it trains.
         on_read: Is told which files the script reads before its first step.
         on_change: Is told the path and the action of each change in the set-up, and whether it is made in place.
     """
@@ -86,7 +97,7 @@ class SaveRecorder:
         self.saved_step: int | None = None
         self.on_read: Callable[[str], object] | None = None
         self.on_change: Callable[[str, Action, bool], object] | None = None
-        self.observer: ScriptObserver | None = None
+        self.observer: SaveObserver | None = None
         self._lock = threading.RLock()
         self._is_listening = False
         self._count = self._step = self._entries = self._writers = 0
@@ -108,8 +119,8 @@ class SaveRecorder:
             self._is_listening = True
             audit.add_handler(_EVENTS, self._handle_event)
 
-    @guarded(journal.FEATURE)
-    def begin(self, step: int | None, observer: ScriptObserver) -> None:
+    @guarded(Feature.SAVE_PROTECTION)
+    def begin(self, step: int | None, observer: SaveObserver) -> None:
         """Start to record, just before the first step. `step` is the one that the script resumes from, if known."""
         self._step = self.loaded_step if step is None else step
         self.saved_step = step
@@ -134,7 +145,7 @@ class SaveRecorder:
             with suppress(OSError):
                 kept.unlink()
 
-    @guarded(journal.FEATURE)
+    @guarded(Feature.SAVE_PROTECTION)
     def describe_later_saves(self) -> str:
         """Return where the saves are kept that are newer than this process's start, or nothing if there are none."""
         archive = backups.get_archive("kept", journal.get_group())
@@ -144,7 +155,7 @@ class SaveRecorder:
             return ""
         return f"Its saves up to step {newest} are kept in {archive} if an earlier step replaces or deletes them"
 
-    @guarded(journal.FEATURE)
+    @guarded(Feature.SAVE_PROTECTION)
     def end_step(self) -> None:
         """Count a step, which ends the current save."""
         with self._lock:
@@ -161,7 +172,7 @@ class SaveRecorder:
             self._count += 1
             self._step += 1
 
-    @guarded(journal.FEATURE)
+    @guarded(Feature.SAVE_PROTECTION)
     def record_exit(self) -> None:
         """Record a normal exit. The last rank to finish its part removes the backups of all."""
         if not self._saves:
@@ -176,7 +187,7 @@ class SaveRecorder:
                 for path in journal.get_directory().glob("backup-*"):
                     path.unlink(missing_ok=True)
 
-    @guarded(journal.FEATURE)
+    @guarded(Feature.SAVE_PROTECTION)
     def record_tensors(
         self, file: object, action: Action, caller: FrameType | None, *, is_overwritten: bool = False
     ) -> None:
@@ -184,7 +195,7 @@ class SaveRecorder:
         if self._is_listening and _is_script(caller):
             self._record(journal.resolve_path(file), action, is_overwritten=is_overwritten)
 
-    @guarded(journal.FEATURE)
+    @guarded(Feature.SAVE_PROTECTION)
     def record_read(self, file: object) -> None:
         """Note that the script reads a file."""
         if self.on_read is not None and (path := journal.resolve_path(file)) is not None:
@@ -199,7 +210,7 @@ class SaveRecorder:
         if (not is_read or self.on_read is not None) and _is_script(sys._getframe(1).f_back):
             self.record_read(arguments[0]) if is_read else self._handle_change(event, arguments)
 
-    @guarded(journal.FEATURE)
+    @guarded(Feature.SAVE_PROTECTION)
     def _handle_change(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open":
             if arguments[2] & (os.O_TRUNC | os.O_EXCL):

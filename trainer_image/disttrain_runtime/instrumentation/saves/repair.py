@@ -15,7 +15,7 @@ import uuid
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 from disttrain_contract import env
 from disttrain_contract.exits import ExitCode
@@ -28,7 +28,7 @@ from disttrain_runtime.instrumentation.saves.journal import Save, get_kind, read
 from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.rank.import_hooks import when_imported
-from disttrain_runtime.system.patching import replace_in_modules
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.system.volume_state import run_or_defer
 
 _OTHER_CAUSE = re.compile(
@@ -36,6 +36,10 @@ _OTHER_CAUSE = re.compile(
 )
 """Matches the errors that say nothing about the files that a script has loaded."""
 _guards: list[LoadGuard] = []
+
+_EXIT = Patch("sys:exit", feature=Feature.SAVE_PROTECTION, scope=Scope.PROCESS)
+_SAFE_OPEN = Patch("safetensors:safe_open", feature=Feature.SAVE_PROTECTION, scope=Scope.PROCESS)
+"""It raises no audit event."""
 
 
 def describe_repairs() -> tuple[str, ...]:
@@ -46,7 +50,7 @@ def describe_repairs() -> tuple[str, ...]:
         return ()
 
 
-@guarded(journal.FEATURE)
+@guarded(Feature.SAVE_PROTECTION)
 def settle(*, has_started_over: bool) -> None:
     """Record that the script trains, so that the last saves stay as they are."""
     for guard in _guards:
@@ -57,7 +61,7 @@ def settle(*, has_started_over: bool) -> None:
                     backups.put_back(backup, backups.locate(backups.get_archive("replaced", guard.save.group), path))
 
 
-@guarded(journal.FEATURE)
+@guarded(Feature.SAVE_PROTECTION)
 def install() -> None:
     """Repair the last saves."""
     saves = journal.read_saves()
@@ -80,7 +84,7 @@ def install() -> None:
         RECORDER.earlier_step_seconds = save.first.step_seconds or RECORDER.earlier_step_seconds
     RECORDER.on_read = _check_read
     RECORDER.listen()
-    when_imported("safetensors", _wrap_safetensors)
+    when_imported("safetensors", lambda module: _SAFE_OPEN.install(_record_read, owner=module).replace_copies())
 
 
 def _check_read(path: str) -> None:
@@ -230,25 +234,17 @@ class LoadGuard:
                 _get_note(self.save.name, f"unusable-{records.get_job_uid()}").touch()
 
     def _watch_exit(self) -> None:
-        original = sys.exit
-
-        def note_and_exit(status: Any = None) -> NoReturn:  # Some programs print an error and then exit.
+        def note_and_exit(original: Handler, status: Any = None) -> None:  # Some programs print an error and then exit.
             self._note_error(sys.exc_info()[1] if status else None)
             original(status)
 
-        sys.exit = note_and_exit
+        _EXIT.install(note_and_exit)
         atexit.register(lambda: self._note_error(getattr(sys, "last_value", None)))
 
 
-def _wrap_safetensors(module: Any) -> None:
-    """Watch `safe_open`, which raises no audit event."""
-    original = module.safe_open
-
-    def safe_open(filename: Any, *args: Any, **kwargs: Any) -> Any:
-        RECORDER.record_read(filename)
-        return original(filename, *args, **kwargs)
-
-    replace_in_modules("safe_open", original, safe_open)
+def _record_read(safe_open: Handler, filename: Any, *args: Any, **kwargs: Any) -> Any:
+    RECORDER.record_read(filename)
+    return safe_open(filename, *args, **kwargs)
 
 
 def _get_note(name: str, suffix: str) -> Path:

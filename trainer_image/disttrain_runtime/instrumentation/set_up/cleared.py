@@ -23,9 +23,10 @@ from typing import Any
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.instrumentation.saves import backups, journal
 from disttrain_runtime.instrumentation.saves.recorder import MAX_FILES, RECORDER
-from disttrain_runtime.instrumentation.set_up.record import FEATURE, SetUpRecord
+from disttrain_runtime.instrumentation.set_up.record import SetUpRecord
 from disttrain_runtime.rank import audit
 from disttrain_runtime.rank.features import guarded
+from disttrain_runtime.system.patching import Feature
 
 
 class ClearedFiles:
@@ -55,7 +56,7 @@ class ClearedFiles:
         RECORDER.on_change = None
         self._pid = 0
 
-    @guarded(FEATURE)
+    @guarded(Feature.OUTPUT_FOLDERS)
     def _handle_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         if not self._pid or self._pid != os.getpid():
             return
@@ -69,7 +70,7 @@ class ClearedFiles:
                 Path(path).unlink(missing_ok=True)
             self.exclusive.add(path)
 
-    @guarded(FEATURE)
+    @guarded(Feature.OUTPUT_FOLDERS)
     def _note_change(self, path: str, action: str, is_overwritten: bool) -> None:
         if action == "mkdir" or path in self.written or "__pycache__" in path or self._pid != os.getpid():
             return

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import os
-import shutil
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from itertools import islice
@@ -18,12 +17,14 @@ from typing import Any
 from disttrain_runtime.instrumentation.saves import journal
 from disttrain_runtime.instrumentation.set_up.cleared import ClearedFiles, list_files, lock_archive
 from disttrain_runtime.rank.identity import remove_times
-from disttrain_runtime.system.patching import Patches
+from disttrain_runtime.system.patching import Feature, Patch, Scope
 
 _MAX_LENGTH = 512
 _MAX_FILES = 4096
 _MAX_NAMES = 64
 _CALL = "()"
+
+_REMOVE_TREE = Patch("shutil:rmtree", feature=Feature.OUTPUT_FOLDERS, scope=Scope.PARENT)
 
 
 def list_names(
@@ -108,7 +109,7 @@ def join(new: Path, old: Path, files: ClearedFiles) -> None:
 
 def allow_removal(links: Iterable[Path]) -> None:
     """Let `shutil.rmtree`, which refuses a link, remove these folders."""
-    Patches().wrap(shutil, "rmtree", functools.partial(_remove_tree, set(links)))
+    _REMOVE_TREE.install(functools.partial(_remove_tree, set(links)))
 
 
 def _remove_tree(links: set[Path], original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:

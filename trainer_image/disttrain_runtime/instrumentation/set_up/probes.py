@@ -14,15 +14,15 @@ import os
 import pathlib
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from itertools import islice
 from types import FrameType
 from typing import Any
 
-from disttrain_runtime.instrumentation.set_up.record import FEATURE, SetUpRecord
+from disttrain_runtime.instrumentation.set_up.record import SetUpRecord
 from disttrain_runtime.instrumentation.set_up.refusals import is_refusal
 from disttrain_runtime.rank.features import guarded
-from disttrain_runtime.system.patching import Patches
+from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.system.user_code import is_user_frame
 
 MAX_PATHS = 1024
@@ -31,6 +31,8 @@ _MAX_DEPTH = 3
 """How many functions may be between a check and the file system."""
 _TARGET_VARIABLES = {("os", "makedirs"): "name", ("pathlib", "mkdir"): "self"}
 """The functions that create a folder with its parents, and the variable that holds the folder."""
+
+_PROBES = Patch("os:{stat, listdir, scandir, mkdir}", feature=Feature.OUTPUT_FOLDERS, scope=Scope.PARENT)
 
 
 class PathProbes:
@@ -56,7 +58,7 @@ class PathProbes:
         self.inspected: set[str] = set()
         self._has_new_folders = False
         self._counts: dict[tuple[str, int], int] = {}
-        patches = Patches()
+        patches = ExitStack()
         self.close = patches.close
         handlers: dict[str, Callable[..., Any]] = {
             "stat": self._stat, "listdir": self._list, "scandir": self._scan, "mkdir": self._create,
@@ -64,7 +66,7 @@ class PathProbes:
         # In Python 3.10, pathlib has its own references.
         for owner in filter(None, [os, vars(pathlib).get("_normal_accessor")]):
             for name, handler in handlers.items():
-                patches.wrap(owner, name, handler)
+                patches.enter_context(_PROBES.install(handler, owner=owner, name=name))
 
     def _stat(self, original: Callable[..., Any], path: Any, **options: Any) -> Any:
         try:
@@ -129,7 +131,7 @@ class PathProbes:
             paths[:] = [other for other in paths if not (path + os.sep).startswith(other + os.sep)]
             paths.extend([path] if len(paths) < MAX_PATHS else ())
 
-    @guarded(FEATURE)
+    @guarded(Feature.OUTPUT_FOLDERS)
     def _is_hidden(self, path: str) -> bool:
         if path not in self._was_absent:
             return False

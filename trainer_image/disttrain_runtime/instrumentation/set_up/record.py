@@ -18,8 +18,6 @@ from disttrain_contract import env, paths
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.system.volume_state import run_or_defer
 
-FEATURE = "repeating the script's set-up"
-
 
 @dataclass(slots=True, kw_only=True)
 class SetUpRecord:

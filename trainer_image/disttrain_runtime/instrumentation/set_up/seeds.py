@@ -13,35 +13,46 @@ import random
 import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 from disttrain_contract import env
 from disttrain_runtime.instrumentation.set_up import record
 from disttrain_runtime.rank import training_start
-from disttrain_runtime.rank.features import guarded
+from disttrain_runtime.rank.features import guard, is_enabled
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.rank.training_start import StartKind
-from disttrain_runtime.system.patching import Patches
+from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.system.user_code import is_user_frame
 
 _MAX_GENERATORS = 1024
 """Further generators of the script are seeded by the system, because each one is held until training begins."""
+
+_SEED = Patch("{random, numpy.random, torch, torch.random}:seed", feature=Feature.SEEDS, scope=Scope.PARENT)
+_GENERATORS = Patch("{random:Random.seed, numpy.random:default_rng}", feature=Feature.SEEDS, scope=Scope.PARENT)
+_STATE = Patch(
+    "{random:getstate, random:setstate, numpy.random:get_state, numpy.random:set_state, torch:get_rng_state, "
+    "torch:set_rng_state, torch.random:get_rng_state, torch.random:set_rng_state}",
+    feature=Feature.SEEDS,
+    scope=Scope.PARENT,
+)
 
 
 def install(command: Sequence[str], *, is_forked: bool) -> None:
     """Seed the generators of a process that is about to run this command."""
     is_agents_child = is_forked or os.environ.get(env.REPORT_PIPE, "").startswith(f"/proc/{os.getppid()}/")
     start = record.current = record.ProgramStart(command, is_agents_child=is_agents_child)
-    seeds = SetUpSeeds(start.record.seed, is_repeated=start.is_repeated)
+    seeds = SetUpSeeds(start.record.seed, is_repeated=start.is_repeated) if is_enabled(Feature.SEEDS) else None
 
-    @guarded(record.FEATURE)
     def end(kind: StartKind) -> None:
-        seeds.end(kind)
-        if kind is StartKind.OBSERVED:  # This step may be a warm-up.
-            training_start.add_listener(end)
-        else:
-            start.save()
+        with guard(Feature.SEEDS):
+            if seeds is not None:
+                seeds.end(kind)
+            if kind is StartKind.OBSERVED:  # This step may be a warm-up.
+                training_start.add_listener(end)
+            else:
+                start.save()  # The record also has the paths of the set-up.
 
     training_start.add_listener(end)
 
@@ -52,7 +63,9 @@ class SetUpSeeds:
     def __init__(self, secret: str, *, is_repeated: bool) -> None:
         self._secret = secret
         self._is_repeated = is_repeated
-        self._patches = Patches()
+        self._patches = ExitStack()
+        self._pid: int | None = os.getpid()
+        """The process whose set-up gets the seeds, or None after `end`. A forked child gets none."""
         self._counts: Counter[str] = Counter()
         self._is_unseeded: dict[str, bool] = {}
         """For each module, whether the script has neither seeded its global generator nor loaded its state."""
@@ -63,7 +76,8 @@ class SetUpSeeds:
 
     def end(self, kind: StartKind) -> None:
         """Stop supplying seeds, and keep a later start from training with the random numbers of the first."""
-        is_repeated = self._is_repeated and self._patches.is_active
+        is_repeated = self._is_repeated and self._pid == os.getpid()
+        self._pid = None
         self._patches.close()
         generators, self._generators = self._generators, []
         if not is_repeated:
@@ -93,24 +107,24 @@ class SetUpSeeds:
         return int.from_bytes(digest, "big")
 
     def _attach(self, module: Any) -> None:
-        if not self._patches.is_active:
+        if self._pid != os.getpid():
             return
-        name, wrap = module.__name__, self._patches.wrap
+        name, keep = module.__name__, self._patches.enter_context
         if name == "torch":
             # `manual_seed` would also load the modules of other devices.
             seed = self._derive_for_torch()
             module.default_generator.manual_seed(seed)
             module.cuda.manual_seed_all(seed)
             for owner in (module, module.random):
-                wrap(owner, "seed", lambda _: module.manual_seed(self._derive_for_torch()).initial_seed())
+                keep(_SEED.install(lambda _: module.manual_seed(self._derive_for_torch()).initial_seed(), owner=owner))
             self._watch_state(name, [module, module.random], "{}_rng_state")
             return
-        wrap(module, "seed", partial(self._seed_global, name))
+        keep(_SEED.install(partial(self._seed_global, name), owner=module))
         module.seed()
         if name == "random":
-            wrap(module.Random, "seed", self._seed_python_generator)
+            keep(_GENERATORS.install(self._seed_python_generator, owner=module.Random, name="seed"))
         else:
-            wrap(module, "default_rng", self._create_numpy_generator)
+            keep(_GENERATORS.install(self._create_numpy_generator, owner=module, name="default_rng"))
         self._watch_state(name, [module], "{}state" if name == "random" else "{}_state")
 
     def _derive_for_torch(self) -> int:
@@ -166,8 +180,8 @@ class SetUpSeeds:
 
         if self._is_repeated:
             for owner in owners:
-                self._patches.wrap(owner, pattern.format("get"), read)
-                self._patches.wrap(owner, pattern.format("set"), write)
+                self._patches.enter_context(_STATE.install(read, owner=owner, name=pattern.format("get")))
+                self._patches.enter_context(_STATE.install(write, owner=owner, name=pattern.format("set")))
 
 
 def _has_no_seed(args: Sequence[Any], kwargs: dict[str, Any]) -> bool:

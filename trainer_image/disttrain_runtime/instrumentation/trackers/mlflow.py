@@ -6,35 +6,40 @@ keeps its first value, and the new one becomes a tag.
 
 from __future__ import annotations
 
-import functools
 import inspect
 import sys
 from collections import deque
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from disttrain_runtime.instrumentation.trackers.runs import FEATURE, get_history
+from disttrain_runtime.instrumentation.trackers.runs import get_history
 from disttrain_runtime.rank.exit_state import flush_at_restart
 from disttrain_runtime.rank.features import guarded
-from disttrain_runtime.system.patching import Patches
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 
 CHANGED_PREFIX = "disttrain.changed."
-Method = Callable[..., Any]
 
 _parameters: dict[str, dict[str, str]] = {}
 """What each continued run had logged before."""
 
+_RUNS = Patch(
+    "mlflow.tracking.client:MlflowClient.{create_run, log_param, log_batch}",
+    feature=Feature.TRACKERS,
+    scope=Scope.PROCESS,
+)
+_WRITES = Patch(
+    "mlflow.tracking.client:MlflowClient.{log_batch, log_metric}", feature=Feature.TRACKERS, scope=Scope.PARENT
+)
+
 
 def install() -> None:
     """Wrap the client's methods."""
-    client = sys.modules["mlflow.tracking.client"].MlflowClient
-    client.log_param = _wrap_log_param(client.log_param)
-    client.log_batch = _wrap_log_batch(client.log_batch)
-    client.create_run = _wrap_create_run(client.create_run)
-    pending, patches = _PendingWrites(), Patches()
+    _RUNS.install(_create_run, name="create_run")
+    _RUNS.install(_log_param, name="log_param")
+    _RUNS.install(_log_batch, name="log_batch")
+    pending = _PendingWrites()
     for name in ("log_batch", "log_metric"):
-        patches.wrap(client, name, pending.add)
+        _WRITES.install(pending.add, name=name)
     flush_at_restart(pending)
 
 
@@ -44,7 +49,7 @@ class _PendingWrites:
     def __init__(self) -> None:
         self._operations: deque[Any] = deque(maxlen=1024)
 
-    def add(self, log: Method, client: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def add(self, log: Handler, client: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Call a method that logs."""
         result = log(client, *args, **kwargs)
         if hasattr(result, "wait") and not str(client.tracking_uri).startswith(("http", "databricks")):
@@ -57,22 +62,18 @@ class _PendingWrites:
             self._operations.popleft().wait()
 
 
-def _wrap_create_run(original: Method) -> Method:
-    @functools.wraps(original)
-    def create_run(self: Any, *args: Any, **kwargs: Any) -> Any:
-        given = inspect.signature(original).bind(self, *args, **kwargs).arguments
-        tags = given.get("tags") or {}
-        name = given.get("run_name") or tags.get("mlflow.runName")
-        history = get_history("mlflow", given.get("experiment_id"), tags.get("mlflow.parentRunId"))
-        run_id = history.find_run(name)
-        run = (_reopen_run(self, run_id) if run_id else None) or original(self, *args, **kwargs)
-        history.add_run(name, run.info.run_id)
-        return run
-
-    return create_run
+def _create_run(original: Handler, self: Any, *args: Any, **kwargs: Any) -> Any:
+    given = inspect.signature(original).bind(self, *args, **kwargs).arguments
+    tags = given.get("tags") or {}
+    name = given.get("run_name") or tags.get("mlflow.runName")
+    history = get_history("mlflow", given.get("experiment_id"), tags.get("mlflow.parentRunId"))
+    run_id = history.find_run(name)
+    run = (_reopen_run(self, run_id) if run_id else None) or original(self, *args, **kwargs)
+    history.add_run(name, run.info.run_id)
+    return run
 
 
-@guarded(FEATURE)
+@guarded(Feature.TRACKERS)
 def _reopen_run(client: Any, run_id: str) -> Any:
     """Return the run with the status RUNNING, or None if it no longer exists."""
     with suppress(sys.modules["mlflow.exceptions"].MlflowException):
@@ -84,24 +85,18 @@ def _reopen_run(client: Any, run_id: str) -> Any:
     return None
 
 
-def _wrap_log_param(original: Method) -> Method:
-    @functools.wraps(original)
-    def log_param(self: Any, run_id: str, key: str, value: Any, *args: Any, **kwargs: Any) -> Any:
-        accepted = _keep_first_value(self, run_id, key, value)
-        result = original(self, run_id, key, accepted, *args, **kwargs)
-        return value if result is accepted else result  # A script may use the result in place of its value.
-
-    return log_param
+def _log_param(original: Handler, self: Any, run_id: str, key: str, value: Any, *args: Any, **kwargs: Any) -> Any:
+    accepted = _keep_first_value(self, run_id, key, value)
+    result = original(self, run_id, key, accepted, *args, **kwargs)
+    return value if result is accepted else result  # A script may use the result in place of its value.
 
 
-def _wrap_log_batch(original: Method) -> Method:
-    @functools.wraps(original)
-    def log_batch(self: Any, run_id: str, metrics: Any = (), params: Any = (), *args: Any, **kwargs: Any) -> Any:
-        if run_id in _parameters:
-            params = [type(p)(p.key, _keep_first_value(self, run_id, p.key, p.value)) for p in params]
-        return original(self, run_id, metrics, params, *args, **kwargs)
-
-    return log_batch
+def _log_batch(
+    original: Handler, self: Any, run_id: str, metrics: Any = (), params: Any = (), *args: Any, **kwargs: Any
+) -> Any:
+    if run_id in _parameters:
+        params = [type(p)(p.key, _keep_first_value(self, run_id, p.key, p.value)) for p in params]
+    return original(self, run_id, metrics, params, *args, **kwargs)
 
 
 def _keep_first_value(client: Any, run_id: str, key: str, value: Any) -> Any:

@@ -20,9 +20,8 @@ from disttrain_contract import env
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.features import guarded
+from disttrain_runtime.system.patching import Feature
 from disttrain_runtime.system.volume_state import run_or_defer
-
-FEATURE = "continuation of tracker runs"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,7 +68,7 @@ class RunHistory:
         self._updates = 0
         self._unwritten: list[TrackerRun] | None = None
 
-    @guarded(FEATURE)
+    @guarded(Feature.TRACKERS)
     def find_run(self, name: object) -> str | None:
         """Return the ID of the run to continue, if there is one. Call `add_run` once a run has been started."""
         if os.environ.get(env.PLAIN_RESUME) == "1":
@@ -86,7 +85,7 @@ class RunHistory:
         )
         return runs[index].run_id if index is not None else None
 
-    @guarded(FEATURE)
+    @guarded(Feature.TRACKERS)
     def add_run(self, name: object, run_id: str) -> None:
         """Record that a run was started or continued. A new run takes the place of the one at its position."""
         with self._lock:
@@ -105,13 +104,13 @@ class RunHistory:
             self._unwritten = runs
             run_or_defer(partial(self._write_runs, self._get_path(), runs))
 
-    @guarded(FEATURE)
+    @guarded(Feature.TRACKERS)
     def _write_runs(self, path: Path, runs: list[TrackerRun]) -> None:
         records.replace_record(path, json.dumps([asdict(run) for run in runs]))
         if self._unwritten is runs:
             self._unwritten = None
 
-    @guarded(FEATURE)
+    @guarded(Feature.TRACKERS)
     def has_earlier_run(self) -> bool:
         """Return whether an earlier incarnation has started a run that this process has not continued."""
         return bool(self._list_free_runs(self._read_runs()))

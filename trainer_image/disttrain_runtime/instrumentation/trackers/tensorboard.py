@@ -6,7 +6,6 @@ being empty, so one that holds anything of its own is not used again.
 
 from __future__ import annotations
 
-import functools
 import os
 import time
 from collections.abc import Callable
@@ -15,7 +14,26 @@ from typing import Any
 from disttrain_runtime.instrumentation.trackers.runs import get_history
 from disttrain_runtime.rank.exit_state import flush_at_restart
 from disttrain_runtime.rank.import_hooks import when_imported
-from disttrain_runtime.system.patching import Patches
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
+
+_WRITER = Patch(
+    "{torch.utils.tensorboard.writer, tensorboardX.writer}:SummaryWriter.__init__",
+    feature=Feature.TRACKERS,
+    scope=Scope.PROCESS,
+)
+_FLUSH = Patch("tensorboardX.event_file_writer:EventFileWriter.flush", feature=Feature.TRACKERS, scope=Scope.PARENT)
+_DEFAULT_LOGDIR = Patch(
+    "transformers.{training_args, integrations.integration_utils}:default_logdir",
+    feature=Feature.TRACKERS,
+    scope=Scope.PROCESS,
+    is_optional=True,
+)
+_NEXT_VERSION = Patch(
+    "lightning.{pytorch, fabric}.loggers.tensorboard:TensorBoardLogger._get_next_version",
+    feature=Feature.TRACKERS,
+    scope=Scope.PROCESS,
+)
+_SAVE_CONFIG = Patch("lightning.pytorch.cli:SaveConfigCallback.setup", feature=Feature.TRACKERS, scope=Scope.PROCESS)
 
 
 def install() -> None:
@@ -43,28 +61,24 @@ def _can_reuse(directory: str) -> bool:
 
 
 def _wrap_writer(module: Any) -> None:
-    original = module.SummaryWriter.__init__
-
-    @functools.wraps(original)
-    def initialize(self: Any, log_dir: Any = None, comment: str = "", *args: Any, **kwargs: Any) -> None:
+    def initialize(
+        original: Handler, self: Any, log_dir: Any = None, comment: str = "", *args: Any, **kwargs: Any
+    ) -> None:
         history = get_history("SummaryWriter")
         earlier = None if log_dir else history.find_run(comment)
         original(self, earlier if earlier and _can_reuse(earlier) else log_dir, comment, *args, **kwargs)
         if not log_dir:
             history.add_run(comment, self.log_dir)
 
-    module.SummaryWriter.__init__ = initialize
+    _WRITER.install(initialize, owner=module.SummaryWriter)
 
 
 def _register_writers(module: Any) -> None:
-    original = module.SummaryWriter.__init__
-
-    @functools.wraps(original)
-    def initialize(self: Any, *args: Any, **kwargs: Any) -> None:
+    def initialize(original: Handler, self: Any, *args: Any, **kwargs: Any) -> None:
         original(self, *args, **kwargs)
         flush_at_restart(self)
 
-    module.SummaryWriter.__init__ = initialize
+    _WRITER.install(initialize, owner=module.SummaryWriter)
 
 
 def _wrap_flush(module: Any) -> None:
@@ -78,28 +92,21 @@ def _wrap_flush(module: Any) -> None:
                 time.sleep(0.001)
         original(writer)
 
-    Patches().wrap(module.EventFileWriter, "flush", flush)
+    _FLUSH.install(flush, owner=module.EventFileWriter)
 
 
 def _wrap_default_logdir(module: Any) -> None:
-    if (original := getattr(module, "default_logdir", None)) is None:
-        return
-
-    @functools.wraps(original)
-    def default_logdir() -> str:
+    def default_logdir(original: Handler) -> str:
         history = get_history(module.__name__)
         directory: str = history.find_run(None) or original()
         history.add_run(None, directory)
         return directory
 
-    module.default_logdir = default_logdir
+    _DEFAULT_LOGDIR.install(default_logdir, owner=module)
 
 
 def _wrap_logger(module: Any) -> None:
-    original = module.TensorBoardLogger._get_next_version
-
-    @functools.wraps(original)
-    def get_next_version(self: Any) -> int:
+    def get_next_version(original: Handler, self: Any) -> int:
         history = get_history("TensorBoardLogger", self.root_dir, self.name)
         earlier = history.find_run(None)
         # Fabric's `root_dir` lacks the name, unlike that of Lightning's subclass.
@@ -108,15 +115,13 @@ def _wrap_logger(module: Any) -> None:
         history.add_run(None, str(version))
         return version
 
-    module.TensorBoardLogger._get_next_version = get_next_version
+    _NEXT_VERSION.install(get_next_version, owner=module.TensorBoardLogger)
 
 
 def _wrap_config_callback(module: Any) -> None:
     """Let LightningCLI replace the configuration that this job has saved. It still refuses that of another run."""
-    original = module.SaveConfigCallback.setup
 
-    @functools.wraps(original)
-    def setup(self: Any, trainer: Any, *args: Any, **kwargs: Any) -> None:
+    def setup(original: Handler, self: Any, trainer: Any, *args: Any, **kwargs: Any) -> None:
         if not self.already_saved and not self.overwrite and getattr(self, "save_to_log_dir", True):
             path = f"{trainer.log_dir}/{self.config_filename}"
             history = get_history("SaveConfigCallback", path)
@@ -128,4 +133,4 @@ def _wrap_config_callback(module: Any) -> None:
             self.overwrite = trainer.strategy.broadcast(is_own)
         original(self, trainer, *args, **kwargs)
 
-    module.SaveConfigCallback.setup = setup
+    _SAVE_CONFIG.install(setup, owner=module.SaveConfigCallback)

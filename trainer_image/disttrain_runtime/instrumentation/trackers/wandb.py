@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import inspect
 import os
 import sys
@@ -14,7 +13,7 @@ from typing import Any
 from disttrain_runtime.instrumentation.rollback.tracker import TRACKER
 from disttrain_runtime.instrumentation.trackers.runs import get_history
 from disttrain_runtime.rank.exit_state import flush_at_restart
-from disttrain_runtime.system.patching import Patches
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 
 _RUN_SETTINGS = ("id", "run_id", "resume_from", "fork_from", "sweep_id")
 """The arguments, settings and `WANDB_` variables that select a run."""
@@ -22,6 +21,10 @@ _FLUSH_VARIABLE = "WANDB_X_TRANSACTION_LOG_FLUSH_INTERVAL"
 _FLUSH_SECONDS = 0.02
 
 _continued_configs: list[Any] = []
+
+_CONTINUE_RUN = Patch("wandb:init", feature=Feature.TRACKERS, scope=Scope.PROCESS)
+_WATCH_RUN = Patch("wandb:init", feature=Feature.TRACKERS, scope=Scope.PARENT)
+_CONFIG = Patch("wandb:Config.{update, __setitem__, __setattr__}", feature=Feature.TRACKERS, scope=Scope.PROCESS)
 
 
 class _OfflineRuns:
@@ -61,11 +64,9 @@ def install() -> None:
     wandb: Any = sys.modules["wandb"]
     if not hasattr(wandb, "init"):  # Without the package, the folder of earlier runs is imported under this name.
         return
-    original = wandb.init
-    signature = inspect.signature(original)
+    signature = inspect.signature(wandb.init)
 
-    @functools.wraps(original)
-    def init(*args: Any, **kwargs: Any) -> Any:
+    def init(original: Handler, /, *args: Any, **kwargs: Any) -> Any:
         given = signature.bind(*args, **kwargs).arguments
         is_selected = any(_read_setting(given, name) for name in _RUN_SETTINGS)
         # Lightning always passes "allow", which has no effect without an ID.
@@ -85,12 +86,14 @@ def install() -> None:
             history.add_run(name, run.id)
         return run
 
-    _allow_config_changes(wandb.Config)
-    wandb.init = init
+    _CONFIG.install(_update_config, name="update")
+    for name in ("__setitem__", "__setattr__"):
+        _CONFIG.install(_set_config_value, name=name)
+    _CONTINUE_RUN.install(init)
     # The service has no request for a flush. It reads the variables once, before the mode of a run is known.
     os.environ.setdefault(_FLUSH_VARIABLE, str(_FLUSH_SECONDS))
     offline = _OfflineRuns()
-    Patches().wrap(wandb, "init", offline.start)
+    _WATCH_RUN.install(offline.start)
     flush_at_restart(offline)
     TRACKER.on_rollback.append(offline.restore_steps)
 
@@ -102,23 +105,14 @@ def _read_setting(given: Mapping[str, Any], name: str) -> Any:
     return next((value for value in values if value is not None), None)
 
 
-def _allow_config_changes(config_class: Any) -> None:
+def _is_continued(config: Any) -> bool:
+    return any(config is continued for continued in _continued_configs)
+
+
+def _update_config(original: Handler, config: Any, d: Any, allow_val_change: bool | None = None) -> Any:
     """Let the script set its values again. A continued run gets the earlier ones from the server and rejects others."""
-    original_update = config_class.update
+    return original(config, d, allow_val_change=_is_continued(config) or allow_val_change)
 
-    def is_continued(config: Any) -> bool:
-        return any(config is continued for continued in _continued_configs)
 
-    @functools.wraps(original_update)
-    def update(self: Any, d: Any, allow_val_change: bool | None = None) -> Any:
-        return original_update(self, d, allow_val_change=is_continued(self) or allow_val_change)
-
-    def wrap_setter(original: Callable[[Any, str, Any], Any]) -> Callable[[Any, str, Any], Any]:
-        def set_value(self: Any, key: str, value: Any) -> Any:
-            return update(self, {key: value}) if is_continued(self) else original(self, key, value)
-
-        return set_value
-
-    config_class.update = update
-    config_class.__setitem__ = wrap_setter(config_class.__setitem__)
-    config_class.__setattr__ = wrap_setter(config_class.__setattr__)
+def _set_config_value(original: Handler, config: Any, key: str, value: Any) -> Any:
+    return type(config).update(config, {key: value}) if _is_continued(config) else original(config, key, value)

@@ -23,16 +23,20 @@ from typing import Any
 from disttrain_contract import env
 from disttrain_runtime.integrations.lightning.files import make_saves_atomic
 from disttrain_runtime.integrations.lightning.fit import run_fit
+from disttrain_runtime.rank.features import is_enabled
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.recovery import script_group
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 _attached: set[str] = set()
 
+_RUN = Patch("lightning.pytorch:Trainer._run", feature=Feature.LIGHTNING, scope=Scope.PROCESS)
+
 
 def install() -> None:
     """Attach to each of Lightning's packages, now or when it is imported. Further calls do nothing."""
-    if env.RUN in os.environ:
+    if env.RUN in os.environ and is_enabled(Feature.LIGHTNING):
         for package in PACKAGES:
             when_imported(package, _attach)
 
@@ -41,15 +45,13 @@ def _attach(package: ModuleType) -> None:
     if package.__name__ in _attached:
         return
     _attached.add(package.__name__)
-    original = package.Trainer._run
 
     # By the time of `_run`, Lightning has attached the data and resolved names such as ckpt_path="last".
-    @functools.wraps(original)
-    def run(trainer: Any, model: Any, ckpt_path: Any = None, *args: Any, **options: Any) -> Any:
+    def run(original: Handler, trainer: Any, model: Any, ckpt_path: Any = None, *args: Any, **options: Any) -> Any:
         if trainer.state.fn != "fit" or args:
             return original(trainer, model, ckpt_path, *args, **options)
         return run_fit(package, functools.partial(original, trainer, model), trainer, model, ckpt_path, options)
 
-    package.Trainer._run = run
+    _RUN.install(run, owner=package.Trainer)
     script_group.install()
     make_saves_atomic(package)

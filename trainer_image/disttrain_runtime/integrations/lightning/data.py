@@ -10,7 +10,7 @@ import copy
 import itertools
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from types import ModuleType
@@ -20,7 +20,12 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.recovery.data.passes import Method
 from disttrain_runtime.recovery.data.recorder import DataRecorder, EpochSource
 from disttrain_runtime.recovery.session import TrainingSession
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.torch_compat.data import is_standard_class
+
+_FETCHER = Patch(
+    "lightning.pytorch.loops.fetchers:_DataFetcher.{__iter__, __next__}", feature=Feature.LIGHTNING, scope=Scope.BLOCK
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,15 +76,12 @@ class DataTracker:
     def attach(self, *, is_resuming: bool) -> Iterator[None]:
         """Observe iterators and batches inside the block. With `is_resuming`, none is loaded before `resume_epoch`."""
         self._is_resuming = is_resuming
-        kind = self._fetcher_type
-        with ExitStack() as patches:
-            for name, hook in {"__iter__": self._create_iterator, "__next__": self._load_batch}.items():
-                patches.callback(setattr, kind, name, getattr(kind, name))
-                setattr(kind, name, self._intercept(getattr(kind, name), hook))
+        hooks = {"__iter__": self._intercept(self._create_iterator), "__next__": self._intercept(self._load_batch)}
+        with _FETCHER.apply_each(hooks, owner=self._fetcher_type):
             yield
 
-    def _intercept(self, method: Callable[[Any], Any], hook: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        return lambda fetcher: hook(fetcher) if fetcher is self._loop._data_fetcher else method(fetcher)
+    def _intercept(self, hook: Callable[[Any], Any]) -> Handler:
+        return lambda method, fetcher: hook(fetcher) if fetcher is self._loop._data_fetcher else method(fetcher)
 
     def _create_iterator(self, fetcher: Any) -> Any:
         if self._is_resuming:  # Lightning needs one iterator to find the length.

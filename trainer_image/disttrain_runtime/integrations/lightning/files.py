@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import shutil
 import sys
@@ -13,7 +12,11 @@ from typing import Any
 
 import torch
 
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
+
 _ZIP_SIGNATURE = b"PK\x03\x04"
+
+_SAVE = Patch("lightning.fabric.plugins.io.torch_io:_atomic_save", feature=Feature.LIGHTNING, scope=Scope.PROCESS)
 
 
 def to_local_path(path: Any) -> Path | None:
@@ -27,17 +30,14 @@ def make_saves_atomic(package: ModuleType) -> None:
     The original stages the file in the temporary directory, which in a pod is another file system, and so overwrites
     last.ckpt in place. It also ignores a PermissionError, so that `fit` succeeds without having saved anything.
     """
-    module: Any = sys.modules[package.plugins.io.TorchCheckpointIO.__module__]
-    original = module._atomic_save
 
-    @functools.wraps(original)
-    def save(checkpoint: dict[str, Any], filepath: Any) -> None:
+    def save(original: Handler, checkpoint: dict[str, Any], filepath: Any) -> None:
         if (path := to_local_path(filepath)) is None:
             original(checkpoint, filepath)
         else:
             save_atomically(checkpoint, path)
 
-    module._atomic_save = save
+    _SAVE.install(save, owner=sys.modules[package.plugins.io.TorchCheckpointIO.__module__])
 
 
 def save_atomically(checkpoint: dict[str, Any], path: Path) -> None:

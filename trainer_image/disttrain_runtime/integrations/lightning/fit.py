@@ -50,7 +50,6 @@ from disttrain_runtime.recovery.client import (
     TrainingCall,
     get_checkpoint_path,
     get_saved_world_size,
-    has_optimizers,
     is_from_memory,
 )
 from disttrain_runtime.recovery.data.passes import OtherLoaders
@@ -66,17 +65,59 @@ from disttrain_runtime.recovery.rank_state import (
 )
 from disttrain_runtime.recovery.save import Draft
 from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
-from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED
 from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map_only
 
-FEATURE = "the Lightning integration"
 _MEMORY_PATH = "<memory of this pod>"
 """Lightning calls the hooks of a resume only if it has a path, which it also prints."""
 _LOAD_PROBLEM = "the state in memory cannot be loaded"
 _LOSS_NAMES = ("loss", "train_loss", "train/loss")
 """Where the loss is looked for if `training_step` returns none."""
+
+_TRAINER = Patch(
+    "lightning.pytorch:Trainer.{_run_stage, _run_sanity_check, save_checkpoint}",
+    feature=Feature.LIGHTNING,
+    scope=Scope.BLOCK,
+)
+_SIGNALS = Patch(
+    "lightning.pytorch.trainer.connectors.signal_connector:_SignalConnector.register_signal_handlers",
+    feature=Feature.LIGHTNING,
+    scope=Scope.BLOCK,
+)
+_CONNECTOR = Patch(
+    "lightning.pytorch.trainer.connectors.checkpoint_connector:_CheckpointConnector.{restore_loops, "
+    "restore_datamodule, _restore_modules_and_callbacks}",
+    feature=Feature.LIGHTNING,
+    scope=Scope.BLOCK,
+)
+_STRATEGY = Patch(
+    "lightning.pytorch.strategies:Strategy.{load_checkpoint, load_model_state_dict, load_optimizer_state_dict, "
+    "lightning_module_state_dict, optimizer_state, optimizer_step}",
+    feature=Feature.LIGHTNING,
+    scope=Scope.BLOCK,
+)
+_FIT_LOOP = Patch(
+    "lightning.pytorch.loops:_FitLoop.{run, on_run_start, on_run_end}", feature=Feature.LIGHTNING, scope=Scope.BLOCK
+)
+_EPOCH_LOOP = Patch(
+    "lightning.pytorch.loops:_TrainingEpochLoop.{on_run_start, advance, _broadcast_sigterm_tensor}",
+    feature=Feature.LIGHTNING,
+    scope=Scope.BLOCK,
+)
+_VALIDATION = Patch("lightning.pytorch.loops:_EvaluationLoop.setup_data", feature=Feature.LIGHTNING, scope=Scope.BLOCK)
+_OPTIMIZATION = Patch(
+    "lightning.pytorch.loops.optimization:{_AutomaticOptimization, _ManualOptimization}.run",
+    feature=Feature.LIGHTNING,
+    scope=Scope.BLOCK,
+)
+_FILE_EXISTS = Patch(
+    "lightning.pytorch.callbacks:ModelCheckpoint.file_exists", feature=Feature.LIGHTNING, scope=Scope.BLOCK
+)
+_LOAD_FILE = Patch(
+    "lightning.pytorch.plugins:TorchCheckpointIO.load_checkpoint", feature=Feature.LIGHTNING, scope=Scope.BLOCK
+)
 
 
 def run_fit(
@@ -84,10 +125,10 @@ def run_fit(
 ) -> Any:
     """Call `run`, which is Lightning's `Trainer._run`, in a session if that is possible."""
     identity = None
-    with guard(FEATURE):
+    with guard(Feature.LIGHTNING):
         if not support.is_tuner_call(trainer) and connect_for_training(trainer.world_size) is not None:
             if reason := support.find_unsupported_feature(package, trainer, model):
-                switch_off(FEATURE, reason)
+                switch_off(Feature.LIGHTNING, reason)
             else:
                 initial = InitialObjects(package, trainer)
                 identity = support.identify_call(trainer, model)
@@ -181,16 +222,21 @@ class FitCall(SessionClient):
         with ExitStack() as patches:
             is_resuming = has_point and not (self._point is not None and self._point.is_end)
             patches.enter_context(self._data.attach(is_resuming=is_resuming or self._is_finished))
-            _hook(patches, trainer, "_run_stage", self._run_stage)
+            patches.enter_context(_TRAINER.apply(self._run_stage, owner=trainer, name="_run_stage"))
             # Lightning's handler communicates at whatever point the signal arrives, which can hang.
-            _hook(patches, trainer._signal_connector, "register_signal_handlers", _skip)
+            patches.enter_context(_SIGNALS.apply(_skip, owner=trainer._signal_connector))
             if has_point:
                 _load_on_cpu(patches, trainer.strategy.checkpoint_io)
-                _hook(patches, trainer._checkpoint_connector, "_restore_modules_and_callbacks", self._restore_modules)
-                _hook(patches, trainer._checkpoint_connector, "restore_loops", _skip)
+                steps: dict[str, Handler] = {
+                    "_restore_modules_and_callbacks": self._restore_modules,
+                    "restore_loops": _skip,
+                    "restore_datamodule": self._restore_datamodule,
+                }
+                patches.enter_context(_CONNECTOR.apply_each(steps, owner=trainer._checkpoint_connector))
                 if has_optimizers(start):
-                    _hook(patches, trainer.strategy, "load_optimizer_state_dict", _skip)
-                _hook(patches, trainer._checkpoint_connector, "restore_datamodule", self._restore_datamodule)
+                    patches.enter_context(
+                        _STRATEGY.apply(_skip, owner=trainer.strategy, name="load_optimizer_state_dict")
+                    )
             return self._run(ckpt_path and str(ckpt_path), **self._options)
 
     @property
@@ -216,15 +262,10 @@ class FitCall(SessionClient):
         for logger in trainer.loggers:  # A failure ends the process without their `finalize`.
             with suppress(Exception):
                 logger.save()
-        with ExitStack() as patches:
-            _hook(patches, trainer.strategy, "optimizer_state", lambda *_: {"state": {}, "param_groups": []})
-            if self._is_parallel:
-                _hook(
-                    patches,
-                    trainer.strategy,
-                    "lightning_module_state_dict",
-                    lambda _: shards.read_state_dict(self._model),
-                )
+        readers: dict[str, Handler] = {"optimizer_state": lambda *_: {"state": {}, "param_groups": []}}
+        if self._is_parallel:
+            readers["lightning_module_state_dict"] = lambda _: shards.read_state_dict(self._model)
+        with _STRATEGY.apply_each(readers, owner=trainer.strategy):
             checkpoint = self._dump_checkpoint()
         weights = self._export_weights()
         shared = snapshot.capture_shared(trainer, self._files)
@@ -289,21 +330,22 @@ class FitCall(SessionClient):
             snapshot.rewind_counters(trainer)
             snapshot.restore_param_groups(trainer, point.shared)
         with ExitStack() as patches:
-            _hook(patches, trainer.fit_loop, "run", self._run_fit_loop)
-            _hook(patches, trainer.fit_loop, "on_run_start", partial(self._start_training, point))
-            _hook(patches, loop, "on_run_start", self._start_epoch)
-            _hook(patches, loop, "advance", self._advance)
-            _hook(patches, loop.val_loop, "setup_data", self._validation_loaders.setup_data)
-            _hook(patches, loop.automatic_optimization, "run", self._run_batch)
-            _hook(patches, loop.manual_optimization, "run", self._run_batch)
-            _hook(patches, trainer, "save_checkpoint", self._save_script_checkpoint)
+            start_training = partial(self._start_training, point)
+            patches.enter_context(_FIT_LOOP.apply(self._run_fit_loop, owner=trainer.fit_loop, name="run"))
+            patches.enter_context(_FIT_LOOP.apply(start_training, owner=trainer.fit_loop, name="on_run_start"))
+            patches.enter_context(_EPOCH_LOOP.apply(self._start_epoch, owner=loop, name="on_run_start"))
+            patches.enter_context(_EPOCH_LOOP.apply(self._advance, owner=loop, name="advance"))
+            patches.enter_context(_VALIDATION.apply(self._validation_loaders.setup_data, owner=loop.val_loop))
+            patches.enter_context(_OPTIMIZATION.apply(self._run_batch, owner=loop.automatic_optimization))
+            patches.enter_context(_OPTIMIZATION.apply(self._run_batch, owner=loop.manual_optimization))
+            patches.enter_context(_TRAINER.apply(self._save_script_checkpoint, owner=trainer, name="save_checkpoint"))
             if hasattr(loop, "_broadcast_sigterm_tensor"):
-                _hook(patches, loop, "_broadcast_sigterm_tensor", _skip)
+                patches.enter_context(_EPOCH_LOOP.apply(_skip, owner=loop, name="_broadcast_sigterm_tensor"))
             if self._is_finished:
-                _hook(patches, trainer, "_run_sanity_check", _skip)
+                patches.enter_context(_TRAINER.apply(_skip, owner=trainer, name="_run_sanity_check"))
             if point is not None:
                 for callback in snapshot.list_model_checkpoints(self._package, trainer):
-                    _hook(patches, callback, "file_exists", partial(self._is_name_taken, callback))
+                    patches.enter_context(_FILE_EXISTS.apply(partial(self._is_name_taken, callback), owner=callback))
             return run_stage()
 
     def _run_fit_loop(self, run: Callable[[], None]) -> None:
@@ -325,7 +367,7 @@ class FitCall(SessionClient):
         if not self._is_finished:
             trainer.should_stop = False
             with ExitStack() as patches:
-                _hook(patches, trainer.fit_loop, "on_run_end", self._end_training)
+                patches.enter_context(_FIT_LOOP.apply(self._end_training, owner=trainer.fit_loop, name="on_run_end"))
                 run()
         elif support.has_script_hook(self._package, trainer, "on_train_start"):  # It may create what the result fills.
             trainer.fit_loop.setup_data()
@@ -439,7 +481,7 @@ class FitCall(SessionClient):
     def _record_batch(self, outputs: Mapping[str, Any], batch: Any) -> None:
         trainer = self._trainer
         progress = self._session.status.progress
-        with guard("reporting Lightning's loss"):
+        with guard(Feature.LIGHTNING, "for reporting the loss"):
             # Lightning has divided by this.
             loss = outputs.get("loss")
             scale = trainer.accumulate_grad_batches
@@ -479,7 +521,7 @@ class FitCall(SessionClient):
             # The set-up hooks must see the initial weights, as they did the first time.
             with (
                 self._provide_checkpoint(self._export_weights()),
-                patch_attribute(self._trainer.strategy, "load_model_state_dict", _skip),
+                _STRATEGY.apply(_skip, owner=self._trainer.strategy, name="load_model_state_dict"),
             ):
                 restore(*args, **kwargs)
             self._trainer._checkpoint_connector._ckpt_path = self._ckpt_path
@@ -500,7 +542,7 @@ class FitCall(SessionClient):
         with convert_to_recovery_error(_LOAD_PROBLEM):
             checkpoint = resume.unpack_objects(self._packed, weights)
             resume.add_rank_zero_entries(checkpoint, self._session.group)
-            with patch_attribute(self._trainer.strategy, "load_checkpoint", lambda *_, **__: checkpoint):
+            with _STRATEGY.apply(lambda *_, **__: checkpoint, owner=self._trainer.strategy, name="load_checkpoint"):
                 yield
 
     @contextmanager
@@ -512,7 +554,7 @@ class FitCall(SessionClient):
                 load = partial(
                     shards.load_checkpoint, trainer, point.supplement, point.world_size != trainer.world_size
                 )
-                _hook(patches, trainer.strategy, "load_checkpoint", load)
+                patches.enter_context(_STRATEGY.apply(load, owner=trainer.strategy, name="load_checkpoint"))
             yield
 
     def _restore_datamodule(self, restore: Callable[[], None]) -> None:
@@ -525,7 +567,10 @@ class FitCall(SessionClient):
         outputs = {}
         if not trainer.strategy.handles_gradient_accumulation:  # DeepSpeed counts the batches itself.
             # A loss that the script prints here would not be that of any step.
-            with patch_attribute(trainer.strategy, "optimizer_step", _run_closure), redirect_stdout(io.StringIO()):
+            with (
+                _STRATEGY.apply(_run_closure, owner=trainer.strategy, name="optimizer_step"),
+                redirect_stdout(io.StringIO()),
+            ):
                 outputs = run()
         is_last_batch = trainer.fit_loop.epoch_loop.batch_progress.is_last_batch
         self._load_tensors(point)
@@ -588,21 +633,18 @@ def _preserve_rng() -> Iterator[None]:
         restore_rng(rng)
 
 
-def _hook(patches: ExitStack, owner: Any, name: str, hook: Callable[..., Any]) -> None:
-    """Replace a method of an object with `hook`, which gets the original as its first argument."""
-    patches.enter_context(patch_attribute(owner, name, partial(hook, getattr(owner, name))))
-
-
 def _load_on_cpu(patches: ExitStack, plugin: Any) -> None:
     """Replace Lightning's default `map_location`, a function, with which torch cannot load a tensor subclass."""
+
+    def load_on_cpu(load: Handler, /, *args: Any, **options: Any) -> Any:
+        return load(*args, **{"map_location": "cpu", **options})
+
     plugin = getattr(plugin, "checkpoint_io", None) or plugin  # `AsyncCheckpointIO` wraps another plugin.
     if getattr(plugin.load_checkpoint, "__qualname__", "") == "TorchCheckpointIO.load_checkpoint":
-        patches.enter_context(
-            patch_attribute(plugin, "load_checkpoint", partial(plugin.load_checkpoint, map_location="cpu"))
-        )
+        patches.enter_context(_LOAD_FILE.apply(load_on_cpu, owner=plugin))
 
 
-def _run_closure(optimizer: Any, closure: Callable[[], Any], *_: Any, **__: Any) -> Any:
+def _run_closure(_step: Handler, optimizer: Any, closure: Callable[[], Any], *_: Any, **__: Any) -> Any:
     setattr(optimizer, HAS_STEPPED, True)  # Otherwise a scheduler warns that it steps before the optimizer.
     return closure()
 

@@ -38,7 +38,6 @@ import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from disttrain_runtime.instrumentation.loops import marks
-from disttrain_runtime.instrumentation.loops.loading import FEATURE
 from disttrain_runtime.integrations.loops import cursor, outputs
 from disttrain_runtime.integrations.loops.call import LoopCall
 from disttrain_runtime.integrations.loops.roots import find_objects
@@ -46,6 +45,7 @@ from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.features import guard, switch_off
 from disttrain_runtime.recovery import script_group
 from disttrain_runtime.recovery.session import connect_for_training
+from disttrain_runtime.system.patching import Feature
 from disttrain_runtime.torch_compat.autograd import add_backward_listener
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.groups import get_default_store
@@ -107,7 +107,7 @@ def _find_driver(loop: marks.Loop) -> LoopCall | None:
         call.enter(loop)
         return call
     objects = None
-    with guard(FEATURE):
+    with guard(Feature.LOOPS):
         is_free = loop.key not in _refused and not torch.compiler.is_compiling() and _get_open_call() is None
         objects = find_objects(loop.frame) if is_free else None
     if objects is None or not objects.optimizers:
@@ -125,7 +125,7 @@ def _find_driver(loop: marks.Loop) -> LoopCall | None:
         obstacle = f"not all ranks have entered the loop in line {loop.line} with an optimizer within {seconds} s"
     if obstacle:
         _refused.add(loop.key)
-        switch_off(FEATURE, f"{obstacle}, so a failure restarts the script, which has only its own checkpoints")
+        switch_off(Feature.LOOPS, f"{obstacle}, so a failure restarts the script, which has only its own checkpoints")
         return None
     _pid = os.getpid()
     call = LoopCall(loop, objects)
@@ -167,7 +167,7 @@ def _before_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
         _unprotected_steps += 1
         if _unprotected_steps == _STEPS_WITHOUT_LOOP:
             switch_off(
-                FEATURE,
+                Feature.LOOPS,
                 "an optimizer steps outside the loops that were found, so a failure restarts the script. Put its loop "
                 "inside disttrain_runtime.protect()",
             )

@@ -54,7 +54,7 @@ from disttrain_runtime.recovery.client import Finished, Fresh, FromScript, SaveR
 from disttrain_runtime.recovery.rank_state import capture_rng, to_bytes
 from disttrain_runtime.recovery.tracking.clocks import describe_clock
 from disttrain_runtime.recovery.tracking.kinds import add_trainer_package
-from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.system.patching import override_value
 from disttrain_runtime.torch_compat.pipelining import report_split_backward
 
 _REPEATABLE_SECONDS = 60.0
@@ -128,7 +128,7 @@ class LoopCall(LoopClient):
             if state.offset is not None:
                 stack.enter_context(fallback.hold_final_rates())
             self._restore_outputs(start)
-            stack.enter_context(patch_attribute(cursor, "is_training", True))
+            stack.enter_context(override_value(cursor, "is_training", True))
             stack.callback(self._gradients.close)
             stack.callback(state.holders.clear)
             stack.callback(state.inference.close)
@@ -161,7 +161,7 @@ class LoopCall(LoopClient):
             self._entry,
             position,
             is_finished=isinstance(start, Finished),
-            suspend_collectives=partial(patch_attribute, self, "_can_communicate", False),
+            suspend_collectives=partial(override_value, self, "_can_communicate", False),
             on_loaded=self._end_resume,
         )
         self._resume.plan(is_from_memory=is_from_memory(start))

@@ -8,7 +8,6 @@ through its `DataRecorder`, which verifies it, and until then yields a placehold
 from __future__ import annotations
 
 import copy
-import functools
 import gc
 import itertools
 import os
@@ -40,6 +39,7 @@ from disttrain_runtime.recovery.data.recorder import (
     find_length,
 )
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
+from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.data import (
     LOADER_ITERATOR,
@@ -78,6 +78,9 @@ _main_thread: int | None = None
 _opening: set[int] = set()
 """The loaders that are asked for their real iterator."""
 
+_ITERATE = Patch("torch.utils.data:DataLoader.__iter__", feature=Feature.LOOPS, scope=Scope.PROCESS)
+_CREATE_SUBCLASS = Patch("torch.utils.data:DataLoader.__init_subclass__", feature=Feature.LOOPS, scope=Scope.PROCESS)
+
 
 def install() -> None:
     """Record each pass over a `DataLoader` in this process."""
@@ -95,16 +98,14 @@ def install() -> None:
         super(DataLoader, cls).__init_subclass__(**options)
         _record_passes(cls)
 
-    DataLoader.__init_subclass__ = classmethod(init_subclass)  # type: ignore[method-assign, assignment]
+    _CREATE_SUBCLASS.replace(lambda _: classmethod(init_subclass))
 
 
 def _record_passes(cls: type[DataLoader[Any]]) -> None:
     if not has_own_iterators(cls):
         return
-    iterate = cls.__iter__
 
-    @functools.wraps(iterate)
-    def begin_pass(loader: Any) -> Iterator[Any]:
+    def begin_pass(iterate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         # A subclass's generator calls its base class only at the first batch, when the pass has long been opened.
         if _main_thread is None or id(loader) in _opening or cls is not _find_iterating_class(loader):
             return iterate(loader)
@@ -113,7 +114,7 @@ def _record_passes(cls: type[DataLoader[Any]]) -> None:
         with threads.call_loader(_create_thread_cursor):
             return LoaderPass(loader)
 
-    cls.__iter__ = begin_pass  # type: ignore[method-assign, assignment]
+    _ITERATE.install(begin_pass, owner=cls)
 
 
 def open_loader(loader: Any) -> Iterator[Any]:

@@ -11,9 +11,11 @@ from torch.optim import Optimizer
 
 from disttrain_runtime.integrations.deepspeed.private_api import UPDATE
 from disttrain_runtime.integrations.deepspeed.state import ZeroState
-from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 
 _Listener = Callable[[Optimizer], None]
+
+_UPDATE = Patch("deepspeed.runtime.engine:DeepSpeedEngine._take_model_step", feature=Feature.LOOPS, scope=Scope.BLOCK)
 
 
 @contextmanager
@@ -23,7 +25,7 @@ def report_updates(engines: Sequence[ZeroState], begin: _Listener, end: _Listene
     ZeRO calls that optimizer once for each group, and not at all after an overflow.
     """
 
-    def update(original: Callable[..., Any], optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
+    def update(optimizer: Optimizer, original: Handler, /, *args: Any, **kwargs: Any) -> Any:
         begin(optimizer)
         result = original(*args, **kwargs)
         end(optimizer)
@@ -31,6 +33,5 @@ def report_updates(engines: Sequence[ZeroState], begin: _Listener, end: _Listene
 
     with ExitStack() as patches:
         for each in engines:
-            hook = partial(update, getattr(each.engine, UPDATE), each.optimizer)
-            patches.enter_context(patch_attribute(each.engine, UPDATE, hook))
+            patches.enter_context(_UPDATE.apply(partial(update, each.optimizer), owner=each.engine, name=UPDATE))
         yield

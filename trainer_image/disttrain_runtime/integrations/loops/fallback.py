@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 import sys
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -23,7 +23,9 @@ from disttrain_runtime.errors import WorkerError, classify_failure
 from disttrain_runtime.instrumentation.observer import count_updates
 from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 from disttrain_runtime.integrations.loops.position import LoopPosition
-from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, override_value
+
+_GET_RATES = Patch("torch.optim.lr_scheduler:OneCycleLR.get_lr", feature=Feature.LOOPS, scope=Scope.BLOCK)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,17 +123,13 @@ def is_script_error(error: BaseException | None) -> bool:
 @contextmanager
 def hold_final_rates() -> Iterator[None]:
     """Let `OneCycleLR` keep its last learning rate after its last step, where it would raise an error."""
-    get_lr = OneCycleLR.get_lr
 
-    def get_held_lr(scheduler: OneCycleLR) -> Sequence[Any]:
-        with patch_attribute(scheduler, "last_epoch", min(scheduler.last_epoch, scheduler.total_steps - 1)):
+    def get_held_lr(get_lr: Handler, scheduler: OneCycleLR) -> Any:
+        with override_value(scheduler, "last_epoch", min(scheduler.last_epoch, scheduler.total_steps - 1)):
             return get_lr(scheduler)
 
-    OneCycleLR.get_lr = get_held_lr  # type: ignore[method-assign, assignment]
-    try:
+    with _GET_RATES.apply(get_held_lr):
         yield
-    finally:
-        OneCycleLR.get_lr = get_lr  # type: ignore[method-assign]
 
 
 def describe_resize(old: LoopEntry, new: LoopEntry) -> str:

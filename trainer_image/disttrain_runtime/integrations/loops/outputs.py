@@ -22,11 +22,12 @@ from disttrain_runtime.instrumentation.set_up.cleared import ClearedFiles
 from disttrain_runtime.instrumentation.set_up.probes import PathProbes
 from disttrain_runtime.integrations.loops.position import OutputPosition
 from disttrain_runtime.rank import training_start
-from disttrain_runtime.rank.features import guard
+from disttrain_runtime.rank.features import guard, is_enabled
 from disttrain_runtime.rank.identity import remove_times
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.recovery.tracking.kinds import is_script_module
 from disttrain_runtime.serialization.digests import summarize_names
+from disttrain_runtime.system.patching import Feature
 
 logger = logging.getLogger(__name__)
 
@@ -39,7 +40,7 @@ _pending: OutputFiles | None = None
 def install() -> None:
     """Watch the set-up of this process."""
     global _pending
-    if record.current is not None:
+    if record.current is not None and is_enabled(Feature.OUTPUT_FOLDERS):
         _pending = OutputFiles(record.current)
 
 
@@ -119,11 +120,11 @@ class OutputFiles:
         earliest, loaded_step = group.all_reduce_max([-int(files.began * 1000), RECORDER.loaded_step])
         began = -earliest / 1000 - 0.05  # The times of files are coarse.
         directory = os.path.realpath(os.curdir)
-        with guard(record.FEATURE):
+        with guard(Feature.OUTPUT_FOLDERS):
             self._names = folders.list_names(self._list_requests(frame), variables, began)
         if is_continued:
             group.barrier()
-            with guard(record.FEATURE):
+            with guard(Feature.OUTPUT_FOLDERS):
                 self._join_folders(position, began, only_dates=loaded_step > 0)
             group.barrier()
             with suppress(OSError):

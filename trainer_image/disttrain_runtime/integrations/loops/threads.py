@@ -7,7 +7,6 @@ its loaders that is shortly before those items.
 
 from __future__ import annotations
 
-import functools
 import math
 import threading
 import time
@@ -25,6 +24,7 @@ from disttrain_runtime.integrations.loops.position import FeedMark, FeedPosition
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.data.digests import BatchDigests
 from disttrain_runtime.recovery.rank_state import capture_rng
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.torch_compat.pytree import tree_leaves
 
 _MARK_CALLS = 4
@@ -43,6 +43,8 @@ _local = threading.local()
 _feeds: weakref.WeakKeyDictionary[Queue[Any], Feed] = weakref.WeakKeyDictionary()
 _paused: set[Producer] = set()
 
+_QUEUE = Patch("queue:Queue.{put, get}", feature=Feature.LOOPS, scope=Scope.PROCESS)
+
 
 class LoaderPositions(Protocol):
     """The loaders that one thread uses."""
@@ -60,24 +62,22 @@ def install(claim: Callable[[Feed], bool]) -> None:
     Args:
         claim: Runs when the main thread has taken an item, and returns whether an iterator with a cursor did that.
     """
-    put, get = Queue.put, Queue.get
 
-    @functools.wraps(put)
-    def count_put(queue: Queue[Any], *args: Any, **options: Any) -> None:
+    def count_put(put: Handler, queue: Queue[Any], *args: Any, **options: Any) -> None:
         producer = getattr(_local, "producer", None)
         feed = producer.attach(queue) if producer is not None and not producer.is_loading else None
         put(queue, *args, **options)
         if feed is not None:
             feed.puts += 1
 
-    @functools.wraps(get)
-    def count_get(queue: Queue[Any], *args: Any, **options: Any) -> Any:
+    def count_get(get: Handler, queue: Queue[Any], *args: Any, **options: Any) -> Any:
         item = get(queue, *args, **options)
         if _feeds and (feed := _feeds.get(queue)) and threading.current_thread() is threading.main_thread():
             feed.count_item(item, claim)
         return item
 
-    Queue.put, Queue.get = count_put, count_get  # type: ignore[method-assign, assignment]
+    _QUEUE.install(count_put, name="put")
+    _QUEUE.install(count_get, name="get")
 
 
 def find_feed(value: Any) -> Feed | None:

@@ -14,19 +14,20 @@ trainer object for the duration of the call. Outside a job nothing changes.
 
 from __future__ import annotations
 
-import functools
 import importlib
 import inspect
-from collections.abc import Callable
 from typing import Any
 
 from disttrain_runtime.integrations.transformers.roots import follow_evaluation_loaders
 from disttrain_runtime.integrations.transformers.support import plan_call
-from disttrain_runtime.rank.features import guard
+from disttrain_runtime.rank.features import guard, is_enabled
 from disttrain_runtime.recovery import script_group
 from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 
-FEATURE = "the Trainer integration"
+_TRAINER = Patch(
+    "transformers.trainer:Trainer.{train, get_eval_dataloader}", feature=Feature.TRAINER, scope=Scope.PROCESS
+)
 
 _is_installed = False
 
@@ -37,18 +38,15 @@ def install() -> None:
     A job does this by itself unless `spec.instrumentation` says otherwise. Only the first call acts.
     """
     global _is_installed
-    if _is_installed:
+    if _is_installed or not is_enabled(Feature.TRAINER):
         return
     _is_installed = True
-    trainer_class = importlib.import_module("transformers.trainer").Trainer
-    original = trainer_class.train
-    signature = inspect.signature(original)
+    signature = inspect.signature(importlib.import_module("transformers.trainer").Trainer.train)
 
-    @functools.wraps(original)
-    def train(trainer: Any, *args: Any, **kwargs: Any) -> Any:
+    def train(original: Handler, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
         arguments = _name_arguments(signature, args, kwargs)
         plan = None
-        with guard(FEATURE):
+        with guard(Feature.TRAINER):
             if connect_for_training(trainer.args.world_size) is not None:
                 plan = plan_call(trainer, arguments)
         if plan is None:
@@ -56,22 +54,17 @@ def install() -> None:
         client, call = plan
         return client(trainer, TrainingSession(call), original, arguments).run()
 
-    trainer_class.train = train
-    trainer_class.get_eval_dataloader = _wrap_eval_dataloader(trainer_class.get_eval_dataloader)
+    _TRAINER.install(train, name="train")
+    _TRAINER.install(_get_eval_dataloader, name="get_eval_dataloader")
     script_group.install()
 
 
-def _wrap_eval_dataloader(original: Callable[..., Any]) -> Callable[..., Any]:
+def _get_eval_dataloader(original: Handler, trainer: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Follow persistent workers from their start, because an evaluation before `train` leaves them running."""
-
-    @functools.wraps(original)
-    def get_eval_dataloader(trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        with guard(FEATURE):
-            if trainer.args.dataloader_persistent_workers and connect_for_training(trainer.args.world_size):
-                follow_evaluation_loaders(trainer)
-        return original(trainer, *args, **kwargs)
-
-    return get_eval_dataloader
+    with guard(Feature.TRAINER):
+        if trainer.args.dataloader_persistent_workers and connect_for_training(trainer.args.world_size):
+            follow_evaluation_loaders(trainer)
+    return original(trainer, *args, **kwargs)
 
 
 def _name_arguments(signature: inspect.Signature, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:

@@ -18,7 +18,7 @@ import math
 import shutil
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from copy import deepcopy
 from dataclasses import replace
 from functools import partial
@@ -77,7 +77,7 @@ from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, resto
 from disttrain_runtime.recovery.save import Draft
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.serialization.digests import summarize_names
-from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, override_value
 from disttrain_runtime.torch_compat.ddp import BucketLayout, find_ddp, read_bucket_layout
 
 Method = Callable[..., Any]
@@ -91,6 +91,31 @@ _OWN_SAVE_ARGUMENTS = {
 }
 _UNREPORTED_LOGS = frozenset({"epoch", "total_flos"})
 _TIMING_SUFFIXES = ("_runtime", "_per_second", "_preparation_time")
+
+_METHODS = Patch(
+    "transformers:Trainer.{get_batch_samples, training_step, _get_learning_rate, _save_checkpoint, "
+    "_load_from_checkpoint, _load_rng_state, _load_optimizer_and_scheduler, _load_best_model}",
+    feature=Feature.TRAINER,
+    scope=Scope.BLOCK,
+    is_optional=True,
+)
+_EVENTS = Patch(
+    "transformers.trainer_callback:CallbackHandler.{on_train_begin, on_step_begin, on_step_end, on_epoch_end, "
+    "on_log, on_train_end}",
+    feature=Feature.TRAINER,
+    scope=Scope.BLOCK,
+    is_optional=True,
+)
+_LOAD_ENGINE = Patch(
+    "transformers.trainer:deepspeed_load_checkpoint", feature=Feature.TRAINER, scope=Scope.BLOCK, is_optional=True
+)
+_RESTORE_LOCATION = Patch("torch.serialization:default_restore_location", feature=Feature.TRAINER, scope=Scope.BLOCK)
+SAVE_METHODS = Patch(
+    "transformers:Trainer.{_get_output_dir, _save_optimizer_and_scheduler, save_model}",
+    feature=Feature.TRAINER,
+    scope=Scope.BLOCK,
+    is_optional=True,
+)
 
 
 def _select_metrics(logs: Mapping[str, Any]) -> dict[str, float]:
@@ -145,32 +170,35 @@ class TrainerCall(SessionClient):
     def run(self) -> Any:
         """Train, and return the trainer's result. Collective."""
         with ExitStack() as hooks:
-            for owner, name, hook in self._list_hooks():
-                if hasattr(owner, name):  # `private_api` lists those that must exist.
-                    hooks.enter_context(patch_attribute(owner, name, partial(hook, getattr(owner, name))))
+            for patch in self._list_patches():
+                hooks.enter_context(patch)
             with self._session.protect(self, self._find_named_checkpoint(), _read_step) as start:
                 return self.train(start)
 
-    def _list_hooks(self) -> list[tuple[Any, str, Method]]:
-        """Return the methods to intercept. Each hook receives the original method first."""
-        trainer = self._trainer
-        handler = self._trainer.callback_handler
+    def _list_patches(self) -> list[AbstractContextManager[None]]:
+        """Return the patches for the call. They skip missing methods, and `private_api` lists the required ones."""
+        methods: dict[str, Handler] = {
+            "get_batch_samples": self._load_batches,
+            "training_step": self._add_loss,
+            "_get_learning_rate": self._record_learning_rate,
+            "_save_checkpoint": self._save_for_script,
+            "_load_from_checkpoint": self._load_weights,
+            "_load_rng_state": self._load_rng_state,
+            "_load_optimizer_and_scheduler": self._load_optimizer,
+            "_load_best_model": self._load_best_model,
+        }
+        events: dict[str, Handler] = {
+            "on_train_begin": self._on_train_begin,
+            "on_step_begin": self._on_step_begin,
+            "on_step_end": self._on_step_end,
+            "on_epoch_end": self._on_epoch_end,
+            "on_log": self._on_log,
+            "on_train_end": self._on_train_end,
+        }
         return [
-            (handler, "on_train_begin", self._on_train_begin),
-            (trainer, "get_batch_samples", self._load_batches),
-            (handler, "on_step_begin", self._on_step_begin),
-            (trainer, "training_step", self._add_loss),
-            (trainer, "_get_learning_rate", self._record_learning_rate),
-            (handler, "on_step_end", self._on_step_end),
-            (handler, "on_epoch_end", self._on_epoch_end),
-            (handler, "on_log", self._on_log),
-            (trainer, "_save_checkpoint", self._save_for_script),
-            (trainer, "_load_from_checkpoint", self._load_weights),
-            (sys.modules["transformers.trainer"], "deepspeed_load_checkpoint", self._load_engine),
-            (trainer, "_load_rng_state", self._load_rng_state),
-            (trainer, "_load_optimizer_and_scheduler", self._load_optimizer),
-            (trainer, "_load_best_model", self._load_best_model),
-            (handler, "on_train_end", self._on_train_end),
+            _METHODS.apply_each(methods, owner=self._trainer),
+            _EVENTS.apply_each(events, owner=self._trainer.callback_handler),
+            _LOAD_ENGINE.apply(self._load_engine),
         ]
 
     def _find_named_checkpoint(self) -> Path | None:
@@ -186,11 +214,11 @@ class TrainerCall(SessionClient):
         if (position := self._session.read_position()) is not None:
             self._saved = SavedLoop.from_position(position)
             self._layout = self._saved.layout
-        with patch_attribute(self, "_is_in_loop", True):
+        with override_value(self, "_is_in_loop", True):
             if not self._is_restored_result:
                 return self._enter_loop(start)
             # A call that finished earlier must not delete the checkpoints in `output_dir`, which a later call wrote.
-            with patch_attribute(self._trainer.args, "save_total_limit", None):
+            with override_value(self._trainer.args, "save_total_limit", None):
                 return self._enter_loop(start)
 
     def _enter_loop(self, start: Start) -> Any:
@@ -399,12 +427,11 @@ class TrainerCall(SessionClient):
             for group, rate in zip(self._trainer.optimizer.param_groups, rates, strict=False):
                 group["lr"] = deepcopy(rate)
             return
-        restore = torch.serialization.default_restore_location
 
-        def restore_location(storage: Any, location: str) -> Any:
-            return restore(storage, "cpu" if location.startswith("cpu:") else location)  # type: ignore[no-untyped-call]
+        def restore_location(restore: Handler, storage: Any, location: str) -> Any:
+            return restore(storage, "cpu" if location.startswith("cpu:") else location)
 
-        with patch_attribute(torch.serialization, "default_restore_location", restore_location):
+        with _RESTORE_LOCATION.apply(restore_location):
             original(checkpoint)
 
     def _check_scheduler(self) -> None:
@@ -590,7 +617,7 @@ class TrainerCall(SessionClient):
             # The state keeps the original, which the trainer would otherwise delete under `save_total_limit=1`.
             if self._is_restored_result and self._best_copy is not None:
                 state = self._trainer.state
-                patches.enter_context(patch_attribute(state, "best_model_checkpoint", str(self._best_copy)))
+                patches.enter_context(override_value(state, "best_model_checkpoint", str(self._best_copy)))
             if self._is_sharded:
                 original()
             else:
@@ -652,7 +679,7 @@ class TrainerCall(SessionClient):
             _break_hard_links(source)
         # Training cannot resume in the middle of a step, where a callback may save.
         if self._can_use_script_checkpoints and not self._is_in_step:
-            with patch_attribute(self, "_is_script_saving", True), session.save_with_script(source) as draft:
+            with override_value(self, "_is_script_saving", True), session.save_with_script(source) as draft:
                 save()
                 if draft is not None:
                     self._add_to_script_files(draft, source)
@@ -701,15 +728,19 @@ class TrainerCall(SessionClient):
     def _write_trainer_files(self, draft: Draft) -> None:
         trainer = self._trainer
         with ExitStack() as patches:
-            patches.enter_context(patch_attribute(trainer, "_get_output_dir", lambda *_, **__: str(draft.path)))
+            patches.enter_context(
+                SAVE_METHODS.apply(lambda *_, **__: str(draft.path), owner=trainer, name="_get_output_dir")
+            )
             for name, value in _OWN_SAVE_ARGUMENTS.items():
-                patches.enter_context(patch_attribute(trainer.args, name, value))
+                patches.enter_context(override_value(trainer.args, name, value))
             if draft.has_own_optimizers and not _has_state_dict(trainer.optimizer):
-                patches.enter_context(patch_attribute(trainer, "_save_optimizer_and_scheduler", self._save_scheduler))
+                patches.enter_context(
+                    SAVE_METHODS.apply(self._save_scheduler, owner=trainer, name="_save_optimizer_and_scheduler")
+                )
             self._run_extra_save()
         self._write_omitted_weights(draft.path)
 
-    def _save_scheduler(self, directory: str) -> None:
+    def _save_scheduler(self, _: Method, directory: str) -> None:
         if self._trainer.args.should_save:
             torch.save(self._trainer.lr_scheduler.state_dict(), Path(directory, SCHEDULER_NAME))
 

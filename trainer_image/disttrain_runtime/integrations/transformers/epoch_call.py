@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -23,8 +23,19 @@ from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, St
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.recovery.data.passes import is_stream
 from disttrain_runtime.recovery.session import TrainingSession
-from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.system.patching import Feature, Patch, Scope, override_value
 from disttrain_runtime.torch_compat.ddp import find_ddp, impose_bucket_layout
+
+_METHODS = Patch(
+    "transformers:Trainer.{set_initial_training_values, _init_training_state, _prepare_for_training, _evaluate, "
+    "_run_epoch, _get_grad_norm, _finalize_training}",
+    feature=Feature.TRAINER,
+    scope=Scope.BLOCK,
+    is_optional=True,
+)
+_RESUMED_LOADER = Patch(
+    "transformers:Trainer.get_resumed_dataloader", feature=Feature.TRAINER, scope=Scope.BLOCK, is_optional=True
+)
 
 
 class _Batches:
@@ -46,7 +57,7 @@ class EpochTrainerCall(TrainerCall):
         self._has_new_batching = False
 
     @override
-    def _list_hooks(self) -> list[tuple[Any, str, Method]]:
+    def _list_patches(self) -> list[AbstractContextManager[None]]:
         hooks: dict[str, Method] = {
             "set_initial_training_values": self._plan_training,
             "_init_training_state": self._init_state,
@@ -56,7 +67,7 @@ class EpochTrainerCall(TrainerCall):
             "_get_grad_norm": self._record_grad_norm,
             "_finalize_training": self._finish_before,
         }
-        return super()._list_hooks() + [(self._trainer, name, hook) for name, hook in hooks.items()]
+        return [*super()._list_patches(), _METHODS.apply_each(hooks, owner=self._trainer)]
 
     def _plan_training(self, original: Method, args: Any, loader: Any, *rest: Any, **kwargs: Any) -> Any:
         """Convert the position and the end of training if the size of a step has changed."""
@@ -148,9 +159,9 @@ class EpochTrainerCall(TrainerCall):
         if step_part is StepPart.EPOCH:
             return
         with ExitStack() as patches:
-            patches.enter_context(patch_attribute(self, "_is_repeating", True))
-            patches.enter_context(patch_attribute(trainer, "get_resumed_dataloader", lambda loader, _: loader))
-            patches.enter_context(patch_attribute(trainer.args, "ignore_data_skip", False))
+            patches.enter_context(override_value(self, "_is_repeating", True))
+            patches.enter_context(_RESUMED_LOADER.apply(lambda _, loader, __: loader, owner=trainer))
+            patches.enter_context(override_value(trainer.args, "ignore_data_skip", False))
             run_epoch(
                 **loop
                 | {

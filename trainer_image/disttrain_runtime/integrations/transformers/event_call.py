@@ -7,10 +7,10 @@ numbers. This class completes that step at the end of `on_train_begin`, and pass
 
 from __future__ import annotations
 
-import sys
 import tempfile
 import time
 from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
@@ -31,7 +31,30 @@ from disttrain_runtime.recovery.client import FromSnapshot, Start
 from disttrain_runtime.recovery.data.recorder import find_length
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.recovery.session import TrainingSession
+from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.torch_compat.ddp import impose_bucket_layout
+
+_METHODS = Patch(
+    "transformers:Trainer.{_evaluate, _maybe_log_save_evaluate}",
+    feature=Feature.TRAINER,
+    scope=Scope.BLOCK,
+    is_optional=True,
+)
+_ACCELERATOR = Patch(
+    "accelerate:Accelerator.{prepare_model, clip_grad_norm_}",
+    feature=Feature.TRAINER,
+    scope=Scope.BLOCK,
+    is_optional=True,
+)
+_EPOCH_BEGIN = Patch(
+    "transformers.trainer_callback:CallbackHandler.on_epoch_begin",
+    feature=Feature.TRAINER,
+    scope=Scope.BLOCK,
+    is_optional=True,
+)
+_SKIP_BATCHES = Patch(
+    "transformers.trainer:skip_first_batches", feature=Feature.TRAINER, scope=Scope.BLOCK, is_optional=True
+)
 
 
 class _AlreadyFinished(BaseException):
@@ -56,16 +79,18 @@ class EventTrainerCall(TrainerCall):
         self._skips_evaluation = False
 
     @override
-    def _list_hooks(self) -> list[tuple[Any, str, Method]]:
+    def _list_patches(self) -> list[AbstractContextManager[None]]:
         trainer = self._trainer
+        methods: dict[str, Method] = {"_evaluate": self._evaluate}
+        if self._can_log:
+            methods["_maybe_log_save_evaluate"] = self._log_step
         return [
-            *super()._list_hooks(),
-            (trainer.accelerator, "prepare_model", self._wrap_model),
-            (trainer, "_evaluate", self._evaluate),
-            (trainer.callback_handler, "on_epoch_begin", self._on_epoch_begin),
-            (sys.modules["transformers.trainer"], "skip_first_batches", self._skip_batches),
-            (trainer.accelerator, "clip_grad_norm_", self._record_grad_norm),
-            *([(trainer, "_maybe_log_save_evaluate", self._log_step)] if self._can_log else []),
+            *super()._list_patches(),
+            _METHODS.apply_each(methods, owner=trainer),
+            _ACCELERATOR.apply(self._wrap_model, owner=trainer.accelerator, name="prepare_model"),
+            _ACCELERATOR.apply(self._record_grad_norm, owner=trainer.accelerator, name="clip_grad_norm_"),
+            _EPOCH_BEGIN.apply(self._on_epoch_begin, owner=trainer.callback_handler),
+            _SKIP_BATCHES.apply(self._skip_batches),
         ]
 
     @override

@@ -16,7 +16,7 @@ from typing_extensions import override
 
 from disttrain_contract.export import TRAINER_RANK_WEIGHTS
 from disttrain_runtime.errors import InexactRecoveryError
-from disttrain_runtime.integrations.transformers.call import Method
+from disttrain_runtime.integrations.transformers.call import SAVE_METHODS, Method
 from disttrain_runtime.integrations.transformers.epoch_call import EpochTrainerCall
 from disttrain_runtime.integrations.transformers.live_state import LiveShard
 from disttrain_runtime.rank.connection import report_fixed_workers
@@ -26,7 +26,7 @@ from disttrain_runtime.recovery.save import Draft
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.serialization.packed import PackedState
-from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.system.patching import Handler
 
 
 class ParallelTrainerCall(EpochTrainerCall):
@@ -66,9 +66,11 @@ class ParallelTrainerCall(EpochTrainerCall):
     def _write_trainer_files(self, draft: Draft) -> None:
         trainer = self._trainer
         with ExitStack() as patches:
-            patches.enter_context(patch_attribute(trainer, "_save_optimizer_and_scheduler", self._save_scheduler))
+            patches.enter_context(
+                SAVE_METHODS.apply(self._save_scheduler, owner=trainer, name="_save_optimizer_and_scheduler")
+            )
             if not draft.is_result:
-                patches.enter_context(patch_attribute(trainer, "save_model", _create_directory))
+                patches.enter_context(SAVE_METHODS.apply(_create_directory, owner=trainer, name="save_model"))
             super()._write_trainer_files(draft)
         with draft.catch_write_errors():
             self._open_shard(draft.path, os.O_WRONLY | os.O_CREAT).write(PackedState(self._live.state_dict()))
@@ -77,5 +79,5 @@ class ParallelTrainerCall(EpochTrainerCall):
         return StateFile(directory / TRAINER_RANK_WEIGHTS.format(self._session.group.rank), flags)
 
 
-def _create_directory(output_dir: str, **_: Any) -> None:
+def _create_directory(_save: Handler, output_dir: str, **_: Any) -> None:
     Path(output_dir).mkdir(exist_ok=True)

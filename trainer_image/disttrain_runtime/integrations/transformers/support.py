@@ -18,6 +18,7 @@ from disttrain_runtime.integrations.transformers.live_state import is_sharded_at
 from disttrain_runtime.integrations.transformers.parallel_call import ParallelTrainerCall
 from disttrain_runtime.rank.features import switch_off
 from disttrain_runtime.recovery.client import PlainResume, TrainingCall
+from disttrain_runtime.system.patching import Feature
 
 INTEGRATION = "Trainer"
 _LOOP_METHODS = ("_inner_training_loop", "_init_training_state", "_run_epoch")
@@ -32,14 +33,18 @@ _SETTINGS = (
 def plan_call(trainer: Any, arguments: Mapping[str, Any]) -> tuple[type[TrainerCall], TrainingCall] | None:
     """Return the client and the description of `trainer.train(**arguments)`, or None if it must run without one."""
     if arguments.get("trial") is not None:
-        switch_off("resuming hyperparameter_search()", "a restarted search may choose other trials")
+        switch_off(Feature.TRAINER, "a restarted search may choose other trials", "for hyperparameter_search()")
         return None
     is_parallel = is_sharded_at_load(trainer)
     if is_parallel and (feature := _find_unsupported_parallelism(trainer)):
-        switch_off("resuming this Trainer", f"a model that from_pretrained has sharded cannot be saved with {feature}")
+        switch_off(
+            Feature.TRAINER,
+            f"a model that from_pretrained has sharded cannot be saved with {feature}",
+            "for this Trainer",
+        )
         return None
     if mismatch := find_mismatch(trainer, private_api.CHECKPOINTS):
-        switch_off("resuming this Trainer", mismatch)
+        switch_off(Feature.TRAINER, mismatch, "for this Trainer")
         return None
     has_known_loop = _has_known_loop(trainer)
     obstacle = ""

@@ -28,13 +28,15 @@ from transformers import PreTrainedModel
 
 from disttrain_runtime.errors import InexactRecoveryError
 from disttrain_runtime.serialization.digests import summarize_names
-from disttrain_runtime.system.patching import patch_attribute
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, override_value
 from disttrain_runtime.torch_compat.modules import COMPILED_MODULE
 
 OMITTED_WEIGHTS_FILE = "disttrain_weights"
 """It is in the safetensors format, without the suffix by which other tools would take it for a part of the model."""
 MAX_FROZEN_BYTES = 64 * 1024 * 1024
 """The most that a checkpoint holds of frozen weights of unknown origin, which may be a whole pretrained model."""
+
+_LOAD_WEIGHTS = Patch("torch.nn:Module.load_state_dict", feature=Feature.TRAINER, scope=Scope.BLOCK)
 
 
 @dataclass(slots=True)
@@ -68,12 +70,13 @@ class LoadedNames:
 @contextmanager
 def convert_loaded_weights(model: nn.Module, checkpoint: Path) -> Iterator[LoadedNames]:
     """Convert what `model.load_state_dict(…, strict=False)` receives inside the block to the model's own format."""
-    load = model.load_state_dict
     names = LoadedNames()
     sharded_names = _read_index(checkpoint)
     pending: dict[str, Tensor] = {}
 
-    def load_state_dict(state_dict: Mapping[str, Any], strict: bool = True, *args: Any, **kwargs: Any) -> Any:
+    def load_state_dict(
+        load: Handler, state_dict: Mapping[str, Any], strict: bool = True, *args: Any, **kwargs: Any
+    ) -> Any:
         if strict:
             return load(state_dict, strict, *args, **kwargs)
         if _list_conversions(model):  # The parts of a fused weight may be in different files.
@@ -93,8 +96,8 @@ def convert_loaded_weights(model: nn.Module, checkpoint: Path) -> Iterator[Loade
     # The trainer reads this attribute whenever a key is missing, although an ordinary module does not have it.
     ignored = getattr(model, "_keys_to_ignore_on_save", None)
     with (
-        patch_attribute(model, "load_state_dict", load_state_dict),
-        patch_attribute(model, "_keys_to_ignore_on_save", ignored),
+        _LOAD_WEIGHTS.apply(load_state_dict, owner=model),
+        override_value(model, "_keys_to_ignore_on_save", ignored),
     ):
         yield names
 

@@ -14,11 +14,14 @@ from typing import Any
 from torch.amp import GradScaler
 
 from disttrain_contract.compat import IntEnum
+from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.scaler import GROWTH_TRACKER
 
 COLLAPSED_SCALE = 2.0**-16
 """At this scale, only a gradient above 4e9 overflows float16. It is 32 skipped updates below the default scale."""
+
+_SCALER = Patch("torch.amp:GradScaler.{scale, update}", feature=Feature.RECOVERY, scope=Scope.BLOCK)
 
 
 class ScaleTrend(IntEnum):
@@ -82,9 +85,9 @@ def watch_scalers(on_scale: Callable[[GradScaler], None], on_update: Callable[[G
     with ExitStack() as stack:
         for kind in (GradScaler, *GradScaler.__subclasses__()):
             for name, listener in (("scale", on_scale), ("update", on_update)):
-                if (original := vars(kind).get(name)) is not None:
-                    stack.callback(setattr, kind, name, original)
-                    setattr(kind, name, _add_listener(original, listener))
+                if name in vars(kind):
+                    build = functools.partial(_add_listener, listener=listener)
+                    stack.enter_context(_SCALER.replace(build, owner=kind, name=name))
         yield
 
 
