@@ -16,6 +16,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import MAX_TRACEBACK
 from disttrain_runtime.system.gpu_errors import GpuError, find_gpu_error
 from disttrain_runtime.system.outages import classify_external_error, find_external_cause
+from disttrain_runtime.system.wording import choose_wording
 
 STAYED_FULL = "the job's volume stayed full"
 """The words by which the agent recognizes a save that has waited for room in vain."""
@@ -59,10 +60,11 @@ class StateVersionError(EntrypointError):
     """Another release has saved the state. The job fails, because a fallback would give up intact checkpoints."""
 
     def __init__(self, name: str, found: object, expected: int) -> None:
+        fresh = choose_wording(cluster="spec.checkpoint.resume: Never", local="--fresh")
         super().__init__(
             f"{name} was saved {'without a version' if found is None else f'in version {found}'}, but this runtime "
             f"reads only version {expected}. The checkpoints have been kept. Resume with the release of disttrain that "
-            "wrote them, or set spec.checkpoint.resume to Never to start at step 0"
+            f"wrote them, or run the job with {fresh} to start from step 0"
         )
 
 

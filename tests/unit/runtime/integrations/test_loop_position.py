@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry
-from disttrain_runtime.errors import ForeignCheckpointError
+from disttrain_runtime.errors import ForeignCheckpointError, StateVersionError
 from disttrain_runtime.integrations.loops.files import encode_position
 from disttrain_runtime.integrations.loops.position import (
     CursorPosition,
@@ -58,11 +58,11 @@ def test_round_trip():
 @pytest.mark.parametrize(
     ("saved", "message"),
     [
-        (replace(POSITION, version=2), "has format version 2, but .* only version 1. The state is kept"),
-        ({"loops": []}, "has no format version"),
+        (replace(POSITION, version=2), "saved in version 2, but .* only version 1. The checkpoints have been kept"),
+        ({"loops": []}, "saved without a version"),
         ({"kind": "protect", "version": 1}, r"saved with disttrain_runtime.protect\(\), .* with resumeLoops .* kept"),
     ],
 )
 def test_other_format_is_refused(saved, message):
-    with pytest.raises(ForeignCheckpointError, match=message):
+    with pytest.raises((ForeignCheckpointError, StateVersionError), match=message):
         LoopPosition.decode(encode_position(saved))

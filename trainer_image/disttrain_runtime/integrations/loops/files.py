@@ -22,6 +22,7 @@ from torch import Tensor
 from disttrain_contract.loop_shards import SHARD_WEIGHTS
 from disttrain_runtime.errors import ForeignCheckpointError
 from disttrain_runtime.recovery.rank_state import join_parts, split_parts
+from disttrain_runtime.serialization.records import check_version
 from disttrain_runtime.system.wording import choose_wording
 
 T = TypeVar("T")
@@ -56,7 +57,8 @@ def build_position(cls: type[T], data: bytes, *, kind: str, version: int) -> T:
     """Invert `encode_position` for a dataclass with the fields `kind` and `version`.
 
     Raises:
-        ForeignCheckpointError: The position has another kind or version. The job fails, and its state is kept.
+        ForeignCheckpointError: The position has another kind. The job fails, and its state is kept.
+        StateVersionError: The position has another version, with the same effect.
     """
     position = decode_position(data)
     fresh = choose_wording(cluster="spec.checkpoint.resume: Never", local="--fresh")
@@ -66,12 +68,7 @@ def build_position(cls: type[T], data: bytes, *, kind: str, version: int) -> T:
             f"the loop's state was saved {writer}, so it cannot be continued {_WRITERS[kind]}. It is kept. Protect "
             f"the loop as before, or run the job with {fresh} to start from step 0"
         )
-    if (saved := position.get("version")) != version:
-        found = "no format version" if saved is None else f"format version {saved}"
-        raise ForeignCheckpointError(
-            f"the loop's saved position has {found}, but this release of disttrain reads only version {version}. The "
-            f"state is kept. Run the job with the release that has saved it, or with {fresh} to start from step 0"
-        )
+    check_version("the position of the loop", position, version)
     return cast(T, _build(cls, position))
 
 

@@ -6,7 +6,6 @@ initial values differ between the ranks, as those of experts or of hand-written 
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
@@ -51,6 +50,23 @@ class Partition:
     is_replicated: bool
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _RankPartition:
+    """One rank's part of the models.
+
+    Attributes:
+        model: A hash of the shapes of the parameters.
+        layout: A hash of the rank's stages, its subgroups and the placements of its parameters.
+        weights: A hash of the initial weights, or an empty string if DDP replicates them.
+    """
+
+    model: str
+    layout: str
+    weights: str
+    is_split: bool
+    is_replicated: bool
+
+
 def find_partition(group: Group, objects: LoopObjects, weights_digest: int) -> Partition:
     """Compare the ranks' models, given the digest of this rank's `objects.parameters`. Collective."""
     parameters, external = objects.parameters, objects.external_parameters
@@ -59,20 +75,21 @@ def find_partition(group: Group, objects: LoopObjects, weights_digest: int) -> P
     is_split = objects.is_sharded or any(map(is_dtensor, external)) or any(structure)
     is_replicated = not is_split and _is_synchronized(objects)
     values = [get_local_tensor(p) for p in external if not (nn.parameter.is_lazy(p) or p.is_meta)]
-    row = [
-        hash_description(list(map(_get_shape, parameters))),
-        hash_description([structure, *map(_describe_layout, [] if is_replicated else parameters + external)]),
-        "" if is_replicated else hash_description([weights_digest, digest_tensors(values)[0]]),
-        is_split,
-        is_replicated,
-    ]
-    rows = map(json.loads, group.all_gather_bytes(json.dumps(row).encode()))
-    models, layouts, weights, are_split, are_replicated = zip(*rows, strict=True)
+    own = _RankPartition(
+        model=hash_description(list(map(_get_shape, parameters))),
+        layout=hash_description([structure, *map(_describe_layout, [] if is_replicated else parameters + external)]),
+        weights="" if is_replicated else hash_description([weights_digest, digest_tensors(values)[0]]),
+        is_split=is_split,
+        is_replicated=is_replicated,
+    )
+    ranks = group.all_gather(own)
+    models = [rank.model for rank in ranks]
+    are_different = len({(rank.model, rank.layout, rank.weights) for rank in ranks}) > 1
     return Partition(
         model=models[0] if len({*models}) == 1 else hash_description(models),
-        digest=hash_description(layouts),
-        is_sharded=any(are_split) or len({*zip(models, layouts, weights, strict=True)}) > 1,
-        is_replicated=all(are_replicated),
+        digest=hash_description([rank.layout for rank in ranks]),
+        is_sharded=are_different or any(rank.is_split for rank in ranks),
+        is_replicated=all(rank.is_replicated for rank in ranks),
     )
 
 

@@ -213,6 +213,7 @@ class LoopPosition:
         """Invert `files.encode_position`.
 
         Raises:
-            ForeignCheckpointError: The position has another kind or version.
+            ForeignCheckpointError: The position has another kind.
+            StateVersionError: The position has another version.
         """
         return files.build_position(LoopPosition, data, kind=KIND, version=VERSION)

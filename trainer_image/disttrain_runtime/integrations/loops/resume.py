@@ -13,10 +13,9 @@ repeated. If the position cannot be reached, the state is loaded at the start of
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import Any
 
 from torch.utils.data import DataLoader
@@ -131,8 +130,7 @@ class Resume:
                 f"the position at step {session.step} is lost, because {cause}. The job fails because "
                 "spec.recovery.requireExact is set. Undo that change, or turn that option off to start the epoch again"
             )
-        plan = json.dumps(asdict(fallback.plan_restart(self.position, new))).encode()
-        restart = self._restart = fallback.EpochRestart(**json.loads(session.group.broadcast_bytes(plan)))
+        restart = self._restart = session.group.broadcast(fallback.plan_restart(self.position, new))
         self._state.offset = (self._state.offset or 0) + restart.offset
         if restart.is_complete or self.position.is_result:
             effect = "training continues after the completed epoch"
