@@ -92,7 +92,7 @@ class PendingEvents:
 
 @dataclass(slots=True)
 class JobMemory:
-    """What this process remembers about a job between reconciles. Losing it does not affect correctness."""
+    """This process's record of a job between reconciles. Losing it does not affect correctness."""
 
     last_write: datetime | None = None
     speed_window: pacing.SpeedWindow | None = None
@@ -220,7 +220,7 @@ class Reconciler:
         write_at = self._get_write_time(job, decision, memory, now, pods_only=pods_only)
         if pacing.has_same_intent(job.status, decision.status):
             self._require_leadership()
-            self.applier.send_assignments(decision.actions)  # They depend only on what is already stored.
+            self.applier.send_assignments(decision.actions)  # They depend only on the stored status.
         if write_at is not None and write_at <= now:
             version = await self._write_status(cached, decision, memory, now)
             write_at = None
@@ -470,7 +470,7 @@ class Reconciler:
     async def _prepare_pods(
         self, job: Job, actions: list[Action], memory: JobMemory, now: datetime
     ) -> tuple[list[Action], tuple[FailedAction, ...]]:
-        """Write the PodGroup if pods are to be created. Return the actions that can go ahead, and those that cannot."""
+        """Write the PodGroup if pods are to be created. Return the actions that can go ahead, and the others."""
         creations = [a for a in actions if isinstance(a, CreatePod)]
         if not creations or memory.owned is None:
             return actions, ()

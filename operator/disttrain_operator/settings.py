@@ -53,7 +53,7 @@ class Settings:
     job_ingress: tuple[dict[str, Any], ...] | None = ()
     """The ingress rules that each job's NetworkPolicy has besides that for its own pods. None creates no policies."""
     pod_permissions: Mapping[str, dict[str, Any]] = field(default_factory=dict)
-    """What worker pods may use beyond the `restricted` Pod Security Standard, by namespace."""
+    """The settings that worker pods may use beyond the `restricted` Pod Security Standard, by namespace."""
     assigned_user_ids: bool = False
     """Whether the cluster assigns the user and group IDs of pods, as OpenShift does."""
     metrics_max_jobs: int = DEFAULT_METRICS_MAX_JOBS

@@ -90,7 +90,7 @@ class TensorLocation:
 def encode_header(
     tensors: Iterable[tuple[str, str, Shape]], alignment: int = 8, metadata: Mapping[str, str] | None = None
 ) -> bytes:
-    """Return what precedes the data in a safetensors file.
+    """Return the bytes that precede the data in a safetensors file.
 
     Args:
         tensors: The name, safetensors dtype and shape of each tensor, in the order of the data.
@@ -297,7 +297,7 @@ class StoredCheckpoint:
         return self._headers[name]
 
     def _list_slices(self) -> dict[str, list[StoredSlice]]:
-        """Return the slices of each tensor of the model. Those of a whole tensor have no offsets."""
+        """Return the slices of each tensor of the model. The slices of a whole tensor have no offsets."""
         slices: dict[str, list[StoredSlice]] = {}
         index = {name: self._read(name) for name in self.files if is_index_file(name)}
         with _convert_errors("its structure cannot be read"):

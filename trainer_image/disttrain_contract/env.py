@@ -32,7 +32,7 @@ HEARTBEAT_FILE = PREFIX + "HEARTBEAT_FILE"
 SHARD_FILES = PREFIX + "SHARD_FILES"
 """The paths of the agent's in-memory files, three for each rank of the pod, separated by colons."""
 STEP_ROW_PIPE = PREFIX + "STEP_ROW_PIPE"
-"""Path of the pipe through which the agent takes the rows of a step history that belong on the volume."""
+"""Path of the pipe through which the agent takes the step records of a step history that belong on the volume."""
 VOLUME_PROBE_FILE = PREFIX + "VOLUME_PROBE_FILE"
 """Path of the agent's in-memory file that shows whether the volume responds."""
 ASSIGNED_ADDRESS = PREFIX + "MASTER_ADDR"
@@ -197,7 +197,10 @@ class RunConfig:
     """None means one process per visible GPU, or one process if there is no GPU."""
     launch: str = LaunchMode.AUTO
     launched_command: tuple[str, ...] = ()
-    """What the ranks run if the agent has taken the place of a launcher in `command`. Only the agent sets it."""
+    """The command that the ranks run if the agent has taken the place of a launcher in `command`.
+
+    Only the agent sets it.
+    """
     stage: str = ""
     """The subdirectory for the checkpoints of a later launcher in `command`. Only the agent sets it."""
     independent_workers: bool = False

@@ -44,11 +44,11 @@ class ExportPlan:
     files: dict[str, bytes] = field(default_factory=dict)
     """Configuration and tokenizer files by path."""
     weights: dict[str, dict[str, str]] = field(default_factory=dict)
-    """For each safetensors file, maps the names in it to those in the checkpoint. If empty, the names are kept."""
+    """For each safetensors file, maps the names in it to the names in the checkpoint. If empty, the names are kept."""
     needs_base: bool = False
     """Whether `BASE_FOLDER` is always exported, because the base model cannot be loaded from anywhere else."""
     warnings: list[str] = field(default_factory=list)
-    """What the folder lacks, for the user."""
+    """Messages about missing files, for the user."""
 
     def encode(self) -> bytes:
         """Return the plan as a ZIP archive. Equal plans give equal bytes, so that a job stores the archive once."""

@@ -29,7 +29,7 @@ class FailureClass(StrEnum):
     NON_FINITE = "NonFinite"
     """The loss or the parameters became NaN or infinite."""
     DIVERGENCE = "Divergence"
-    """The parameters of one replica differed from those of the others."""
+    """The parameters of one replica differed from the parameters of the others."""
     STRAGGLER = "Straggler"
     """A rank kept slowing the others down, and its worker was moved."""
     HARDWARE = "Hardware"
@@ -76,7 +76,7 @@ NEVER_CHARGED = frozenset({FailureClass.NODE, FailureClass.POD, FailureClass.REM
 FINDING_CLASSES = frozenset(
     {FailureClass.HANG, FailureClass.NON_FINITE, FailureClass.DIVERGENCE, FailureClass.STRAGGLER}
 )
-"""What the health checks find in a program that has raised no error, and that torchrun would let continue."""
+"""The faults that health checks find in a program that has raised no error, and that torchrun would let continue."""
 SECONDARY_CLASSES = frozenset({FailureClass.NETWORK, FailureClass.RECOVERY, FailureClass.DEVICE})
 """Failures that often follow from the failure of another rank."""
 

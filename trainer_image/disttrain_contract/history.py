@@ -27,7 +27,7 @@ Point = tuple[int, float]
 
 
 class RecordKind(StrEnum):
-    """What a record describes."""
+    """The subject of a record."""
 
     RESTORE = "restore"
     """Training starts or continues after this step."""
@@ -52,7 +52,7 @@ class HistoryRecord:
     time: float
     """Seconds since the epoch, on the pod's clock."""
     call: int = 0
-    """The number of the script's `train()` or `fit()` call, or 0 if it is that of the previous record."""
+    """The number of the script's `train()` or `fit()` call, or 0 if the previous record has the same call."""
     values: Mapping[str, float] = field(default_factory=dict)
 
 
@@ -173,7 +173,7 @@ class CurveBuilder:
         """The call in which each incarnation of the latest job was last seen."""
 
     def add(self, records: Iterable[HistoryRecord]) -> None:
-        """Add records, except those from a pod that was still running after it had been replaced."""
+        """Add records, except the records from a pod that was still running after it had been replaced."""
         for record in records:
             if record.job not in self._jobs:
                 self._begin_job(record)

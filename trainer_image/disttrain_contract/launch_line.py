@@ -71,7 +71,7 @@ _MAX_DEPTH = 4
 
 @dataclass(slots=True)
 class LaunchLine:
-    """What the text of a command shows."""
+    """The facts that can be read from the text of a command."""
 
     launchers: list[LauncherCall] = field(default_factory=list)
     unsupported: list[list[str]] = field(default_factory=list)

@@ -137,7 +137,7 @@ def _read_options(
     """Read a launcher's options, up to the program or to the first option that is not understood.
 
     Returns:
-        The value of each option, the words of those that are not in `dropped`, and the remaining words.
+        The value of each option, the words of the options that are not in `dropped`, and the remaining words.
     """
     options: dict[str, str] = {}
     kept: list[str] = []
@@ -295,7 +295,7 @@ def count_processes(size: LaunchSize, workers: int, processes: int | None) -> in
 
 
 def add_torchrun_options(command: Sequence[str], settings: Mapping[str, str]) -> tuple[str, ...]:
-    """Insert rendezvous options into a torchrun command, before the user's options so that those take precedence.
+    """Insert rendezvous options into a torchrun command, before the user's options so that the user's take precedence.
 
     This is for a torchrun that really runs. Its ranks would inherit PET_* environment variables, and a nested torchrun
     that one of them starts would then try to join the training group.

@@ -20,7 +20,7 @@ class ShardTensor:
         name: Its name in the state dict of its pipeline stage, or else of the model.
         stage: The index of that stage.
         dtype: The name of its type in torch.
-        shape: That of the full tensor.
+        shape: The shape of the full tensor.
         offsets: Where the part starts in the full tensor.
         is_idle: Whether it is outside the rank's stages, and the rank has not trained it.
     """

@@ -73,7 +73,7 @@ EMPTY_SAMPLE = Sample()
 
 @dataclass(frozen=True, slots=True)
 class StepOutcome:
-    """What one rank has computed in a step.
+    """The results of one rank in a step.
 
     Attributes:
         losses: The argument of each backward pass.
@@ -164,7 +164,7 @@ class StepComparison:
     def _compare_step(self, earlier: StepOutcome, repeated: StepOutcome) -> None:
         step = repeated.step
         counts = len(earlier.losses), len(repeated.losses)
-        # The first step of a process may begin with other backward passes, such as those of a warm-up.
+        # The first step of a process may begin with other backward passes, such as the passes of a warm-up.
         if counts[0] != counts[1] and step != self._first_step:
             if not self._noise:  # Rounding may end a line search earlier.
                 self.doubt = self.doubt or _build_difference(step, "number of backward passes", *counts)

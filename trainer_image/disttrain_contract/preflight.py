@@ -35,7 +35,10 @@ class PreflightRequest:
     round: int
     timeout_seconds: float
     address: str = ""
-    """The address of the first pod of the pair. If empty, the pod checks its own devices and ignores what follows."""
+    """The address of the first pod of the pair.
+
+    If empty, the pod checks its own devices and ignores the fields below.
+    """
     port: int = 0
     position: int = 0
     devices: int = 0

@@ -14,7 +14,7 @@ from disttrain_contract.compat import IntEnum
 
 
 class Phase(IntEnum):
-    """What a rank is doing. The phases of a step are in execution order, so a lower value means further behind."""
+    """The activity of a rank. The phases of a step are in execution order, so a lower value means further behind."""
 
     STARTING = 0
     """Importing modules, building the task and restoring state."""
@@ -68,7 +68,7 @@ RECOVERY_PHASES = frozenset({Phase.RECONFIGURING, Phase.RENDEZVOUS, Phase.STATE_
 
 
 class Severity(IntEnum):
-    """What a stall says about the group."""
+    """The meaning of a stall for the group."""
 
     WARNING = 0
     """The stall is too short for a hang, or the rank is in a debugger or has finished training."""
@@ -128,7 +128,7 @@ class Stall:
 def blame_key(stall: Stall) -> tuple[bool, bool, bool, int, int]:
     """Return a sort key that puts the most likely cause of a hang first.
 
-    Stopped ranks come first, then ranks that are not waiting for others, then those that are in no collective, then
+    Stopped ranks come first, then ranks that are not waiting for others, then ranks that are in no collective, then
     the ranks that are furthest behind.
     """
     # A script has no phases. One that waits for a GPU collective can look busy without looking as if it waited.

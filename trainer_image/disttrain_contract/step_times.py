@@ -17,7 +17,7 @@ MIN_STEPS = 16
 MIN_EXCESS = 0.5
 """The fraction by which a straggler is busy for longer than its peers."""
 MIN_LOST_SECONDS, MIN_LOST_FRACTION = 0.02, 0.1
-"""What a straggler adds to each step. The scheduler of a busy machine causes shorter delays."""
+"""The time that a straggler adds to each step. The scheduler of a busy machine causes shorter delays."""
 LENIENT = 0.5
 """The scale of the thresholds below which a rank no longer counts as slow."""
 MAX_SHOWN_RANKS = 8
@@ -41,7 +41,7 @@ class StepTimes:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankTimes(StepTimes):
-    """What one rank has measured in its recent steps."""
+    """One rank's measurements of its recent steps."""
 
     rank: int
     spread_seconds: float = 0.0

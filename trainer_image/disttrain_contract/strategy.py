@@ -63,7 +63,7 @@ class Parallelism:
 
     Attributes:
         tensor: The number of ranks that compute each layer together.
-        sequence: Whether those ranks also divide the sequences between the sharded layers.
+        sequence: Whether the tensor-parallel ranks also divide the sequences between the sharded layers.
         stages: The number of pipeline stages.
         schedule: The order of the pipeline's forward and backward passes.
         microbatches: The number of microbatches per step of a pipeline, or None for the default.
@@ -112,7 +112,7 @@ class Privacy:
     """Settings for differentially private training.
 
     Attributes:
-        unit: What is protected: one sample, or all the data of one worker.
+        unit: The unit of privacy: one sample, or all the data of one worker.
         noise_multiplier: The standard deviation of the noise, divided by `max_grad_norm`.
         max_grad_norm: The norm to which each unit's contribution is clipped.
         delta: The δ of the guarantee, or None to derive it from the number of units.

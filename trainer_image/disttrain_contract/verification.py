@@ -1,4 +1,4 @@
-"""What `disttrain verify` asks the ranks of a run to do, and what they record for it.
+"""The plan that `disttrain verify` gives to the ranks of a run, and the records that they write for it.
 
 The plan is a variable of the job. Each rank appends its records to its own file in the job's directory.
 """
@@ -58,7 +58,7 @@ class VerificationPlan:
 
 
 class RecordKind(StrEnum):
-    """What a rank records."""
+    """The subject of a rank's record."""
 
     STEP = "step"
     SAVE = "save"
@@ -91,8 +91,8 @@ class RankRecord:
         before_update: One digest of that optimizer's parameters before it changed them.
         after_update: The same at the end of the step.
         copies: The digests, before the update, of all tensors of the process with the shape of its largest parameter.
-        changed_copies: Those that the previous step did not have.
-        carried_copies: Those among them that were changed in place, and not by this step's backward passes.
+        changed_copies: The copies that the previous step did not have.
+        carried_copies: The changed copies that were changed in place, and not by this step's backward passes.
         path: The file of a refused write.
     """
 

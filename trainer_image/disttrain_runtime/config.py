@@ -1,4 +1,4 @@
-"""The configuration of one rank: its position in the group, what it runs and where it keeps checkpoints.
+"""The configuration of one rank: its position in the group, its program and the place of its checkpoints.
 
 It is read once per incarnation, from the environment that the agent sets or from a command line, and is validated when
 it is constructed.
@@ -62,7 +62,7 @@ class JobIdentity:
     damaged_step: int = 0
     """See `Membership.damaged_step`."""
     record: RunRecord | None = field(default=None, compare=False)
-    """What the job runs. It belongs here because a spare learns the image digest only when it joins a group."""
+    """The identity of the run. It belongs here because a spare learns the image digest only when it joins a group."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -145,7 +145,7 @@ class RecoveryError(WorkerError):
 
 
 class StateMismatchError(RecoveryError):
-    """After a load or a transfer, the live weights or optimizer state differ from what was recorded."""
+    """After a load or a transfer, the live weights or optimizer state differ from their record."""
 
 
 class PositionError(RecoveryError):
@@ -182,7 +182,7 @@ class NonFiniteError(WorkerError):
 
 
 class DivergedError(WorkerError):
-    """This rank's replica differs from those of the other ranks."""
+    """This rank's replica differs from the replicas of the other ranks."""
 
     failure_class = FailureClass.DIVERGENCE
 
@@ -204,10 +204,10 @@ PEER_FAILURE_TYPES = frozenset({"DistNetworkError", "DistBackendError", "DistSto
 """torch.distributed raises these when a peer, the store or the network is gone."""
 
 NCCL_PEER_FAILURE_TEXTS = ("NCCL Async Error", "NCCL operation failed")
-"""What torch reports in a rank that has lost a peer, unless `gpu_errors` finds another cause in the message."""
+"""torch's messages in a rank that has lost a peer, unless `gpu_errors` finds another cause in the message."""
 
 GLOO_CLOSED_AFTER_TIMEOUT = "Application timeout caused pair closure"
-"""What gloo raises, without its source path, for every other operation on a group in which one has timed out."""
+"""gloo's message, without its source path, for every other operation on a group in which one has timed out."""
 
 PEER_FAILURE_TEXTS = (
     "/gloo/transport/", "gloo::", "Gloo connectFullMesh failed", GLOO_CLOSED_AFTER_TIMEOUT, "[c10d]", "NCCL error",
@@ -246,7 +246,8 @@ def classify_failure(error: BaseException) -> ClassifiedFailure:
 def unwrap_checkpoint_error(error: BaseException) -> BaseException:
     """Return the cause inside a `CheckpointException`, preferring one that is no peer failure, or else `error`.
 
-    torch's distributed checkpoint raises this BaseException on all ranks, with the errors of those that have failed.
+    torch's distributed checkpoint raises this BaseException on all ranks, with the errors of the ranks that have
+    failed.
     """
     failures = getattr(error, "failures", {}) if type(error).__name__ == "CheckpointException" else {}
     causes: list[BaseException] = [cause for cause, _ in failures.values()]
@@ -271,7 +272,7 @@ def is_peer_failure(error: BaseException) -> bool:
 def is_only_lost_peer(error: BaseException) -> bool:
     """Return whether an error says no more than that a peer is gone, so that its traceback is of no use.
 
-    That of a timeout shows where the rank has waited, and a chained error may be the script's own.
+    The traceback of a timeout shows where the rank has waited, and a chained error may be the script's own.
     """
     is_closed = isinstance(error, PeerGoneError) or any(text in str(error) for text in _CLOSED_CONNECTION_TEXTS)
     earlier = error.__cause__ if error.__suppress_context__ else error.__context__

@@ -1,4 +1,4 @@
-"""The record of which run wrote a set of checkpoints, and what a new job does with them. No I/O."""
+"""The record of which run wrote a set of checkpoints, and how a new job treats them. No I/O."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _MAX_DIFFERENCE_CHARS = 520
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RunRecord:
-    """What a run is. Runs that differ only in `job_uid` are the same run."""
+    """The identity of a run. Runs that differ only in `job_uid` are the same run."""
 
     job_uid: str
     """The job that wrote this record. It is never checked against the record again."""
@@ -42,7 +42,7 @@ class RunRecord:
 
 
 class Action(Enum):
-    """What a new job does with the checkpoints that it finds."""
+    """The action of a new job for the checkpoints that it finds."""
 
     USE = auto()
     """Restore the newest one, if there is any."""
@@ -80,7 +80,7 @@ def decode_record(data: bytes | None) -> RunRecord | None:
 
 
 def choose_action(policy: str, recorded: RunRecord | None, run: RunRecord, *, has_checkpoints: bool) -> Action:
-    """Decide what a new job does. Checkpoints without a record cannot be shown to be unchanged."""
+    """Decide the action of a new job. Checkpoints without a record cannot be shown to be unchanged."""
     if policy == ResumePolicy.NEVER:
         return Action.ARCHIVE
     if policy == ResumePolicy.ALWAYS or not has_checkpoints:

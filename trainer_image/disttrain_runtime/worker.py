@@ -101,7 +101,7 @@ def make_deterministic() -> None:
     if torch.cuda.is_available():
         return
     torch.use_deterministic_algorithms(True, warn_only=True)
-    # Filling new memory costs time in every step, and matters only to a program that reads what it never wrote.
+    # Filling new memory costs time in every step, and matters only to a program that reads memory that it never wrote.
     torch.utils.deterministic.fill_uninitialized_memory = False  # type: ignore[attr-defined]
 
 

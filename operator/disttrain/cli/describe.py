@@ -363,7 +363,7 @@ def print_escalation(console: Console, job: Job, now: datetime) -> None:
 
 
 def _describe_recovery(last: RecoveryEvent) -> tuple[str, str]:
-    """Return what is known about the recovery from a failure, and its style. The text is empty if nothing is."""
+    """Return a description of the recovery from a failure, and its style. The text is empty if nothing is."""
     from disttrain.cli.render import formatting
 
     lost = formatting.format_lost_steps(last)

@@ -43,7 +43,7 @@ def doctor(
     """Check whether a cluster can run jobs, and show how to fix each problem.
 
     It checks the operator, the CRD, storage, nodes, GPUs, quotas, DNS and your permissions, and tries each kind of pod
-    in a server dry run. It changes nothing. What you may not read is reported as unknown.
+    in a server dry run. It changes nothing. A resource that you may not read is reported as unknown.
     The exit code is 1 if there is an error, and 2 if the cluster does not respond.
     """
     from disttrain.sdk.doctor.checks import Severity, run_checks

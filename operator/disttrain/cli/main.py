@@ -36,7 +36,7 @@ DEBUG = "DISTTRAIN_DEBUG"
 REMOVED_COMMANDS = {
     "drill": "use `disttrain verify` to test a program's recovery, or `kubectl delete pod` to disturb a running job",
 }
-"""What replaces each removed command."""
+"""The replacement for each removed command."""
 
 app = typer.Typer(
     name="disttrain",

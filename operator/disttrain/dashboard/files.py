@@ -30,7 +30,7 @@ class FileReader(Protocol):
 
 
 class HistoryReader:
-    """Follows a job's history file, reading only what was appended. It is thread-safe."""
+    """Follows a job's history file, reading only the appended lines. It is thread-safe."""
 
     def __init__(self) -> None:
         self._lock = Lock()

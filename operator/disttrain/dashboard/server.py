@@ -116,7 +116,7 @@ class Dashboard:
 
     Args:
         sources: The sources by their name in the page's addresses.
-        about: What the page shows about the sources.
+        about: The page's description of the sources.
         now: Returns the current time.
     """
 

@@ -123,7 +123,7 @@ def _build_timeline(status: Json, now: datetime) -> list[Json]:
 
 
 def _list_notices(entry: JobEntry) -> list[Json]:
-    """Return the warnings, the conditions that say why the job is not training, and what its recoveries checked."""
+    """Return the warnings, the conditions that say why the job is not training, and the recovery checks."""
     job = entry.job
     if entry.abandoned_at is not None:
         message = "The run's processes are gone, but it did not finish. To resume, repeat it with --output-dir."

@@ -44,7 +44,7 @@ class LocalJob:
         manifest: The job, with local paths.
         files: The content of each file of its volumes. None stands for a directory.
         referenced_env: The values of the variables that come from a ConfigMap or a Secret.
-        notices: What differs from a run on a cluster, for the user.
+        notices: The differences from a run on a cluster, for the user.
     """
 
     manifest: Manifest

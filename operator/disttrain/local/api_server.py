@@ -151,7 +151,7 @@ class LocalApiServer:
         return [pod for pod in self.pods if _is_terminating(pod) and _has_ended(pod)]
 
     def remove_pods(self, pods: Iterable[Raw]) -> None:
-        """Remove the objects of these pods, but not those of their replacements."""
+        """Remove the objects of these pods, but not the objects of their replacements."""
         for metadata in (pod["metadata"] for pod in pods):
             stored = self._objects.get((PODS.plural, metadata["name"]))
             if stored is not None and stored["metadata"]["uid"] == metadata["uid"]:

@@ -1,6 +1,7 @@
 """The output directory of a local run, which takes the place of the job's directory on the checkpoint volume.
 
-Its subdirectory `.disttrain` contains what a cluster would keep in its API server, for tools that follow the run:
+Its subdirectory `.disttrain` contains the objects that a cluster would keep in its API server, for tools that follow
+the run:
 
     job.json      the DistTrainJob with its current status
     pods.json     the list of worker pods

@@ -78,7 +78,7 @@ class WorkerEnvironment:
         return get_pod_mount(self.output_dir, pod["metadata"]["name"])
 
     def _get_overrides(self, pod: Mapping[str, Any]) -> dict[str, str]:
-        """Return the runtime's variables that differ from those in a pod."""
+        """Return the runtime's variables that differ from the values in a pod."""
         if not self.job.manifest["spec"].get("checkpoint"):
             return {}
         mount = self.get_private_mount(pod) or self.output_dir.parent

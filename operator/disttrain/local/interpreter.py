@@ -19,7 +19,7 @@ _RUNTIME = ("disttrain_runtime", "disttrain_contract")
 _PORTABLE = ("websockets", "safetensors", "jsonargparse", "docstring_parser", "yaml", "dulwich", "urllib3")
 """Dependencies of the runtime that work in any version of Python."""
 _COMPILED = ("xxhash",)
-"""Those that work only in the version for which they were installed."""
+"""The packages that work only in the version for which they were installed."""
 _MIN_PYTHON = (3, 10)
 _MIN_WEBSOCKETS = 15
 _PROBE = f"""
@@ -53,7 +53,8 @@ def select_interpreter(environment: Mapping[str, str]) -> Interpreter:
     found = shutil.which("python", path=environment.get("PATH"))
     if found is None:
         return Interpreter(own, notice=f"there is no python on the PATH, so the workers use {own}")
-    # The interpreter of a virtual environment is a link to that of another one, so the directories are compared.
+    # The interpreter of a virtual environment is a link to the interpreter of another one, so the directories are
+    # compared.
     if Path(found).parent.samefile(own.parent):
         return Interpreter(own)
     version, installed = _probe(found, environment)

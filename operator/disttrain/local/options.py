@@ -18,7 +18,7 @@ class LocalOptions:
     Attributes:
         options: The options.
         environment: Variables to set before the run.
-        notices: What differs from a run on a cluster, for the user.
+        notices: The differences from a run on a cluster, for the user.
     """
 
     options: JobOptions

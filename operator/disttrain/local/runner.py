@@ -160,7 +160,7 @@ class SignalHandler:
         self.first_signal: int | None = None
 
     def install(self, early_signals: Sequence[int]) -> None:
-        """Handle signals on the running event loop, starting with those that have arrived already."""
+        """Handle signals on the running event loop, starting with the signals that have arrived already."""
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGCHLD, self._api.record_exits)
         for number in _list_stop_signals():

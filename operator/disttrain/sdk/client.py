@@ -36,7 +36,7 @@ class StartedRun:
 
     Attributes:
         job: The job, which does not exist after a dry run.
-        manifest: What was submitted, without the API server's defaults.
+        manifest: The job that was submitted, without the API server's defaults.
     """
 
     job: Job
@@ -470,7 +470,7 @@ class Client:
             claim: See `open_files`.
 
         Returns:
-            The files that were written, and warnings about what the folder lacks.
+            The files that were written, and warnings about the files that the folder lacks.
 
         Raises:
             NoSuchFile: There is no such checkpoint.
@@ -486,7 +486,7 @@ class Client:
             )
 
     def checkpoints(self, name: str, *, verify: bool = False, claim: str | None = None) -> Sequence[CheckpointInfo]:
-        """Return a job's committed checkpoints, oldest first, followed by those that its script has saved itself.
+        """Return a job's committed checkpoints, oldest first, followed by its script's own checkpoints.
 
         Args:
             name: The job's name.

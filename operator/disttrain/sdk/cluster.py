@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from disttrain_contract.usage import WorkerUsage
 
 MANAGER = "disttrain"
-"""The SDK's field manager for server-side apply, which is distinct from that of kubectl."""
+"""The SDK's field manager for server-side apply, which is distinct from kubectl's."""
 OWN_CONFLICT = f'conflict with "{MANAGER}"'
 """Identifies a conflict with the SDK's own `suspend` or `resume` patch, which a submitted file may override."""
 WRITE_QUERY = {"fieldManager": MANAGER, "fieldValidation": "Strict"}
@@ -266,7 +266,7 @@ class ClusterClient:
 
         Args:
             name: The job's name.
-            ranks: If set, only lines of these ranks are returned, without those of the agents.
+            ranks: If set, only lines of these ranks are returned, without the lines of the agents.
             follow: Stream lines in order of arrival until the job finishes.
             previous: Read the previous container of each pod. Ignored with `follow`.
             tail: Start with only this many lines from each pod, or on the volume from each rank and agent.

@@ -96,7 +96,7 @@ class FieldError:
 
     Attributes:
         field: Its path, such as `spec.workers`, or an empty string for the whole job.
-        message: What is wrong with it.
+        message: The problem with its value.
     """
 
     field: str

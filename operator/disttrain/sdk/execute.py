@@ -140,7 +140,7 @@ def start(
 def open_pipe(
     configuration: Any, url: str, headers: Mapping[str, str], command: Sequence[str], container: str
 ) -> ExecPipe:
-    """Start a command in a container, and connect to its standard input and output. Raises what `start` does."""
+    """Start a command in a container, and connect to its standard input and output. Raises the errors of `start`."""
     from kubernetes.stream.ws_client import create_websocket, get_websocket_url
 
     streams = [(name, "true") for name in ("stdin", "stdout", "stderr")]

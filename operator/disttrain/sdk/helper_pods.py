@@ -29,7 +29,7 @@ def add_job_labels(spec: Raw, metadata: Raw) -> Raw:
 
 
 def add_worker_metadata(metadata: Raw, spec: Raw) -> dict[str, Any]:
-    """Return a pod's metadata with the labels and annotations of a job's workers, except ours and those of Kueue."""
+    """Return a pod's metadata with the labels and annotations of a job's workers, except ours and Kueue's."""
     worker = raw.obj(build_user_template(spec), "metadata")
     merged = dict(metadata)
     for kind in ("labels", "annotations"):
@@ -40,7 +40,7 @@ def add_worker_metadata(metadata: Raw, spec: Raw) -> dict[str, Any]:
 
 
 def create_helper_pod(transport: Transport, namespace: str, pod: Raw, spec: Raw, *, dry_run: bool = False) -> None:
-    """Create the first variant of a single-container pod that is admitted. `spec` is that of the job, if known.
+    """Create the first variant of a single-container pod that is admitted. `spec` is the job's spec, if known.
 
     Raises:
         Refused: No variant is admitted.

@@ -1,4 +1,4 @@
-"""What the operator's chart tells clients about its release, in a ConfigMap that every authenticated user may read."""
+"""The chart's description of its release for clients, in a ConfigMap that every authenticated user may read."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ import errno
 
 
 def try_lock(descriptor: int, *, shared: bool = False) -> bool:
-    """Lock an open file until it is closed. Return False at once if another holder's lock prevents that.
+    """Lock an open file until it is closed. Return False at once if another process's lock prevents that.
 
     Raises:
         OSError: The file system or the platform has no locks.

@@ -25,7 +25,7 @@ RECONNECT_SECONDS = 0.5
 DRAIN_SECONDS = 10.0
 """Once the job has finished, following stops after this long without a line.
 
-Streams normally end with their container. This timeout covers those that do not, and allows for a busy node that
+Streams normally end with their container. This timeout covers the streams that do not, and allows for a busy node that
 delivers the last lines several seconds late.
 """
 

@@ -67,7 +67,7 @@ def _is_tolerated(taint: Raw, toleration: Raw) -> bool:
 
 
 def describe_device_plugin(resource: str) -> str:
-    """Return what makes a node offer a device such as `nvidia.com/gpu`, as a clause of a message."""
+    """Return the component that makes a node offer a device such as `nvidia.com/gpu`, as a clause of a message."""
     plugin = _PLUGINS.get(resource.partition("/")[0], "their device plugin")
     devices = "GPUs" if "gpu" in resource or "/mig-" in resource else "such devices"
     return f"add nodes with {devices} and install {plugin}"

@@ -88,7 +88,7 @@ def explain_pending(reason: str, message: str, spec: Spec, job_name: str = "") -
         reason: The reason of the job's or the pod's condition.
         message: Its message.
         spec: The job's spec.
-        job_name: The job's name, from which that of its claim follows.
+        job_name: The job's name, from which the name of its claim follows.
     """
     spec = fill_short_fields(spec)
     if reason in IMAGE_PULL_REASONS:

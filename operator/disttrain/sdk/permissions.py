@@ -53,7 +53,7 @@ _VOLUME = _join(
 _SUBMIT = _join(_FOLLOW, _grant(labels.PLURAL, "create patch"))
 
 VIEWER_PERMISSIONS = _join(_FOLLOW, _DESCRIBE, _POD_LOGS, _grant(_RUNTIMES, "get list"))
-"""What it takes to watch jobs and to read the logs of their pods, but not their volumes."""
+"""The permissions that are needed to watch jobs and to read the logs of their pods, but not their volumes."""
 
 REQUIRED: Mapping[str, tuple[Permission, ...]] = {
     "run": _join(_SUBMIT, _POD_LOGS, _VOLUME, _grant(labels.PLURAL, "delete"), _grant(_CLAIMS, "create delete")),

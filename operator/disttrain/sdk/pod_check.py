@@ -27,7 +27,7 @@ _QUANTITY = re.compile(r"\.(resources\.(limits|requests)|overhead)\.|\.(sizeLimi
 
 
 def build_endpoint(release: Installation | None) -> AgentEndpoint:
-    """Return what a release's operator adds to a pod, as far as admission depends on it."""
+    """Return the settings that a release's operator adds to a pod, as far as admission depends on it."""
     if release is None:
         return AgentEndpoint(url="")
     image = RuntimeImage(name=release.image, pull_policy=release.pull_policy, pull_secrets=release.pull_secrets)

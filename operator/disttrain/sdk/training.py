@@ -20,7 +20,7 @@ T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 STATUSES = ("Created", "Running", "Suspended", "Complete", "Succeeded", "Failed")
-"""What `wait_for_job_status` accepts. Complete is Kubeflow's name for Succeeded."""
+"""The statuses that `wait_for_job_status` accepts. Complete is Kubeflow's name for Succeeded."""
 _BLOCKING_REASONS = frozenset(
     {"Unschedulable", "SchedulingGated", "PodRefused", "ClaimRefused", "CreateContainerConfigError", "WaitingForSource"}
 )
@@ -69,7 +69,7 @@ def to_strings(name: str, values: Sequence[str] | None) -> tuple[str, ...]:
 
 
 def build_variables(variables: Mapping[str, object], pip_index_urls: Sequence[str]) -> tuple[str, ...]:
-    """Return the job's variables as `NAME=VALUE`, with those that select pip's indexes."""
+    """Return the job's variables as `NAME=VALUE`, with the variables that select pip's indexes."""
     indexes = {"PIP_INDEX_URL": " ".join(pip_index_urls[:1]), "PIP_EXTRA_INDEX_URL": " ".join(pip_index_urls[1:])}
     merged = {**variables, **{name: value for name, value in indexes.items() if value}}
     return tuple(f"{name}={value}" for name, value in merged.items())

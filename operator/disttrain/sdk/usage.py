@@ -21,7 +21,7 @@ _MAX_CONNECTIONS = 32
 
 
 def collect_usage(workers: Sequence[Worker], measure: Callable[[Worker], str]) -> dict[str, WorkerUsage]:
-    """Return the use of each running worker by name, except those for which `measure` fails or takes too long."""
+    """Return the use of each running worker by name, except the workers for which `measure` fails or takes too long."""
     running = [worker for worker in workers if "running" in (worker.container.get("state") or {})]
     found = {}
 

@@ -39,7 +39,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentStatus:
-    """What the hub knows about one pod's agent."""
+    """The hub's record of one pod's agent."""
 
     report: Report | None = None
     """The latest report."""

@@ -1,6 +1,7 @@
 """The TLS server in front of `AgentHub`.
 
-The port is reachable before authentication, so timeouts and limits bound what an unauthenticated client can consume.
+The port is reachable before authentication, so timeouts and limits bound the resources that an unauthenticated client
+can consume.
 """
 
 from __future__ import annotations

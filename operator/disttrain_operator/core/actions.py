@@ -37,7 +37,7 @@ class CreateClaim:
 
 @dataclass(frozen=True, slots=True)
 class CreatePod:
-    """Create the pod of worker `index`, preferably not on the nodes in `avoid`, and never on those in `excluded`."""
+    """Create the pod of worker `index`, preferably not on a node in `avoid`, and never on a node in `excluded`."""
 
     index: int
     incarnation: int

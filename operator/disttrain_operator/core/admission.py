@@ -58,7 +58,7 @@ def find_rejection(snapshot: ObservedJob) -> Rejection | None:
 
 
 def apply_claim_access_modes(job: Job, claim: Claim | None) -> Job:
-    """Return the job with the access modes of its existing claim, which may differ from those in the spec."""
+    """Return the job with the access modes of its existing claim, which may differ from the modes in the spec."""
     requested = job.spec.claim
     if requested is None or claim is None or not claim.access_modes:
         return job

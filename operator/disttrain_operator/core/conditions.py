@@ -57,7 +57,7 @@ Conditions = tuple[Condition, ...]
 
 
 class WarningType(StrEnum):
-    """What a warning is about, with the most serious first."""
+    """The subject of a warning, with the most serious first."""
 
     LEARNING = "Learning"
     REPLICAS = "Replicas"
@@ -67,7 +67,7 @@ class WarningType(StrEnum):
     IMAGE = "Image"
     RESTART = "Restart"
     RESTORE = "Restore"
-    """The files from which the state was taken. RecoveryExact covers what was loaded from them."""
+    """The files from which the state was taken. RecoveryExact covers the state that was loaded from them."""
     CHECKPOINT = "Checkpoint"
     SNAPSHOT = "Snapshot"
     REMOTE_COPY = "RemoteCopy"
@@ -141,5 +141,5 @@ def set_condition(
 
 
 def remove_condition(conditions: Conditions, *kinds: ConditionType) -> Conditions:
-    """Return the conditions without those of the given types."""
+    """Return the conditions that have none of the given types."""
     return tuple(c for c in conditions if c.type not in kinds)

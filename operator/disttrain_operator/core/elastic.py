@@ -25,7 +25,7 @@ GROW_AFTER = timedelta(seconds=10)
 A resize takes as long as a few steps, and a pod that has just returned is the most likely to fail again.
 """
 GROW_PARTLY_AFTER = timedelta(seconds=60)
-"""How long a group waits for all missing workers before it grows by those that are ready."""
+"""How long a group waits for all missing workers before it grows by the ones that are ready."""
 START_PARTLY_AFTER = timedelta(seconds=10)
 """How long a starting group waits for all members before it starts without some. Pods start seconds apart."""
 

@@ -22,7 +22,7 @@ MAX_SUSPICIONS = 2
 
 
 class Conclusion(Enum):
-    """What follows when no experiment is left."""
+    """The outcome when no experiment is left."""
 
     FAIL = "Fail"
     """The error is the program's, and every restart would end in the same way."""

@@ -1,4 +1,4 @@
-"""Computes `status.recovery.checks` and the RecoveryExact condition from what the ranks have verified.
+"""Computes `status.recovery.checks` and the RecoveryExact condition from the ranks' checks.
 
 `plan` calls `update_exactness` after every decision. The condition describes the job and not its last recovery: state
 that one recovery has lost is also missing from everything that later ones restore, so findings are never removed.
@@ -104,7 +104,7 @@ def _apply_report(checks: CheckResults, report: RecoveryReport) -> CheckResults:
     earlier_steps = (checks.repeated_steps or 0) - (checks.last_repeated_steps or 0)
     return replace(
         checks,
-        # What an earlier recovery has lost is still missing, whatever a later one finds.
+        # State that an earlier recovery has lost is still missing, whatever a later one finds.
         checked=tuple(name for name in report.checked if name in checks.checked or not checks.not_restored),
         not_restored=merge_findings(checks.not_restored, report.not_restored),
         unchecked=merge_findings(checks.unchecked, report.unchecked),

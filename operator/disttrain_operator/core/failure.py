@@ -1,7 +1,7 @@
 """Failure detection: finds the failed members of the current incarnation, classifies them and picks the root cause.
 
 The evidence is an agent's report, a container's exit, a missing pod or a silent agent. One failure usually makes the
-other members fail too. Those are secondary failures, and `plan` uses the `find_*` functions here to decide whether the
+other members fail too. These are secondary failures, and `plan` uses the `find_*` functions here to decide whether the
 root cause may still be reported. `restart` then acts on the root cause.
 """
 

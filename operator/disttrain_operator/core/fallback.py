@@ -69,7 +69,7 @@ def _uses_memory(report: Report | None, status: Status) -> bool:
 
 
 def choose_next_snapshot_use(status: Status, method: RecoveryMode) -> SnapshotUse:
-    """Return what the next incarnation does with a snapshot after `method` has failed."""
+    """Return how the next incarnation uses a snapshot after `method` has failed."""
     is_first_attempt = method is RecoveryMode.MEMORY and status.snapshot_use in (None, SnapshotUse.EXPECTED)
     return SnapshotUse.RETRIED if is_first_attempt else SnapshotUse.REJECTED
 

@@ -140,7 +140,7 @@ def has_progressed(snapshot: ObservedJob, status: Status, cause: MemberFailure, 
 def choose_response(
     snapshot: ObservedJob, status: Status, cause: MemberFailure, now: datetime
 ) -> tuple[Occurrence, Experiment | Conclusion]:
-    """Return the occurrence for a failure, and what `escalation` makes of it."""
+    """Return the occurrence for a failure, and the decision of `escalation`."""
     current = build_occurrence(snapshot, status, cause, now)
     nodes = {suspect.node for suspect in current.suspects}
     is_trusted = node_health.ALL_NODES in snapshot.trusted_nodes or nodes <= snapshot.trusted_nodes
@@ -348,7 +348,7 @@ def _has_regained_speed(snapshot: ObservedJob, last: Occurrence, reported: Progr
 
 
 def _judge(snapshot: ObservedJob, status: Status, history: Sequence[Occurrence], now: datetime) -> Status:
-    """Attribute a fault that has ended to what the last response has changed."""
+    """Attribute a fault that has ended to the change that the last response has made."""
     last = history[-1]
     recovery = next((each for each in _list_recoveries(status) if each.incarnation == last.incarnation), None)
     if recovery is not None and recovery.verdict is Verdict.PROGRAM:

@@ -211,7 +211,7 @@ def delete_pods(snapshot: ObservedJob) -> tuple[DeletePod, ...]:
 
 
 def count_remaining_pods(snapshot: ObservedJob) -> int:
-    """Return the number of the job's pods, except those that only a finalizer keeps."""
+    """Return the number of the job's pods, except the pods that only a finalizer keeps."""
     return sum(not pod.foreign and not group.is_blocked_by_finalizer(pod) for pod in snapshot.pods)
 
 

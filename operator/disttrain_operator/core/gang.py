@@ -2,8 +2,8 @@
 
 Two such jobs could wait for each other's nodes or quota forever. A job that has been partial for a timeout therefore
 releases all its pods and tries again after a back-off. Both times have jitter, so that competing jobs do not act in
-step. A gang scheduler prevents most partial jobs, but not those caused by a ResourceQuota or by a lost pod, so the
-timeout applies with one too. Kueue has its own timeout for the jobs in its queues.
+step. A gang scheduler prevents most partial jobs, but not partial jobs caused by a ResourceQuota or by a lost pod, so
+the timeout applies with one too. Kueue has its own timeout for the jobs in its queues.
 """
 
 from __future__ import annotations

@@ -176,7 +176,7 @@ def _is_script_recomputing(spec: Spec, status: Status, last: Recovery) -> bool:
     if program.is_managed(spec, status) or not last.lost_steps or status.progress is None:
         return False
     if status.goodput.current is TimeBucket.PRODUCTIVE:
-        return False  # The low step is that of the command's next training.
+        return False  # The low step belongs to the command's next training.
     return status.incarnation == last.incarnation + 1 and status.progress.step <= (last.step or 0)
 
 

@@ -26,7 +26,7 @@ from disttrain_operator.core.model import HARMLESS_LOCATION, Job, ObservedJob, P
 
 
 def desired_indices(snapshot: ObservedJob) -> tuple[int, ...]:
-    """Return the worker indices that should have a pod: those of the members, then the lowest free ones."""
+    """Return the worker indices that should have a pod: the members' indices, then the lowest free ones."""
     spec = snapshot.job.spec
     members = member_indices(snapshot.job)
     extra = max(0, spec.workers + spec.standby - len(members)) + _count_targets(snapshot)

@@ -1,4 +1,4 @@
-"""Combines the stalls that the agents report into the hang of a group. `findings` decides what follows from it.
+"""Combines the stalls that the agents report into the hang of a group. `findings` decides the response.
 
 The agents keep the time limits, and send a report when a stall reaches one. The planner therefore needs no timer.
 """

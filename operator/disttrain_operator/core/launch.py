@@ -16,8 +16,8 @@ from disttrain_operator.core.model import ObservedJob, Pod, SnapshotUse
 def count_completed_launches(snapshot: ObservedJob) -> int:
     """Return how many launchers precede the one whose ranks form the next group.
 
-    New pods skip ahead to the launcher whose snapshot is expected. Otherwise all commands start again from the top,
-    unless they are all inside the same launcher.
+    New pods skip ahead to the launcher whose snapshot is expected. Otherwise all commands start again from the
+    beginning, unless they are all inside the same launcher.
     """
     states = [_get_state(pod) for pod in group.member_pods(snapshot).values()]
     counts = {state.completed if state.is_active else 0 for state in states}

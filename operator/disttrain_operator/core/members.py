@@ -1,4 +1,4 @@
-"""Which pods are members according to the status, and what they have reported in the current incarnation."""
+"""Which pods are members according to the status, and their reports in the current incarnation."""
 
 from __future__ import annotations
 

@@ -89,8 +89,8 @@ def _find_stateless_workers(snapshot: ObservedJob) -> set[int]:
 def list_compatible_standbys(snapshot: ObservedJob, members: Collection[Pod]) -> list[int]:
     """Return the worker indices of the ready standbys that can join `members`.
 
-    Standbys on healthy nodes come first, then those with the members' runtime, and then those that have warmed up.
-    Otherwise the order is by index.
+    Standbys on healthy nodes come first, then standbys with the members' runtime, and then standbys that have warmed
+    up. Otherwise the order is by index.
     """
     counts = {pod.report.processes for pod in members if pod.report is not None}
     pods = [p for p in group.ready_standbys(snapshot) if not counts or (p.report and p.report.processes in counts)]

@@ -87,7 +87,7 @@ class Verdict(StrEnum):
 
 
 class Evidence(StrEnum):
-    """What a job knows about a node's part in a failure."""
+    """A job's evidence of a node's part in a failure."""
 
     SUSPECTED = "Suspected"
     """The fault began on the node, and has passed without proof that the node caused it."""
@@ -489,7 +489,7 @@ class NodeProblem:
 
 
 class SnapshotUse(StrEnum):
-    """What an incarnation does with the snapshot in the memory of its pods."""
+    """How an incarnation uses the snapshot in the memory of its pods."""
 
     EXPECTED = "Expected"
     """It loads the snapshot in the fastest way, without starting the command again."""
@@ -500,7 +500,7 @@ class SnapshotUse(StrEnum):
 
 
 class TimeBucket(StrEnum):
-    """What a job spends its time on."""
+    """An activity on which a job spends its time."""
 
     QUEUED = "queued"
     """The job is not admitted yet, or a worker cannot be scheduled, at the start or after a failure."""
@@ -621,7 +621,7 @@ class Status:
     resized_at_step: int | None = None
     """The last step before a resize, or before a command was suspended. Cleared when the next group passes it."""
     instrumentation: Instrumentation | None = None
-    """What is attached to the program while it trains. None until a rank has reported it."""
+    """The program's instrumentation while it trains. None until a rank has reported it."""
     image: ImageVersion | None = None
     source: SourceVersion | None = None
     """The version of `spec.source` that the job runs. None until an agent has reported it."""
@@ -638,7 +638,7 @@ class Status:
     recoveries: int = 0
     last_recovery: Recovery | None = None
     earlier_recoveries: tuple[Recovery, ...] = ()
-    """Those before `last_recovery`, oldest first and with shortened texts."""
+    """The recoveries before `last_recovery`, oldest first and with shortened texts."""
     checks: CheckResults = CheckResults()
     node_failures: tuple[NodeFailure, ...] = ()
     """Recent failures, oldest first. `node_health` turns them into node records."""
@@ -826,7 +826,7 @@ class ObservedJob:
     pod_create_error: str | None = None
     """Why the API server last rejected a worker pod, for example a quota, an admission policy or an invalid field."""
     pod_refusal: PodRefusal | None = None
-    """What `pod_create_error` means, unless a later attempt may simply succeed."""
+    """The meaning of `pod_create_error`, unless a later attempt may simply succeed."""
     claim_create_error: str | None = None
     """Why the API server last rejected the claim."""
     node_history: NodeHistory = field(default_factory=NodeHistory)

@@ -76,7 +76,7 @@ def list_records(namespace: str, status: Status) -> list[NodeRecord]:
 
 
 def add_records(history: NodeHistory, records: Iterable[NodeRecord], now: datetime) -> NodeHistory:
-    """Add records, and drop what has expired, has been cleared or does not fit. Adding one twice changes nothing."""
+    """Add records, and drop the expired, cleared and excess ones. Adding one twice changes nothing."""
     current = (r for r in (*history.records, *records) if _is_current(r.failure, history, now))
     unique: dict[object, tuple[int, NodeRecord]] = {}
     counts: Counter[str] = Counter()

@@ -1,4 +1,4 @@
-"""Classifies what Kubernetes says about a pod that it does not create or cannot start.
+"""Classifies the messages of Kubernetes about a pod that it does not create or cannot start.
 
 `kube` and the SDK call these functions where the text enters. The planner reads only the resulting fields.
 """

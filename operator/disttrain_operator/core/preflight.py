@@ -1,4 +1,4 @@
-"""`spec.preflight`: checks the members before they get their group, and replaces those that are faulty.
+"""`spec.preflight`: checks the members before they get their group, and replaces the members that are faulty.
 
 A check is due until `Status.preflight` says that it has finished. A hardware fault and a resume clear that field.
 Meanwhile the group is not running, so none of its timeouts has started.

@@ -32,7 +32,7 @@ class Verdict:
     """The state of a check. Pods are identified by their group rank."""
 
     requests: dict[int, PreflightRequest] = field(default_factory=dict)
-    """What the current round still waits for. The other fields are final only if this is empty."""
+    """The checks that the current round still waits for. The other fields are final only if this is empty."""
     faulty: dict[int, str] = field(default_factory=dict)
     slow: dict[int, str] = field(default_factory=dict)
     unknown: dict[int, str] = field(default_factory=dict)
@@ -90,7 +90,7 @@ class _Rounds:
         return {ranks: find_worst(self._results[rank, number] for rank in ranks) for ranks in groups}
 
     def check_devices(self) -> list[int]:
-        """Run each pod alone, and return those whose results are right."""
+        """Run each pod alone, and return the pods whose results are right."""
         verdict = self.verdict
         history: dict[int, list[PreflightResult]] = defaultdict(list)
         best: dict[int, PreflightResult] = {}

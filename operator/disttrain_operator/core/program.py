@@ -1,4 +1,4 @@
-"""What the job's program can do: report steps, resume from verified checkpoints, and recover from memory.
+"""The abilities of the job's program: report steps, resume from verified checkpoints, and recover from memory.
 
 The ranks report it while they run, and `Status.instrumentation` keeps it.
 """
@@ -18,11 +18,11 @@ _STRENGTH = {mode: strength for strength, mode in enumerate(reversed(RecoveryMod
 
 
 def merge_instrumentation(status: Status, reports: Iterable[Report], start: Restore | None) -> Instrumentation | None:
-    """Return what is attached to the program while it trains.
+    """Return the program's instrumentation while it trains.
 
     A rank reports a weaker mode before and after its training loop, and so does every replacement while it starts. A
     weaker mode therefore replaces the known one only if an integration gives a new reason for it, or if `start` shows
-    that the command has moved on to a plain script.
+    that the command has moved on to a script without an integration.
     """
     known = status.instrumentation
     reported = [report.instrumentation for report in reports if report.instrumentation is not None]

@@ -61,7 +61,7 @@ def needs_scale_ups(snapshot: ObservedJob, now: datetime) -> bool:
 
 
 def advance(snapshot: ObservedJob, status: Status, now: datetime) -> Plan | Wait:
-    """Return the plan that ends the replacement or one of its rounds, or else what it waits for."""
+    """Return the plan that ends the replacement or one of its rounds, or else the `Wait`."""
     if (request := snapshot.job.status.replacement) is None:
         return Wait()
     if {pod.uid for pod in group.member_pods(snapshot).values()}.isdisjoint(request.pods):

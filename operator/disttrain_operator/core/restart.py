@@ -388,7 +388,7 @@ def _archive_last_recovery(status: Status) -> tuple[Recovery, ...]:
 
 
 def _record_node_failure(status: Status, cause: MemberFailure, now: datetime) -> Status:
-    """Record what needs no experiment: a lost node, and a pod that could not start and should try another node."""
+    """Record the faults that need no experiment: a lost node, and a pod that should start on another node."""
     if cause.node is not None and cause.is_before_trainer:
         return faults.add_node_failure(status, NodeFailure(cause.node, FailureClass.IMAGE, now, Evidence.LEFT), now)
     if cause.node is not None and cause.node_at_fault and cause.failure_class is FailureClass.NODE:

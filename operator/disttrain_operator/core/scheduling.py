@@ -38,7 +38,7 @@ def describe_node_shortage(workers: int, requests: Amounts, nodes: Iterable[Amou
 
     Args:
         workers: The number of workers without which the job cannot train.
-        requests: What each of them requests. All amounts are positive.
+        requests: The resources that each of them requests. All amounts are positive.
         nodes: The allocatable resources of each node.
 
     Returns:

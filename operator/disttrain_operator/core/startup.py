@@ -1,8 +1,8 @@
 """Fails a job that can never start, and replaces a pod that cannot start on its node.
 
 Kubernetes retries a missing image, Secret or volume forever. Each such cause gets a time limit here, because another
-controller may still provide what is missing. Waiting for quota, for nodes or for a slow or rate-limited download has no
-limit. A job that has run is never failed for these causes, because it has started before and an outage can end.
+controller may still provide the missing object. Waiting for quota, for nodes or for a slow or rate-limited download has
+no limit. A job that has run is never failed for these causes, because it has started before and an outage can end.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def continues_wait(before: PodWait, after: PodWait) -> bool:
 
 
 def _find_rejection(status: Status) -> Condition | None:
-    """Return the condition that says why the job gets no pods, if that is a mistake in it or in what it refers to."""
+    """Return the condition that says why the job gets no pods, if it or an object that it names has a mistake."""
     admitted = find(status.conditions, ConditionType.ADMITTED)
     if admitted is not None and admitted.reason in _REJECTIONS:
         return admitted

@@ -144,7 +144,7 @@ def update_summary(snapshot: ObservedJob, status: Status, now: datetime) -> Stat
 
 
 def _clear_ended_warnings(status: Status) -> Status:
-    """Remove the warnings about ranks and pods that are gone. Those that can have changed the result stay."""
+    """Remove the warnings about ranks and pods that are gone. Warnings that can have changed the result stay."""
     if not is_true(status.conditions, ConditionType.RUNNING):
         status = clear_warnings(status, WarningType.STUCK)
         if not is_true(status.conditions, ConditionType.SUCCEEDED):  # It explains why the job took so long.
@@ -770,7 +770,7 @@ def _update_loss_spike(snapshot: ObservedJob, status: Status, now: datetime) -> 
         if snapshot.is_local:
             how = f"repeat the command with this run's --output-dir and --from-step {step}"
         message += f"The checkpoint of step {step} is kept while there is room. To continue from it, {how}"
-    elif job.spec.is_remote_only:  # A new pod does not know what the bucket has.
+    elif job.spec.is_remote_only:  # A new pod does not know the bucket's contents.
         message += "If the bucket has an earlier checkpoint, the last one is kept for `disttrain run --from-step`"
     else:
         message += "No earlier checkpoint could be kept"

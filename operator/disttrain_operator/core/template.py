@@ -44,7 +44,7 @@ class Container:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PodTemplate:
-    """What the user has asked for, without the additions of the operator."""
+    """The template as the user has written it, without the additions of the operator."""
 
     labels: Mapping[str, str] = field(default_factory=dict)
     annotations: Mapping[str, str] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""What the planner does while agents report that the job's volume does not respond.
+"""The planner's actions while agents report that the job's volume does not respond.
 
 Neither a new pod nor an older state would help, and each would lose the snapshots. So the job waits without a limit,
 and a failure that the wait can have caused counts against neither the budget, a node nor a method of recovery.

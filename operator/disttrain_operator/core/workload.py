@@ -16,7 +16,10 @@ DEFAULT_QUEUE = "default"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
-    """What a Workload asks for. It is stored in an annotation, because Kueue may change the Workload's spec."""
+    """The resources that a Workload asks for.
+
+    It is stored in an annotation, because Kueue may change the Workload's spec.
+    """
 
     queue: str
     count: int
@@ -35,7 +38,7 @@ class Request:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Placement:
-    """What Kueue's admission adds to each pod: the nodes of its flavors, and the marks for topology assignment."""
+    """The fields that Kueue's admission adds to each pod: its flavors' nodes, and the marks for topology assignment."""
 
     node_selector: Mapping[str, str] = field(default_factory=dict)
     tolerations: tuple[Mapping[str, object], ...] = ()

@@ -91,7 +91,7 @@ class Applier:
     async def apply(
         self, job: Job, actions: Iterable[Action], now: datetime, refused: Container[int] = ()
     ) -> tuple[FailedAction, ...]:
-        """Execute the actions concurrently and return those that failed.
+        """Execute the actions concurrently and return the ones that failed.
 
         The Service and the claim come first, because the scheduler is slow to retry a pod whose claim was missing.
 

@@ -14,7 +14,7 @@ from disttrain_operator.manifests.meta import parse_time
 logger = logging.getLogger(__name__)
 
 _REASONS = ("TriggeredScaleUp", "Nominated")
-"""Those of the Cluster Autoscaler and of Karpenter."""
+"""The event reasons of the Cluster Autoscaler and of Karpenter."""
 
 
 async def read_scale_ups(api: KubeClient, namespace: str) -> dict[str, datetime]:

@@ -76,12 +76,12 @@ class Cache:
         return iter(self._jobs.values())
 
     def pods(self, key: Key, owner: str) -> tuple[Pod, ...]:
-        """Return the pods with the job's label. Those not controlled by the UID `owner` are marked as foreign."""
+        """Return the pods with the job's label. Pods not controlled by the UID `owner` are marked as foreign."""
         cached = self._pods.get(key, {}).values()
         return tuple(s.pod if s.owner == owner else replace(s.pod, foreign=True) for s in cached)
 
     def list_pod_owners(self, key: Key) -> list[tuple[str, str]]:
-        """Return the UID of each pod with the job's label, and that of its owner, which may no longer exist."""
+        """Return the UID of each pod with the job's label, and the UID of its owner, which may no longer exist."""
         return [(s.pod.uid, s.owner) for s in self._pods.get(key, {}).values() if s.owner]
 
     def key_of_pod(self, uid: str) -> Key | None:
@@ -205,7 +205,7 @@ class Cache:
 
 
 def _drop_large_fields(job: Job) -> Job:
-    """Return only what is read outside the job's own reconcile: its identity, and the status for the metrics."""
+    """Keep only the fields that are read outside the job's reconcile: its identity, and the status for the metrics."""
     return Job(
         namespace=job.namespace,
         name=job.name,

@@ -85,7 +85,7 @@ class JobCollector(Collector):
 
 
 def sort_by_priority(jobs: Iterable[Job]) -> list[Job]:
-    """Order jobs by their claim to metrics: those that have started, those that wait, and finished ones.
+    """Order jobs by their claim to metrics: started jobs, waiting jobs and finished jobs.
 
     Older unfinished jobs come first, so that a new job does not interrupt the series of one that is training. Among
     finished jobs, the most recent come first.

@@ -1,7 +1,8 @@
 """Keeps the `NodeHistory` in a ConfigMap in the operator's namespace, which tenants cannot write.
 
 The reconciler adds records in memory, so no recovery waits for the ConfigMap. The leader stores them in the background,
-and reads what an administrator has cleared. If it ends before that, the next leader finds them in the jobs' statuses.
+and reads the records that an administrator has cleared. If it ends before that, the next leader finds them in the jobs'
+statuses.
 """
 
 from __future__ import annotations

@@ -55,7 +55,9 @@ _DUMMY_ENDPOINT = pod_manifest.AgentEndpoint(url="")
 
 
 def parse_job(obj: Raw, previous: Job | None = None) -> Job:
-    """Parse a DistTrainJob, as far as possible even if it is invalid. Its template includes that of `status.runtime`.
+    """Parse a DistTrainJob, as far as possible even if it is invalid.
+
+    Its template includes the template of `status.runtime`.
 
     Args:
         obj: The object from the API server.

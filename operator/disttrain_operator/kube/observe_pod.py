@@ -190,7 +190,7 @@ def _find_failed_init_container(status: Raw) -> ContainerExit | None:
 
 
 def _drop_agent_output(message: str) -> str:
-    """Keep only what follows the last line that the agent wrote.
+    """Keep only the text after the last line that the agent wrote.
 
     Without a termination message the kubelet reports the end of the log. For a container that was killed, that is
     ordinary training output, which does not explain the failure.

@@ -64,7 +64,7 @@ class OwnedState:
 
 @dataclass(slots=True)
 class OwnedRecord:
-    """What this process knows about the objects of one job."""
+    """This process's record of the objects of one job."""
 
     job_uid: str
     states: dict[Kind, OwnedState] = field(default_factory=dict)
@@ -97,7 +97,7 @@ class OwnedObjects:
         return OwnedRecord(job.uid, {owned.kind: _ABSENT for owned in self._kinds} if is_new else {})
 
     async def sync(self, job: Job, record: OwnedRecord, now: datetime, *, before_pods: bool) -> list[ClusterError]:
-        """Bring the objects up to date: only those that precede the pods, or all.
+        """Bring the objects up to date: only the objects that precede the pods, or all.
 
         Returns:
             An error for each object that is not up to date. It is retried at `record.next_check`.

@@ -1,4 +1,4 @@
-"""Compares the cache with periodic lists of metadata, to detect what the watches have missed.
+"""Compares the cache with periodic lists of metadata, to detect the changes that the watches have missed.
 
 A restarted watch does not report the objects that were deleted in the meantime, and a hung watch reports nothing.
 `Resync` removes deleted objects from the cache, and fails the liveness probe if other differences persist. It also
@@ -27,7 +27,7 @@ AFTER_RELIST_SECONDS = 5.0
 INITIAL_POLL_SECONDS = 0.2
 """The interval at which the initial sync checks whether the cache contains all listed objects."""
 INITIAL_POLLS = 100
-"""The number of those checks, or 20 s, before listing again.
+"""The number of these checks, or 20 s, before listing again.
 
 A missing object may have been deleted before the watch.
 """

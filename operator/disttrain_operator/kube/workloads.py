@@ -58,7 +58,7 @@ WatchMetadata = Callable[[Kind, str | None, str], AsyncIterator[Raw | None]]
 
 @dataclass(slots=True)
 class _Entry:
-    """What is known about one job's Workloads."""
+    """The cached state of one job's Workloads."""
 
     state: QueueState = field(default_factory=lambda: QueueState(is_current=False))
     source: tuple[object, ...] = ()
@@ -125,7 +125,7 @@ class Workloads:
         self._add(key)
 
     def forget(self, key: Key) -> None:
-        """Drop what is known about a job."""
+        """Drop the cached state of a job."""
         self._entries.pop(key, None)
 
     def next_retry(self, key: Key) -> datetime | None:

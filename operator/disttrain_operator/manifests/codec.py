@@ -35,7 +35,7 @@ class Codec(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """How a field departs from what its name and type imply."""
+    """How a field departs from the encoding that its name and type imply."""
 
     key: str = ""
     parent: str = ""
@@ -43,7 +43,7 @@ class Field:
     always: bool = False
     """Whether the default is written too."""
     fallback: object = None
-    """What is read if a field without a default is absent."""
+    """The value that is read if a field without a default is absent."""
     read: Convert | None = None
     write: Convert | None = None
 

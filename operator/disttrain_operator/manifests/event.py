@@ -59,6 +59,6 @@ def build_event(
 
 
 def _truncate(text: str, limit: int = MAX_MESSAGE) -> str:
-    """Truncate text to `limit` bytes of UTF-8, which is what the API server counts."""
+    """Truncate text to `limit` bytes of UTF-8, because the API server counts bytes."""
     encoded = text.encode()
     return text if len(encoded) <= limit else encoded[: limit - 3].decode(errors="ignore") + "…"

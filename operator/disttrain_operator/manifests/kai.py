@@ -14,7 +14,7 @@ from disttrain_operator.manifests.meta import Manifest
 _PREEMPTIBILITY = "kai.scheduler/preemptibility"
 _PREEMPTION_DELAY = "kai.scheduler/preemption-delay"
 _DURATION = re.compile(r"([0-9]{1,5}[hms]){1,3}")
-"""The CRD accepts any string, so only what Go can parse is passed on."""
+"""The CRD accepts any string, so only a duration that Go can parse is passed on."""
 _TOPOLOGY_ANNOTATIONS = {
     "topology": "kai.scheduler/topology",
     "requiredTopologyLevel": "kai.scheduler/topology-required-placement",

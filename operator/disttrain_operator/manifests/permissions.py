@@ -1,4 +1,4 @@
-"""Checks a pod against what an administrator allows beyond the `restricted` Pod Security Standard.
+"""Checks a pod against the settings that an administrator allows beyond the `restricted` Pod Security Standard.
 
 Pod Security admission judges the pod too, but it allows everything in a namespace without a label. The chart's
 ValidatingAdmissionPolicy enforces the same value, `podPermissions`, in case the operator is compromised.

@@ -1,8 +1,9 @@
 """Builds the manifest of a worker pod.
 
-`build_template` adds what disttrain needs to the template that the user has asked for, and leaves the rest unchanged.
-An init container copies the runtime from the operator's image. The agent then runs in the container `trainer`, which is
-never restarted. `run` builds that container's environment, and `security` supplies the default security settings.
+`build_template` adds the fields that disttrain needs to the template that the user has asked for, and leaves the rest
+unchanged. An init container copies the runtime from the operator's image. The agent then runs in the container
+`trainer`, which is never restarted. `run` builds that container's environment, and `security` supplies the default
+security settings.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ _RESERVED_TRAINER_FIELDS = {
     "terminationMessagePath": "Remove it",
 }
 _REPORT_OUTPUT = {"terminationMessagePolicy": "FallbackToLogsOnError"}
-"""Puts the end of a failed container's log into the pod's status, from where it reaches that of the job."""
+"""Puts the end of a failed container's log into the pod's status, from where it reaches the job's status."""
 _PYTHON = re.compile(r"(.*/)?python[\d.]*t?")
 _NAME_PART = r"[a-z0-9]+(([._]|__|-+)[a-z0-9]+)*"
 IMAGE_NAME = re.compile(
@@ -76,7 +77,7 @@ class RuntimeImage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AgentEndpoint:
-    """What an agent needs from the operator's release: the URL and CA with which it connects, and its own code."""
+    """The parts of the operator's release that an agent needs: the URL and CA with which it connects, and its code."""
 
     url: str
     ca: str = ""
@@ -118,7 +119,7 @@ def build_pod(job: Job, index: int, incarnation: int, endpoint: AgentEndpoint, a
 
 
 def build_template(job: Job, endpoint: AgentEndpoint, index: int = 0, avoid: Sequence[str] = ()) -> Manifest:
-    """Return the job's effective pod template: the user's layers, and then what disttrain needs.
+    """Return the job's effective pod template: the user's layers, and then disttrain's additions.
 
     The trainer is the first container. Other entries of the user's lists keep their positions, so that the API server's
     errors refer to the right ones. Only the trainer's environment depends on `index`.
@@ -317,7 +318,7 @@ def _build_init_container(
 
 
 def get_compute_resources(container: Mapping[str, Any]) -> Manifest:
-    """Return a container's requests and limits, without those for devices."""
+    """Return a container's requests and limits, other than for devices."""
     resources = {
         kind: {name: amount for name, amount in amounts.items() if name in ("cpu", "memory", "ephemeral-storage")}
         for kind, amounts in raw.obj(container, "resources").items()

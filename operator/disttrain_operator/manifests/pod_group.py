@@ -47,7 +47,7 @@ def build_spec(job: Job, policy: GangPolicy) -> Manifest | None:
             "queue": get_kai_queue(job),
             **kai.build_group_fields(job, policy),
         }
-    # The scheduler places no pod whose priority differs from that of its group.
+    # The scheduler places no pod whose priority differs from its group's priority.
     return {"schedulingPolicy": {"gang": {"minCount": count}}, "priorityClassName": priority}
 
 

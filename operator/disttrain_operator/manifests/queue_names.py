@@ -16,7 +16,7 @@ _MAX_NAME_LENGTH = 253
 
 
 def select_queue_names(entries: Mapping[str, str]) -> dict[str, str]:
-    """Return those labels or annotations that name a queue."""
+    """Return the labels or annotations that name a queue."""
     return {key: entries[key][:_MAX_NAME_LENGTH] for key in (QUEUE_LABEL, *_GANG_KEYS) if entries.get(key)}
 
 

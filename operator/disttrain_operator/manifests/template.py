@@ -1,7 +1,8 @@
 """Merges the layers of a job's pod template: a runtime, `spec.template` and the short fields.
 
-The result is what the user has asked for. `pod.build_template` adds what disttrain needs. Templates are stored without
-a schema, so merging tolerates any JSON, and `check_template` rejects what the other modules could not handle.
+The result is the user's template. `pod.build_template` adds disttrain's own fields. Templates are stored without
+a schema, so merging tolerates any JSON, and `check_template` rejects the templates that the other modules could not
+handle.
 """
 
 from __future__ import annotations

@@ -82,7 +82,7 @@ def build_workload(job: Job, request: Request, template: Raw, priority: Raw, pen
 
     Args:
         job: The job that owns the Workload.
-        request: What to ask for.
+        request: The resources to ask for.
         template: The job's effective pod template.
         priority: The fields `priority` and `priorityClassRef`, if the job has a priority class.
         pending: An existing Workload without quota. It keeps its place in the queue.
@@ -120,7 +120,7 @@ def build_workload(job: Job, request: Request, template: Raw, priority: Raw, pen
 
 
 def _reduce_template(spec: Raw, annotations: Mapping[str, str]) -> Manifest:
-    """Keep what Kueue needs for quota and placement. Its schema refuses some values that a pod accepts."""
+    """Keep the fields that Kueue needs for quota and placement. Its schema refuses some values that a pod accepts."""
     reduced = {key: spec[key] for key in _SCHEDULING_FIELDS if spec.get(key)} | _convert_resources(spec)
     for key in ("initContainers", "containers"):
         reduced[key] = [
@@ -297,7 +297,7 @@ def _list_flavor_updates(flavors: Sequence[Raw]) -> Iterator[Raw]:
 
 
 def _list_check_updates(obj: Raw) -> Iterator[Raw]:
-    """Yield what admission checks add to the pods, for example to use the nodes of a ProvisioningRequest."""
+    """Yield the fields that admission checks add to the pods, for example to use the nodes of a ProvisioningRequest."""
     for check in raw.objects(raw.obj(obj, "status"), "admissionChecks"):
         yield from raw.objects(check, "podSetUpdates")
 

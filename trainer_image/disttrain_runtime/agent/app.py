@@ -684,7 +684,7 @@ class App:
         self._record_history(spec, body)
 
     def _complete_message(self, body: RankBody) -> RankBody:
-        """Add to a rank's message what only the agent knows about the command."""
+        """Add to a rank's message the agent's own facts about the command."""
         if isinstance(body, Restore) and (launch := self._command.state) is not None:
             return number_training(body, self._rank_reports.restore, launch.completed)
         return apply_opt_out(body, self._command.program.worker.run) if isinstance(body, Instrumentation) else body

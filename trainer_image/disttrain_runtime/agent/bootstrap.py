@@ -48,7 +48,7 @@ def main() -> None:
 
 
 def check_task(strategy: StrategyConfig, torch: str | None, is_installed: Callable[[str], bool]) -> str | None:
-    """Return what an image lacks for a task, or None.
+    """Return the requirement that an image lacks for a task, or None.
 
     Args:
         strategy: The task's strategy.

@@ -1,8 +1,9 @@
-"""Kills the processes of a rank, except those that remove its shared memory and semaphores.
+"""Kills the processes of a rank, except the processes that remove its shared memory and semaphores.
 
-Python's resource tracker and torch's `torch_shm_manager` wait until all their clients have exited, unlink what those
-have left in /dev/shm, and exit. Only they know which names belong to the rank, so the agent lets them finish and never
-unlinks anything itself. The shim of a local run (`disttrain.local.shim`) does the same when an agent exits.
+Python's resource tracker and torch's `torch_shm_manager` wait until all their clients have exited, unlink the files
+that the clients have left in /dev/shm, and exit. Only they know which names belong to the rank, so the agent lets them
+finish and never unlinks anything itself. The shim of a local run (`disttrain.local.shim`) does the same when an agent
+exits.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ def is_cleanup_process(pid: int) -> bool:
 
 
 def kill_processes(list_processes: Callable[[], Iterable[int]]) -> set[int]:
-    """Send SIGKILL to the listed processes except the cleanup processes, and return those.
+    """Send SIGKILL to the listed processes except the cleanup processes, and return the latter.
 
     The listing is repeated until it has nothing new, because a process may fork or be adopted in the meantime.
     """

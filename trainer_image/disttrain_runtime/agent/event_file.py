@@ -18,7 +18,7 @@ def encode_header(time: float) -> bytes:
 
 
 def encode_scalars(time: float, step: int, scalars: Mapping[str, float]) -> bytes:
-    """Return the record of one step. The field numbers are those of TensorFlow's event.proto and summary.proto."""
+    """Return the record of one step. The field numbers come from TensorFlow's event.proto and summary.proto."""
     values = (_encode_bytes(1, tag.encode()) + b"\x15" + _encode_float(value) for tag, value in scalars.items())
     summary = b"".join(_encode_bytes(1, value) for value in values)
     return _frame(_encode_time(time) + b"\x10" + _encode_varint(step) + _encode_bytes(5, summary))

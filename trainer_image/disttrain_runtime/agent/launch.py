@@ -31,7 +31,7 @@ The first optimizer step always imports torch._dynamo, which takes half as long 
 """
 SCRIPT_MODULE = "disttrain_runtime.agent.forkserver.script"
 SCRIPT_PRELOAD = (SCRIPT_MODULE, "torch", COMPILER_MODULE)
-"""The modules that it imports for a script: only those parts of torch that do not depend on when they are imported."""
+"""The modules that it imports for a script: only the parts of torch that do not depend on when they are imported."""
 SPARE = -1
 """The rank and the local rank of a spare."""
 MALLOC_ENV = {"MALLOC_TRIM_THRESHOLD_": str(1 << 40), "MALLOC_MMAP_THRESHOLD_": str(DEFAULT_MMAP_THRESHOLD)}

@@ -48,7 +48,7 @@ def can_fork(argv: Sequence[str], path: str | None, interpreter: str = sys.execu
     executable = shutil.which(argv[0], path=path) if argv else None
     if executable is None or parse_python_command(argv) is None:
         return False
-    # Compare the directories too: the interpreter of a virtual environment is a link to that of another environment.
+    # Compare the directories too: the interpreter of a virtual environment is a link to the interpreter of another one.
     requested = Path(executable)
     current = Path(interpreter)
     return requested.parent.samefile(current.parent) and requested.samefile(current)

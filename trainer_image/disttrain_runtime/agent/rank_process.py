@@ -64,7 +64,7 @@ class RankProcess:
         self.deferred_status: int | None = None
         """Its exit status, if it exited after SIGTERM while processes that it had started are still running."""
         self.signalled_orphans = set[int]()
-        """Those of its orphans to which the agent has forwarded SIGTERM."""
+        """Its orphans to which the agent has forwarded SIGTERM."""
         self.with_handler = set[int]()
         """Descendants that had a SIGTERM handler when the rank was signalled."""
         self.output_bytes = 0
@@ -83,7 +83,7 @@ class RankProcess:
         self.pid = self._spawn(launch)
         """Also the ID of its process group and session."""
         self.sessions = {self.pid}
-        """Its session and, once it is signalled, those of its descendants: torchrun starts one for each worker."""
+        """Its session and, once it is signalled, its descendants' sessions: torchrun starts one for each worker."""
         self.resume()
 
     @property

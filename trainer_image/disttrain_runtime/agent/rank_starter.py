@@ -78,7 +78,7 @@ class RankStarter:
         self._program_read: asyncio.Future[None] | None = None
 
     def find_prerequisite(self, members: Membership) -> asyncio.Future[None] | None:
-        """Return what new ranks still have to wait for: the volume or the fork server. None means nothing."""
+        """Return the future that new ranks must wait for: the volume or the fork server. None means nothing."""
         if not self._volume_ready.done():
             return self._volume_ready
         # A fork server that is being replaced must not delay a recovery that needs no new process.

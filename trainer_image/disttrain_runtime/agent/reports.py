@@ -136,7 +136,7 @@ class RankReports:
         return replace(self, failures={r: failure for r, failure in self.failures.items() if r != local_rank})
 
     def next_incarnation(self) -> RankReports:
-        """Return what stays valid in the next incarnation: the checkpoint and its copy.
+        """Return the reports that stay valid in the next incarnation: the checkpoint and its copy.
 
         A checkpoint problem is dropped. Only the next save, which may run in another pod, shows whether it persists.
         """
@@ -193,7 +193,7 @@ def build_report(
 
     Args:
         agent: The state of the state machine.
-        rank_reports: What the ranks have reported.
+        rank_reports: The ranks' reports.
         processes: The number of ranks that this pod can run.
         now: The current time, on the clock of `agent.failed_at`.
         stall: See `Watchdog.stall`.
@@ -206,7 +206,7 @@ def build_report(
     if failure is not None:
         failure = replace(failure, seconds_ago=max(0.0, now - agent.failed_at))
     attached = [body for _, body in sorted(rank_reports.instrumentation.items())]
-    # With `requireExact`, any rank may report what would be lost and fail before the first one has said so.
+    # With `requireExact`, any rank may report unrecoverable state and fail before the first one has said so.
     not_recoverable = merge_not_recoverable(attached)
     return Report(
         incarnation=agent.incarnation,

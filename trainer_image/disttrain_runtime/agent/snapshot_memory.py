@@ -1,4 +1,4 @@
-"""The in-memory files in which the ranks keep their snapshots, and what the agent does before it drops them.
+"""The in-memory files in which the ranks keep their snapshots, and the agent's actions before it drops them.
 
 The files outlive the ranks, so the next ranks repeat the program's set-up beside them. That may need more memory than
 training does, also in child processes that no rank can measure. The agent therefore records the container's peak, and
@@ -167,7 +167,7 @@ class SnapshotEvictor:
         return ended - self._began if self._tried == self.store else 0.0
 
     def make_room(self, peak: int, *, was_oom_killed: bool) -> asyncio.Task[None] | None:
-        """Drop the snapshot if the next ranks may not fit beside it. Return what to wait for before asking again.
+        """Drop the snapshot if the next ranks may not fit beside it. Return a task to wait for before asking again.
 
         The next set-up may need less, as with a cache. So until a process has been killed, the snapshot stays if the
         volume does not take it. A job without storage would start over, so it first tries one more start.

@@ -1,8 +1,9 @@
 """Carries out `Assignment.transfer`, which saves the snapshot of a pod that is replaced after a failure.
 
 The old pod's agent offers its memory files on a port of its own, and its successor's agent copies them, including the
-step histories. Both first prove that they have the job's secret. Neither needs a rank or the volume, which may be what
-has failed. The copy takes the place of the successor's own files only when that pod becomes a member.
+step histories. Both first prove that they have the job's secret. Neither needs a rank or the volume, either of which
+may be the part that has failed. The copy takes the place of the successor's own files only when that pod becomes a
+member.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Keeps spares: processes that build a `Task` in advance, and can then become any of its ranks.
 
 A spare is only useful while there is memory for it. When a container runs out of memory, the kernel kills all its
-processes at once, regardless of their OOM scores (cgroup v2, since Kubernetes 1.28). Spares repeat what the ranks have
-done, so they start only after the first steps, and only if the peak that was measured until then fits twice. No
-measurement predicts a higher peak that comes later, so they are also killed well before the limit is reached.
+processes at once, regardless of their OOM scores (cgroup v2, since Kubernetes 1.28). Spares repeat the work that the
+ranks have done, so they start only after the first steps, and only if the peak that was measured until then fits twice.
+No measurement predicts a higher peak that comes later, so they are also killed well before the limit is reached.
 
 Snapshots come first. Under a memory limit, spares wait for the first one. It is part of the peak that must fit twice,
 which leaves room for a second generation.

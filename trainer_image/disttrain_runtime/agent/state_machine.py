@@ -36,7 +36,7 @@ MIN_SAVE_BYTES_PER_SECOND = 100_000
 """A save that is slower than this makes no progress."""
 FLUSH_BYTES_PER_SECOND = 20_000_000
 MAX_FLUSH_SECONDS = 600.0
-"""An fsync shows no progress, so a save gets the time in which a slow disk stores what was written, up to this."""
+"""An fsync shows no progress, so a save gets the time in which a slow disk stores the written data, up to this."""
 UNKILLABLE_SECONDS = 30.0
 """How long the pod waits after SIGKILL for a rank that is blocked in the kernel, as by a driver, before it exits.
 
@@ -190,7 +190,7 @@ class Tick:
     """A timer has expired."""
 
     saved_bytes: int = 0
-    """What a saving rank has read and written since SIGTERM or the previous tick."""
+    """The bytes that a saving rank has read and written since SIGTERM or the previous tick."""
     is_volume_blocking: bool = False
     """See `VolumeMonitor.may_be_blocking`."""
 
@@ -216,7 +216,7 @@ class StartRanks:
 
 @dataclass(frozen=True, slots=True)
 class KillUnlessSaving:
-    """Send SIGKILL to these local ranks, except those that are writing a checkpoint or transferring a snapshot."""
+    """Send SIGKILL to these local ranks, except the ranks that are writing a checkpoint or transferring a snapshot."""
 
     local_ranks: frozenset[int]
 

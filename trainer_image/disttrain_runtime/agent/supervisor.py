@@ -33,8 +33,8 @@ class Supervisor:
     Args:
         listener: Receives the output and the messages of the ranks.
         on_exit: Called with a rank and its exit status, which is negative for a signal, once the rank is reaped.
-        init: Whether to act as an init process, which adopts and reaps orphans and kills those that outlive their rank.
-            Otherwise only the ranks that this supervisor started are touched.
+        init: Whether to act as an init process, which adopts and reaps orphans and kills the orphans that outlive their
+            rank. Otherwise only the ranks that this supervisor started are touched.
         fork_server: Starts the ranks if given. It requires `init`, because forked ranks are adopted as orphans.
     """
 
@@ -91,7 +91,7 @@ class Supervisor:
         self._ranks[command.pid], _ = self._parked.pop(command.pid)
 
     def kill_parked(self, command: RankProcess) -> None:
-        """Kill a parked process, unless it has been reaped. What it leaves behind counts as orphans."""
+        """Kill a parked process, unless it has been reaped. The processes that it leaves behind count as orphans."""
         if command.pid in self._parked:
             command.kill()
 
@@ -278,7 +278,7 @@ class Supervisor:
         if now < max(self._tracker_deadlines.values()):
             return False
         logger.warning("killing a resource tracker that has not exited, so shared memory may remain in /dev/shm")
-        _kill(list(self._tracker_deadlines))  # Later, it would unlink what the new ranks have created.
+        _kill(list(self._tracker_deadlines))  # Later, it would unlink the files that the new ranks have created.
         return True
 
     def list_killed(self) -> list[int]:
@@ -359,7 +359,7 @@ def _kill(pids: list[int]) -> None:
 
 
 def _forward_sigterm(rank: RankProcess, pids: list[int]) -> None:
-    """Send SIGTERM to each orphan once, starting with those that have a handler.
+    """Send SIGTERM to each orphan once, starting with the orphans that have a handler.
 
     A process that prints into a pipe would fail while saving if the reader were terminated first.
     """

@@ -28,7 +28,7 @@ def is_gpu_selected(index: int, uuid: str, environment: Mapping[str, str]) -> bo
     names = environment.get("CUDA_VISIBLE_DEVICES")
     if names is None:
         names = environment.get("NVIDIA_VISIBLE_DEVICES", "")
-        if not names.startswith("GPU-"):  # Its indexes are those of the node, not those of the container.
+        if not names.startswith("GPU-"):  # Its indexes count the node's GPUs, not the container's.
             return True
     return any(name == str(index) or (name and uuid.startswith(name)) for name in map(str.strip, names.split(",")))
 

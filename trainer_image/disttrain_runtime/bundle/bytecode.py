@@ -1,7 +1,7 @@
 """Compiles the bundle's modules on another core while the fork server imports torch.
 
 The bundle has bytecode only for the Python version of the operator's image. With any other, each new pod must compile
-what it imports, and the whole group waits for that. A job needs only a part of the bundle, so the import
+the modules that it imports, and the whole group waits for that. A job needs only a part of the bundle, so the import
 statements are followed. Whatever this misses is compiled by the process that imports it.
 """
 
@@ -21,7 +21,7 @@ _IMPORT = re.compile(r"^( *)(?:import ([\w.]+)|from (\w[\w.]*) import (\([^)]*\)
 
 
 def compile_in_background(modules: Iterable[str]) -> None:
-    """Compile what these modules import, in an orphan that the agent reaps. The caller must have only one thread."""
+    """Compile the imports of these modules, in an orphan that the agent reaps. The caller must have only one thread."""
     if not packages.IS_BUNDLED:
         return
     with suppress(OSError):  # The imports work without it.

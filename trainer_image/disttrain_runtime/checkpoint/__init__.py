@@ -6,12 +6,12 @@ incarnations from committing. A job's directory on the volume looks like this:
     fence.json                    the job UID, incarnation and process that may commit
     run.json                      the run that the checkpoints belong to
     checkpoints/step-00000040/    the files that `disttrain_contract.checkpoint_files` describes
-    checkpoints/snapshot-*/       what was only in memory when a pod had to drop it (`stored_snapshots`)
+    checkpoints/snapshot-*/       state that was only in memory when a pod had to drop it (`stored_snapshots`)
     checkpoints/.writing-*/       drafts, which are never loaded
     checkpoints/.removing-*/      old checkpoints that are being deleted
     checkpoints/rejected/         why a job could not restore a checkpoint, which it therefore skips
     checkpoints/spike-<step>      a loss spike, before which retention keeps a checkpoint
-    previous/after-step-*/        what `resumeFromStep` has set aside (`chosen_step`)
+    previous/after-step-*/        checkpoints that `resumeFromStep` has set aside (`chosen_step`)
     previous/before-<job UID>/    an earlier run, archived by `resume: Never`
 
 Start reading at `manager`, which schedules saves and commits them in a background thread (`drafts`, `commit`). It uses

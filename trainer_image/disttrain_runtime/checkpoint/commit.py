@@ -94,7 +94,7 @@ def apply_retention(
 
     Raises:
         RejectedError: `latest` was read back and is damaged. It is then deleted instead of the valid older ones,
-            together with those already known to be damaged.
+            together with the checkpoints already known to be damaged.
     """
     trash: list[Path] = []
     try:

@@ -18,7 +18,7 @@ CALL_RECORD = "call.json"
 
 
 class CheckpointOverwrittenError(Exception):
-    """The script overwrote its checkpoint before it was hashed, so the digests may be those of a torn file."""
+    """The script overwrote its checkpoint before it was hashed, so the digests may belong to a torn file."""
 
 
 class ScriptCheckpoint:

@@ -102,10 +102,10 @@ class Fence:
         self.lazy_claim = lazy_claim
 
     def claim(self, *, allow_takeover: bool = True) -> None:
-        """Become the holder. This always writes, so it also proves that the volume is writable.
+        """Become the holder of the fence. This always writes, so it also proves that the volume is writable.
 
         Args:
-            allow_takeover: Whether the claim may replace that of another job.
+            allow_takeover: Whether the claim may replace the claim of another job.
 
         Raises:
             FencedError: The current holder cannot be replaced.

@@ -27,7 +27,7 @@ _HISTORY_FILE = Path(paths.LOGS, paths.SAVE_RECORDS, "interval.json")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FailureHistory:
-    """What a job has measured in all of its incarnations."""
+    """A job's measurements in all of its incarnations."""
 
     job_uid: str
     failures: int = 0

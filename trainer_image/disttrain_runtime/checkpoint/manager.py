@@ -2,7 +2,7 @@
 
 The ranks write their files into a draft. Rank zero then commits it: a background thread makes the files durable, adds
 the manifest and renames the draft under the fence. Nothing here is collective. `recovery.save` and `recovery.find`
-broadcast what rank zero returns.
+broadcast the results of rank zero.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class StartingPoint:
         is_finished: Whether the checkpoint is the result of the call, so that nothing is left to train.
         digest: The digest of a verified checkpoint's manifest.
         stored_snapshot: The directory of a snapshot that agents have stored. It takes the place of `path`.
-        changed_settings: The names of the settings that differ from those of the checkpoint, for a message.
+        changed_settings: The names of the settings that differ from the checkpoint's, for a message.
         is_plain: Whether a checkpoint was given up for the state that the script has loaded itself.
         needs_repair: Whether the ranks must replace damaged files that they have too, and then search again.
     """
@@ -99,7 +99,8 @@ class CheckpointManager(ABC):
     `create_draft` and `commit`, and ends the call with `finish`.
 
     Attributes:
-        call_name: The directory that rank zero has chosen for the call, which depends on what the volume held then.
+        call_name: The directory that rank zero has chosen for the call, which depends on the volume's contents at that
+            time.
         committed_step: The latest step of the current call that this rank has committed or restored.
         loss_spike: The latest argument of `record_spike`, with the checkpoint that is kept for it.
     """
@@ -516,9 +517,9 @@ class CheckpointManager(ABC):
         """Start committing a draft, once every rank has closed its files. `poll` or `wait` reports the outcome.
 
         Args:
-            draft: What `create_draft` returned.
+            draft: The result of `create_draft`.
             step: The number of completed steps.
-            source: A file or directory that the script has just written. Its files are added to those of the draft.
+            source: A file or directory that the script has just written. Its files are added to the draft.
             is_finished: Whether this is the result of the call. It never shares files with `source`, which the next
                 call may overwrite.
             written: Returns the results of `write_files` on all ranks. Any other files are read and hashed.
@@ -621,7 +622,7 @@ class CheckpointManager(ABC):
             self.wait_briefly(1.0)
 
     def wait_briefly(self, seconds: float) -> None:
-        """Wait for all commits, but for no longer than `seconds`, and report those that have ended."""
+        """Wait for all commits, but for no longer than `seconds`, and report the commits that have ended."""
         self._is_waiting = True
         futures.wait(self._pending, seconds)
         self._is_waiting = False
@@ -681,7 +682,7 @@ class CheckpointManager(ABC):
             self._executor.submit(self._make_room).result()
 
     def _sweep(self, volume: Volume, fence: Fence) -> None:
-        """Delete the drafts of failed groups, under the fence so that a newer holder's draft is never deleted."""
+        """Delete the drafts of failed groups, under the fence so that a newer incarnation's draft is never deleted."""
         with fence.locked(write_claim=False):
             volume.sweep(keep=self._drafts)
 

@@ -1,4 +1,4 @@
-"""The manifest of a checkpoint: its files with their digests, and what a job must match to load it.
+"""The manifest of a checkpoint: its files with their digests, and the fields that a job must match to load it.
 
 The manifest is written after all other files and contains a digest of itself. This module does no I/O. Error messages
 refer to the checkpoint as "it", because callers prefix them with "step N: ".
@@ -111,7 +111,7 @@ class Manifest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExpectedCheckpoint:
-    """What a checkpoint must match to be loaded by this job."""
+    """The fields that a checkpoint must match to be loaded by this job."""
 
     job: str
     sampling: Sampling

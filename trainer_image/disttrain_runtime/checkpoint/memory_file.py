@@ -12,7 +12,7 @@ import zlib
 from dataclasses import astuple, dataclass, replace
 
 PART_FILES_PER_RANK = 12
-"""A rank holds up to four parts in two generations, and those of its earlier number after a resize."""
+"""A rank holds up to four parts in two generations, and the parts of its earlier number after a resize."""
 FILES_PER_RANK = PART_FILES_PER_RANK + 1
 """The last file has the rank's `StepHistory`, and never a label."""
 TASK_CALL = -1
@@ -22,10 +22,10 @@ _LABEL = struct.Struct("=14q")
 
 @dataclass(frozen=True, slots=True, order=True, kw_only=True)
 class Label:
-    """What a file holds. A newer snapshot has the greater label.
+    """The description of a file's contents. A newer snapshot has the greater label.
 
     Attributes:
-        incarnation: That of the ranks that took the snapshot.
+        incarnation: The incarnation of the ranks that took the snapshot.
         sequence: The number of snapshots that those processes had taken before.
         step: The number of completed steps.
         group: A random number that identifies their process group.
@@ -55,7 +55,7 @@ class Label:
 
     @property
     def version(self) -> Label:
-        """What the labels of all parts of one snapshot have in common."""
+        """The fields that the labels of all parts of one snapshot have in common."""
         return replace(self, part=0, tensor_bytes=0, total_bytes=0)
 
     def fits(self, world_size: int, num_shards: int) -> bool:
@@ -67,7 +67,7 @@ class Label:
         return [-1 - rank % self.num_shards * self.num_slices - index for index in range(self.num_slices)]
 
     def list_parts(self, rank: int) -> list[int]:
-        """Return the parts that a rank loads, with its own first. A further rank takes that of a replica."""
+        """Return the parts that a rank loads, with its own first. A further rank takes the own part of a replica."""
         return [rank % self.world_size, *self.list_shared_parts(rank)]
 
     def list_all_parts(self, world_size: int) -> set[int]:
@@ -95,7 +95,7 @@ def identify_stage(stage: str) -> int:
 
 
 def read_label(fd: int) -> Label | None:
-    """Return what a file holds, or None if it has no complete part."""
+    """Return a file's label, or None if it has no complete part."""
     data = os.pread(fd, LABEL_BYTES, 0)
     return Label.decode(data) if any(data) else None
 

@@ -49,9 +49,9 @@ class Gathered:
     problem: str = ""
     """Why files are missing, or an empty string."""
     is_spread: bool = False
-    """Whether files have stayed in other pods than that of rank zero."""
+    """Whether files have stayed in other pods than the pod of rank zero."""
     kept: tuple[str, ...] = ()
-    """Those of them that this rank acts for."""
+    """The files in other pods that this rank acts for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,10 +74,10 @@ class PodTransfer:
     def gather(
         self, directory: Path, before: Mapping[str, Signature] | None = None, *, sends_all: bool = False
     ) -> Gathered:
-        """Move the small files that the other pods have written in `directory` to that of rank zero. Collective.
+        """Move the small files that the other pods have written in `directory` to rank zero's pod. Collective.
 
         Args:
-            directory: The same directory in each pod. Of several files with one name, that of the first pod counts.
+            directory: The same directory in each pod. Of several files with one name, the first pod's file counts.
             before: Its files before the save, which stay where they are. Without it, only `Gathered.kept` stays.
             sends_all: Whether to copy the large files too.
         """

@@ -1,4 +1,4 @@
-"""Applies `spec.checkpoint.resume` to what an earlier job of the same name left on the volume.
+"""Applies `spec.checkpoint.resume` to the state that an earlier job of the same name left on the volume.
 
 Rank 0 calls `check_previous_run` before it claims the fence, `archive_previous_run` after the claim if the check
 asked for it, and `write_record` once the checkpoints are known to be loadable. From then on the record carries this
@@ -31,7 +31,10 @@ from disttrain_runtime.system.durable import replace_file, sync_directory
 _PARTIAL = ".partial-"
 """Prefix of an archive directory that is not complete yet."""
 _RUN_FILES = (paths.PRIVACY, paths.TENSORBOARD, paths.RUN_RECORD)
-"""What is archived with the checkpoints. Logs and the task's own files stay, because the new job has them open."""
+"""The files that are archived with the checkpoints.
+
+Logs and the task's own files stay, because the new job has them open.
+"""
 
 
 def read_record(job_dir: Path) -> RunRecord | None:

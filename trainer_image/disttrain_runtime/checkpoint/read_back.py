@@ -1,6 +1,6 @@
 """Verifies a committed checkpoint by reading it back from the disk.
 
-Digests are computed while writing, so a commit proves only what was passed to the kernel, not what the disk stored.
+Digests are computed while writing, so a commit proves only which bytes the kernel got, not which the disk stored.
 Retention therefore keeps the last verified checkpoint until a newer one has been verified. With `keep: 1` there is no
 slot for it, and verification is best effort. See `commit.apply_retention`.
 """
@@ -50,7 +50,7 @@ class ReadBackVerifier:
 
         Raises:
             UnreadableError: The storage failed, so the state of the checkpoint is unknown.
-            RejectedError: The checkpoint differs from what was written.
+            RejectedError: The checkpoint differs from the written data.
         """
         if is_partial(path):  # Each pod has read its files back from the bucket.
             return True

@@ -72,7 +72,10 @@ def retry_without_caches(path: object, write: Callable[[], T], reset: Callable[[
 
 
 def retry_when_full(path: object, write: Callable[[], T], reset: Callable[[], object] = lambda: None) -> T:
-    """Call `write`, which writes to `path`, until it has room. `reset` discards what a failed call has written."""
+    """Call `write`, which writes to `path`, until it has room.
+
+    `reset` discards the data that a failed call has written.
+    """
     write = partial(retry_without_caches, path, write, reset)
     owner = _owner
     if owner is None or owner.pid != os.getpid() or not isinstance(path, str | os.PathLike):

@@ -96,8 +96,9 @@ def search(
 ) -> SearchResult:
     """Return the latest usable checkpoint on the volume, or else in remote storage.
 
-    With `is_remote_only`, the volume is the pod's own disk, which lacks what other pods have uploaded. The newest
-    checkpoint of either place is then returned. With `only_step`, the volume's other checkpoints are ignored.
+    With `is_remote_only`, the volume is the pod's own disk, which lacks the checkpoints that other pods have uploaded.
+    The newest checkpoint of either place is then returned. With `only_step`, the volume's other checkpoints are
+    ignored.
 
     The errors keep a start at step 0 from eventually deleting checkpoints that may still be wanted.
 
@@ -158,7 +159,7 @@ def _check_fetch_response(response: MirrorResponse) -> None:
 
 
 def make_foreign_error(place: str, reasons: Sequence[str], removable: str) -> ForeignCheckpointError:
-    """Return the error for a job whose only saved state is that of another task."""
+    """Return the error for a job whose only saved state belongs to another task."""
     return ForeignCheckpointError(
         f"{place} holds checkpoints that this task cannot continue ({'; '.join(reasons)}). Undo the change, give the "
         f"job another name, set spec.checkpoint.resume to Never, or remove {removable}"

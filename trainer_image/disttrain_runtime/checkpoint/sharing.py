@@ -45,7 +45,7 @@ class CheckpointFile:
     """The contents of one file of a checkpoint, in memory.
 
     Attributes:
-        parts: What to write, in order.
+        parts: The data to write, in order.
         version: For a shared file, a digest that changes whenever the contents do.
     """
 
@@ -145,7 +145,7 @@ class FileWriter:
 
 
 def repair_shared_files(volume: Volume, files: Mapping[str, CheckpointFile]) -> None:
-    """Replace the damaged shared files of checkpoints by those of `files` that have the digest of the original."""
+    """Replace the damaged shared files of checkpoints by the entries of `files` that have the original's digest."""
     for name in filter(is_shared_file, files):
         with suppress(OSError):
             draft = volume.create_draft(0)

@@ -133,7 +133,7 @@ def describe_needed_bytes(needed: int) -> str:
 
 
 def estimate_largest_save(world_size: int) -> int:
-    """Return a bound in bytes for a save of unknown size. The ranks write what they have had in memory."""
+    """Return a bound in bytes for a save of unknown size. The ranks write the state that they have had in memory."""
     torch = sys.modules.get("torch")
     on_device = int(torch.cuda.max_memory_reserved()) if torch is not None else 0
     return world_size * (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 + on_device)

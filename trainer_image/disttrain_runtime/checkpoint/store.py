@@ -1,4 +1,4 @@
-"""`CheckpointStore`: what all checkpoint formats have in common.
+"""`CheckpointStore`: the operations that all checkpoint formats have in common.
 
 It claims the job's directory, finds the checkpoint to restore, decides when a save is due, uploads commits and reports
 them. `CheckpointManager` is its only client. Nothing here is collective. In a job without a volume, the job's
@@ -246,7 +246,7 @@ class CheckpointStore:
 
         Args:
             volume: The directory to search.
-            expected: What the checkpoint must match.
+            expected: The fields that the checkpoint must match.
             verify: Verifies one checkpoint of the client's format.
             verify_download: Takes the place of `verify` for a checkpoint that comes from remote storage.
 
@@ -297,7 +297,7 @@ class CheckpointStore:
         See `CheckpointManager.restore` for the arguments.
 
         Raises:
-            ForeignCheckpointError: There is no checkpoint, and the snapshot is that of another task.
+            ForeignCheckpointError: There is no checkpoint, and the snapshot belongs to another task.
             OSError: The volume cannot be read.
         """
         assert self.fence is not None
@@ -353,7 +353,7 @@ class CheckpointStore:
         Args:
             digest: The digest of its manifest, which also identifies its copy in remote storage. It is empty for a
                 checkpoint that the script has chosen.
-            reason: What went wrong.
+            reason: A description of the failure.
 
         Raises:
             InexactRecoveryError: A restart would load the same checkpoint again.
@@ -396,7 +396,7 @@ class CheckpointStore:
         return self._schedule.is_due(self.last_save, step, now, min_interval=seconds / MAX_SAVE_FRACTION)
 
     def report_save(self, event: Checkpoint | CheckpointProblem, call: str = "") -> None:
-        """Report the outcome of a save, and upload it if it was committed. `call` is that of its `Volume`."""
+        """Report the outcome of a save, and upload it if it was committed. `call` is the call of its `Volume`."""
         if isinstance(event, CheckpointProblem):
             event = self._add_needed_bytes(event, is_size_known=self.fence is not None and call == self._last_call)
         elif self._last_commit is None and not space.has_room(self.volume.job_dir, event.bytes):
@@ -438,7 +438,7 @@ class CheckpointStore:
     def upload_files(self, draft: Path, step: int, files: Sequence[FileEntry]) -> FileUpload:
         """Return the upload of the large ones of a rank's files. Any rank may call this. It cancels the last one."""
         if self._file_upload is not None and self._file_upload.result is None:  # Its call has ended with an exception.
-            self._file_uploader.close()  # Otherwise its response would be taken for that of this upload.
+            self._file_uploader.close()  # Otherwise its response would be taken for the response of this upload.
         call = draft.parent.name if draft.parent.name.startswith(paths.CALL_PREFIX) else ""
         url, root_url, locks = self._locate_remote(call)
         request = MirrorRequest(

@@ -63,7 +63,7 @@ class SnapshotStore:
     """Writes the parts that one agent or rank holds.
 
     Attributes:
-        job_dir: The job's directory on the volume, above those of its stages.
+        job_dir: The job's directory on the volume, above the directories of its stages.
         job: The name of the job.
         holder: The last incarnation of which the pod is or was a member. A snapshot may be older, because each
             incarnation either continues from the one in memory or drops it.
@@ -74,7 +74,9 @@ class SnapshotStore:
     holder: FenceHolder
 
     def store(self, files: Iterable[int], *, only_completes: bool = False) -> bool:
-        """Store what no checkpoint has, and return whether the files can be dropped without a loss. This blocks.
+        """Store the parts that no checkpoint has, and return whether the files can be dropped without a loss.
+
+        This blocks.
 
         Args:
             files: The descriptors of files with a `Label`, or without contents.
@@ -246,7 +248,7 @@ def delete_replaced(volume: Volume, fence: Fence, latest: int) -> None:
 
 
 def delete_incomplete(volume: Volume, fence: Fence, world_size: int) -> None:
-    """Delete what older incarnations can no longer complete, because the next checkpoint may need the room."""
+    """Delete snapshots that older incarnations can no longer complete, because a checkpoint may need the room."""
     with suppress(OSError):
         _delete(volume, fence, [path for _, path in list_stored(volume) if read_version(path, world_size) is None])
 

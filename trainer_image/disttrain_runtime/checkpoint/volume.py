@@ -73,7 +73,7 @@ class Volume:
         return path
 
     def list_drafts(self) -> list[Path]:
-        """Return all draft directories, including those of writers that have died."""
+        """Return all draft directories, including the drafts of writers that have died."""
         return sorted(self.checkpoints.glob(f"{WRITING}*"))
 
     def steps(self) -> tuple[int, ...]:

@@ -75,12 +75,12 @@ class WeightedSum:
         for bucket in self._buckets:
             if weight:
                 bucket.flat.mul_(weight)
-            else:  # Multiplying would turn infinite values, such as those of a mask, into NaN.
+            else:  # Multiplying would turn infinite values, as in a mask, into NaN.
                 bucket.flat.zero_()
         self._works = [self._start_bucket(index, bucket.flat) for index, bucket in enumerate(self._buckets)]
 
     def _start_bucket(self, index: int, flat: Tensor) -> dist.Work:
-        """Start to send a bucket. If it is compressed, `flat` becomes what the receivers will decode."""
+        """Start to send a bucket. If it is compressed, `flat` becomes the values that the receivers will decode."""
         message = flat
         if self._cast is not None and flat.dtype != torch.float64:
             message = self._messages[index] = self._cast(flat, dist.get_world_size(self.group))

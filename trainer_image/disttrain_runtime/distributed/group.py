@@ -50,7 +50,7 @@ class Group:
         return self.rank == 0
 
     def open_channel(self) -> Group:
-        """Return the same group for messages that must not mix with those of this one. Collective.
+        """Return the same group for messages that must not mix with the messages of this one. Collective.
 
         With gloo, only sends and receives are kept apart.
         """
@@ -167,7 +167,7 @@ class Group:
         return bytes(buffer)
 
     def broadcast_tensors(self, tensors: Iterable[Tensor], src_rank: int = 0) -> None:
-        """Overwrite the tensors with those of `src_rank`. Collective.
+        """Overwrite the tensors with the tensors of `src_rank`. Collective.
 
         They travel as bytes, because gloo does not support every dtype.
         """

@@ -42,7 +42,7 @@ _HELLO = struct.Struct(f"!qq{MESSAGE_BYTES}s{MESSAGE_BYTES}s")
 
 @dataclass(frozen=True, slots=True)
 class Transcript:
-    """What both ranks of one handshake must agree on."""
+    """The values that both ranks of one handshake must agree on."""
 
     context: tuple[str | int, ...]
     """Identifies the transport. The address of a listener keeps a process at another one from relaying the proofs."""

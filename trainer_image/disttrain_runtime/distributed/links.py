@@ -27,7 +27,7 @@ from disttrain_runtime.errors import PeerGoneError
 
 T = TypeVar("T")
 Merge = Callable[[Sequence[bytes]], bytes]
-"""Combines the messages of several subtrees. It runs on any thread, and their order is not that of the ranks."""
+"""Combines the messages of several subtrees. It runs on any thread, and they are not in rank order."""
 
 FAN_OUT = 4
 CONNECT_SECONDS = 10.0
@@ -45,7 +45,7 @@ class Links:
 
     Attributes:
         address: The host and the port on which this rank listens.
-        addresses: Those of the other ranks, as far as they are known.
+        addresses: The addresses of the other ranks, as far as they are known.
         is_broken: Whether a rank has died or has left.
         latest: The newest instance in this process.
     """
@@ -70,7 +70,10 @@ class Links:
         self._outgoing: dict[tuple[int, int], socket.socket] = {}
         self._incoming: dict[tuple[int, int], socket.socket] = {}
         self._queues: dict[object, SimpleQueue[Any]] = {}
-        """What waits for a connection or for a result. Each queue gets None when the tree breaks."""
+        """The queues of the threads that wait for a connection or for a result.
+
+        Each queue gets None when the tree breaks.
+        """
         self._tree: dict[int, socket.socket] = {}
         self._tree_lock = threading.RLock()
         self._subscribers: dict[int, Callable[[int], None]] = {}
@@ -91,7 +94,10 @@ class Links:
         self._retired = range(first, self._num_channels + 1)
 
     def close_retired_channels(self) -> None:
-        """End the connections and the subscriptions of those channels. Call this when all ranks are done with them."""
+        """End the connections and the subscriptions of the retired channels.
+
+        Call this when all ranks are done with them.
+        """
         with self._lock:
             for channel in self._retired:
                 self._subscribers.pop(channel, None)
@@ -180,7 +186,7 @@ class Links:
         """Start combining the messages of all ranks, and return a function that waits for the result. Collective.
 
         Args:
-            message: That of this rank.
+            message: This rank's message.
             merge: Combines messages.
             channel: Results must be collected in the order in which they were started on their channel.
             to_all: Whether all ranks get the result. Otherwise all but rank zero get empty bytes.

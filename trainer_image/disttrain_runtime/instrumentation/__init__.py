@@ -80,7 +80,7 @@ def install(*, takes_over_script: bool = False, command: Sequence[str] = ()) -> 
 
     Args:
         takes_over_script: Whether the interpreter is starting, and would run its script without rewritten loops.
-        command: That of a forked rank.
+        command: The command of a forked rank.
     """
     global _is_installed
     level = os.environ.get(LEVEL_VARIABLE)

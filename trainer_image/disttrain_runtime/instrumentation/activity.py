@@ -1,4 +1,4 @@
-"""Tells the agent what a script does while it takes no steps, by sampling the stack of its training thread.
+"""Tells the agent a script's activity while it takes no steps, by sampling the stack of its training thread.
 
 An evaluation moves through many lines of code, whereas a hung rank stays on one. That line also shows whether the rank
 is stuck by itself or waits for another rank. The samples are taken by a thread of the rank, because a signal from the

@@ -17,7 +17,7 @@ from disttrain_contract.messages import Restore
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResumeEvidence:
-    """What is known just before the first optimizer step of a process."""
+    """The evidence just before the first optimizer step of a process."""
 
     recorded_step: int | None
     """The step at which an earlier process had the same weights."""
@@ -40,7 +40,7 @@ def infer_restore(evidence: ResumeEvidence) -> Restore:
 
 
 class StepRecords:
-    """The fingerprints of weights and their steps. Each rank appends to its own file, and reads those of all ranks.
+    """The fingerprints of weights and their steps. Each rank appends to its own file, and reads the files of all ranks.
 
     The records are only evidence, so errors of the volume are ignored.
     """

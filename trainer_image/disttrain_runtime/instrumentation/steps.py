@@ -14,7 +14,7 @@ class PartialUpdates:
 
     def __init__(self) -> None:
         self._parts: set[int] = set()
-        """Those of the current update."""
+        """The parts of the current update, by the ID of their first parameter."""
 
     def continues_update(self, part: int, with_state: Iterable[int]) -> bool:
         """Record a call, and return whether it belongs to the same update as the previous one.
@@ -37,7 +37,7 @@ class StepCounter:
         self._called: set[int] = set()
         """The optimizers that have been called in the current step."""
         self._newcomers: set[int] = set()
-        """Those that were first called in it, if it was begun by one of them."""
+        """The optimizers that were first called in it, if it was begun by one of them."""
         self._known = 0
         self._has_repeated = False
 

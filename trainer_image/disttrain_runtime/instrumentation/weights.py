@@ -22,7 +22,7 @@ from disttrain_runtime.torch_compat.tensors import LOCAL_TENSOR
 
 @dataclass(frozen=True, slots=True)
 class WeightSummary:
-    """What one pass over the parameters of an optimizer has found."""
+    """The result of one pass over the parameters of an optimizer."""
 
     fingerprint: str
     """A hash of the sums. It changes with practically every step, and is the same after a restore."""
@@ -31,7 +31,10 @@ class WeightSummary:
     """The parameters that contain an infinite value but no NaN."""
 
     def find_non_finite(self, masks: Collection[int]) -> list[Tensor]:
-        """Return the broken parameters. `masks` are the IDs of those that are meant to contain infinite values."""
+        """Return the broken parameters.
+
+        `masks` are the IDs of the parameters that are meant to contain infinite values.
+        """
         return self.with_nan + [parameter for parameter in self.with_infinity if id(parameter) not in masks]
 
 

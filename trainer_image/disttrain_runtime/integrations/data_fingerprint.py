@@ -1,7 +1,7 @@
 """Computes a fingerprint of a call's training data, which tells the folds of a script apart.
 
-It reads what the objects hold and never loads a sample. A dataset's `__getitem__` may be slow, draw from a generator of
-its own, or open a file that the loader's workers must not inherit.
+It reads the data that the objects hold and never loads a sample. A dataset's `__getitem__` may be slow, draw from a
+generator of its own, or open a file that the loader's workers must not inherit.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ _BLOCK = 1024
 _MIN_TIMESTAMP = 1e9
 
 _Contents = tuple[object, Sequence[Any]]
-"""What an object adds to the fingerprint, and the objects inside it."""
+"""The value that an object adds to the fingerprint, and the objects inside it."""
 
 
 def fingerprint_data(source: object) -> int:
-    """Return a 56-bit hash of a dataset, a loader or a container of them. What cannot be read is left out."""
+    """Return a 56-bit hash of a dataset, a loader or a container of them. Data that cannot be read is left out."""
     digest = hashlib.sha256()
     size = 0
     queue = deque([source])  # Breadth first, so that a subset's indices are read before the limits are reached.

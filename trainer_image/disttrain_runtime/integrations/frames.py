@@ -27,7 +27,7 @@ _MAX_ITEMS = 256
 
 
 def read_frame(frame: FrameType, names: Collection[str]) -> dict[str, Any]:
-    """Return those of the frame's own variables that are assigned."""
+    """Return the named variables of the frame itself, as far as they are assigned."""
     variables = frame.f_locals
     values = {name: variables[name] for name in sorted(names) if name in variables}
     _clear_copied_locals(frame, variables)
@@ -121,7 +121,7 @@ def _list_scalars(value: Any, depth: int = 2) -> Iterator[object]:
 
 @functools.cache
 def _find_enclosing_loops(path: str, line: int) -> list[tuple[set[str], set[str]]]:
-    """Return the variables of each loop around a line in its function, and those of them that the loop reads."""
+    """Return the variables of each loop around a line in its function, and the ones among them that the loop reads."""
     loops: list[tuple[set[str], set[str]]] = []
     with suppress(SyntaxError, ValueError):  # The file may have changed since it was loaded.
         for node in ast.walk(ast.parse("".join(linecache.getlines(path)))):

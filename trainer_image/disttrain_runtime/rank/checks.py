@@ -1,4 +1,4 @@
-"""Collects what a recovery has verified and what it could not restore, and reports that for all ranks together.
+"""Collects the state that a recovery has verified or could not restore, and reports that for all ranks together.
 
 Each rank has one `RecoveryChecks`, at `RankRuntime.checks`. The code that restores something records its outcome there,
 without communicating. The ranks call `publish` after the first step, after the repeated steps and at the end of
@@ -19,7 +19,7 @@ from disttrain_runtime.rank.reporting import Reporter
 
 
 class Check(StrEnum):
-    """What a recovery can verify, as the status names it."""
+    """A part of the state that a recovery can verify, as the status names it."""
 
     WEIGHTS = "weights and buffers"
     OPTIMIZER = "optimizer state"
@@ -111,7 +111,7 @@ class RecoveryChecks:
         self._doubt = comparison.doubt
 
     def add_passed(self, check: Check) -> None:
-        """Record that the live state equals what was recorded before the failure."""
+        """Record that the live state equals its record from before the failure."""
         self._checked.add(check.value)
 
     def add_failed(self, check: Check) -> None:
@@ -123,7 +123,8 @@ class RecoveryChecks:
 
         Args:
             description: A noun phrase, such as "the data position".
-            parts: What the state belongs to, which then does not count as checked. The default is `OTHER_STATE`.
+            parts: The parts that the state belongs to, which then do not count as checked. The default is
+                `OTHER_STATE`.
         """
         self._failed.update(part.value for part in parts or [Check.OTHER_STATE])
         if description not in self._not_restored:

@@ -31,10 +31,10 @@ SCRIPT = Instrumentation(integration="Script", recovery=RecoveryMode.RESTART)
 
 
 class Connection(ABC):
-    """What a `TrainingSession` tells the agent about itself.
+    """The channel through which a `TrainingSession` reports to the agent.
 
     Attributes:
-        instrumentation: What was last announced.
+        instrumentation: The instrumentation that was last announced.
         is_taken_over: Whether an integration reports the steps, so that the optimizer hooks stay quiet.
         is_repeating_call: Whether the current `train()` or `fit()` call had finished in an earlier incarnation.
         on_review: Called in each review of a session, with whether it has found weights that are not finite.

@@ -31,7 +31,7 @@ def record_exit_state(heartbeat: Heartbeat, *, is_rank: bool) -> None:
 
     Args:
         heartbeat: The page of the rank.
-        is_rank: False for a process that the rank has started, whose end need not be that of the program.
+        is_rank: False for a process that the rank has started, whose end need not be the end of the program.
     """
     is_below_shell = is_enabled(Feature.EXIT_DETECTION) and _is_child_of_shell()
     if not is_below_shell and not is_rank:
@@ -53,7 +53,7 @@ def record_exit_state(heartbeat: Heartbeat, *, is_rank: bool) -> None:
 
 
 def _is_child_of_shell() -> bool:
-    try:  # The process name would be that of the shell script.
+    try:  # The process name would be the shell script's.
         return Path(f"/proc/{os.getppid()}/exe").readlink().name in _SHELLS
     except OSError:
         return False
@@ -68,7 +68,7 @@ def flush_at_restart(writer: Any) -> None:
 
 
 def flush_writers() -> None:
-    """Write what logs and trackers still hold, because a restart runs no exit handlers."""
+    """Write the data that logs and trackers still hold, because a restart runs no exit handlers."""
     for writer in (*_writers, *logging.getLogger().handlers, sys.stdout, sys.stderr):
         with suppress(Exception):
             writer.flush()

@@ -266,7 +266,7 @@ class Heartbeat:
         self._page[_EXIT_STATE_OFFSET] = state
 
     def record_activity(self, moves: int, *, in_collective: bool) -> None:
-        """Record what the stack of an observed rank shows. Any thread may call this."""
+        """Record the activity that the stack of an observed rank shows. Any thread may call this."""
         _ACTIVITY.pack_into(self._page, _ACTIVITY_OFFSET, in_collective, moves)
 
     def _next_step(self) -> None:
@@ -364,7 +364,7 @@ class HeartbeatPage:
         return not self._page.closed and self.read() is not None and bool(self._page[_IS_ASKED_OFFSET])
 
     def read_stacks(self) -> str:
-        """Return what the rank has dumped since `clear_stacks`, or "" after `close`."""
+        """Return the stacks that the rank has dumped since `clear_stacks`, or "" after `close`."""
         return "" if self._page.closed else os.pread(self._fd, MAX_STACK_BYTES, PAGE).decode(errors="replace")
 
     @property
@@ -457,7 +457,7 @@ def _get_semaphore(page: mmap.mmap | bytearray) -> ctypes.Array[ctypes.c_char]:
 def track_compilation(heartbeat: Heartbeat) -> None:
     """Put the rank in the STARTING phase while torch.compile runs, so that compilation is not taken for a hang.
 
-    torch recompiles for each new shape, such as that of an epoch's last batch, which can take minutes.
+    torch recompiles for each new shape, such as the shape of an epoch's last batch, which can take minutes.
     """
     compiler = find_compiler_callbacks()
     if compiler is None:

@@ -30,7 +30,7 @@ from disttrain_runtime.system.schedule import PeriodicSchedule, StepTime
 MAX_REPORT_FRACTION = 0.02
 """The fraction of the time that reports may take. On a link with a long round trip they become less frequent."""
 _MAX_UNREAD = 1024
-"""Bounds the copies that no step waits for, such as those on another stream."""
+"""Bounds the copies that no step waits for, such as copies on another stream."""
 _ROW = struct.Struct("=4f2H")
 """The fields of `RankTimes`. The rank's losses follow them."""
 _REPORT_SCHEDULE = PeriodicSchedule(every_seconds=PROGRESS_SECONDS)

@@ -74,12 +74,12 @@ class Reporter:
             self._send(RankEvent.METRICS, LoggedMetrics(step=step, values=part, is_evaluation=True))
 
     def report_instrumentation(self, instrumentation: Instrumentation) -> None:
-        """Report what is attached to the program, and from where a recovery would start."""
+        """Report the program's instrumentation, and from where a recovery would start."""
         not_recoverable = merge_not_recoverable([instrumentation])  # The agent drops a line that is too long.
         self._send(RankEvent.INSTRUMENTATION, replace(instrumentation, not_recoverable=not_recoverable))
 
     def report_observation(self, body: Progress | RankTimes | Restore | Finding) -> None:
-        """Report what the optimizer hooks or a review have observed, without adding to the script's output."""
+        """Report an observation of the optimizer hooks or of a review, without adding to the script's output."""
         self._send(next(event for event, kind in BODY_TYPES.items() if isinstance(body, kind)), body)
 
     def report_restore(self, restore: Restore) -> None:
@@ -100,7 +100,7 @@ class Reporter:
             logger.info("restored from step %d%s, %s, verified", restore.step, source, restore.digest[:19])
 
     def report_recovery(self, report: RecoveryReport) -> None:
-        """Report what the ranks have verified after a restore."""
+        """Report the results of the ranks' checks after a restore."""
         self._send(RankEvent.RECOVERY, report)
         if report.not_restored:
             logger.warning("the recovery at step %d did not restore %s", report.step, "; ".join(report.not_restored))

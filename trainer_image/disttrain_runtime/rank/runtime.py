@@ -49,7 +49,7 @@ class RankRuntime:
     """The services that one rank needs for its process group.
 
     Attributes:
-        config: The configuration of the current incarnation. That of a spare is replaced at its promotion.
+        config: The configuration of the current incarnation. A spare's configuration is replaced at its promotion.
         is_supervised: Whether an agent has started this process, in a job that recovers from memory.
         sockets: The sockets of the current group, or None before it forms and after it is left.
         stop_requested: Whether SIGTERM has arrived since `handle_sigterm`.

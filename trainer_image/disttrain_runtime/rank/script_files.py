@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class ScriptFiles:
-    """What the session tells about one training call, in this order."""
+    """The events that the session reports about one training call, in this order."""
 
     def begin(self, attempt: str, step: int, add_note: Callable[[str], object], *, is_restored: bool) -> None:
         """Start a call at a step. `attempt` is a new unique name, and `add_note` writes to the job's status."""

@@ -20,7 +20,7 @@ class SharedMemoryRefused(BaseException):
 def refuse_shared_memory() -> Iterator[None]:
     """Raise `SharedMemoryRefused` if this process opens named shared memory in the block.
 
-    The name may be that of a running rank's segment, which the spare's resource tracker would unlink.
+    The name may belong to a running rank's segment, which the spare's resource tracker would unlink.
     """
     pid = os.getpid()
 

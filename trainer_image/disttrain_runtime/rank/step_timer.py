@@ -46,7 +46,7 @@ _OWN_COLLECTIVES = Patch(
 
 
 class Part(IntEnum):
-    """What a rank spends time on."""
+    """An activity on which a rank spends time."""
 
     DATA = 0
     COMPUTE = 1

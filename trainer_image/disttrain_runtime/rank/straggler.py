@@ -14,7 +14,7 @@ CONFIRMED_SECONDS, CONFIRMED_STEPS = 10.0, MIN_STEPS
 """How long a result must hold before it is reported. By then, other steps have given it a second time."""
 PERSISTENT_SECONDS, PERSISTENT_STEPS = 60.0, 2 * MIN_STEPS
 MOVE_SECONDS = 20.0
-"""An estimate of what a move costs besides the restore and the first step, which are measured."""
+"""An estimate of the duration of a move besides the restore and the first step, which are measured."""
 
 
 @dataclass(slots=True)
@@ -59,7 +59,7 @@ class StragglerDetector:
         return self._balanced.is_confirmed
 
     def update(self, ranks: Sequence[RankTimes], step: int, now: float) -> None:
-        """Add what all ranks have measured up to a step."""
+        """Add the measurements of all ranks up to a step."""
         steps, seconds = 0 if self._step is None else step - self._step, now - self._updated_at
         if self._step is None:
             self._move_seconds += seconds

@@ -1,13 +1,14 @@
 """Keeps training running when ranks fail. Every recovery is a restart, whatever the program is.
 
-`session` is the entry point, and `client` says what a training loop must provide. In the order of events:
+`session` is the entry point, and `client` has the interface that a training loop must implement. In the order of
+events:
 
 1. `sync`: now and then, between two steps, the ranks take a snapshot (`snapshots`) or write a checkpoint (`save`).
    `coordinator` chooses that step in the background, and `check` tests there that a recovery would work.
 2. After a failure, the agents end all ranks and start them again.
 3. `find`: the new processes choose the newest complete state, in memory or in a checkpoint.
-4. `load`: each takes its part, and compares it with what was live.
+4. `load`: each takes its part, and compares it with the record of the live state.
 5. `repeats`: the steps since then must give the losses that they gave before.
 
-`tracking` finds what training changes outside the weights, and `data` restores the position of a data loader.
+`tracking` finds the state that training changes outside the weights, and `data` restores the position of a data loader.
 """

@@ -1,4 +1,4 @@
-"""Check: `Reviewer` finds out what a recovery would restore while there is no failure.
+"""Check: `Reviewer` finds out which state a recovery would restore while there is no failure.
 
 The ranks review their state together after the first steps of a process, and before each snapshot and checkpoint. They
 test that it can be saved and loaded, and compare it between the replicas instead of assuming that it is equal. Where it
@@ -118,7 +118,7 @@ class Reviewer:
                 self.detector.record_masks(client, are_weights_finite=is_finite)
 
     def end_step(self, client: SessionClient, step: int) -> None:
-        """Record what the next check needs to know about a step. This does not communicate."""
+        """Record the facts about a step that the next review needs. This does not communicate."""
         self._has_skipped_reduction |= any(map(has_skipped_reduction, client.list_wrappers()))
         self.loss_scale.num_updates = 0
         self.detector.end_step(client, step)
@@ -146,7 +146,7 @@ class Reviewer:
         return self._non_finite is None
 
     def publish_checks(self) -> None:
-        """Report what the restore has verified. Collective."""
+        """Report the results of the restore's checks. Collective."""
         checks = self._runtime.checks
         if not self._state.is_restored:
             checks.add_unchecked("the state in a checkpoint that has no digests")

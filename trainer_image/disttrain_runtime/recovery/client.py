@@ -1,4 +1,4 @@
-"""What a `TrainingSession` and its client, such as the integration with a framework, tell each other."""
+"""The interface between a `TrainingSession` and its client, such as the integration with a framework."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class PlainResume(Enum):
     FRAMEWORK = auto()
     """A framework loads the client's checkpoint."""
     SCRIPT = auto()
-    """The script loads what it has saved itself."""
+    """The script loads the state that it has saved itself."""
     NOBODY = auto()
     """The client gets the same state again."""
 
@@ -33,7 +33,7 @@ class TrainingCall:
     """One call of a framework's `train()` or `fit()`, one training loop of a script, or a `Task`.
 
     Attributes:
-        identity: What the call trains. Its `framework` is the name of the integration in the status.
+        identity: The call's model, settings and data. Its `framework` is the name of the integration in the status.
         device: The device on which this rank trains.
         is_sharded: Whether the ranks hold different parts of the model or of the optimizer.
         obstacle: Why only the checkpoints of all ranks can restore the call, or an empty string.
@@ -154,8 +154,8 @@ def has_optimizers(start: Start) -> bool:
 class Capture:
     """One rank's state at a sync point, as nested tensors, numbers, strings, lists and dicts.
 
-    The tensors may be live ones, on any device. The session adds the optimizers and the tracked state, finds out what
-    is equal on the replicas, and leaves out the frozen weights.
+    The tensors may be live ones, on any device. The session adds the optimizers and the tracked state, finds out which
+    state is equal on the replicas, and leaves out the frozen weights.
 
     Attributes:
         position: The little that the client needs early, to go to this point of its loop.
@@ -191,10 +191,10 @@ class SaveRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WeightReview:
-    """What the ranks have found out about the results of `SessionClient.list_weights`.
+    """The outcome of a review for the results of `SessionClient.list_weights`.
 
     Attributes:
-        has_changed: Whether those of any rank differ from the previous review.
+        has_changed: Whether the weights of any rank differ from the previous review.
         finding: The new difference between the replicas, if training may continue with one.
     """
 
@@ -209,7 +209,7 @@ class SessionClient(ABC):
 
     @abstractmethod
     def list_weights(self) -> Sequence[Tensor]:
-        """Return the parameters, or this rank's parts of those of a sharded model, or nothing if that is unknown.
+        """Return the parameters, or this rank's shards of them, or nothing if they are unknown.
 
         Single ranks also call this in `end_step`, so it must neither communicate nor wait for the device.
         """
@@ -220,7 +220,7 @@ class SessionClient(ABC):
 
     @abstractmethod
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Copy `Capture.state` into the live objects. A rank that a resize has added gets that of a replica."""
+        """Copy `Capture.state` into the live objects. A rank that a resize has added gets a replica's state."""
 
     def save_files(self, draft: Draft) -> None:
         """Write this rank's files of a checkpoint. A client implements either this or `save_checkpoint`."""

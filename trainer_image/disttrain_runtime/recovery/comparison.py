@@ -1,4 +1,4 @@
-"""How the ranks of a script agree on numbers and find what differs between them, in one pass through their tree."""
+"""How the ranks of a script agree on numbers and find their differing values, in one pass through their tree."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Find: `StateFinder` chooses the newest state of a training call, from the nearest source that has it.
 
-The order is the memory of the pods, then the volume, then remote storage, and last what the script has named or loaded
-itself. `snapshots.pod` knows which state in memory is complete, and `checkpoint.search` which checkpoint is intact.
+The order is the memory of the pods, then the volume, then remote storage, and last the state that the script has named
+or loaded itself. `snapshots.pod` knows which state in memory is complete, and `checkpoint.search` which checkpoint is
+intact.
 """
 
 from __future__ import annotations

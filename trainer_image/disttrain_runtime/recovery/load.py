@@ -1,4 +1,4 @@
-"""Load: `StateRestorer` is the one place where state is restored, and compared with what was live when it was kept.
+"""Load: `StateRestorer` is the one place where state is restored, and compared with the record that was saved with it.
 
 The client puts its own part in place, from a snapshot or from its files in a checkpoint. The restorer adds the
 optimizers and the tracked state, and checks all of it.
@@ -86,7 +86,7 @@ class StateRestorer:
             self._state.carried.preview(record.export, counters)
 
     def restore(self) -> None:
-        """Load all state, and compare it with what was live."""
+        """Load all state, and compare it with its record."""
         config = self._runtime.config
         path = get_checkpoint_path(self.start)
         is_plain = isinstance(self.start, FromScript) and self.start.is_plain

@@ -68,7 +68,7 @@ def capture_rng() -> bytes:
 
 
 def restore_rng(data: bytes) -> None:
-    """Set the global generators to what `capture_rng` returned, in any process."""
+    """Set the global generators to a result of `capture_rng`, in any process."""
     python, numpy, cpu, cuda = split_parts(data)
     *words, variate = _PYTHON_STATE.unpack(python)
     random.setstate((3, tuple(words), None if math.isnan(variate) else variate))

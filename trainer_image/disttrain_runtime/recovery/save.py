@@ -49,7 +49,10 @@ from disttrain_runtime.system.volume_state import is_volume_hanging
 logger = logging.getLogger(__name__)
 
 STATE_FILE = "disttrain_state"
-"""The file in a checkpoint with what the framework's own files lack for an exact resume. It holds no pickle."""
+"""The file in a checkpoint with the state that the framework's own files lack for an exact resume.
+
+It holds no pickle.
+"""
 MAX_COPIED_BYTES = 16 * 1024 * 1024
 """A rank copies files up to this total size, so that neither training nor the next snapshot waits for the volume."""
 MAX_GATHERED_BYTES = 256 * 1024
@@ -96,7 +99,7 @@ class TakenSnapshot:
     """The live state from which a snapshot has just been taken. It is valid until training goes on.
 
     Attributes:
-        position: That of the client's `Capture`.
+        position: The position of the client's `Capture`.
         state: Likewise.
         checked: The result of `CheckedState.pack`.
         open_source: Returns the copies of their tensors, given a function that says when to cancel the reads.
@@ -227,7 +230,7 @@ class CheckpointSaver:
         )
 
     def _commit(self, save: _ShardedSave, source: Path | None, gathered: Sequence[Gathered]) -> None:
-        """Commit what the ranks have written in `save`, or first let the pods upload their files. Collective."""
+        """Commit the ranks' files in `save`, or first let the pods upload their files. Collective."""
         group = self._group
         checkpoints = self._checkpoints
         self.is_spread = any(each.is_spread for each in gathered)
@@ -279,7 +282,7 @@ class CheckpointSaver:
 
         Args:
             step: The number of completed steps.
-            snapshot: That of this step. Without one, this returns when the files are written.
+            snapshot: The snapshot of this step. Without one, this returns when the files are written.
             build: Returns this rank's files. It may use `catch_write_errors`.
             is_finished: Whether this is the result of a script's call.
         """
@@ -490,7 +493,7 @@ class CheckpointSaver:
             self._write_error = self._write_error or RuntimeError(problem)
 
     def _delete_drafts(self, draft: Path) -> None:
-        """Delete a draft in a pod that never commits it, and those that failed groups have left there."""
+        """Delete a draft in a pod that never commits it, and the drafts that failed groups have left there."""
         if self._transfer is not None and self._owns_job_dir:
             for path in draft.parent.glob(f"{WRITING}*"):
                 shutil.rmtree(path, ignore_errors=True)
@@ -534,6 +537,6 @@ def write_state_file(directory: Path, state: Mapping[str, Any]) -> None:
 
 
 def read_state_file(directory: Path) -> dict[str, Any] | None:
-    """Return what `write_state_file` wrote, or None if the checkpoint has no such file."""
+    """Return the state that `write_state_file` wrote, or None if the checkpoint has no such file."""
     path = directory / STATE_FILE
     return unpack_state(from_bytes(path.read_bytes())) if path.exists() else None

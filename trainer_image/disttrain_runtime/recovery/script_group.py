@@ -41,7 +41,7 @@ _INIT_GROUP = Patch("torch.distributed:init_process_group", feature=Feature.EARL
 
 
 def has_replaced_frozen_weights() -> bool:
-    """Return whether DDP has replaced frozen weights with those of rank zero. The set-up may then draw them anew."""
+    """Return whether DDP has replaced frozen weights with rank zero's. The set-up may then draw them anew."""
     return _has_replaced_frozen
 
 

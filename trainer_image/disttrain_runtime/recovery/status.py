@@ -1,4 +1,4 @@
-"""`CallStatus`: what the job's status says about one training call."""
+"""`CallStatus`: the part of the job's status that describes one training call."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class CallStatus:
             self._connection.take_over(changed)
 
     def enter_phase(self, phase: Phase) -> None:
-        """Tell the agent what this rank is doing, which also counts as progress."""
+        """Tell the agent this rank's phase, which also counts as progress."""
         self._connection.heartbeat.enter(phase)
 
     def report_weights(self, *, is_finite: bool) -> None:
@@ -74,7 +74,7 @@ class CallStatus:
         self.problems[f"{lost} would be lost. {fix}"] = None
 
     def set_not_recoverable(self, problems: tuple[str, ...]) -> None:
-        """Tell the agent what a recovery would not restore, which may be nothing."""
+        """Tell the agent which state a recovery would not restore, if any."""
         if self._group.is_rank_zero:
             for problem in set(problems).difference(self._instrumentation.not_recoverable or ()):
                 logger.warning("after a failure, %s", problem)

@@ -1,4 +1,4 @@
-"""Decides what a stop does, from the time that the pods have left. Pure."""
+"""Decides the actions of a stop, from the time that the pods have left. Pure."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ _SAVE_MARGIN = 1.25
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StopPlan:
-    """What the ranks do in a stop, if they have a snapshot.
+    """The actions of the ranks in a stop, if they have a snapshot.
 
     Attributes:
         seconds: The time until the first ranks are killed, or infinity if no pod terminates, as in a resize.
@@ -42,7 +42,7 @@ def plan_stop(
         pod_seconds: The time that each pod has left, or None for one that stays.
         save_seconds: The expected duration of a checkpoint, or 0 if that is unknown.
         link_seconds: The duration of the last transfer to the buddies, or 0 if that is unknown.
-        has_volume: Whether a pod that exits can store its parts of the snapshot. Those that stay add the rest.
+        has_volume: Whether a pod that exits can store its parts of the snapshot. The pods that stay add the rest.
     """
     leaving = [seconds for seconds in pod_seconds if seconds is not None]
     is_drain = len(leaving) == 1 < len(pod_seconds)

@@ -1,10 +1,11 @@
-"""`SyncPoints`: what happens between two steps, and in which order.
+"""`SyncPoints`: the actions between two steps, and their order.
 
 At most sync points, a rank only compares counters and reads the clock. The ranks have a barrier at their first ones,
 at fixed intervals of steps, and where a `StepCoordinator` has chosen one. There they review their state, take a
 snapshot, write a checkpoint and stop, as far as any rank asks for that. A periodic checkpoint follows a snapshot.
 
-While a checkpoint is written from the snapshot, the next one is put off. That of a stop cancels the checkpoint instead.
+While a checkpoint is written from the snapshot, the next one is put off. The snapshot of a stop cancels the checkpoint
+instead.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ class _StopEstimate:
 
 
 class Request(IntFlag):
-    """What a rank asks for, or tells the others, at a barrier."""
+    """A rank's request or notice to the others at a barrier."""
 
     REVIEW = auto()
     SNAPSHOT = auto()
@@ -132,7 +133,7 @@ class SyncPoints:
             listener(self)
 
     def find_saved_steps(self) -> tuple[int, int]:
-        """Return the step of the snapshot, or of the checkpoint if they are off, and that of the checkpoint.
+        """Return the step of the snapshot, or of the checkpoint if they are off, and the step of the checkpoint.
 
         This is for rank zero, and waits only for its commits.
         """
@@ -212,7 +213,7 @@ class SyncPoints:
         return bool(interval) and self.step // interval > self._synced_step // interval
 
     def _plan_next(self, at: float, *, script_saves: bool) -> None:
-        """Ask for what will be due at the next sync point, which is expected at this reading of the clock."""
+        """Request the actions that are due at the next sync point, which is expected at this reading of the clock."""
         if self._reviewer.has_news or self._reviewer.has_suspect_loss or self._reviewer.is_scale_falling:
             self.request(Request.REVIEW)
         if self._saver.has_shards and not self._is_commit_requested and not self._saver.poll_shards():
@@ -239,7 +240,7 @@ class SyncPoints:
         return (is_due and bool(self._save_steps)) or ((is_due or self._is_save_put_off) and not self._saver.is_busy)
 
     def _reduce_requests(self, own: Request) -> tuple[Request, bool]:
-        """Return what any rank asks for, and whether any must stop."""
+        """Return the requests of all ranks, and whether any must stop."""
         own, self._requests = own | self._requests, _NOTHING
         if self._saver.poll_shards():
             own |= Request.UPLOADING

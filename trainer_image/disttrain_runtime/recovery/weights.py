@@ -31,7 +31,7 @@ class WeightChanges:
         self._changed_step = self._checked_step = 0
 
     def add(self, step: int, *, is_new: bool) -> None:
-        """Record whether the weights of any rank differ from those of the previous comparison."""
+        """Record whether the weights of any rank differ since the previous comparison."""
         self.have_changed |= is_new and self._checked_step > 0
         self._changed_step = step if is_new else self._changed_step
         self._checked_step = step

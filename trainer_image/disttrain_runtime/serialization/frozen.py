@@ -24,7 +24,7 @@ FrozenTensors = Mapping[str, Mapping[str, Tensor]]
 def find_frozen_parameters(module: nn.Module, prefix: str = "") -> dict[str, Tensor]:
     """Return this rank's values of the parameters that need no gradient, by `prefix` and state dict name."""
     return {
-        prefix + name: getattr(value, LOCAL_TENSOR, value).detach()  # The attribute is that of a DTensor.
+        prefix + name: getattr(value, LOCAL_TENSOR, value).detach()  # The attribute belongs to a DTensor.
         for name, value in module.state_dict(keep_vars=True).items()
         if isinstance(value, nn.Parameter) and not value.requires_grad and not value.is_meta
     }

@@ -1,7 +1,7 @@
 """Presents several optimizers over disjoint parameters, and their schedules, as one of each.
 
 Clipping, loss scaling, synchronizers and checkpoints then need no special case. The state dict has the form of a single
-optimizer whose parameter groups are those of all optimizers in order.
+optimizer whose parameter groups are the groups of all optimizers in order.
 """
 
 from __future__ import annotations

@@ -137,7 +137,7 @@ class ExtraState:
         return {EXTRA_STATE: state}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> list[str]:
-        """Load what `state_dict` returned, after the model has been loaded, and return the names that it lacks.
+        """Load a result of `state_dict`, after the model has been loaded, and return the names that it lacks.
 
         Raises:
             TaskError: The saved state does not fit an object.

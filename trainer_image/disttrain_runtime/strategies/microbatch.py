@@ -1,7 +1,7 @@
 """Splitting of a batch into microbatches for gradient accumulation.
 
-Each microbatch carries its fraction of the batch's mean loss, so the accumulated gradient equals that of the whole
-batch even if the microbatches differ in size or token count.
+Each microbatch carries its fraction of the batch's mean loss, so the accumulated gradient equals the gradient of the
+whole batch even if the microbatches differ in size or token count.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Microbatch:
         inputs: Model inputs, with the samples along dimension 0.
         targets: Targets for the loss.
         samples: Number of samples.
-        loss_fraction: Weight of this microbatch's mean loss in that of the batch. The fractions sum to 1.
+        loss_fraction: Weight of this microbatch's mean loss in the mean loss of the batch. The fractions sum to 1.
         is_last: Whether this is the last microbatch of the batch.
         empty: Whether the loss has nothing to average over, for example because all tokens are padding.
         terms: The sum of the samples' weights, or None if they do not count.

@@ -74,7 +74,7 @@ class Strategy:
         privacy: The differential privacy mechanism, if any.
         state: The current model shard, optimizer, schedule and loss scale.
         extra_state: The task's further objects that are saved and recovered.
-        not_restored: What the load of this rank has not restored, as noun phrases.
+        not_restored: The state that the load of this rank has not restored, as noun phrases.
         is_sharded: Whether each rank holds only a piece of the model.
     """
 
@@ -339,7 +339,7 @@ class Strategy:
             self.sync.commit()
 
     def _count_loss_terms(self, batch: Batch) -> tuple[StepInfo, float]:
-        """Describe the step, and return what the summed loss is divided by under the synchronizer's `LossScope`."""
+        """Describe the step, and return the divisor of the summed loss under the synchronizer's `LossScope`."""
         share = batch.share
         num_replicas = self.state.shard.num_replicas
         if self.sync.loss_scope is LossScope.REPLICA:
@@ -477,7 +477,7 @@ class Strategy:
         state = self.state_dict()
         model = unwrap_compiled(self.model)
         parameters = dict(model.named_parameters(remove_duplicate=False))
-        # Training does not read the statistics of a normalization layer, and the result has those of rank zero.
+        # Training does not read the statistics of a normalization layer, and the result has rank zero's.
         norms = {name for name, module in model.named_modules() if hasattr(module, "track_running_stats")}
         entries = state[MODEL].items()
         buffers = {n: t for n, t in entries if n not in parameters and n.rpartition(".")[0] not in norms}
@@ -494,10 +494,10 @@ class Strategy:
     def load_state_dict(
         self, state: Mapping[str, Any], rank_local: Mapping[str, Any], *, is_added: bool = False
     ) -> None:
-        """Load what another process has had, and copy its tensors. Call this before the first step. Collective.
+        """Load the state of another process, and copy its tensors. Call this before the first step. Collective.
 
         Args:
-            state: The `state_dict` of this shard. Without its optimizer, that of this rank stays as it is.
+            state: The `state_dict` of this shard. Without its optimizer, this rank's optimizer stays as it is.
             rank_local: The `rank_local_state` of the same process.
             is_added: Whether the group has grown, and another rank continues that process. This one then takes only
                 its optimizer state, because unsynchronized progress and residuals would count twice.
@@ -526,7 +526,7 @@ class Strategy:
     # ----- Checkpoints -----
 
     def fingerprint(self) -> Fingerprint:
-        """Return what a checkpoint must match to be loaded."""
+        """Return the fields that a checkpoint must match to be loaded."""
         fingerprint = self.state.fingerprint()
         method = self.config.synchronization.method
         if _privacy_unit(self.config) == WORKER:
@@ -558,7 +558,7 @@ class Strategy:
     def load_checkpoint_state(self, checkpoint: Mapping[str, Any]) -> None:
         """Load the merged `checkpoint_state` of all ranks of a group, whose layout may have differed. Collective.
 
-        Its tensors may be `LazyTensor` objects, of which this rank reads only what it holds.
+        Its tensors may be `LazyTensor` objects, of which this rank reads only its own part.
         """
         ranks = sorted(int(key.removeprefix(RANK_KEY_PREFIX)) for key in checkpoint if key.startswith(RANK_KEY_PREFIX))
         rank_local = [checkpoint[f"{RANK_KEY_PREFIX}{rank}"] for rank in ranks]

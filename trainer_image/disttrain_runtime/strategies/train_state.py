@@ -118,7 +118,7 @@ class TrainState:
         return {**state, "state": local}
 
     def load_optimizer_state(self, state: Mapping[str, Any], *, copy: bool = True) -> None:
-        """Load what `optimizer_state_dict` returned. An unsharded optimizer may keep using the given tensors."""
+        """Load a result of `optimizer_state_dict`. An unsharded optimizer may keep using the given tensors."""
         if self.shard.is_sharded:
             params = self._optimizer_params()
             entries = {

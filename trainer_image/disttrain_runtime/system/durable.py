@@ -30,7 +30,7 @@ Signature = tuple[int, int, int, int]
 
 
 def read_signature(status: os.stat_result) -> Signature:
-    """Return what shows that a file has changed."""
+    """Return the values that show that a file has changed."""
     return status.st_ino, status.st_size, status.st_mtime_ns, status.st_mode
 
 

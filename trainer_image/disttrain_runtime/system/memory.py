@@ -117,7 +117,7 @@ def _read_sizes(path: str, *names: bytes) -> list[int]:
 
 
 class MemoryMonitor:
-    """Counts the OOM kills of ranks since the last `reset`, excluding those of the fork server and of spares."""
+    """Counts the OOM kills of ranks since the last `reset`, excluding the kills of the fork server and of spares."""
 
     def __init__(self, group: MemoryCgroup) -> None:
         self._group = group

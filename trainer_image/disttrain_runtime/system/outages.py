@@ -28,9 +28,9 @@ _PROGRAM_ERRNOS = frozenset(
 """Errors that mean an invalid request, which would fail again. Any other errno means that a dependency failed."""
 
 _FAILED_WRITE = re.compile(r"PytorchStreamWriter failed writing file|inline_container\.cc.* unexpected pos \d+ vs \d+")
-"""What `torch.save` raises in the place of the error of the disk."""
+"""The error that `torch.save` raises in the place of the error of the disk."""
 _DEAD_MOUNT = re.compile(rf"\[Errno {errno.ENOTCONN}\][^:]*: \w*\(?['\"]")
-"""What a path gives when its FUSE daemon has ended. Without a path, the error may come from a socket."""
+"""The error that a path gives when its FUSE daemon has ended. Without a path, the error may come from a socket."""
 
 _CONNECTION_ERROR_TYPES = re.compile(
     r"^(?!tarfile\.|shutil\.)[\w.]*(Connect\w*Error|(Timeout|Disconnected|IncompleteRead)(Error)?"

@@ -38,7 +38,7 @@ def become_subreaper() -> None:
 
 
 def set_oom_preference(pid: int, *, prefer: bool = True) -> None:
-    """Make a process the OOM killer's first choice, or reset its score to that of the caller. Errors are ignored."""
+    """Make a process the OOM killer's first choice, or reset its score to the caller's score. Errors are ignored."""
     with suppress(OSError):
         score = "1000" if prefer else Path("/proc/self/oom_score_adj").read_text()
         Path(f"/proc/{pid}/oom_score_adj").write_text(score)
@@ -54,7 +54,7 @@ def signal_main_thread(pid: int, number: int) -> None:
 
 
 def process_name(rank: int | None) -> str:
-    """Return the process name (/proc/PID/comm) of a rank, or that of a spare if `rank` is None."""
+    """Return the process name (/proc/PID/comm) of a rank, or of a spare if `rank` is None."""
     return SPARE if rank is None else f"rank-{rank}"
 
 

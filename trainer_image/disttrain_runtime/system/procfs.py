@@ -1,7 +1,7 @@
 """Reads the state of processes from /proc; see proc(5).
 
 The agent uses this to observe ranks without their cooperation. A process can exit at any moment, so each function
-documents what it returns in that case.
+documents its result in that case.
 """
 
 from __future__ import annotations
@@ -244,7 +244,7 @@ def read_tree_cpu_seconds(roots: Collection[int]) -> dict[int, float]:
 
 
 def read_cpu_seconds(pids: Collection[int]) -> dict[int, float]:
-    """Return the CPU time of each of these processes that still exists, without that of its children."""
+    """Return the CPU time of each of these processes that still exists, without the time of its children."""
     seconds = {}
     for pid in pids:
         with suppress(OSError):

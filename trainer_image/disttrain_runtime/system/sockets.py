@@ -1,6 +1,6 @@
 """Reads how many bytes the TCP connections of other processes have carried; see sock_diag(7).
 
-The counters in /proc/PID/io leave out `recv`, and those of a network interface include all other processes.
+The counters in /proc/PID/io leave out `recv`, and the counters of a network interface include all other processes.
 """
 
 from __future__ import annotations

@@ -16,5 +16,5 @@ def choose_wording(*, cluster: str, local: str) -> str:
 
 
 def name_storage() -> str:
-    """Return what the user should check if checkpoints cannot be read or written."""
+    """Return the storage that the user should check if checkpoints cannot be read or written."""
     return choose_wording(cluster="the storage behind the claim", local="the disk of the output directory")

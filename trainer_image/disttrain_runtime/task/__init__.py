@@ -128,7 +128,7 @@ class Task:
     returns the stream of one of `count` replicas.
     """
     loss: Loss = get_model_loss
-    """Returns the mean loss of a batch. The default is the loss that the model returns, as those of transformers do."""
+    """Returns the mean loss of a batch. The default is the loss that the model returns, as in transformers."""
     optimizer: Callable[[Iterable[nn.Parameter]], Optimizer | Sequence[Optimizer]]
     """Creates the optimizer from the parameters, for example `partial(torch.optim.SGD, lr=0.1)`.
 
@@ -141,7 +141,7 @@ class Task:
     epochs: int | None = None
     """The number of passes over `train_data`, which must have a length."""
     weight: Weight | None = None
-    """What the loss averages over, if not the samples, for example `lambda targets: targets != PADDING`.
+    """The terms that the loss averages over, if not the samples, for example `lambda targets: targets != PADDING`.
 
     It makes the gradient independent of how a batch is split, and is called on the CPU. A loss over padded tokens needs
     it, except in a text generation model of transformers that gets `labels`.
@@ -153,7 +153,7 @@ class Task:
     mean training loss if there is no `eval_data`. The interval is `spec.evaluation.everySteps`, or else one epoch.
     """
     eval_data: Any = None
-    """The dataset for evaluation, with items like those of `train_data`. It cannot be a stream."""
+    """The dataset for evaluation, with items like the items of `train_data`. It cannot be a stream."""
     metrics: Mapping[str, Metric | Counted] = field(default_factory=dict)
     """The metrics of an evaluation besides the loss, by name. A function returns one value per sample or token."""
     extra_state: Mapping[str, Stateful] = field(default_factory=dict)
@@ -188,8 +188,9 @@ class Task:
     initializer: Callable[[nn.Module], object] | None = None
     """For a model on the meta device: initializes one module, like the function that is passed to `model.apply`.
 
-    It runs after the layers' own initialization (`reset_parameters`, or that of transformers), which is all that most
-    models need. It sees whole tensors on the CPU, and does not affect those that `pretrained` provides.
+    It runs after the layers' own initialization (`reset_parameters`, or the initialization of transformers), which is
+    all that most models need. It sees whole tensors on the CPU, and does not affect the tensors that `pretrained`
+    provides.
     """
 
     def __post_init__(self) -> None:

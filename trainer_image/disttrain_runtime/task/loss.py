@@ -1,9 +1,9 @@
-"""Computes the loss of a `Task` for all plans, and checks what that loss averages over.
+"""Computes the loss of a `Task` for all plans, and checks the terms of its mean.
 
-The gradient of a split batch equals that of the whole batch only if each part is weighted by the number of terms in its
-mean, such as the tokens that are not padding. These numbers are needed before the forward pass. They come from
-`Task.weight` or from the convention of transformers, and otherwise all samples weigh the same. `MeanCheck` reads the
-denominators from the autograd graph in every step, and refuses a loss that contradicts them.
+The gradient of a split batch equals the gradient of the whole batch only if each part is weighted by the number of
+terms in its mean, such as the tokens that are not padding. These numbers are needed before the forward pass. They come
+from `Task.weight` or from the convention of transformers, and otherwise all samples weigh the same. `MeanCheck` reads
+the denominators from the autograd graph in every step, and refuses a loss that contradicts them.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class TokenCount:
 
 
 def get_transformers_weight(model: nn.Module, inputs: Any) -> TokenCount | None:
-    """Return what a text generation model of transformers averages over, or None for any other model."""
+    """Return the terms that a text generation model of transformers averages over, or None for any other model."""
     labels = inputs.get("labels") if isinstance(inputs, Mapping) else None
     if not isinstance(labels, Tensor) or labels.dim() != 2 or labels.is_floating_point():
         return None
@@ -139,7 +139,7 @@ class _Mean:
 
 
 class MeanCheck:
-    """Refuses a loss that does not average over what its samples are weighted by.
+    """Refuses a loss that does not average over the terms by which its samples are weighted.
 
     Args:
         task: The task to train.
@@ -264,7 +264,7 @@ def _has_negative_labels(targets: Tensor) -> bool:
 
 
 def _find_means(loss: Tensor, targets: Any, samples: int) -> list[_Mean] | None:
-    """Return the divisions among the scalar operations at the end of the graph, or only those with labels if any.
+    """Return the divisions among the scalar operations at the end of the graph, preferring any with labels.
 
     The result is None if compiled code may hide a division, and none with labels is to be seen.
     """

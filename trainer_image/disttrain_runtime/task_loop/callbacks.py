@@ -80,7 +80,7 @@ class TaskCallbacks:
         self._interval_loss = list(state["interval_loss"])
 
     def needs_evaluation(self, step: int) -> bool:
-        """Return whether the state depends on evaluations, and has not seen that of this step."""
+        """Return whether the state depends on evaluations, and has not seen this step's evaluation."""
         return self._has_state and self._evaluated_step != step
 
     def after_backward(self, batch: Batch, loss: Tensor) -> None:

@@ -2,7 +2,7 @@
 
 They are training state, and are saved with the model. The job's history cannot serve this purpose, because it rounds
 values, is downsampled, and loses records when the volume fails. A step is evaluated after its snapshot and checkpoint
-are taken, so a job that restores one of those repeats that evaluation.
+are taken, so a job that restores one of them repeats that evaluation.
 """
 
 from __future__ import annotations

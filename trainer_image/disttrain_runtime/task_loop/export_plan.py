@@ -49,7 +49,7 @@ def make_export_files(task: Task) -> dict[str, bytes]:
 def make_export_plan(task: Task) -> ExportPlan:
     """Describe the folder for a task's model and processor. Neither the weights nor the network are needed.
 
-    What cannot be described becomes a warning, because the checkpoints still have all weights.
+    A part that cannot be described becomes a warning, because the checkpoints still have all weights.
     """
     try:
         plan = _plan_model(unwrap_compiled(task.model))
@@ -126,7 +126,10 @@ def _format_prefix(path: str) -> str:
 
 
 def _plan_pretrained(model: Any, names: Mapping[str, str]) -> ExportPlan:
-    """Describe a transformers model. `names` maps the keys that it has without adapters to those in its state dict."""
+    """Describe a transformers model.
+
+    `names` maps the keys that it has without adapters to the keys in its state dict.
+    """
     state = model.state_dict(keep_vars=True)
     tensors = {name: state[source] for name, source in names.items()}
     remove_tied_weights(model, tensors)
@@ -174,7 +177,7 @@ def _plan_adapters(model: Any) -> ExportPlan:
 
 
 def _list_adapter_names(model: Any, adapter: str, *, has_embeddings: bool) -> dict[str, str]:
-    """Map the keys of an adapter's file to those of the model's state dict."""
+    """Map the keys of an adapter's file to the keys of the model's state dict."""
     config = model.peft_config[adapter]
     placeholders = _make_placeholders(model.state_dict())
     # The default, "auto", would ask the hub at every start of a rank.
@@ -222,7 +225,7 @@ def _is_changed_by_training(base: nn.Module, key: str) -> bool:
 
 
 def _may_be_resized(base: Any, origin: str) -> bool:
-    """Return whether the vocabulary may differ from that of the pretrained model."""
+    """Return whether the vocabulary may differ from the vocabulary of the pretrained model."""
     if (size := getattr(base.config, "vocab_size", None)) is None:
         return False
     try:

@@ -176,7 +176,7 @@ class TaskTrainer:
         self.monitor.begin()
 
     def _report_limits(self, earlier_world_size: int | None) -> None:
-        """Say what this recovery has not restored."""
+        """Say which state this recovery has not restored."""
         session = self._session
         strategy = self.strategy
         world_size = session.group.world_size
@@ -276,7 +276,7 @@ class TaskTrainer:
 
 @contextmanager
 def _preserve_state(model: nn.Module) -> Iterator[None]:
-    """Undo what trial passes do to extra state and to small frozen parameters. The plan restores the buffers."""
+    """Undo the changes of trial passes to extra state and to small frozen parameters. The plan restores the buffers."""
     owners = [module for module in model.modules() if type(module).set_extra_state is not nn.Module.set_extra_state]
     extra_states = [(module, copy.deepcopy(module.get_extra_state())) for module in owners]
     frozen = [parameter for parameter in model.parameters() if not parameter.requires_grad]

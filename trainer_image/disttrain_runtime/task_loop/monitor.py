@@ -1,4 +1,4 @@
-"""`TaskMonitor`: what a `Task` does at sync points besides recovery: evaluation, early stopping and metrics.
+"""`TaskMonitor`: the work of a `Task` at sync points besides recovery: evaluation, early stopping and metrics.
 
 All ranks call it at the same points. Rank zero reports the metrics to the agent, which writes the job's history. It
 also draws the conclusions from the evaluations, and shares them with the others.
@@ -186,7 +186,7 @@ class TaskMonitor:
             self._session.stop()
 
     def _conclude_evaluation(self) -> None:
-        """Save the current step if its evaluation is the best, and stop early if those have stopped improving."""
+        """Save the current step if its evaluation is the best, and stop early if evaluations no longer improve."""
         session = self._session
         step = session.step
         decisions = [False, False]

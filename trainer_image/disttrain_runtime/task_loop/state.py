@@ -1,4 +1,4 @@
-"""`TaskState`: presents the state of a `Task` to the `TrainingSession`, and loads what the session has found.
+"""`TaskState`: presents the state of a `Task` to the `TrainingSession`, and loads the state that it has found.
 
 The sample order and the seeds both follow from the step number, so neither has any state to save. Only a stream adds
 its position. `Evaluations` are saved as well.
@@ -54,8 +54,8 @@ class TaskState(SessionClient):
         static_files: Are stored with the checkpoints, once for all of them. A restore ignores them.
 
     Attributes:
-        is_tracked: Whether the session keeps the optimizers, and what training changes outside the state dicts.
-            Otherwise the strategy loads all that it has.
+        is_tracked: Whether the session keeps the optimizers, and the state that training changes outside the state
+            dicts. Otherwise the strategy loads all that it has.
         session_loads_optimizers: The result of `has_optimizers` for the start of the call.
         changes: Whether the weights still change.
         before_review: Called on all ranks before each review, and therefore before each snapshot and checkpoint.
@@ -105,7 +105,7 @@ class TaskState(SessionClient):
         self._saver = TaskSaver(self.checkpoints, self._strategy, runtime, self._capture_files)
 
     def build_roots(self) -> StateRoots:
-        """Return what the session tracks and compares."""
+        """Return the objects that the session tracks and compares."""
         strategy = self._strategy
         task = strategy.task
         if not self.is_tracked:

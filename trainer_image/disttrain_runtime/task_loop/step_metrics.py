@@ -1,4 +1,4 @@
-"""Collects what the job's history records about a single step: loss, learning rate and the strategy's metrics."""
+"""Collects the values of a single step for the job's history: loss, learning rate and the strategy's metrics."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class StepMetrics:
         return self._strategy_metrics
 
     def log(self, step: int, loss: Tensor, weight: float) -> None:
-        """Add a step to the history once the losses of all ranks have arrived. Collective, without a wait for those.
+        """Add a step to the history once the losses of all ranks have arrived. Collective, without a wait for them.
 
         Args:
             step: The number of completed steps.

@@ -63,7 +63,7 @@ class StreamPosition:
 
 
 class _Reading(NamedTuple):
-    """What one rank has read for a step. `digest` and `state` are set only where a position needs them."""
+    """The samples that one rank has read for a step. `digest` and `state` are set only where a position needs them."""
 
     size: int
     digest: int | None
@@ -134,7 +134,8 @@ class Stream:
             return
         self._check_parts(strategy.dp_info.dp_size)
         read = partial(self._read, task, strategy)
-        if self._latest is None:  # Reading the first batch twice refuses now what a recovery could not continue.
+        # Reading the first batch twice refuses now a stream that a recovery could not continue.
+        if self._latest is None:
             for _ in read(_START, None, range(1)):
                 pass
         expected = self._latest
@@ -287,7 +288,7 @@ class _StreamDataset(Dataset[Any]):
         self._replicas = strategy.dp_info.dp_size
         self._part, self._parts = (self._rank, self._replicas) if source.is_split else (0, 1)
         first, end = split_range(task.batch_size, self._part, self._parts)
-        # A part that has ended stays so until all have. Its state may already be that of the next pass.
+        # A part that has ended stays so until all have. Its state may already belong to the next pass.
         self._count = 0 if start.digests and start.digests[self._part] == NO_SAMPLES else end - first
         self._batches = BatchDataset([], task, seed)
         self._reader: StreamReader | None = None

@@ -1,4 +1,4 @@
-"""The state of the autograd engine, and what the nodes of its graph have saved."""
+"""The state of the autograd engine, and the values that the nodes of its graph have saved."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def has_reduced_precision(loss: Tensor) -> bool:
     seen = set(nodes)
     while nodes:
         node = nodes.pop()
-        # A compiled region is one node, whose types show only in what it has saved.
+        # A compiled region is one node, whose types show only in its saved tensors.
         saved = [getattr(each, "data", None) for each in getattr(node, "_raw_saved_tensors", ())]
         for value in (*getattr(node, "_input_metadata", ()), *saved):
             dtype = getattr(value, "dtype", None)

@@ -56,7 +56,7 @@ class IteratorHooks(Protocol):
         """Whether a new iterator stands for one of an earlier pass, so that creating it must have no effects."""
 
     def on_create(self, iterator: Any, loader: Any, seed: int) -> tuple[int, FetcherFactory | None]:
-        """Return the base seed of a new iterator's workers, and what creates their fetchers."""
+        """Return the base seed of a new iterator's workers, and the factory of their fetchers."""
 
     def on_reuse(self, iterator: Any, loader: Any, earlier: Any) -> None:
         """Take over an iterator with persistent workers, given the hooks of its last pass or None."""
@@ -213,7 +213,7 @@ def is_torchdata_loader(loader: object) -> bool:
 
 
 def reset_loader(loader: Any, state: Any = None) -> None:
-    """Make the next pass create an iterator. That of a `StatefulDataLoader` starts from `state`."""
+    """Make the next pass create an iterator. The iterator of a `StatefulDataLoader` starts from `state`."""
     vars(loader)[LOADER_ITERATOR] = None
     if is_torchdata_loader(loader):
         vars(loader).update(next_iter_state=state, _initial_iter_for_state_dict=False)

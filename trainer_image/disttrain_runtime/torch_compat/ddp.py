@@ -4,7 +4,7 @@ Both keep the wrapper object, so references to it and its hooks stay valid.
 
 A new reducer uses provisional buckets in its first step and then rebuilds them. With three or more ranks, the order in
 which an element is summed depends on its position in its bucket. The first step after a recovery is therefore
-bit-identical to that of an undisturbed run only if the new reducer starts with the rebuilt buckets.
+bit-identical to the same step of an undisturbed run only if the new reducer starts with the rebuilt buckets.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _WATCH_BROADCAST = Patch(
 
 
 def find_ddp(model: nn.Module | None) -> DistributedDataParallel | None:
-    """Return `model` if it is a DDP wrapper, also inside that of torch.compile."""
+    """Return `model` if it is a DDP wrapper, also inside the wrapper of torch.compile."""
     model = getattr(model, "_modules", {}).get("_orig_mod", model)
     return model if isinstance(model, DistributedDataParallel) else None
 
@@ -157,7 +157,7 @@ def has_hook_state(model: nn.Module) -> bool:
 
 
 def find_attach_obstacle(ddp: DistributedDataParallel) -> str | None:
-    """Return what keeps a wrapper from being given a new reducer, or None."""
+    """Return the obstacle that keeps a wrapper from being given a new reducer, or None."""
     obstacles = {
         "uses mixed_precision": ddp.mixed_precision is not None,
         "uses delay_all_reduce_named_params": bool(ddp._delay_all_reduce_params),

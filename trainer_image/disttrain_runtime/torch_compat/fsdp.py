@@ -1,4 +1,4 @@
-"""What the runtime needs to know about a model that the script has sharded with FSDP2's `fully_shard`."""
+"""Reads the internals of a model that the script has sharded with FSDP2's `fully_shard`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the agent and the import hooks know about torch. This module does not import it."""
+"""The facts about torch that the agent and the import hooks need. This module does not import torch."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ TENSOR_TABLES = (PARAMETER_TABLE, BUFFER_TABLE)
 HOOK_TABLES = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 COMPILED_CALL = "_compiled_call_impl"
 RESET_PARAMETERS = "_reset_parameters"
-"""What `MultiheadAttention` and `Transformer` have in place of `reset_parameters`."""
+"""The method that `MultiheadAttention` and `Transformer` have in place of `reset_parameters`."""
 
 # The attributes in which wrappers keep their module.
 COMPILED_MODULE = "_orig_mod"
@@ -51,5 +51,5 @@ def get_non_persistent_names(module: nn.Module) -> set[str]:
 
 
 def convert_own_tensors(module: nn.Module, convert: Callable[[Tensor], Tensor]) -> None:
-    """Convert tensors as `module.to` does, but not those of the children."""
+    """Convert tensors as `module.to` does, but not the tensors of the children."""
     module._apply(convert, recurse=False)  # type: ignore[no-untyped-call]

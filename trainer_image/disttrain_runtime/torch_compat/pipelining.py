@@ -1,4 +1,4 @@
-"""What the runtime needs to know about the stages and schedules of `torch.distributed.pipelining`.
+"""Reads the internals of the stages and schedules of `torch.distributed.pipelining`.
 
 A schedule makes an extra forward pass to infer shapes in its first call, and whenever it changes between `step` and
 `eval`. Its *mode* is the one for which it has done so: "step", "eval", or an empty string before the first call.

@@ -1,4 +1,7 @@
-"""The internals of tensors. What runs for each tensor in each step is an alias, which adds no Python call."""
+"""The internals of tensors.
+
+A function that runs for each tensor in each step is an alias, which adds no Python call.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ DisableTorchFunctionSubclass = torch._C.DisableTorchFunctionSubclass
 
 
 def list_gradient_hooks(tensor: Tensor) -> list[Any]:
-    """Return what `register_hook` and `register_post_accumulate_grad_hook` have been given."""
+    """Return the hooks that `register_hook` and `register_post_accumulate_grad_hook` have been given."""
     with DisableTorchFunctionSubclass():
         tables = tensor._backward_hooks, tensor._post_accumulate_grad_hooks
     return [hook for table in tables if table for hook in table.values()]

@@ -1,4 +1,4 @@
-"""What stage 3 of DeepSpeed's ZeRO adds to the modules and parameters of torch."""
+"""The attributes that stage 3 of DeepSpeed's ZeRO adds to the modules and parameters of torch."""
 
 from __future__ import annotations
 

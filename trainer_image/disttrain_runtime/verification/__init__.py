@@ -1,7 +1,7 @@
 """The part of `disttrain verify` that runs in the ranks. No other job imports it.
 
 - `recorder` records the losses, batches and weights of each step. It does not use the state that recovery tracks, so
-  that it notices what recovery has missed.
+  that it notices state that recovery has missed.
 - `placement` chooses the steps of the faults, and `faults` injects them.
 - `write_guard` keeps the program from changing files outside its scratch directory.
 - `files` has the records, and the markers with which the ranks wait for each other.

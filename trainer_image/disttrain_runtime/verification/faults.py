@@ -80,7 +80,7 @@ class FaultTrigger:
         self._files.append(RecordKind.EPOCH, step=self._steps[-1])
 
     def note_saves(self) -> None:
-        """Note what has been saved since the last step. The job has no periodic snapshots or checkpoints."""
+        """Note the saves since the last step. The job has no periodic snapshots or checkpoints."""
         if not self._placement.pending or not self._steps:
             return
         has_written, self._num_written = RECORDER.num_written > self._num_written, RECORDER.num_written

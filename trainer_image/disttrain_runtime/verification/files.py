@@ -37,7 +37,7 @@ class RecordFiles:
             file.write(RankRecord(kind=kind, rank=get_rank(), incarnation=get_incarnation(), **fields).encode())
 
     def read(self) -> list[RankRecord]:
-        """Return what all processes of this rank have recorded."""
+        """Return the records of all processes of this rank."""
         return decode_records(self._path.read_bytes()) if self._path.exists() else []
 
     def follow(self, rank: int) -> Iterator[RankRecord]:

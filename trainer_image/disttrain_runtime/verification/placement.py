@@ -12,7 +12,7 @@ REPEATED_STEPS = 3
 
 @dataclass(slots=True)
 class FaultPlacement:
-    """What rank 0 knows about the run.
+    """Rank 0's observations of the run.
 
     Attributes:
         limit: The number of steps after which the program is stopped.
@@ -57,7 +57,7 @@ class FaultPlacement:
             return False
         if completed >= self.limit - len(self.pending):
             return True
-        # The end of a step is for scripts that save too often, and for those that never call `backward`.
+        # The end of a step is for scripts that save too often or never call `backward`.
         interval = max((b - a for a, b in pairwise(sorted(self.saves))), default=self.limit)
         needed = interval if interval <= REPEATED_STEPS else REPEATED_STEPS + is_step_end
         return saved >= earliest and completed - saved >= needed

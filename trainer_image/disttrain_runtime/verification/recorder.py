@@ -1,7 +1,7 @@
-"""Records what each step has trained on and has produced, and stops the program after the planned number of steps.
+"""Records the inputs and the results of each step, and stops the program after the planned number of steps.
 
-The recorder knows no framework. A batch is what the program passes to an outermost module, and the weights are those of
-the modules and optimizers that it has called during the step. Only this rank's shards are read.
+The recorder knows no framework. A batch is the input that the program passes to an outermost module, and the weights
+belong to the modules and optimizers that it has called during the step. Only this rank's shards are read.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _CALL_MODULE = Patch("torch.nn:Module.__call__", feature=Feature.VERIFICATION, s
 
 @dataclasses.dataclass(slots=True)
 class _StepActivity:
-    """What the program has called since the previous step."""
+    """The modules and optimizers that the program has called since the previous step."""
 
     modules: dict[int, nn.Module] = dataclasses.field(default_factory=dict)
     optimizers: list[Optimizer] = dataclasses.field(default_factory=list)
@@ -95,7 +95,7 @@ class StepRecorder:
         self._current = _StepActivity()
         self._previous = _StepActivity()
         self._steps: list[int] = []
-        """The steps that have led to the current weights, including those of earlier processes."""
+        """The steps that have led to the current weights, including the steps of earlier processes."""
         self._trigger = FaultTrigger(plan, files, self._steps)
         # The recorder belongs to the thread that creates it.
         self._get_outcomes = functools.cache(lambda: OutcomeRecorder(sampled_steps=plan.steps))
@@ -226,7 +226,7 @@ class StepRecorder:
             self._stop(step, heartbeat)
         connection = get_connection()
         is_observed = connection is not None and not connection.is_taken_over
-        # The observer counts from 1 again if it cannot tell what a script has loaded.
+        # The observer counts from 1 again if it cannot tell which state a script has loaded.
         if is_observed and step == 1 and earlier and before_update not in ("", earlier[0].before_update):
             self._offset = max((record.step for record in earlier if record.after_update == before_update), default=0)
         self._steps += sorted({record.step for record in earlier if record.step < step + self._offset})

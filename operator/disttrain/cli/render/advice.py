@@ -68,7 +68,7 @@ def _would_gain_from_resume_loops(job: Job) -> bool:
 
 
 def _script_advice(job: Job) -> Iterator[str]:
-    """Yield what to do about the findings that do not stop an unchanged script."""
+    """Yield advice on the findings that do not stop an unchanged script."""
     if job.has_non_finite_weights and not job.failed:
         yield (
             "the weights are NaN or infinite, so the model is unusable; to fail such a job at once, add "
@@ -156,7 +156,7 @@ def _suggestions(job: Job, command: Callable[[str], str], blocked: Sequence[str]
 
 
 def _model_locations(job: Job) -> Iterator[str]:
-    """Yield the location of the final checkpoint, and that of the best one if it differs."""
+    """Yield the location of the final checkpoint, and the location of the best one if it differs."""
     last = checkpoint_location(job)
     progress = job.status.progress
     best = progress.best if progress is not None else None

@@ -70,7 +70,7 @@ def format_steps(job: Job) -> str:
 
 
 def format_progress(job: Job) -> str:
-    """Format the epoch, loss, throughput, ETA and metrics, omitting those that are unknown."""
+    """Format the epoch, loss, throughput, ETA and metrics, omitting the values that are unknown."""
     progress = job.status.progress
     if progress is None:
         return ""
@@ -142,7 +142,7 @@ def has_started_over(recovery: RecoveryEvent) -> bool:
 
 
 def format_instrumentation(job: Job) -> str:
-    """Format what is attached to the program and what a failure does to it, or return nothing if that is unknown."""
+    """Format the program's instrumentation and the effect of a failure, or return nothing if that is unknown."""
     attached = job.status.instrumentation
     if attached is None:
         return "none (spec.instrumentation)" if job.spec.get("instrumentation") == "None" else ""

@@ -22,7 +22,7 @@ QUIET = frozenset(
 """Routine reasons that get no line of their own, because the progress line covers them."""
 GOOD = frozenset({("Succeeded", "True"), ("Running", "True"), ("Recoverable", "True"), ("RecoveryExact", "True")})
 REPEATED_EVENTS = frozenset({"FailedScheduling"})
-"""Events that repeat for each pod what a condition of the job says."""
+"""Events that repeat for each pod the message of a condition of the job."""
 SHORT_MESSAGES: dict[str, str] = {
     FailureClass.RUN_CHANGED: "the job cannot continue the earlier run",
     FailureClass.ENTRYPOINT: "the job cannot run as written",
@@ -84,7 +84,7 @@ class ProgressLog:
             self._conditions[kind] = current
             if condition.reason not in QUIET and condition.message:
                 entry = _from_condition(job, condition)
-                # A condition's time is that of the last change of its status, not of its message.
+                # A condition's time is the time of the last change of its status, not of its message.
                 has_old_time = previous is not None and previous[0] == condition.status
                 yield replace(entry, time=session.now()) if has_old_time else entry
 

@@ -23,7 +23,7 @@ _OMITTED = re.compile(
     # The job's status has the progress and the cause of a failure, and is printed as well.
     r"step \d+(/\d+)?(  epoch \d+)?  (mean loss \S+|[\d.]+ samples/s)(  |$)|\[agent\] rank \d+ failed: "
     r"|\[agent\] rank \d+ has a communication error: "
-    # A spare repeats what the ranks printed when they started.
+    # A spare repeats the output of the ranks at their start.
     r"|\[spare\] "
 )
 

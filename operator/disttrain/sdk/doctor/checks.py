@@ -457,7 +457,7 @@ def _has_dns_port(rule: Raw) -> bool:
 
 
 def check_runtimes(state: ClusterState) -> Iterator[Finding]:
-    """List the runtimes that jobs can use, and warn about those from which no pod can be built."""
+    """List the runtimes that jobs can use, and warn about the runtimes from which no pod can be built."""
     usable = []
     for runtime in state.runtimes:
         if (problem := describe_runtime_problem(runtime)) is None:

@@ -1,4 +1,4 @@
-"""Reads what the checks need from a cluster. It creates and changes nothing."""
+"""Reads the objects that the checks need from a cluster. It creates and changes nothing."""
 
 from __future__ import annotations
 

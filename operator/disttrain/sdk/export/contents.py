@@ -34,7 +34,7 @@ _TRAINER_STATE = re.compile(
     r"(optimizer|scheduler|scaler|rng_state|trainer_state|training_args|call\.json|disttrain_"
     r"|global_step|pytorch_model_fsdp|latest$|zero_to_).*"
 )
-"""What the Trainer, DeepSpeed, FSDP and the runtime save besides the files of `save_pretrained`."""
+"""The files that the Trainer, DeepSpeed, FSDP and the runtime save besides the files of `save_pretrained`."""
 _WRAPPER_NAME = re.compile(rf'(?<=[".])({"|".join(WRAPPED_MODULES)})\.'.encode())
 
 Chunks = Callable[[], Iterator[bytes | bytearray]]
@@ -47,7 +47,7 @@ class Contents:
     Attributes:
         files: For each path, a function that yields its bytes.
         needed: The files of the checkpoint that these functions and the conversion read.
-        warnings: What the folder lacks.
+        warnings: Messages about missing files.
         conversion: Produces one more file, if the weights are in the shards of FSDP or DeepSpeed.
     """
 
@@ -102,7 +102,7 @@ def _list_converted(checkpoint: StoredCheckpoint, *, with_base: bool) -> Content
 
 
 def _list_copied(folder: Path, checkpoint: StoredCheckpoint, *, with_base: bool) -> Contents:
-    """Copy what the Trainer has saved with `save_pretrained`, and follow the export plan if that lacks the weights."""
+    """Copy the Trainer's files of `save_pretrained`, and follow the export plan if they lack the weights."""
     copied = {name: name for name in checkpoint.files if not _TRAINER_STATE.fullmatch(name)}
     files: dict[str, Chunks] = {}
     needed: set[str] = set()
@@ -173,7 +173,7 @@ def _read_trainer_plan(folder: Path, checkpoint: StoredCheckpoint) -> ExportPlan
 
 
 def verify_files(folder: Path, names: frozenset[str]) -> None:
-    """Compare files of a checkpoint, also those in subdirectories, with its manifest."""
+    """Compare files of a checkpoint, including files in subdirectories, with its manifest."""
     files = StoredCheckpoint.open(folder).files
     for name in names:
         check_name(name)

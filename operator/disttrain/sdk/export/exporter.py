@@ -31,7 +31,7 @@ class Exported:
         path: The local folder.
         files: The paths of the files in it.
         size: Their total size in bytes.
-        warnings: Messages about what the folder lacks.
+        warnings: Messages about missing files.
     """
 
     source: str

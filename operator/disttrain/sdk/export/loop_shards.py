@@ -1,7 +1,7 @@
 """`JoinedModel`: the whole model of a loop whose ranks have each saved a part of it.
 
 Ranks that have the same region of a parameter are replicas only if their values are equal. Otherwise they are experts
-or hand-written shards, and only the script knows how those fit together.
+or hand-written shards, and only the script knows how the parts fit together.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ class JoinedModel:
     """Joins stages and the shards of `DTensor`s, or raises NoModelError. The constructor reads only the indexes.
 
     Attributes:
-        files: Those of the checkpoint that `encode` reads.
-        warnings: How the names differ from those in the script.
+        files: The files of the checkpoint that `encode` reads.
+        warnings: How the names differ from the names in the script.
     """
 
     def __init__(self, folder: Path, checkpoint: StoredCheckpoint) -> None:
@@ -79,7 +79,7 @@ class JoinedModel:
 
 
 def _list_parts(indexes: Mapping[str, ShardIndex]) -> list[tuple[str, ShardTensor]]:
-    """Return the tensors with their files, without the copies that a rank holds of what another one has trained."""
+    """Return the tensors with their files, without the copies that a rank holds of another rank's tensors."""
     staged = {key for index in indexes.values() for key in index.staged_keys}
     parts = [(file, tensor) for file, index in indexes.items() for tensor in index.tensors]
     parts = [(file, tensor) for file, tensor in parts if tensor.stage is not None or tensor.key not in staged]

@@ -41,7 +41,7 @@ def fit_to_namespace(
     Args:
         transport: The connection to the cluster.
         job: The job, which the API server has validated.
-        endpoint: What the operator adds to a pod.
+        endpoint: The settings that the operator adds to a pod.
         apply_runtime: Returns a spec as the operator will see it. Raises BadInput if the runtime does not allow it.
         report: Receives each message for the user.
 

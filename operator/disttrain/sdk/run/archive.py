@@ -143,7 +143,7 @@ def check_program(spec: Mapping[str, Any], selection: FileSelection, directory: 
 
 
 def describe_selection(spec: Mapping[str, Any], selection: FileSelection, directory: Path | None) -> Iterator[str]:
-    """Yield notices about what the user may expect in the upload but is not there, and the reverse."""
+    """Yield notices about files that the user may expect in the upload but that are not there, and the reverse."""
     for reason, what, advice in (
         (CREDENTIALS, "possible credentials", "--secret passes a Secret instead, and --include uploads them"),
         (OUTSIDE_LINK, "links that lead out of the directory", "--include uploads them"),
@@ -172,7 +172,7 @@ def _list_words(spec: Mapping[str, Any]) -> list[str]:
 
 
 def _list_program_files(spec: Mapping[str, Any]) -> list[str]:
-    """Return the paths that the program's scripts and modules would have, including those in shell code."""
+    """Return the paths that the program's scripts and modules would have, including the paths in shell code."""
     words = _list_words(spec)
     parts = [part for word in words for part in _SEPARATORS.split(word)]
     modules = [module for option, module in zip(parts, parts[1:], strict=False) if option == "-m"]

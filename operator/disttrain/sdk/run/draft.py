@@ -44,7 +44,7 @@ class Draft:
 
     Attributes:
         job: The manifest, whose name is the prefix of a generated name.
-        files: What to upload, or None if the job's source is already there or is not an archive.
+        files: The files to upload, or None if the job's source is already there or is not an archive.
         has_default_storage: Whether the job has a volume only because nothing has chosen its storage.
     """
 
@@ -119,7 +119,7 @@ def _load_base(options: JobOptions, previous: Job | None) -> Manifest:
     if previous is None:
         return build_base_job(options)
     spec = {name: value for name, value in previous.raw["spec"].items() if name not in _NOT_RESUMED}
-    if "checkpoint" in spec:  # A policy is a decision about one start. Never would discard what is to be resumed.
+    if "checkpoint" in spec:  # A policy is a decision about one start. Never would discard the state to resume.
         spec["checkpoint"] = {k: v for k, v in spec["checkpoint"].items() if k not in ("resume", "resumeFromStep")}
     meta = {"name": previous.name, "labels": previous.raw["metadata"].get("labels")}
     return {"apiVersion": labels.API_VERSION, "kind": labels.KIND, "metadata": meta, "spec": spec}
@@ -146,7 +146,7 @@ def set_volume(job: Manifest, volume: Mapping[str, object]) -> Manifest:
 
 
 def list_changes(old: Mapping[str, object], new: Mapping[str, object]) -> list[str]:
-    """Return what makes a spec a different run than another one, as the run record on the volume would."""
+    """Return the changes that make a spec a different run than another one, as the run record on the volume would."""
 
     def identify(spec: Mapping[str, object]) -> dict[str, object]:
         env = spec.get("env")

@@ -91,13 +91,13 @@ def select_files(
     exclude: Sequence[str] = (),
     extra_files: Mapping[str, bytes] | None = None,
 ) -> FileSelection:
-    """Return what to upload.
+    """Return the files to upload.
 
     Args:
         directory: The directory, or None for only the extra files.
         include: Patterns of entries to upload although a rule leaves them out.
         exclude: Patterns of further entries to leave out.
-        extra_files: The content of further files, which replace those of the same name.
+        extra_files: The content of further files, which replace the files of the same name.
 
     Raises:
         BadInput: A directory or an ignore file cannot be read, or the name of an extra file leaves the archive.
@@ -129,7 +129,7 @@ def describe_read_error(error: OSError) -> BadInput:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Scope:
-    """What applies to the entries of one directory.
+    """The rules that apply to the entries of one directory.
 
     Attributes:
         git: The rules of the .gitignore files, outermost first.
@@ -282,7 +282,8 @@ def _anchor_pattern(pattern: str) -> str:
 def _list_project_parents(root: Path) -> list[Path]:
     """Return the parents whose ignore files apply, outermost first.
 
-    These are the ones up to the top of the repository or, without a repository, those below the home directory.
+    These are the directories up to the root of the repository or, without a repository, the ones below the home
+    directory.
     """
     chain = [root, *root.parents]
     top = next((index for index, directory in enumerate(chain) if os.path.lexists(directory / ".git")), None)

@@ -50,7 +50,7 @@ class Rule:
 
     @property
     def is_specific(self) -> bool:
-        """Whether the pattern names what it matches, unlike `*` or `src/**`."""
+        """Whether the pattern names the files that it matches, unlike `*` or `src/**`."""
         return bool(self.glob.rpartition("/")[2].strip("*"))
 
     @property

@@ -52,7 +52,7 @@ def add_packages(job: Manifest, options: JobOptions, is_available: Callable[[str
 
 
 def _read_requirements(file: Path, parents: tuple[Path, ...] = ()) -> Iterator[str]:
-    """Yield the lines of a requirements file without comments, and those of the files that it includes."""
+    """Yield the lines of a requirements file without comments, and the lines of the files that it includes."""
     if file.resolve() in parents:
         raise BadInput(f"the requirements file {file} includes itself")
     try:

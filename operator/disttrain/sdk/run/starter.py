@@ -66,7 +66,7 @@ class RunStarter:
     """Starts one run.
 
     Args:
-        client: The client, whose namespace is that of the run.
+        client: The client, whose namespace is the run's namespace.
         options: The run.
         report: Receives each message for the user.
     """

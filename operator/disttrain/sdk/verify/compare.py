@@ -1,4 +1,4 @@
-"""Compares the records of one rank's steps with those of an earlier attempt. Pure.
+"""Compares the records of one rank's steps with the records of an earlier attempt. Pure.
 
 Losses may differ by rounding. Digests cannot, so they count only where rounding has no effect: before the first update
 after a restore, and if the repeated steps have led to the same parameters.
@@ -79,7 +79,7 @@ def _has_lost_copy(pairs: Sequence[tuple[RankRecord, RankRecord]], *, is_identic
 
 
 def compare_with_baseline(baseline: Iterable[RankRecord], steps: Iterable[RankRecord]) -> Iterator[str]:
-    """Yield what is not bit-identical between steps of any ranks and those of an undisturbed run, earliest first."""
+    """Yield the differences between the steps of any ranks and the steps of an undisturbed run, earliest first."""
     expected = {(record.rank, record.step): record for record in baseline}
     processes = set()
     for record in sorted(steps, key=lambda record: (record.step, record.rank)):
@@ -87,7 +87,8 @@ def compare_with_baseline(baseline: Iterable[RankRecord], steps: Iterable[RankRe
         if (wanted := expected.get((record.rank, record.step))) is None:
             yield f"the undisturbed run has no {where}"
             return
-        # The first record of a process also has the passes of a warm-up, and lacks those that followed the last update.
+        # The first record of a process also has the passes of a warm-up, and lacks the passes that followed the last
+        # update.
         count = 0 if (record.rank, record.incarnation) in processes else min(len(wanted.batches), len(record.batches))
         processes.add((record.rank, record.incarnation))
         if wanted.batches[-count:] != record.batches[-count:]:

@@ -57,7 +57,7 @@ class RecordedRun:
     records: Sequence[RankRecord]
 
     def select(self, kind: RecordKind) -> list[RankRecord]:
-        """Return the records of one kind. Those of each rank are in order."""
+        """Return the records of one kind. The records of each rank are in order."""
         return [record for record in self.records if record.kind is kind]
 
     @property
@@ -100,7 +100,7 @@ class Verification:
     """The report.
 
     Attributes:
-        untested: What the run gave no occasion to test.
+        untested: The features that the run gave no occasion to test.
         recovery_exact: The final status of the RecoveryExact condition.
         recovery_message: Its message.
         recoverable: The same for the Recoverable condition.
@@ -137,7 +137,8 @@ def verify_program(
         make_run: Makes one run.
         plan: The plan. Without faults, it gets the kills, and SIGTERM if there is a baseline.
         directory: Receives a subdirectory for each run.
-        has_baseline: Whether all steps and the final weights must also equal those of an undisturbed run.
+        has_baseline: Whether all steps and the final weights must also equal the steps and weights of an undisturbed
+            run.
 
     Raises:
         BadInput: The program cannot be verified, for example because it fails without a fault.

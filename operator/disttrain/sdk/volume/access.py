@@ -1,4 +1,4 @@
-"""`Volume` reads and uploads the files of one claim, and repeats what a lost connection or pod has interrupted."""
+"""`Volume` reads and uploads the files of one claim, and repeats a transfer after a lost connection or pod."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Volume:
 
     @property
     def description(self) -> str:
-        """What messages call the claim or bucket."""
+        """The name of the claim or bucket in messages."""
         return self._pod.request.description
 
     def start(self) -> Self:
@@ -75,7 +75,7 @@ class Volume:
         return Entry(**self.run(lambda session: session.call("describe", path=path)))
 
     def scan(self, path: str, *, recursive: bool = False, skip: str = "", keep: str = "") -> list[Entry]:
-        """Return the entries below a directory, without those whose relative path matches `skip` or not `keep`."""
+        """Return the entries below a directory, without entries whose relative path matches `skip` or not `keep`."""
         found = self.run(lambda session: session.call("scan", path=path, recursive=recursive, skip=skip, keep=keep))
         return [Entry(**entry) for entry in found]
 

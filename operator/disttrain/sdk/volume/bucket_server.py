@@ -146,7 +146,7 @@ class BucketServer(Server):
         raise OSError(errno.EBADMSG, f"{self._url}/{file.key} is damaged: it does not match its recorded digest", path)
 
     def _stream(self, path: str, file: StoredFile, start: int, end: int) -> Iterator[bytes]:
-        """Yield a range of a file. If its object was superseded, as that of a log often is, continue in the new one."""
+        """Yield a range of a file. If its object was superseded, as often happens to a log, continue in the new one."""
         chunks: Iterator[bytes] | None = None
 
         def read_next(store: Store) -> bytes:

@@ -36,7 +36,7 @@ class CheckpointInfo:
         created: When it was written.
         integrity: `Committed` if it has a manifest and all of its files have the right size, and `Verified` if their
             digests were compared too. `NoManifest` is a checkpoint that the script itself has saved.
-        problem: What is wrong with a `Damaged` checkpoint.
+        problem: The problem of a `Damaged` checkpoint.
     """
 
     path: str
@@ -60,7 +60,7 @@ def find_size_problem(files: Mapping[str, ManifestFile], sizes: Mapping[str, int
 
 
 def list_checkpoints(volume: Volume, folder: str, *, verify: bool) -> list[CheckpointInfo]:
-    """Return the committed checkpoints by call and step, followed by those of the script by age."""
+    """Return the committed checkpoints by call and step, followed by the script's own checkpoints by age."""
     keep = rf"^{STEP_DIRECTORY}(/|$)|{_TRAINER_DIRECTORY}/|\.ckpt(/|$)"
     entries = volume.scan(folder, recursive=True, skip=_NOT_SEARCHED, keep=keep)
     committed = []

@@ -99,7 +99,7 @@ class Destination:
         return self._staging / _hash_name(name)
 
     def open_partial(self, entry: Entry, offset: int) -> BinaryIO:
-        """Open a partial file for writing at `offset`, and drop what follows. A private file stays private."""
+        """Open a partial file for writing at `offset`, and drop the rest of the file. A private file stays private."""
         mode = (entry.mode & 0o111) | (0o666 if entry.mode & 0o044 else 0o600)
         file = os.fdopen(_open_private(self.get_partial_path(entry.name), mode), "r+b")
         file.truncate(offset)

@@ -1,8 +1,8 @@
 """Copies a file or directory from a volume, and verifies it.
 
 The pod first opens all files, so that a checkpoint stays readable when the job deletes it. Each file is hashed on both
-sides, and compared with its checkpoint's manifest if there is one. What is already on the local disk is not sent again
-if the pod finds the same digest for it. The same rule continues a partial file.
+sides, and compared with its checkpoint's manifest if there is one. A file that is already on the local disk is not sent
+again if the pod finds the same digest for it. The same rule continues a partial file.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Downloaded:
     """The result of a download.
 
     Attributes:
-        source: What was copied, as a path on its claim.
+        source: The file or folder that was copied, as a path on its claim.
         path: The local file or directory.
         files: The number of files. Each has the same SHA-256 digest as on the volume.
         size: Their total size in bytes.
@@ -150,7 +150,7 @@ class Download:
         return entries
 
     def _read_manifests(self, session: Session, entries: Sequence[Entry]) -> dict[str, ManifestFile]:
-        """Return what the manifests say about the files, by name, after checking that none is missing."""
+        """Return the manifests' entries for the files, by name, after checking that none is missing."""
         sizes = {self._get_path(entry): entry.size for entry in entries if entry.kind == "file"}
         checkpoints = {self._find_checkpoint(entry) for entry in entries} | {self._find_checkpoint()}
         expected: dict[str, ManifestFile] = {}

@@ -1,4 +1,4 @@
-"""`JobFiles` lists, reads and downloads what a job has written to its volume."""
+"""`JobFiles` lists, reads and downloads the files that a job has written to its volume."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ class JobFiles:
         return volume.read(entry.name, offset, limit)
 
     def checkpoints(self, *, verify: bool = False) -> Sequence[CheckpointInfo]:
-        """Return the committed checkpoints, oldest first, followed by those that the script has saved itself.
+        """Return the committed checkpoints, oldest first, followed by the checkpoints that the script has saved itself.
 
         Args:
             verify: Read all files in the pod, and compare them with the digests of their manifest.
@@ -138,7 +138,7 @@ class JobFiles:
         """Yield the log lines of all pods that the job has had, merged by time.
 
         Args:
-            ranks: If set, only lines of these ranks are returned, without those of the agents.
+            ranks: If set, only lines of these ranks are returned, without the lines of the agents.
             tail: Return only this many lines of each rank and agent.
             earlier_jobs: Include the lines of earlier jobs of the same name. For a deleted job, they always are.
         """

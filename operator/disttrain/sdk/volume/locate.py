@@ -55,7 +55,7 @@ def list_working_directories(name: str, spec: Raw) -> list[str]:
 
 
 def list_places(name: str, spec: Raw, path: str) -> list[Place]:
-    """Return what a path may mean, the most likely place first.
+    """Return the places that a path may mean, the most likely place first.
 
     A relative path starts in the working directory, or else in the job's folder. An absolute one starts in the job's
     folder, or else is a path in the job's pods, which may lie on another claim of the job.
@@ -84,7 +84,7 @@ def _find_place(spec: Raw, path: str) -> Place | None:
 def choose_claims_to_search(claims: Sequence[Raw], jobs: Sequence[Job], pods: Sequence[Raw]) -> list[str]:
     """Return the claims that may be the shared claim of a deleted job, the most likely one first.
 
-    Those that were created for another job, and those that another application has attached to its node, are not.
+    Claims that were created for another job, and claims that another application has attached to its node, are not.
     """
     named = {((job.spec.get("checkpoint") or {}).get("volume") or {}).get("claimName") for job in jobs}
     foreign = [p for p in pods if not str(_get_labels(p).get(labels.MANAGED_BY, "")).startswith("disttrain")]

@@ -44,7 +44,7 @@ _REQUIRED, _PREFERRED = (f"{kind}DuringSchedulingIgnoredDuringExecution" for kin
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AccessRequest:
-    """What the pod is for.
+    """The purpose of the pod.
 
     Attributes:
         claim: The name of the claim.
@@ -62,7 +62,7 @@ class AccessRequest:
 
     @property
     def description(self) -> str:
-        """What messages call the claim or bucket."""
+        """The name of the claim or bucket in messages."""
         return self.url or f"claim {self.claim}"
 
 
@@ -77,9 +77,9 @@ def build_access_pod(
     """Return a pod that mounts the claim as the job's user and meets the `restricted` Pod Security Standard.
 
     Args:
-        request: What the pod is for.
+        request: The purpose of the pod.
         claim: The claim.
-        holders: The result of `find_holders`.
+        holders: The pods that use the claim, from `find_holders`.
         image: An image with `python3`.
         assigned_user_ids: Whether the cluster assigns the user and group IDs.
     """
@@ -146,7 +146,7 @@ def build_bucket_pod(request: AccessRequest, image: RuntimeImage, *, assigned_us
     container["volumeMounts"] = [scratch | {"mountPath": str(CHECKPOINT_MOUNT)}, *(mount for mount, _ in mounts)]
     pod["spec"]["volumes"] = [scratch | {"emptyDir": {}}, *{volume["name"]: volume for _, volume in mounts}.values()]
     pod["spec"] |= {name: template[name] for name in _CONNECTION_FIELDS if name in template}
-    if selector := raw.strings(template, "nodeSelector"):  # The credentials may be those of the job's nodes.
+    if selector := raw.strings(template, "nodeSelector"):  # The credentials may belong to the job's nodes.
         term = {"matchExpressions": [{"key": k, "operator": "In", "values": [v]} for k, v in selector.items()]}
         pod["spec"]["affinity"] = {"nodeAffinity": {_PREFERRED: [{"weight": 100, "preference": term}]}}
     metadata = add_worker_metadata(pod["metadata"], request.spec)

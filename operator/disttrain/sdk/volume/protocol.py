@@ -17,7 +17,7 @@ IDLE_SECONDS = 120
 """The server and its pod end after this long without a request. The client waits equally long for a reply."""
 _LINUX_ERRNOS = {2: errno.ENOENT, 13: errno.EACCES, 20: errno.ENOENT, 28: errno.ENOSPC, 74: errno.EBADMSG}
 _LINUX_ERRNOS |= {66: errno.EREMOTE, 116: errno.ESTALE, 122: errno.ENOSPC}
-"""The errors that callers handle. The pod runs Linux, whose numbers differ from those of macOS and Windows."""
+"""The errors that callers handle. The pod runs Linux, whose numbers differ from the numbers on macOS and Windows."""
 _BUCKET_PROGRAM = """\
 import sys, types
 sys.path.insert(0, sys.argv[1])
@@ -42,7 +42,7 @@ class Pipe(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Entry:
-    """A file or directory on the volume. A link to another place on the volume counts as what it points to."""
+    """A file or directory on the volume. A link to another place on the volume counts as its target."""
 
     name: str
     kind: Literal["file", "directory", "other"]

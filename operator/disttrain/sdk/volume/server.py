@@ -125,7 +125,7 @@ class Server:
         """Open a file, or the files below a directory, so that `send` can read them even after they are deleted.
 
         Returns:
-            Their entries. That of a single file has an empty name.
+            Their entries. The entry of a single file has an empty name.
         """
         self.release()
         top = self.describe(path)
@@ -236,7 +236,7 @@ class Server:
     def _walk(
         self, directory: Path, prefix: str, ancestors: set[Path] | None, skip: str, *, is_search: bool
     ) -> Iterator[Entry]:
-        """Yield the entries of a directory, and with `ancestors` also those of its subdirectories."""
+        """Yield the entries of a directory, and with `ancestors` also the entries of its subdirectories."""
         for child in sorted(directory.iterdir()):
             name = prefix + child.name
             if skip and re.search(skip, name):

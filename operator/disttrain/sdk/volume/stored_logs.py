@@ -1,4 +1,4 @@
-"""Reads the logs that the agents have copied to a job's volume, including those of pods that no longer exist."""
+"""Reads the logs that the agents have copied to a job's volume, including the logs of pods that no longer exist."""
 
 from __future__ import annotations
 

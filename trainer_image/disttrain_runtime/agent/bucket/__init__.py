@@ -3,6 +3,6 @@
 - `file_sync`: the thread that joins each incarnation and uploads every few seconds.
 - `job_files`: one pod's directory and its copy in the bucket.
 - `cut`: chooses the files that all pods had at one moment.
-- `conflicts`: finds what a script has done that needs a shared directory.
+- `conflicts`: finds a script's file operations that need a shared directory.
 - `kinds`: tells the script's files from logs and from the runtime's records.
 """

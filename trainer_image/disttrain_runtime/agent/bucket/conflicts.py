@@ -1,4 +1,4 @@
-"""Finds what a script has done that needs a shared directory. All functions take the indexes of one incarnation."""
+"""Finds a script's file operations that need a shared directory. All functions take the indexes of one incarnation."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def find_conflicts(indexes: Sequence[Index]) -> set[str]:
 
 
 def describe_risks(base: Index, indexes: Sequence[Index]) -> FileWarning | None:
-    """Return what can make the result differ from that with a shared directory. The reason is that of the worst."""
+    """Return the risks of another result than with a shared directory. The worst risk gives the reason."""
     risks = dict(_list_risks(base, indexes))
     return FileWarning(reason=next(iter(risks)), message=". ".join(risks.values())) if risks else None
 

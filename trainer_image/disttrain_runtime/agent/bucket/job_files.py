@@ -128,7 +128,7 @@ class PodFiles:
         self._cut: list[int] = []
         """The start of each worker's snapshot in the latest known cut."""
         self._uploaded: dict[str, _Upload] = {}
-        """What has been uploaded, but not committed."""
+        """The files that have been uploaded, but not committed."""
         self._obsolete: set[str] = set()
         """The objects to delete once no snapshot needs them."""
         self._rewritten: set[str] = set()
@@ -196,7 +196,7 @@ class PodFiles:
         assert self._next is not None
         store = self._connect()
         base = read_indexes(store)[0]
-        self._list_next()  # This raises if the base is that of a later incarnation.
+        self._list_next()  # This raises if the base belongs to a later incarnation.
         files = {**dict.fromkeys(self._stored, StoredFile()), **base.files}
         if has_ranks:
             found = self._scan()
@@ -564,7 +564,7 @@ class PodFiles:
             files = {name: newest.get(name, StoredFile()) for name in missing}
 
     def _apply(self, store: Store, files: Mapping[str, StoredFile]) -> list[str]:
-        """Give these files their versions, and return those that could not be read."""
+        """Give these files their versions, and return the files that could not be read."""
         in_use = list_written_files(os.getpid())  # Such as the file of a `tee` that outlives the ranks.
         wanted = {
             name: file
@@ -614,7 +614,7 @@ def _list_replaced(snapshots: Iterable[Snapshot]) -> set[str]:
 
 
 def _build_base(store: Store, generation: Generation, run: RunRecord, resume: str) -> Index:
-    """Return the latest consistent files, after applying the policy `resume` to those of an earlier job."""
+    """Return the latest consistent files, after applying the policy `resume` to the files of an earlier job."""
     old, *indexes = read_indexes(store)
     files, newer = choose_files(old, indexes)
     archive = f"{kinds.ARCHIVE}-{run.job_uid}"

@@ -42,7 +42,7 @@ def is_output(name: str) -> bool:
 
 
 def is_part_of_save(name: str) -> bool:
-    """Return whether this file must be restored together with those of other pods, as the journals must."""
+    """Return whether this file must be restored together with the files of other pods, as the journals must."""
     return is_output(name) or _SAVE_RECORD.fullmatch(name) is not None
 
 

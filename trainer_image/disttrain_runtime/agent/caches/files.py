@@ -54,7 +54,7 @@ def is_own_cache(root: Path, cache: LibraryCache) -> bool:
 
 
 def read_status(path: Path) -> os.stat_result:
-    """Return the status of what is copied for a path.
+    """Return the status of the file that is copied for a path.
 
     A model's blob may be a link into a store that also has the files of datasets, so its contents are copied instead.
     """

@@ -147,7 +147,7 @@ def _discard_if_damaged(path: Path) -> Iterator[None]:
 
 
 def _read_processor_features() -> str:
-    """Return what `-march=native` depends on, which the key of a compiled kernel covers only in part."""
+    """Return the CPU features that `-march=native` depends on, which a compiled kernel's key covers only in part."""
     with Path("/proc/cpuinfo").open() as lines:
         return next((line for line in lines if re.match(r"flags|Features", line)), os.uname().machine)
 

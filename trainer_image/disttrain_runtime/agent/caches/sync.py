@@ -1,4 +1,4 @@
-"""The agent's thread that restores the caches until the pod starts ranks, and stores them once those train."""
+"""The agent's thread that restores the caches until the pod starts ranks, and stores them once the ranks train."""
 
 from __future__ import annotations
 

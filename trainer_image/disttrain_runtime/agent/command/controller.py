@@ -2,8 +2,8 @@
 
 The command starts as local rank 0. When it reaches a launcher, its process is parked: it keeps running, but is
 no longer a rank. The launcher's training script becomes the agent's program, whose ranks are supervised and restarted
-like those of `python train.py`. When they have finished in all pods, the command is local rank 0 again and the launcher
-returns. The state machine therefore sees only ranks.
+like the ranks of `python train.py`. When they have finished in all pods, the command is local rank 0 again and the
+launcher returns. The state machine therefore sees only ranks.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from disttrain_runtime.system import procfs
 logger = logging.getLogger(__name__)
 
 BARRIER_SECONDS = 300.0
-"""How long a launcher whose ranks have finished waits for those of the other pods. torchrun waits equally long."""
+"""How long a launcher whose ranks have finished waits for the ranks of the other pods. torchrun waits equally long."""
 _EXIT_POLL_SECONDS = 0.01
 _EXPLAINED_BY_GROUP = frozenset({FailureClass.CODE, FailureClass.NETWORK})
 """The failures that a wrong group may cause, such as a port that is already in use."""
@@ -47,7 +47,7 @@ _EXPLAINED_BY_GROUP = frozenset({FailureClass.CODE, FailureClass.NETWORK})
 
 @dataclass(frozen=True, slots=True)
 class CommandCallbacks:
-    """What the controller needs from the agent. The callbacks run on the event loop."""
+    """The agent's functions that the controller needs. The callbacks run on the event loop."""
 
     is_running: Callable[[], bool]
     """Returns whether the ranks of the current incarnation are started, and have neither failed nor been stopped."""
@@ -100,7 +100,7 @@ class CommandController:
         if worker.run.entrypoint is None and worker.run.instrumentation != InstrumentationLevel.NONE:
             self._command = replace(self._command, environment={**self._command.environment, **self._listen()})
         self.program = self._command
-        """What the agent starts now."""
+        """The program that the agent starts now."""
         self._own_settings: ProcessSettings | None = None
         self._group: tuple[Membership, int] | None = None
         self._launch: _Launch | None = None
@@ -120,7 +120,7 @@ class CommandController:
 
     @property
     def state(self) -> LaunchState | None:
-        """What the operator needs to keep the pods at the same launcher, and to notice a group that cannot form."""
+        """The state by which the operator keeps the pods at one launcher, and notices a group that cannot form."""
         if self._server is None:
             return None
         return LaunchState(

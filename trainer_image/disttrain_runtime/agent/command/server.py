@@ -1,7 +1,7 @@
 """The socket on which the processes of a job's command reach the agent.
 
-It uses plain non-blocking sockets instead of asyncio's streams, so that `poll` can read what a process has sent before
-the agent judges that process's exit.
+It uses plain non-blocking sockets instead of asyncio's streams, so that `poll` can read the data that a process has
+sent before the agent judges that process's exit.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Connection:
         return len(self._unsent) > MAX_BACKLOG_BYTES
 
     def read(self) -> None:
-        """Read what is available, and pass on a complete message."""
+        """Read the available bytes, and pass on a complete message."""
         if not self.is_reading:
             return
         try:

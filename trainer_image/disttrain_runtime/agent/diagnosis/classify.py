@@ -42,7 +42,7 @@ _KILLED_CHILD = re.compile(
 )
 """The messages with which DataLoaders, process pools and shells report a killed child."""
 _TRACKER_WARNING = re.compile(r"^.*UserWarning: resource_tracker: .*(\n +warnings\.warn.*)?", re.MULTILINE)
-"""What Python's resource tracker writes to a rank's stderr after the rank has exited."""
+"""The warning that Python's resource tracker writes to a rank's stderr after the rank has exited."""
 _SILENT_STATUSES = (-signal.SIGKILL, -signal.SIGTERM, -LAST_STACK_SIGNAL)
 """A process prints nothing when these signals end it, so its stderr is unrelated to the exit."""
 _RESOURCE_ERRNOS = frozenset({errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
@@ -53,7 +53,7 @@ _SHELL_NOT_FOUND = 127
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RankExit:
-    """What is known about a rank that has exited."""
+    """The evidence about a rank that has exited."""
 
     rank: int
     local_rank: int
@@ -130,7 +130,7 @@ def _build_hidden_failure(rank_exit: RankExit) -> Failure:
 
 
 def _complete_reported_failure(rank_exit: RankExit, reported: Failure) -> Failure:
-    """Complete a failure that the rank reported with what only the agent knows: its rank, exit code and OOM kills."""
+    """Complete a failure that the rank reported with the agent's own facts: its rank, exit code and OOM kills."""
     code = _exit_code(rank_exit.status) if rank_exit.status not in (0, *_SILENT_STATUSES) else reported.exit_code
     reported = replace(
         reported, rank=rank_exit.rank, local_rank=rank_exit.local_rank, exit_code=code if 0 < code < 256 else 1

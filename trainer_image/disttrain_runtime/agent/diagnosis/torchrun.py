@@ -1,7 +1,7 @@
 """Finds the rank that failed first when the agent's child is torchrun. Pure.
 
 torchrun always exits with 1 and a traceback of its own, whatever its ranks died of. The ranks share one stderr, and
-those that failed only because a peer was gone print last. `classify` uses this module to recover the root cause.
+the ranks that failed only because a peer was gone print last. `classify` uses this module to recover the root cause.
 """
 
 from __future__ import annotations

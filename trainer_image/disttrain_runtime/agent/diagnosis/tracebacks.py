@@ -30,7 +30,7 @@ class ParsedTraceback:
     text: str
     message: str
     chain: str = ""
-    """The text together with that of the causes, contexts and group members."""
+    """The text together with the text of the causes, contexts and group members."""
 
     @property
     def full_message(self) -> str:
@@ -65,7 +65,7 @@ def parse_tracebacks(stderr: str) -> list[ParsedTraceback]:
 
 
 def _find_chain_start(lines: list[str], header: int, previous_start: int) -> int:
-    """Return where the chain of the traceback at `header` starts, given where that of the previous one does."""
+    """Return where the chain of the traceback at `header` starts, given where the previous chain starts."""
     is_linked = any(map(is_link, lines[max(0, header - 2) : header]))  # A blank line may follow the link.
     return previous_start if is_linked else header
 

@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 SERVER_MODULE = "disttrain_runtime.agent.forkserver.server"
 READY_SECONDS = 60.0
-"""How long ranks wait for the server's imports, which is about what a cold image on a slow disk needs.
+"""How long ranks wait for the server's imports, which suffices for a cold image on a slow disk.
 
 An executed rank would have to import the same modules, so waiting is never slower unless the server hangs.
 """
@@ -71,7 +71,7 @@ class _ServerProcess:
     output: int
     started_at: float
     packages: frozenset[str]
-    """What was installed when it started."""
+    """The packages that were installed when it started."""
     ready: bool = False
     killed: bool = False
     """The agent has killed it."""

@@ -154,12 +154,12 @@ class _Scanner:
             self.deferred.append(step)
 
     def _find_package(self, name: str) -> ModuleSpec | None:
-        """Find a top-level module without importing it. The last finders are those of editable installations."""
+        """Find a top-level module without importing it. The last finders belong to editable installations."""
         others = (finder.find_spec(name, None) for finder in sys.meta_path if finder is not PathFinder)
         return PathFinder.find_spec(name, self._path) or next(filter(None, others), None)
 
     def _scan_user_modules(self, step: Import, top_level: ModuleSpec) -> None:
-        """Scan each package on the way to the module, the module, and those of the names that are submodules."""
+        """Scan each package on the way to the module, the module, and the imported names that are submodules."""
         if not top_level.submodule_search_locations:
             self._scan_file(Path(top_level.origin or ""), "")
             return

@@ -78,7 +78,7 @@ class UnsafeImportError(Exception):
 
 @dataclass(slots=True)
 class Preloaded:
-    """What the server's imports have depended on and changed."""
+    """The inputs and the side effects of the server's imports."""
 
     reads: dict[str, dict[str, str | None]] = field(default_factory=dict)
     """For each top-level package, the variables that its import has read, and their values."""
@@ -91,7 +91,7 @@ class Preloaded:
 
 
 def run_steps(steps: Sequence[Step], required: Sequence[str]) -> Preloaded:
-    """Perform a script's imports, and then those of the `required` modules and of the instrumentation. In the server.
+    """Perform a script's imports, and then import the `required` modules and the instrumentation. In the server.
 
     Raises:
         UnsafeImportError: If one of the script's imports has made the process unfit to be forked.
@@ -160,7 +160,7 @@ def _import_safely(step: Import, result: Preloaded) -> None:
 
 @contextmanager
 def _record_import(package: str, result: Preloaded) -> Iterator[dict[str, str]]:
-    """Add what the block reads and writes to `result`. Yield the modules that read a variable of the rank."""
+    """Add the block's reads and writes to `result`. Yield the modules that read a variable of the rank."""
     reads: dict[str, str | None] = {}
     rank_readers: dict[str, str] = {}
     before = dict(os.environ)
@@ -199,7 +199,7 @@ def _find_reader(frame: FrameType | None) -> str | None:
 
 
 def _list_open_files() -> set[str]:
-    """Return what the process has open, except for the devices that processes can share."""
+    """Return the files that the process has open, except for the devices that processes can share."""
     targets = set()
     for entry in Path("/proc/self/fd").iterdir():
         with suppress(OSError):  # The descriptor of the listing is already closed.

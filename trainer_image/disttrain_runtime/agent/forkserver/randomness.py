@@ -1,11 +1,11 @@
 """Keeps preloading from changing a script's random numbers.
 
 Some imports use a global generator. For example, `rich.style` draws an ID from Python's. A script that sets a seed and
-then imports such a module gets other numbers if the module is already loaded. The server therefore records what each
-module draws, and which modules import it. A rank draws as much when it first imports one of them.
+then imports such a module gets other numbers if the module is already loaded. The server therefore records the numbers
+that each module draws, and which modules import it. A rank draws as much when it first imports one of them.
 
 That is exact for `random.random` and `random.getrandbits`. Other draws may consume an amount that depends on the seed.
-A package that makes those, sets a seed, or uses the generator of NumPy or torch is not preloaded.
+A package that makes such draws, sets a seed, or uses the generator of NumPy or torch is not preloaded.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _DRAWS = Patch("random:_inst.{random, getrandbits}", feature=Feature.PRELOADING,
 
 
 class RandomEffects:
-    """What imports have done to random number generators. The server records it, and each rank replays it."""
+    """The effects of imports on random number generators. The server records them, and each rank replays them."""
 
     def __init__(self) -> None:
         self._importers: defaultdict[str, set[str]] = defaultdict(set)
@@ -54,7 +54,7 @@ class RandomEffects:
         self._python_state = random.getstate()
         self._states: dict[str, object] = {}
         self.obstacle = ""
-        """What the last recorded import has done that a rank cannot repeat."""
+        """An effect of the last recorded import that a rank cannot repeat."""
 
     @contextmanager
     def record(self) -> Iterator[None]:
@@ -137,7 +137,7 @@ class RandomEffects:
             _watch_imports(stack, draw)
 
     def _find_importers(self, name: str) -> set[str]:
-        """Return a module and all those that import it, directly or not."""
+        """Return a module and all the modules that import it, directly or not."""
         found: set[str] = set()
         latest = {name}
         while latest:
@@ -147,7 +147,7 @@ class RandomEffects:
 
 
 def list_imported_modules(module: str, names: Sequence[str] = ()) -> list[str]:
-    """Return the modules that `from module import names` has needed: its parents, itself and those of the names."""
+    """Return the modules that `from module import names` has needed: its parents, itself and the named submodules."""
     namespace = getattr(sys.modules.get(module), "__dict__", {})
     modules = [module]
     for name in names:  # A lazy module imports the origin of a name only when that is requested.

@@ -176,7 +176,7 @@ def _run_as_main(program: PythonCommand) -> None:
     if program.module is not None:
         sys.path[0] = str(Path.cwd())
         sys.argv = [program.module, *program.arguments]
-        runpy._run_module_as_main(program.module)  # type: ignore[attr-defined]  # This is what `-m` calls.
+        runpy._run_module_as_main(program.module)  # type: ignore[attr-defined]  # `python -m` calls this.
         return
     assert program.file is not None
     path = Path(program.file)

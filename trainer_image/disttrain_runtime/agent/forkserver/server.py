@@ -109,7 +109,7 @@ def attach_to_agent(agent: int, intermediate: int) -> None:
 
 
 def apply_request(request: ForkRequest, environment: Mapping[str, str]) -> None:
-    """Replace the server's descriptors and environment with those of the rank."""
+    """Replace the server's descriptors and environment with the rank's."""
     out, err, report = (
         fcntl.fcntl(fd, fcntl.F_DUPFD, _FIRST_TEMPORARY_FD)
         for fd in (request.fds.out, request.fds.err, request.fds.report)

@@ -11,5 +11,6 @@ UID. All others, including the agents of later pods, find that record and use th
     previous/files-before-JOB_UID/  the files of an earlier job that were in the way
 
 `fetch` and `files` unpack the source, `work_copy` applies `spec.checkpoint.resume` to it, and `install` runs pip.
-`reporter` tells the operator what takes so long. Without a volume, `remote` shares the result through the bucket.
+`reporter` tells the operator which stage takes so long. Without a volume, `remote` shares the result through the
+bucket.
 """

@@ -30,7 +30,7 @@ class FetchedSource:
     root: Path
     files: Listing
     digest: str
-    """That of an uploaded archive, or else of the files. Commits with the same files have the same digest."""
+    """The digest of an uploaded archive, or else of the files. Commits with the same files have the same digest."""
     commit: str = ""
 
 
@@ -39,7 +39,7 @@ class SourceFetcher:
     """Fetches the source of one job.
 
     Attributes:
-        source: What to fetch.
+        source: The source to fetch.
         job_dir: The job's directory.
         environment: The container's environment.
         report: Called whenever the activity changes.

@@ -259,7 +259,7 @@ def _find_pip_archive() -> str:
 
 
 def _replace_interpreter(scripts: Path, temporary: Path) -> None:
-    """Make the console scripts start the image's Python instead of that of the temporary environment."""
+    """Make the console scripts start the image's Python instead of the temporary environment's."""
     for script in scripts.glob("*"):
         if script.is_file():
             with script.open("rb") as file:

@@ -96,7 +96,7 @@ def _try_to_prepare(
 def prepare_job(
     worker: WorkerEnv, environment: Mapping[str, str], report: Callable[[Preparation], None]
 ) -> dict[str, str]:
-    """Prepare what no other pod of the job has prepared yet, and return the environment for the job's programs.
+    """Prepare the source and packages unless another pod has, and return the environment for the job's programs.
 
     Raises:
         PreparationError: The source or the packages are unusable.

@@ -1,7 +1,7 @@
 """Gives all pods of a job without a volume the same source and packages.
 
 An uploaded archive never changes, so each pod unpacks it. A branch, a ConfigMap or a package index can change between
-two pods. So the first pod to finish stores what it has prepared, and all others use that.
+two pods. So the first pod to finish stores its prepared files, and all others use them.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class RemotePreparation:
         return True
 
     def upload_prepared(self) -> None:
-        """Make this pod's source and packages those of the job, or take those of a pod that was faster."""
+        """Upload this pod's source and packages for the job, or download the files of a pod that was faster."""
         if self.download_prepared():
             return
         self.report(Preparation(activity="uploading the source and the packages"))

@@ -1,4 +1,4 @@
-"""Tells the operator what a pod is preparing, so that a long installation is not mistaken for an unreachable agent."""
+"""Reports a pod's stage of preparation, so that a long installation is not mistaken for an unreachable agent."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Makes a fetched source the job's writable copy, and applies `spec.checkpoint.resume` to what an earlier job saved.
+"""Makes a fetched source the job's writable copy, and applies `spec.checkpoint.resume` to an earlier job's files.
 
 The run record protects the checkpoints that the runtime writes. A plain script loads whatever it finds, so a run with
 other code, arguments or packages must not find the files of the old run unless the user has asked for that. The record
@@ -41,14 +41,14 @@ _MAX_DIFFERENCE_CHARS = 300
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SourceRecord:
-    """What the writable copy was made from."""
+    """The origin of the writable copy."""
 
     job_uid: str = ""
     """The job for which the copy is complete, or empty while it is being changed."""
     digest: str = ""
     commit: str = ""
     run: str = ""
-    """The rest of what identifies the run, as an encoded `RunRecord`."""
+    """The other fields that identify the run, as an encoded `RunRecord`."""
     files: Listing = field(default_factory=dict)
     unrelated: Sequence[str] = ()
     """The entries that the job's directory had before it first got a source, such as data. They are never moved."""
@@ -111,7 +111,7 @@ class WorkCopy:
         return sorted(entry.name for entry in self._job_dir.iterdir() if entry.name != paths.CHECKPOINTS)
 
     def _list_saved_entries(self, old: SourceRecord) -> Iterator[Path]:
-        """Yield what a program has put into $DISTTRAIN_JOB_DIR, outside the writable copy."""
+        """Yield the files that a program has put into $DISTTRAIN_JOB_DIR, outside the writable copy."""
         ignored = {*_RUNTIME_ENTRIES, *old.unrelated}
         if (self._job_dir / paths.RUN_RECORD).exists():  # Otherwise a script has chosen this name for its own files.
             ignored.add(paths.CHECKPOINTS)

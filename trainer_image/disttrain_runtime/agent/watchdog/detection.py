@@ -97,7 +97,7 @@ RENDEZVOUS_WAIT_SECONDS = 3600.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TreeUsage:
-    """What a script and all its descendants have used so far."""
+    """The resources that a script and all its descendants have used so far."""
 
     cpu_seconds: float
     child_cpu_seconds: float = 0.0
@@ -212,7 +212,7 @@ def measure_transfer(before: StallTimer, sample: RankSample, elapsed: float) -> 
     """Return the seconds that a rank took for the piece of state that it has just sent, saved or loaded, or else 0."""
     last = before.sample.heartbeat
     if last is not None and last.phase not in (*STORAGE_PHASES, Phase.LOADING, Phase.STATE_TRANSFER):
-        return 0.0  # The traffic may be that of long steps, which would cause a report every second.
+        return 0.0  # The traffic may come from long steps, which would cause a report every second.
     has_sent = last is not None and last.phase is Phase.STATE_TRANSFER and last != sample.heartbeat
     if not has_sent and not has_moved_data(before.sample, sample):
         return 0.0

@@ -38,7 +38,7 @@ class StackDump:
     cause: Stall
     """The stall for which the dump was taken."""
     stall: Stall
-    """The stall to report to the operator, with what the stacks have added."""
+    """The stall to report to the operator, with the evidence from the stacks."""
     stacks: Mapping[int, str]
     """The stack text by rank."""
 

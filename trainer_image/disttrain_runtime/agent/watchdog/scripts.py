@@ -155,7 +155,7 @@ def detect_stall(policy: HangPolicy, timer: ScriptTimer) -> Stall | None:
         return None
     is_overdue = is_idle or timer.still_seconds - timer.volume_seconds >= busy_limit
     if heartbeat is not None and heartbeat.has_finished_training and policy.timeout is None:
-        is_overdue = False  # No snapshot covers what the script does now.
+        is_overdue = False  # No snapshot covers the script's present work.
     return replace(stall, severity=Severity.OVERDUE) if is_overdue else replace(stall, busy=is_busy)
 
 

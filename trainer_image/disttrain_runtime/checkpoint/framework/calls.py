@@ -2,8 +2,8 @@
 
 The position of a call in the script does not identify it, because a restarted script may skip the folds that it has
 finished. Its output directory does not either, because calls may share one, and its name may contain the time. So a
-call is recognized by what it trains and by the iteration of the loops around it. Identical calls are told apart by
-their order. A call that is in doubt gets a new directory, so it starts as it would under torchrun.
+call is recognized by its model and settings and by the iteration of the loops around it. Identical calls are told apart
+by their order. A call that is in doubt gets a new directory, so it starts as it would under torchrun.
 """
 
 from __future__ import annotations
@@ -24,7 +24,9 @@ _MIN_DRAWN_SEED_DIGITS = 10
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoopEntry:
-    """What a script's own loop starts with. It has no declared settings, and any of these may change in a restart.
+    """The initial conditions of a script's own loop.
+
+    It has no declared settings, and any of these may change in a restart.
 
     Attributes:
         run: A hash of the job, its image and its variables.
@@ -34,7 +36,7 @@ class LoopEntry:
         arguments: A hash of the numbers and strings that its callers have got as arguments.
         numbers: The numbers in the variables that the loop can read, and in the arguments of its callers.
         texts: The hashes of the strings there.
-        hyperparameters: Those of the optimizers, as JSON.
+        hyperparameters: The hyperparameters of the optimizers, as JSON.
         schedule: A hash of the lengths and milestones of the learning rate schedulers.
         data: A fingerprint of the loaders and arrays.
         weights: A digest of the initial weights.
@@ -42,11 +44,11 @@ class LoopEntry:
         source: A hash of the program's own files that have training loops.
         loop: The key of the loop.
         target: The text of its variables, such as "epoch".
-        batch_size: That of one rank's loaders, or 0 if it is unknown.
+        batch_size: The batch size of one rank's loaders, or 0 if it is unknown.
         can_resize: Whether another number of ranks can load its state.
         partition: A hash of which part of the model each rank holds.
         loops: A digest of the code of each known loop, by its key.
-        seed: That of torch's default generator.
+        seed: The seed of torch's default generator.
         is_later_call: Whether the process has entered a training loop before.
     """
 
@@ -126,7 +128,7 @@ class LoopEntry:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CallIdentity:
-    """What a call trains. `model` must be the same in every process that runs the script."""
+    """The model, settings and data of a call. `model` must be the same in every process that runs the script."""
 
     framework: str
     model: str
@@ -352,7 +354,7 @@ def _rate_program(record: CallRecord, call: CallRecord) -> int:
 
 
 def _is_later_program(name: str, free: Collection[str], records: Mapping[str, CallRecord], call: CallRecord) -> bool:
-    """Return whether the loop of `call` may as well be that of a program which the earlier job had run before."""
+    """Return whether the loop of `call` may as well belong to a program which the earlier job had run before."""
 
     def locate(record: CallRecord) -> object:
         return record.job_uid, record.position, record.identity.model, record.identity.iteration
@@ -368,7 +370,7 @@ def _is_later_program(name: str, free: Collection[str], records: Mapping[str, Ca
 def choose_directories(
     calls: Sequence[CallRecord], records: Mapping[str, CallRecord], *, allow_changes: bool, used: Collection[str] = ()
 ) -> list[str]:
-    """Return the directory for each of this process's `calls`. Those in `used` belong to other programs."""
+    """Return the directory for each of this process's `calls`. The directories in `used` belong to other programs."""
     taken = list(used)
     for call in calls:
         ratings = {n: rate_match(r, call, allow_changes=allow_changes) for n, r in records.items() if n not in taken}

@@ -84,7 +84,7 @@ class FrameworkCheckpoints(CheckpointManager):
         """Start a call of `train()` or `fit()`. Every rank must do so for every call, in the script's order.
 
         Args:
-            identity: What the call trains.
+            identity: The model, settings and data of the call.
             script_limit: How many checkpoints the script keeps, if it has a limit.
             has_own_resume: Whether the script has already loaded a save of its own.
         """
@@ -273,7 +273,7 @@ class FrameworkCheckpoints(CheckpointManager):
     def _verify_download(
         self, finished_calls: list[CallIdentity], path: Path, step: int, expected: ExpectedCheckpoint
     ) -> VerifiedCheckpoint:
-        """Verify a remote checkpoint, whose directory may have been that of another call on an earlier volume.
+        """Verify a remote checkpoint, whose directory may have belonged to another call on an earlier volume.
 
         `finished_calls` collects the other calls that have finished, because their earlier checkpoints look unfinished.
         """
@@ -343,9 +343,10 @@ def _describe_torn_drafts(volume: Volume, restored_step: int) -> list[str]:
 def _choose_first_start(
     recorded: CallRecord | None, named: Path | None, job_uid: str, *, allow_changes: bool
 ) -> Path | None:
-    """Return what the script named when the call first began. What it names after a restart may be torn.
+    """Return the checkpoint that the script named at the call's first start. One that it names later may be torn.
 
-    If that is gone, return what the script names now, or else the missing path, because step 0 is no substitute.
+    If that is gone, return the checkpoint that the script names now, or else the missing path, because step 0 is no
+    substitute.
     """
     named = named.absolute() if named is not None else None
     if recorded is None:

@@ -298,7 +298,7 @@ class RemoteCheckpoints:
         return holders.get(self._name_holder(manifest, manifest.step), {})
 
     def _add_object(self, holder: str, source: BinaryIO, entry: FileEntry) -> None:
-        """Hold an intact copy of a file. Uploading a damaged one again repairs it for all of its holders."""
+        """Hold an intact copy of a file. Uploading a damaged one again repairs it for all of the object's holders."""
         key = objects.locate_data(objects.add_file(self._root, holder, source, entry, self._locks))
         if not self._is_verified(key, entry):
             _send_and_verify(self._root, key, source, entry)
@@ -349,7 +349,7 @@ class RemoteCheckpoints:
         """Delete expired, replaced, incomplete and untrusted directories. Errors do not fail the upload.
 
         The store has no lock, so the claim is checked after the listing and before each deletion. Whatever is deleted
-        therefore existed before a newer holder could have written it.
+        therefore existed before a newer incarnation could have written it.
         """
         with suppress(FencedError), self._record_retention_problem():
             trusted = select_trusted(self._list_complete(), claim)

@@ -46,7 +46,7 @@ def parse_revision(name: str) -> int:
 
 
 def parse_step(name: str) -> int | None:
-    """Return the step in a directory name, or None if the name is not that of a checkpoint."""
+    """Return the step in a directory name, or None if the name does not denote a checkpoint."""
     match = _NAME_PATTERN.fullmatch(name)
     if match is None or name != make_directory_name(int(match[1]), match[2], parse_revision(name)):
         return None

@@ -3,9 +3,9 @@
     <url>/files/0001-0003-1f2e3d4c/work/out/model.safetensors   one version of a file, which never changes
     <url>/objects/<SHA-256>/<ID>/files/0001-0003-1f2e3d4c/...   the same for a large file, as a hold (see `objects`)
     <url>/index/0001-0003-<job UID>/base.json                   all files at the start of the first job's incarnation 3
-    <url>/index/0001-0003-<job UID>/latest-0.json               what worker 0 has stored since
+    <url>/index/0001-0003-<job UID>/latest-0.json               the files that worker 0 has stored since
 
-The job's files are those of the newest base, with the changes that follow it. A late write of an older incarnation
+The job's files are the files of the newest base, with the changes that follow it. A late write of an older incarnation
 therefore changes nothing, and each pod's changes appear all at once.
 """
 
@@ -151,7 +151,7 @@ def read_indexes(store: Store) -> list[Index]:
 
 
 def read_index_files(store: Store, keys: Sequence[str]) -> list[Index]:
-    """Return those of these index files that exist. Raises StoreError."""
+    """Return the given index files, as far as they exist. Raises StoreError."""
     with ThreadPoolExecutor(_CONCURRENT_READS) as pool:
         found = zip(keys, pool.map(lambda key: store.get(key, MAX_INDEX_BYTES), keys), strict=True)
         return [_decode_index(data, f"{store.url}/{key}") for key, data in found if data is not None]

@@ -62,7 +62,10 @@ class MirrorProcess(HelperProcess):
 
 
 class Mirror:
-    """Uploads one checkpoint at a time. Of those committed during an upload, only the newest is uploaded next."""
+    """Uploads one checkpoint at a time.
+
+    Of the checkpoints committed during an upload, only the newest is uploaded next.
+    """
 
     def __init__(
         self,
@@ -120,7 +123,7 @@ class Mirror:
 
         Args:
             fence: Guards the commit on the volume.
-            expected: What the checkpoint must match.
+            expected: The fields that the checkpoint must match.
             avoid: Names of remote checkpoints that were downloaded before and could not be loaded.
             after_step: Only a later checkpoint is downloaded.
             chosen_step: Only this step is downloaded.

@@ -1,4 +1,4 @@
-"""Stores equal files once, for holders that know nothing of each other, such as a checkpoint and a script's own save.
+"""Stores equal files once, for *holders*: users of a file, such as a checkpoint or a script's save, that act alone.
 
     <url>/objects/<SHA-256>/<ID>/data       the contents
     <url>/objects/<SHA-256>/<ID>/<holder>   a hold, which keeps them from being deleted
@@ -50,7 +50,7 @@ def add_file(store: Store, holder: str, source: BinaryIO, entry: FileEntry, lock
         store: The job's directory in the bucket.
         holder: A relative path that no other holder uses.
         source: The file.
-        entry: What it must contain.
+        entry: The size and digest that the file must have.
         locks: A directory through which the processes of a pod wait for each other's upload of the same contents.
 
     Raises:
@@ -80,7 +80,7 @@ def add_file(store: Store, holder: str, source: BinaryIO, entry: FileEntry, lock
 
 @contextmanager
 def _take_turn(lock: Path) -> Iterator[Callable[[], None]]:
-    """Wait for a lock, and yield a function that tells those who wait next of the progress of an upload."""
+    """Wait for a lock, and yield a function that tells the waiting processes of the progress of an upload."""
     lock.parent.mkdir(parents=True, exist_ok=True)
     seen = 0
     with ExitStack() as stack:
@@ -136,7 +136,7 @@ def index_holders(keys: Iterable[str]) -> dict[str, dict[str, str]]:
 
 
 def mark_damaged(store: Store, key: str) -> None:
-    """Make later holders of these contents upload them again. `key` is that of a hold or of an ordinary object."""
+    """Make later holders of these contents upload them again. `key` names a hold or an ordinary object."""
     if match := _KEY.fullmatch(key):
         store.put(f"{match[1]}/{_CLOSED}", b"\n")
 

@@ -1,4 +1,7 @@
-"""Presents what a job without a volume has in its bucket in the layout of a job's directory. It only reads."""
+"""Presents the files that a job without a volume has in its bucket in the layout of a job's directory.
+
+It only reads.
+"""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ class TaskCheckpoints(CheckpointManager):
     Args:
         config: The configuration of this rank.
         reporter: Receives the outcome of each save and restore.
-        expected: What a checkpoint must match to be loaded.
+        expected: The fields that a checkpoint must match to be loaded.
         locate: Returns the epoch, and the samples of it that were consumed, after a number of steps.
         clock: Returns monotonic seconds.
         is_cancelled: Ends a wait for remote storage.
@@ -71,7 +71,7 @@ class TaskCheckpoints(CheckpointManager):
         is_busy = self.is_committing
         last = self._store.last_save
         if not is_busy and math.isinf(last.at) and self._known_steps is not None:
-            # The restart may have interrupted a save, so the interval counts from what the volume really has.
+            # The restart may have interrupted a save, so the interval counts from the volume's last checkpoint.
             self._store.last_save = replace(last, step=max((s for s in self._known_steps if s < step), default=0))
         return super().is_due(step) and not is_busy  # A slow disk lengthens the interval, and not the step.
 
@@ -113,10 +113,10 @@ class TaskCheckpoints(CheckpointManager):
         return read_checkpoint(path, verified, group, frozen)
 
     def repair(self, state: Mapping[str, Any], frozen: FrozenTensors) -> None:
-        """Replace the damaged files of frozen parameters by this rank's own, where those have the original contents.
+        """Replace the damaged files of frozen parameters by this rank's own, if its own have the original contents.
 
         Args:
-            state: What this rank would contribute to a checkpoint of step 0.
+            state: The state that this rank would contribute to a checkpoint of step 0.
             frozen: Its frozen parameters.
         """
         self._has_repaired = True

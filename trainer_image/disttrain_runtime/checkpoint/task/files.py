@@ -69,7 +69,7 @@ class TaskFiles:
             self._digest_frozen(key, tensors, frozen.get(key, {}))
 
     def _digest_frozen(self, key: str, tensors: Mapping[str, Tensor], names: Collection[str]) -> dict[str, str]:
-        """Return the digests of the named tensors, except for those that have ever changed between two captures.
+        """Return the digests of the named tensors, except for tensors that have ever changed between two captures.
 
         Otherwise one such tensor, for example a moving average, would make every save write all the others.
         """

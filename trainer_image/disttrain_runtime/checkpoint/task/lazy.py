@@ -1,7 +1,7 @@
 """Tensors that stay in the files of a checkpoint until a rank reads the region that it holds.
 
 A sharded model may not fit into one rank, so a checkpoint is not broadcast. Rank zero verifies the files as streams,
-and sends the others a digest of each block. They compare what they read with those, so that the loaded bytes
+and sends the others a digest of each block. They compare their reads with these digests, so that the loaded bytes
 are exactly the verified ones, even if another node sees a stale or damaged copy of a file.
 """
 
@@ -150,7 +150,7 @@ class LazyTensor:
 
 
 def read_tensors(state: Any, *, only_scalars: bool = False) -> Any:
-    """Return nested state with the values of each `LazyTensor`, or only of those without dimensions."""
+    """Return nested state with the values of each `LazyTensor`, or only of the tensors without dimensions."""
     if isinstance(state, LazyTensor):
         return state if only_scalars and state.dim() else state.read()
     if isinstance(state, Mapping) and not isinstance(state, Counter):

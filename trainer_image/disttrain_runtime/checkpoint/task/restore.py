@@ -155,7 +155,7 @@ def _assemble(
 
 
 def _split_entries(manifest: Manifest) -> tuple[list[FileEntry], list[FileEntry]]:
-    """Return the files that a restore needs: those without and those with frozen parameters."""
+    """Return the files that a restore needs: first without, and then with frozen parameters."""
     needed = [entry for entry in manifest.files if not entry.name.startswith(STATIC_PREFIX)]
     frozen = [entry for entry in needed if entry.name.startswith(FROZEN_PREFIX)]
     return [entry for entry in needed if not entry.name.startswith(FROZEN_PREFIX)], frozen

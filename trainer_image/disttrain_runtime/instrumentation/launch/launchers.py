@@ -27,7 +27,7 @@ from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 
 _RENDEZVOUS_DEFAULTS = ("PET_NNODES", "PET_NODE_RANK", "PET_MASTER_ADDR", "PET_MASTER_PORT")
 _VARIABLE = re.compile(r"\$\([A-Za-z_][\w.-]*\)")
-"""What the agent would expand in a command, unless it is escaped."""
+"""The references that the agent would expand in a command, unless it is escaped."""
 _STANDALONE_ENDPOINT = "localhost:0"
 _FLUSH_SECONDS = 0.1
 """The time that a reader such as `tee` gets for the last output before the pod's processes are stopped."""

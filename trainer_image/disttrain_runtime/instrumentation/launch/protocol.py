@@ -23,7 +23,7 @@ _LIMITS = (resource.RLIMIT_NOFILE, resource.RLIMIT_MEMLOCK, resource.RLIMIT_STAC
 
 
 class GroupEventKind(StrEnum):
-    """What a process has done."""
+    """An action of a process."""
 
     JOINING = "joining"
     """It has called `init_process_group`."""
@@ -56,7 +56,7 @@ class GroupEvent:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProcessSettings:
-    """What a child inherits from a shell besides the environment: the effects of `cd`, `umask` and `ulimit`."""
+    """The settings that a child inherits from a shell besides the environment, as set by `cd`, `umask` and `ulimit`."""
 
     directory: str
     umask: int

@@ -1,4 +1,4 @@
-"""What rewritten code calls, and `log_metrics`, which a script calls itself."""
+"""The functions that rewritten code calls, and `log_metrics`, which a script calls itself."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class LoopDriver(Protocol):
         """Yield the items of a `for`."""
 
     def begin_iteration(self, loop: Loop) -> bool:
-        """Handle the top of a `while`, and return whether to go on to its condition."""
+        """Handle the start of an iteration of a `while`, and return whether to go on to its condition."""
 
     def leave(self, loop: Loop, error: BaseException | None) -> None:
         """Handle the end of a loop."""
@@ -89,7 +89,7 @@ class Loop:
             del self.frame  # The frame refers to this object, and its variables must be freed when it returns.
 
     def iterate(self, iterable: Iterable[T]) -> Iterable[T]:
-        """Return what the `for` iterates over."""
+        """Return the iterable that the `for` iterates over."""
         return iterable if self._driver is None else self._driver.iterate(self, iterable)
 
     def begin_iteration(self) -> bool:

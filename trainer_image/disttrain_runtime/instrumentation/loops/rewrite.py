@@ -68,7 +68,7 @@ def rewrite_advances(tree: ast.Module) -> bool:
 
 
 def list_callees(tree: ast.Module) -> Iterator[tuple[str, set[str]]]:
-    """Yield each function's name and what it calls, with `STEP` if that is a backward pass and an optimizer's step.
+    """Yield each function's name and its callees, with `STEP` if that is a backward pass and an optimizer's step.
 
     A name of one word is left out, because any object may have a method such as `update`.
     """
@@ -158,7 +158,7 @@ def _find_training_functions(tree: ast.Module, imported: Collection[str]) -> set
 
 
 def _walk_scope(node: ast.AST) -> Iterator[ast.AST]:
-    """Yield a node and what is below it, without the bodies of functions and classes."""
+    """Yield a node and its descendants, without the bodies of functions and classes."""
     yield node
     for child in ast.iter_child_nodes(node):
         if isinstance(child, _Function | ast.Lambda | ast.ClassDef):

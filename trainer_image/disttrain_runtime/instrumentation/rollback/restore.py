@@ -1,4 +1,7 @@
-"""`Rollback`: returns paths to what their entries say. It deletes nothing, and may be killed and run again."""
+"""`Rollback`: returns paths to the state that their entries describe.
+
+It deletes nothing, and may be killed and run again.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ _MAX_FLAG_BYTES = 1024
 
 
 def select_first(entries: Iterable[Entry]) -> list[Entry]:
-    """Return the entries that describe the oldest mark, from those of all ranks that share a file system."""
+    """Return the entries that describe the oldest mark, from the entries of all ranks that share a file system."""
 
     def order(entry: Entry) -> tuple[object, ...]:
         # If several ranks hold a table open, only the last one to flush has measured the rows of all.
@@ -144,7 +147,7 @@ class Rollback:
     def _put_back(self, entry: Entry) -> None:
         path = Path(entry.path)
         if not entry.has_backup():
-            if is_missing(entry) and entry.call:  # What is here now goes back to another name.
+            if is_missing(entry) and entry.call:  # The present file goes back to another name.
                 move_away(entry.path, self._locate_undone)
             self.lenient.append(entry)
         elif _identify(entry.path) == _identify(entry.backup):

@@ -74,7 +74,7 @@ class TrackerPhase(Enum):
 
 @dataclass(slots=True, kw_only=True)
 class Mark:
-    """What one rank's snapshot or checkpoint says about the script's files.
+    """The record in one rank's snapshot or checkpoint about the script's files.
 
     Attributes:
         checkpoints: The numbers of the marks of earlier checkpoints.
@@ -136,7 +136,7 @@ class FileTracker(ScriptFiles):
 
     @guarded(Feature.FILE_ROLLBACK)
     def record(self, path: str, absent: Kind | None = "absent", *, is_in_place: bool = False) -> None:
-        """Record what a path is, before it changes. `absent` is the kind of the entry if the path does not exist."""
+        """Record a path's state before it changes. `absent` is the kind of the entry if the path does not exist."""
         self._note_rewrite(path)
         if self.phase is TrackerPhase.OUTSIDE or (path, "contents") in self._recorded:
             return
@@ -379,7 +379,7 @@ class FileTracker(ScriptFiles):
                     log.rewrite(self._release_entries)
 
     def _release_entries(self, entries: list[Entry]) -> list[Entry]:
-        """Free the backups after the last step. What follows it is not recorded, so no path may go back any more."""
+        """Free the backups after the last step. Later changes are not recorded, so no path may go back any more."""
         entries = self._settle_undone(entries, is_last=True)
         own = [e for e in entries if e.call == self.mark.call and e.kind not in (*LENGTHS, "undone")]
         return [e for e in entries if e.call not in ("", self.mark.call)] + _make_lenient(own)
@@ -406,7 +406,7 @@ class FileTracker(ScriptFiles):
         ranks = range(group.rank, max(mark.world_size, group.world_size), group.world_size)
         if not places.read_logs(ranks, can_wait=mark.uses_volume):
             logger.warning("the volume does not answer, so any files of the repeated steps stay as they are")
-            mark.call = os.urandom(8).hex()  # The entries there must not be taken for those of later marks.
+            mark.call = os.urandom(8).hex()  # The entries there must not be taken for the entries of later marks.
         found = {}
         for (is_on_volume, _), log in list(places.logs.items()):
             is_shared = is_on_volume and not env.has_private_job_dir(os.environ)
@@ -418,7 +418,7 @@ class FileTracker(ScriptFiles):
         return found
 
     def _apply(self, own: dict[Entry, int], group: Group) -> list[Entry]:
-        """Roll back the paths that this rank was the first to change, and return those that stay. Collective."""
+        """Roll back the paths that this rank changed first, and return the paths that stay. Collective."""
         pod = group.rank // group.local_world_size
         first = [(entry, own[entry]) for entry in restore.select_first(own)]
         ranks = group.all_gather(_RankChanges(entries=first, open_paths=[*self._list_streams().values()]))

@@ -1,4 +1,4 @@
-"""One rank's entries about what paths were before it changed them, and the backups of their contents."""
+"""One rank's entries about the states of paths before it changed them, and the backups of their contents."""
 
 from __future__ import annotations
 
@@ -23,7 +23,9 @@ MAX_SHARE = 0.25
 """The backups of all ranks take at most this share of the space that is still free."""
 _TAIL_BYTES = 256
 Kind = Literal["absent", "exclusive", "file", "folder", "length", "flushed", "undone", "gap"]
-"""`exclusive` was absent and had to be. `length` is that of a table before an append, and `flushed` at a mark. `undone`
+"""`exclusive` was absent and had to be.
+
+`length` is a table's length before an append, and `flushed` at a mark. `undone`
 is a newer file that a rollback has moved to `backup`. `gap` stands for changes that were not recorded."""
 NEW = ("absent", "exclusive")
 LENGTHS = ("length", "flushed")
@@ -53,7 +55,7 @@ class Entry:
 
     @property
     def key(self) -> tuple[str, str]:
-        """What the entry describes. Among entries with one key, a rollback uses the first."""
+        """The subject of the entry. Among entries with one key, a rollback uses the first."""
         return self.path, "length" if self.kind in LENGTHS else self.backup if self.kind == "undone" else "contents"
 
     def has_backup(self) -> bool:

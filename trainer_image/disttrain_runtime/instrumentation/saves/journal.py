@@ -1,4 +1,4 @@
-"""The records of a script's saves, and what they say about one that was interrupted.
+"""The records of a script's saves, and the analysis of an interrupted save.
 
 Each rank appends to its own file. A change is recorded together with the version of the file that it replaces, so the
 file itself tells whether the change has happened.
@@ -96,7 +96,7 @@ class Save:
 
 @dataclass(frozen=True, slots=True)
 class Interruption:
-    """The files that a save has written, and those that it would probably have written next."""
+    """The files that a save has written, and the files that it would probably have written next."""
 
     newer: frozenset[str]
     older: frozenset[str]
@@ -113,12 +113,12 @@ def get_root() -> str:
 
 
 def get_group() -> str:
-    """Return what `Save.group` is for the saves of this process."""
+    """Return the value of `Save.group` for the saves of this process."""
     return f"{records.get_job_uid()}-{records.get_incarnation()}"
 
 
 def get_kind(path: str) -> str:
-    """Return what the paths of one file have in common in all saves."""
+    """Return the pattern that the paths of one file have in common in all saves."""
     return re.sub(r"\d+", "0", path)
 
 
@@ -185,7 +185,7 @@ def has_open_save(path: Path) -> bool:
 
 
 def shorten(path: Path, length: int) -> None:
-    """Reduce a journal to its last entries, and those for the files of `torch.save` and safetensors that exist."""
+    """Reduce a journal to its last entries, and the ones for the files of `torch.save` and safetensors that exist."""
     entries = read_entries([path])
     older = {entry.path: entry for entry in entries[:-length] if entry.action == "done" and read_version(entry.path)}
     path.with_suffix(".tmp").write_text("".join(map(encode, [*older.values(), *entries[-length:]])))
@@ -242,7 +242,7 @@ def find_incomplete_folder(last: Save, earlier: Sequence[Save]) -> str | None:
 
 
 def find_damage(last: Save, earlier: Sequence[Save], get_version: Callable[[str], str]) -> set[str]:
-    """Return the files that a save has torn, and those that it has removed before it has written their successors."""
+    """Return the files that a save has torn, or has removed before writing their successors."""
     changes = {path: e for path, e in last.changes.items() if not last.is_finished and e.rank not in last.exited_ranks}
     versions = {path: version for path, e in changes.items() if (version := get_version(path)) != e.version}
     torn = {

@@ -43,7 +43,7 @@ _SAFE_OPEN = Patch("safetensors:safe_open", feature=Feature.SAVE_PROTECTION, sco
 
 
 def describe_repairs() -> tuple[str, ...]:
-    """Return what any rank has undone at the start of this incarnation."""
+    """Return the changes that any rank has undone at the start of this incarnation."""
     try:
         return tuple(_get_note(journal.get_group(), "undone").read_text().splitlines())
     except OSError:
@@ -119,7 +119,8 @@ def _undo_what_is_needed(save: Save, earlier: Sequence[Save]) -> None:
     folder = journal.find_incomplete_folder(save, earlier)
     damaged = journal.find_damage(save, earlier, read_version)
     known = {get_kind(path) for other in earlier for path in other.writes}
-    # If it has removed the old files and has only temporary ones to show for it, those would be in the way.
+    # If it has removed the old files and has only temporary ones to show for it, the temporary files would be in the
+    # way.
     is_void = bool(known and damaged - save.writes.keys()) and known.isdisjoint(map(get_kind, save.writes))
     if folder or is_void or _get_note(save.name, f"unusable-{records.get_job_uid()}").exists():
         _get_note(save.name, "undo").touch()

@@ -1,8 +1,8 @@
 """Lets a script's set-up, which is its code before training, run again. See docs/design/0071-repeated-set-up.md.
 
-- `record`: what a rank's first start leaves for the later ones.
+- `record`: the record that a rank's first start leaves for the later ones.
 - `seeds`: later starts draw the same random numbers until training begins.
 - `probes`, `refusals`: a check that refuses the job's own output folder does not see it.
-- `cleared`: what the set-up removes or empties is kept, and put back if training continues.
+- `cleared`: files that the set-up removes or empties are kept, and put back if training continues.
 - `folders`: a folder with a new date or number becomes a link to the first one.
 """

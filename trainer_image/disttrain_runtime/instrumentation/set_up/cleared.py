@@ -30,12 +30,12 @@ from disttrain_runtime.system.patching import Feature
 
 
 class ClearedFiles:
-    """Watches what the set-up does to files, from its creation until `close`.
+    """Watches the set-up's changes to files, from its creation until `close`.
 
     Attributes:
         began: When the set-up could first change a file.
         written: The files that it has written.
-        exclusive: Those that had to be new.
+        exclusive: The paths that had to be new.
         lost: The results that could not be kept or put back.
     """
 
@@ -124,7 +124,7 @@ class ClearedFiles:
         return set(map(os.path.realpath, list(Path("/proc/self/fd").iterdir())))
 
     def put_back(self, paths: Collection[str]) -> None:
-        """Put those of these files back that are in the archive."""
+        """Put these files back, as far as they are in the archive."""
         for path in [path for path in paths if os.path.lexists(_locate(path))]:
             try:
                 with lock_archive():
@@ -134,7 +134,7 @@ class ClearedFiles:
                 self.lost.append(path)
 
     def set_aside(self) -> Path | None:
-        """Move what remains in the archive to where no later start takes it from, and return that place."""
+        """Move the files that remain in the archive to where no later start takes it from, and return that place."""
         if self.list_kept():
             with suppress(OSError):
                 return _get_archive().rename(backups.get_archive("cleared", journal.get_group()))

@@ -1,7 +1,7 @@
-"""Joins an output folder that has a new date or number with that of the first start.
+"""Joins an output folder that has a new date or number with the folder of the first start.
 
-The new name becomes a symbolic link, because both are in use: restored variables have the first name, and those of the
-set-up have the new one.
+The new name becomes a symbolic link, because both are in use: restored variables have the first name, and the variables
+of the set-up have the new one.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ def _is_numbered(old: str, new: str) -> bool:
 
 
 def join(new: Path, old: Path, files: ClearedFiles) -> None:
-    """Move what the set-up has written to the earlier path, and leave a link. The files that it replaces are kept."""
+    """Move the set-up's files to the earlier path, and leave a link. The files that it replaces are kept."""
     with lock_archive("folders"):
         old = old.resolve()
         if new.is_symlink() or new.resolve() == old:  # Another rank was faster.

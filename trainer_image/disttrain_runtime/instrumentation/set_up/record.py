@@ -1,4 +1,4 @@
-"""What a rank's first start leaves for the later starts of the same program, in this job or one that continues it.
+"""The record that a rank's first start leaves for later starts of the program, in this job or one that continues it.
 
 Only a process that trains in a `TrainingSession` leaves a record. Any other script starts anew, as under torchrun.
 """
@@ -49,7 +49,7 @@ class ProgramStart:
     """This process's start of a program.
 
     Attributes:
-        record: That of the earlier starts, or a new one.
+        record: The record of the earlier starts, or a new one.
         is_repeated: Whether an earlier start has had the same seed.
         is_new_job: Whether that start belonged to another job.
     """

@@ -1,7 +1,7 @@
 """Prepares each Python process of a job. The agent puts this directory on PYTHONPATH.
 
 1. Run the `sitecustomize` module that this one hides.
-2. Put the packages of `spec.pip` before those of the image.
+2. Put the packages of `spec.pip` before the packages of the image.
 3. Attach the instrumentation, if the job has any.
 
 The command may start any interpreter, so this file uses no recent syntax.

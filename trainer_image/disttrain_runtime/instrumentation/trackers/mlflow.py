@@ -20,7 +20,7 @@ from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 CHANGED_PREFIX = "disttrain.changed."
 
 _parameters: dict[str, dict[str, str]] = {}
-"""What each continued run had logged before."""
+"""The parameters that each continued run had logged before."""
 
 _RUNS = Patch(
     "mlflow.tracking.client:MlflowClient.{create_run, log_param, log_batch}",

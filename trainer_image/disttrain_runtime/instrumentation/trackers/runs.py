@@ -30,11 +30,11 @@ class TrackerRun:
 
     run_id: str
     name: str
-    """A digest of what the script has called it."""
+    """A digest of the script's name for the run."""
     incarnation: int
     """The last incarnation that has started or continued it."""
     follows_training: bool = False
-    """Whether the script trained between the start of the previous run and that of this one."""
+    """Whether the script trained between the start of the previous run and the start of this one."""
 
 
 def select_run(
@@ -44,9 +44,9 @@ def select_run(
 
     Args:
         runs: The recorded runs, in the order in which the script starts them.
-        free: The indices of those that are not in use yet.
+        free: The indices of the runs that are not in use yet.
         name: The name of the run that the script asks for.
-        position: The index after that of the last run that this process has asked for.
+        position: The index after the index of the last run that this process has asked for.
         has_trained: Whether this process has trained. It has then passed the run that was interrupted.
         is_repeat: Whether the script is repeating a `train()` or `fit()` call that had finished.
     """

@@ -1,4 +1,4 @@
-"""What the integration knows about the internals of DeepSpeed."""
+"""The integration's assumptions about the internals of DeepSpeed."""
 
 from __future__ import annotations
 

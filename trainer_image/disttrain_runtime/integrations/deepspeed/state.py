@@ -1,7 +1,7 @@
-"""`ZeroState`: what one rank has of a DeepSpeed engine, as live tensors that are read without communication.
+"""`ZeroState`: one rank's part of a DeepSpeed engine, as live tensors that are read without communication.
 
-ZeRO gives an ordinary optimizer flat master weights in place of the parameters. Once those have names, the session
-copies and checks that optimizer like any other.
+ZeRO gives an ordinary optimizer flat master weights in place of the parameters. Once the master weights have names, the
+session copies and checks that optimizer like any other.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class ZeroState:
         return list(self._list_flat_weights().values() or map(get_local_part, parameters))
 
     def list_partitions(self) -> dict[str, Tensor]:
-        """Return the master weights, and what this rank has of each parameter unless that is a view of those."""
+        """Return the master weights, and this rank's part of each parameter unless that is a view of them."""
         masters = self._list_masters()
         storages = {master.untyped_storage().data_ptr() for master in masters.values() if self._is_stage_3}
         parts = {name: get_local_part(parameter) for name, parameter in self.engine.module.named_parameters()}
@@ -148,7 +148,7 @@ def _label_group(index: int, parameters: list[Any], names: Mapping[int, str]) ->
 
 
 class _Counters(Adapter):
-    """What training changes in DeepSpeed's own objects, without their settings."""
+    """The values that training changes in DeepSpeed's own objects, without their settings."""
 
     def __init__(self, engine: Any) -> None:
         self._engine = engine

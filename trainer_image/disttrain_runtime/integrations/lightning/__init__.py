@@ -10,7 +10,7 @@ or None, a script can call `install` itself. Outside a job it changes nothing.
 - `resume`: that state in a checkpoint, and in a snapshot.
 - `shards`: one rank's part of the state under `ModelParallelStrategy`.
 - `files`: the checkpoints that the script itself saves.
-- `support`, `private_api`: what identifies a call, and what rules out a recovery from memory.
+- `support`, `private_api`: the identity of a call, and the features that rule out a recovery from memory.
 """
 
 from __future__ import annotations

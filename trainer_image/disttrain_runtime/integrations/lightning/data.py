@@ -129,7 +129,7 @@ class DataTracker:
             self._is_starting_epoch = False
 
     def resume_epoch(self, on_run_start: Callable[[], None], position: BatchPosition) -> None:
-        """Let the epoch loop start, with an iterator whose next batch is that of `position`. Collective."""
+        """Let the epoch loop start, with an iterator whose next batch is the batch at `position`. Collective."""
         recorder = self._recorder
         fetcher = self._loop._data_fetcher
         on_run_start()
@@ -150,7 +150,7 @@ class DataTracker:
             fetcher.batches.append(self._load_batch(fetcher))
 
     def finish_resume(self) -> None:
-        """Undo what the repeated hooks have changed in the loaders. Call this after the batch of `resume_epoch`."""
+        """Undo the repeated hooks' changes to the loaders. Call this after the batch of `resume_epoch`."""
         self._recorder.finish_resume()
 
     def check_step_count(self) -> None:

@@ -1,6 +1,7 @@
 """Says where the state of a module and its callbacks is.
 
-The session tracks what changes after `on_train_start`, and expects each process to get the rest by running the hooks.
+The session tracks the state that changes after `on_train_start`, and expects each process to get the rest by running
+the hooks.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _ATTACHED_METHODS = {"log", "log_dict", "file_exists"}
 
 
 def find_state_roots(package: ModuleType, trainer: Any, **objects: object) -> StateRoots:
-    """Return the module, the callbacks and `objects`, without what the integration restores itself."""
+    """Return the module, the callbacks and `objects`, without the state that the integration restores itself."""
     model = trainer.lightning_module
     strategy = trainer.strategy
     # A public name that a method of the base class assigns to belongs to another object.

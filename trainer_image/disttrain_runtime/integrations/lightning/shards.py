@@ -1,7 +1,7 @@
 """The state of one rank under `ModelParallelStrategy`, whose parameters are a mixture of DTensors and plain tensors.
 
 A snapshot has the local tensors. A checkpoint is Lightning's, so that another mesh can load it, and each rank adds a
-supplement with what torch.distributed.checkpoint would get wrong.
+supplement with the state that torch.distributed.checkpoint would get wrong.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def load_gradients(model: nn.Module, gradients: Mapping[str, Tensor]) -> None:
         if name not in gradients:
             parameter.grad = None
         elif is_dtensor(parameter):
-            # The gradient of the repeated batch has the right placements, which may not be those of the parameter.
+            # The gradient of the repeated batch has the right placements, which may not be the parameter's.
             if parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
             load_local_tensors({name: parameter.grad}, {name: gradients[name]})

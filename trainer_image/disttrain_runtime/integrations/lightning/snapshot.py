@@ -30,7 +30,10 @@ from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map_only
 _UNSAVED_CHECKPOINT_FIELDS = (
     "dirpath", "current_score", "_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation",
 )  # fmt: skip
-"""What `ModelCheckpoint.load_state_dict` leaves out. By default `dirpath` changes with each process of rank zero."""
+"""The fields that `ModelCheckpoint.load_state_dict` leaves out.
+
+By default `dirpath` changes with each process of rank zero.
+"""
 _RESULT_FIELDS = ("value", "cumulated_batch_size", "_forward_cache")
 
 Counters = list[tuple[dict[str, int], dict[str, int]]]
@@ -68,8 +71,8 @@ class RankSnapshot:
         data: The position of the step's last batch, or None at the end of training.
         callbacks: The state of the callbacks that hold no large tensors.
         checkpoint_fields: The `_UNSAVED_CHECKPOINT_FIELDS` of each `ModelCheckpoint`.
-        results: The running values of what has been logged during training.
-        running_means: The keys of those that are reduced at the end of the epoch.
+        results: The running values of the metrics that have been logged during training.
+        running_means: The keys of the metrics that are reduced at the end of the epoch.
         outputs: The small values that `training_step` has returned.
     """
 

@@ -1,4 +1,4 @@
-"""Describes a call of `Trainer.fit`: what identifies it, and which features can be used with it."""
+"""Describes a call of `Trainer.fit`: its identity, and which features can be used with it."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def find_snapshot_obstacle(package: ModuleType, trainer: Any) -> str:
 
 
 def identify_call(trainer: Any, model: Any) -> CallIdentity:
-    """Describe what the call trains, in terms that are the same each time the script runs."""
+    """Describe the call's model, settings and data, in terms that are the same each time the script runs."""
     shapes = [(name, None if torch.nn.parameter.is_lazy(p) else list(p.shape)) for name, p in model.named_parameters()]
     settings: dict[str, Any] = {name: getattr(trainer, name, None) for name in _TRAINER_SETTINGS}
     for name, owner in (("model", model), ("data", trainer.datamodule)):
@@ -85,7 +85,7 @@ def identify_call(trainer: Any, model: Any) -> CallIdentity:
 
 
 def _find_data(trainer: Any, model: Any) -> Any:
-    """Return the training loaders, or what the module that will create them holds before its `setup`."""
+    """Return the training loaders, or the data that their module holds before its `setup`."""
     source: Any = getattr(getattr(trainer.fit_loop, "_data_source", None), "instance", None)
     if source is model:
         return [

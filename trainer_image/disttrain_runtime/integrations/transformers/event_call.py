@@ -1,4 +1,4 @@
-"""`EventTrainerCall`: exact resumes for any other training loop, such as that of transformers 4 or of a subclass.
+"""`EventTrainerCall`: exact resumes for any other training loop, such as the loop of transformers 4 or of a subclass.
 
 The trainer resumes in its own way, which omits the rest of the last step and loads its next batches with other random
 numbers. This class completes that step at the end of `on_train_begin`, and passes its own, verified iterator to

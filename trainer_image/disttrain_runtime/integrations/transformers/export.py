@@ -1,4 +1,6 @@
-"""Adds what `disttrain export` needs to the checkpoints of a Trainer that uses FSDP or DeepSpeed. Rank zero only.
+"""Adds the files that `disttrain export` needs to the checkpoints of a Trainer that uses FSDP or DeepSpeed.
+
+Rank zero only.
 
 Nothing here communicates, so the model's `state_dict` is not called. A model that cannot be exported fails no save.
 """
@@ -93,7 +95,7 @@ def _make_plan(trainer: Any) -> ExportPlan:
 
 
 def _list_weights(model: Any) -> list[str]:
-    """Return the keys of the state dict, except those that `from_pretrained` ties again."""
+    """Return the keys of the state dict, except the keys that `from_pretrained` ties again."""
     tensors = dict(model.named_parameters(remove_duplicate=False))
     for name, buffer in model.named_buffers(remove_duplicate=False):
         path, _, leaf = name.rpartition(".")

@@ -1,8 +1,9 @@
-"""`LoopState`: what the trainer's loop knows and its checkpoints lack, in a form that is the same for all versions.
+"""`LoopState`: the state of the trainer's loop that its checkpoints lack, in a form that is the same for all versions.
 
-Training resumes after a step's `on_step_end` callbacks, from a snapshot or from a checkpoint. What follows them in the
-trainer's loop (logging, evaluation, saving and the end of the epoch) may not have happened yet, and it may draw random
-numbers or change the state. A `StepPart` says how far it had come, and the rest is run before the next step.
+Training resumes after a step's `on_step_end` callbacks, from a snapshot or from a checkpoint. The work that follows
+them in the trainer's loop (logging, evaluation, saving and the end of the epoch) may not have happened yet, and it may
+draw random numbers or change the state. A `StepPart` says how far it had come, and the rest is run before the next
+step.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ class StepPart(IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SavedLoop:
-    """What remains to be restored on this rank when the trainer has set up its loop.
+    """The state that remains to be restored on this rank when the trainer has set up its loop.
 
     Attributes:
         common: The result of `LoopState.describe`.

@@ -15,7 +15,7 @@ from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.torch_compat.fsdp import is_fully_sharded
 
 _BASE_ATTRIBUTES = frozenset(list_assigned_attributes(Trainer) - {"compute_loss_func", "compute_metrics"})
-"""What the base class keeps. The integration restores that itself, whereas the attributes of a subclass are tracked."""
+"""The attributes of the base class. The integration restores them itself, whereas a subclass's are tracked."""
 _SERVER_ATTRIBUTES = frozenset({"_last_loaded_step"})
 """TRL's record of the weights that it has sent to vLLM. That engine may have restarted too, and needs them again."""
 _EXCLUDED = ("lr_scheduler", "args", "train_dataset", "eval_dataset", "data_collator", "processing_class")
@@ -76,5 +76,5 @@ def find_state_roots(trainer: Any, *, is_sharded: bool) -> StateRoots:
 
 
 def is_custom(callback: object) -> bool:
-    """Return whether a callback is not one of those in transformers, which log or show progress."""
+    """Return whether a callback is not one of transformers' own, which log or show progress."""
     return not type(callback).__module__.startswith("transformers.")

@@ -1,6 +1,6 @@
 """`DamageDetector`: checks one rank's values in each review, and describes the damage that any rank has found.
 
-Only the description gathers a row from each rank, so the cost of a healthy review does not grow with their number.
+Only the description gathers a record from each rank, so the cost of a healthy review does not grow with their number.
 """
 
 from __future__ import annotations

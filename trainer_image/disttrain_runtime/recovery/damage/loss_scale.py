@@ -25,7 +25,7 @@ _SCALER = Patch("torch.amp:GradScaler.{scale, update}", feature=Feature.RECOVERY
 
 
 class ScaleTrend(IntEnum):
-    """What the last updates have done to the scale."""
+    """The effect of the last updates on the scale."""
 
     STEADY = 0
     FALLING = 1

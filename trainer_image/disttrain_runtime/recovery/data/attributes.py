@@ -85,7 +85,7 @@ class LoaderAttributes:
         self._references: dict[str, tuple[int, dict[str, int]]] = {}
         self._constant: list[tuple[str, dict[str, Any], str, Any]] = []
         self._orders: Values = {}
-        """Copies of the lists. They may be long, so `capture` returns only those that were shuffled since."""
+        """Copies of the lists. They may be long, so `capture` returns only the lists that were shuffled since."""
         self._changing: set[str] = set()
         self._positions: set[str] = set()
         """The numbers that a running iterator advances. They must not be set while it runs."""
@@ -138,11 +138,11 @@ class LoaderAttributes:
         return any(_is_generator(slot.read()) for slot in self._slots.values())
 
     def read_numbers(self) -> Values:
-        """Return all numbers, including those that have not changed."""
+        """Return all numbers, including the numbers that have not changed."""
         return {path: slot.read() for path, slot in self._slots.items() if type(slot.read()) in _NUMBERS}
 
     def find_offsets(self, recorded: Values) -> None:
-        """Note what loading a state has changed, given the attributes that had changed without it."""
+        """Note the changes from loading a state, given the attributes that had changed without it."""
         numbers = self.read_numbers()
         self._offsets = {
             path: numbers[path]
@@ -186,7 +186,7 @@ class LoaderAttributes:
         return values
 
     def find_positions(self, before: Values) -> None:
-        """Learn which numbers an iterator advances, given what `capture` returned before it loaded a batch."""
+        """Learn which numbers an iterator advances, given the result of `capture` before it loaded a batch."""
         self._find_changes()
         for path in (self._changing - self._positions) & self._slots.keys():
             slot = self._slots[path]
@@ -207,7 +207,10 @@ class LoaderAttributes:
                     self._changing.add(path)
 
     def restore_epoch_start(self, values: Values) -> None:
-        """Put back the result of `get_epoch_start`. What has changed only since then gets its initial value."""
+        """Put back the result of `get_epoch_start`.
+
+        An attribute that has changed only since then gets its initial value.
+        """
         self.reset_offsets()
         self._find_changes()
         for path, initial in self._initial.items():
@@ -272,7 +275,7 @@ class LoadedStates:
 
         Args:
             loaders: The loaders or datasets that are about to start another pass. The default is all.
-            keep_position: Whether to keep those on which the loader's current state depends.
+            keep_position: Whether to keep the loaded states on which the loader's current state depends.
         """
         identities = {id(load[0]) for load in self._loads} if loaders is None else set(map(id, loaders))
         identities |= {id(own) for own, *_ in self._loads if id(getattr(own, "dataset", own)) in identities}

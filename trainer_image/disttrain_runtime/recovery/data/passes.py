@@ -124,7 +124,7 @@ def is_stream(loader: Any) -> bool:
 
 
 def has_loader_state(loader: Any) -> bool:
-    """Return whether a loader has a `state_dict`. Those of Accelerate have the method even without a state."""
+    """Return whether a loader has a `state_dict`. The loaders of Accelerate have the method even without a state."""
     if compat.is_torchdata_loader(loader) and has_collective_state(loader.dataset):
         return False
     return has_state(loader) and unwrap_loader(loader) is loader
@@ -149,7 +149,7 @@ class PassTracker:
 
     Attributes:
         stride: How many batches of the inner loader make one batch of the outer one.
-        prefix: Batches to yield before those of the pass.
+        prefix: Batches to yield before the batches of the pass.
     """
 
     def __init__(self) -> None:
@@ -236,7 +236,7 @@ class PassTracker:
 
     @property
     def reuses_workers(self) -> bool:
-        """Whether new workers have to continue those of an earlier pass."""
+        """Whether new workers have to continue the workers of an earlier pass."""
         return self.origin.is_reused
 
     def on_create(self, iterator: Any, loader: Any, seed: int) -> tuple[int, DatasetReader | None]:
@@ -387,7 +387,7 @@ class PassTracker:
 
 
 class IdleWorkers:
-    """The persistent workers of a loader between two passes, such as those of an evaluation."""
+    """The persistent workers of a loader between two passes, as in an evaluation."""
 
     def __init__(self, loader: Any) -> None:
         self._loader = loader
@@ -438,7 +438,7 @@ class IdleWorkers:
 
 
 class OtherLoaders(Adapter):
-    """The state between two passes of the loaders that a framework does not train on, such as those of a callback.
+    """The state between two passes of the loaders that a framework does not train on, such as a callback's.
 
     Starting persistent workers draws a seed from the rank's generator. A new process must not draw it a second time.
 

@@ -81,7 +81,7 @@ class EpochSource:
         open: Begins a pass, which the recorder may have prepared to start at a later batch.
         methods: The methods that suit the code around the loader.
         custom: For `Method.CUSTOM`, the index of a batch and a function that returns an iterator from there.
-        rewind: Restores what the client knows about the start of the epoch, before a state is loaded.
+        rewind: Restores the client's own state at the start of the epoch, before a state is loaded.
         on_batch: Runs after each batch, to show that the rank is not hung.
         on_skip: Runs instead for a batch that is not loaded.
     """
@@ -239,7 +239,7 @@ class DataRecorder:
         return self._loader if isinstance(self._loader, list) else [self._loader]
 
     def release(self) -> None:
-        """Drop the references to the loader until its next epoch, and keep what is known about it."""
+        """Drop the references to the loader until its next epoch, and keep its record."""
         self._loader = None
         self._attributes.release()
 
@@ -385,7 +385,7 @@ class DataRecorder:
 
         Args:
             group: All ranks take the same method, because loaders may communicate.
-            loader: What is passed to `start_epoch`.
+            loader: The loader that is passed to `start_epoch`.
             source: How to iterate over it.
 
         Raises:

@@ -28,7 +28,7 @@ _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, OrderedDict,
 
 
 def has_state(value: object) -> bool:
-    """Return whether an object has a `state_dict` of its own. That of a module holds no position."""
+    """Return whether an object has a `state_dict` of its own. The `state_dict` of a module holds no position."""
     kind = type(value)
     return hasattr(kind, "load_state_dict") and getattr(kind, "state_dict", None) not in (None, nn.Module.state_dict)
 

@@ -1,7 +1,7 @@
 """The code that runs where a loader reads its dataset: in each worker, or in the rank if there are no workers.
 
 Workers load ahead, so their present state belongs to no step. Each therefore sends its state along with every batch,
-and `PassTracker` keeps that of the last batch that was consumed. A new worker starts from it.
+and `PassTracker` keeps the state of the last batch that was consumed. A new worker starts from it.
 """
 
 from __future__ import annotations
@@ -35,12 +35,12 @@ _reader: DatasetReader | None = None
 
 
 class WorkerState(NamedTuple):
-    """The state of a worker between two batches. The default is that of a new worker.
+    """The state of a worker between two batches. The default is the state of a new worker.
 
     Attributes:
         process: The global generators, and the attributes of the dataset and the collator.
         dataset: The `state_dict` of the dataset and of its iterator, if they have one.
-        lag: How many batches of a stream have been loaded since those two were taken.
+        lag: How many batches of a stream have been loaded since `process` and `dataset` were taken.
         has_begun: Whether they were taken after the first batch of the pass.
         has_ended: Whether its stream has ended.
     """
@@ -123,7 +123,7 @@ class DatasetReader:
         self._attributes = LoaderAttributes()
         self._values: Values = {}
         self._pending = WorkerState()
-        """What remains to be restored at the next batch."""
+        """The state that remains to be restored at the next batch."""
         self._schedule = StateSchedule()
         self._unsent = _UNCHANGED
         self._has_fetched = False
@@ -189,7 +189,8 @@ class DatasetReader:
             self._finish_restore(load)
         batch = load()
         if not self._has_fetched:
-            # For a map-style dataset this is the first search, so what it has just opened is not taken for state.
+            # For a map-style dataset this is the first search, so an object that it has just opened is not taken for
+            # state.
             self._find_attributes()
             self._has_fetched = True
         return WorkerBatch(batch, self._worker, self._capture(fetcher))

@@ -1,7 +1,8 @@
-"""`RepeatCheck`: keeps the outcome of the steps that a recovery would repeat, and compares those that it does repeat.
+"""`RepeatCheck`: keeps the outcome of the steps that a recovery would repeat, and compares the repeated steps.
 
-Only the attempt that has saved a state knows what follows from it. A later one has recovered already, and may have lost
-the same state in the same way. So each snapshot and each checkpoint names its attempt, and only its rows count.
+Only the attempt that has saved a state knows which steps follow from it. A later one has recovered already, and may
+have lost the same state in the same way. So each snapshot and each checkpoint names its attempt, and only its records
+of steps count.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from disttrain_runtime.recovery.repeats.recorder import OutcomeRecorder
 
 MEMORY_ROWS = 4096
 VOLUME_ROWS = 251
-"""A prime, so that the steps after a checkpoint rarely replace those after the previous one."""
+"""A prime, so that the steps after a checkpoint rarely replace the steps after the previous one."""
 _STEPS_AFTER_CHECKPOINT = 32
 SAMPLED_STEPS = 1 + ROUNDED_STEPS
 """In how many steps after a snapshot the gradients and the weights are sampled. Later steps do not have that cost."""
@@ -61,7 +62,7 @@ class RepeatCheck:
     def start_comparison(
         self, attempt: str, step: int, list_weights: Callable[[], Sequence[Tensor]], *, was_damaged: bool = False
     ) -> None:
-        """Compare the next steps with those that this attempt had made after the restored one."""
+        """Compare the next steps with the steps that this attempt had made after the restored one."""
         self._recorder.discard_step()
         found = (history.read(f"{self._scope} {attempt}", step) for history in self._last_steps if attempt)
         longest = max([[], *found], key=len)
@@ -82,7 +83,7 @@ class RepeatCheck:
             self._last_steps[self._volume] = step + _STEPS_AFTER_CHECKPOINT
 
     def begin_step(self) -> None:
-        """Drop the backward passes between two steps, such as those of an evaluation."""
+        """Drop the backward passes between two steps, as in an evaluation."""
         if self._is_between_steps:
             self._is_between_steps = False
             self._recorder.discard_step()
@@ -110,7 +111,10 @@ class RepeatCheck:
                     self._checks.set_repeated_steps(comparison)
 
     def report_progress(self, *, is_final: bool = False) -> None:
-        """Record the result so far. That of the very first steps is held back, as lost state often shows later."""
+        """Record the result so far.
+
+        The result of the very first steps is held back, as lost state often shows later.
+        """
         self.read_outcomes()
         if is_final or self._comparison.doubt or self._comparison.num_equal >= ROUNDED_STEPS:
             self._checks.set_repeated_steps(self._comparison)

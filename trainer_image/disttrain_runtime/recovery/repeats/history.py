@@ -1,7 +1,8 @@
 """`StepHistory`: the outcomes of one rank's recent steps, in a file that outlives the process.
 
-The file is a ring of rows with a fixed size. The checksum of a row also covers the attempt that wrote it, so a torn
-row and a row of another process look the same: like the end of the history. Errors of the storage do too.
+The file is a ring of *rows*, one for each step, with a fixed size. The checksum of a row also covers the attempt that
+wrote it, so a torn row and a row of another process look the same: like the end of the history. Errors of the storage
+do too.
 """
 
 from __future__ import annotations

@@ -4,9 +4,9 @@
 all pods that are meant to hold it, so that any processes may die and any one of several pods may be lost. The successor
 is the next snapshot, or the checkpoint of a stop. The only exception is a job without the memory for two generations.
 
-- `snapshots`: takes and reads those of one training call.
+- `snapshots`: takes and reads the snapshots of one training call.
 - `schedule`, `budget`: decide when the next one is due, and whether it fits.
 - `writer`: the order of the writes, which keeps this rule.
-- `placement`: which rank holds which part, and how a new group gets what it lacks.
+- `placement`: which rank holds which part, and how a new group gets its missing parts.
 - `pod`, `state_file`: the agent's files.
 """

@@ -32,7 +32,7 @@ class RankMemory:
         wanted: The size of its files with two generations.
         optional: By how much one generation is smaller.
         allocated: The share of `wanted` that exists, and which the limits therefore count as used.
-        reserve: What it needs at its peak in addition to its present use, as for gradients and activations.
+        reserve: The memory that it needs at its peak in addition to its present use, as for gradients and activations.
         problem: Any other reason why it cannot take a snapshot.
     """
 

@@ -61,8 +61,8 @@ class FetchPlan:
     Attributes:
         version: The `Label.version` of its parts.
         needed: The transfers without which a rank could not load it.
-        backups: Those that give the buddies their copies again.
-        parts: What each rank must hold in the end.
+        backups: The transfers that give the buddies their copies again.
+        parts: The parts that each rank must hold in the end.
         previous: The complete snapshot that must stay until the backups have arrived, if `version` is not complete.
     """
 

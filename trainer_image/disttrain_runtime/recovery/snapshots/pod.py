@@ -1,8 +1,8 @@
 """`PodMemory`: the files of the agent in which the ranks keep their snapshots.
 
-Each local rank writes only its own files, and can read those of the others. When a new process group forms, the ranks
-choose a snapshot. A pod that lacks a part fetches it in the background, while the script sets up its model and its
-data. That snapshot stays until a newer one is complete, so a further failure loses nothing.
+Each local rank writes only its own files, and can read the files of the others. When a new process group forms, the
+ranks choose a snapshot. A pod that lacks a part fetches it in the background, while the script sets up its model and
+its data. That snapshot stays until a newer one is complete, so a further failure loses nothing.
 """
 
 from __future__ import annotations
@@ -183,7 +183,7 @@ class PodMemory:
         return [next(filter(self._is_current, self._slots[own])), *(found[part] for part in shared)]
 
     def settle(self, group: Group, on_chunk: Callable[[], None]) -> None:
-        """Stop depending on what was fetched, so that it can be overwritten or dropped. Collective."""
+        """Stop depending on the fetched parts, so that they can be overwritten or dropped. Collective."""
         self.is_inherited = False
         if (plan := self._plan) is not None:
             self._plan = None

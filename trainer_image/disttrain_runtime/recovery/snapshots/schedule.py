@@ -19,7 +19,7 @@ _NUM_PAUSES = 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotHistory:
-    """What a training call has measured. Each snapshot passes it on to the next processes.
+    """The measurements of a training call. Each snapshot passes them on to the next processes.
 
     Attributes:
         pauses: The seconds for which training has waited for each of the last snapshots.

@@ -52,7 +52,7 @@ _BACKGROUND_BYTES = 4 * SMALL_PART_BYTES
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Verdict:
-    """What rank zero has decided about the next snapshot.
+    """The decision of rank zero about the next snapshot.
 
     Attributes:
         obstacle: The value for `Snapshots.obstacle`.
@@ -68,14 +68,14 @@ class _Verdict:
 
 
 class SavedSnapshot:
-    """One rank's state in the files of its `Label.list_parts`. Its tensors are valid until those change."""
+    """One rank's state in the files of its `Label.list_parts`. Its tensors are valid until the files change."""
 
     def __init__(self, files: Sequence[StateFile], find_frozen: Callable[[str], Tensor]) -> None:
         self._own, *self._slices = files
         self._find_frozen = find_frozen
 
     def read(self, key: str) -> Any:
-        """Return views of what `Snapshots` has put under a key."""
+        """Return views of the state that `Snapshots` has put under a key."""
         shared: dict[str, Tensor] = {}
 
         def resolve(reference: str) -> Tensor:
@@ -115,7 +115,8 @@ class Snapshots:
         owner: The value for `Label.owner`.
         obstacle: Why the ranks take no snapshots although the job wants them, or an empty string. It is equal on all.
         shortage: Why each snapshot overwrites the previous one, or an empty string. It is equal on all ranks.
-        changed_settings: The settings that differ from those of the stored snapshot that was opened, for a message.
+        changed_settings: The settings that differ from the settings of the stored snapshot that was opened, for a
+            message.
         num_shards: Rank r is a replica of rank r modulo this number.
     """
 
@@ -274,7 +275,7 @@ class Snapshots:
             self._transfer = None
 
     def postpone(self, began: float) -> None:
-        """Count the pause since `began` as that of a snapshot, and start the next interval."""
+        """Count the pause since `began` as a snapshot's pause, and start the next interval."""
         self._taken_at = self._runtime.clock()
         self._history = self._history.add_pause(self._taken_at - began)
 
@@ -364,7 +365,7 @@ class Snapshots:
         )
 
     def describe(self) -> SnapshotReport | None:
-        """Return what the status says about the snapshots."""
+        """Return the report about the snapshots for the status."""
         if (completed := self.completed) is None or not self._history.pauses or not self._total_bytes:
             return None
         self._record_transfer()

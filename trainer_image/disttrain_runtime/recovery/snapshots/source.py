@@ -29,7 +29,8 @@ class SnapshotSource(TensorSource):
     """Reads the copies in a snapshot. Build all parts before training goes on.
 
     Args:
-        regions: The copy of each live tensor by its `identify_bytes`. Those must live until the parts are built.
+        regions: The copy of each live tensor by its `identify_bytes`. The live tensors must live until the parts are
+            built.
         frozen: The same keys for the weights that the snapshot has left out.
         is_cancelled: Returns whether further reads should fail with ECANCELED.
     """
@@ -71,7 +72,7 @@ class SnapshotSource(TensorSource):
         return read_chunks(flat.as_strided(like.shape, like.stride()))
 
     def _read_frozen(self, tensor: Tensor, checksum: str) -> Iterator[memoryview]:
-        """Read a live tensor, and compare what was read with its checksum, because a script may unfreeze it."""
+        """Read a live tensor, and compare these bytes with its checksum, because a script may unfreeze it."""
         digest = xxhash.xxh3_64()
         for chunk in map(copy_to_host, split_into_chunks(tensor)):
             self._raise_if_cancelled()

@@ -68,7 +68,7 @@ class StateFile:
 
     @property
     def label(self) -> Label | None:
-        """What the file holds, or None if it has no complete copy."""
+        """The label of the file's contents, or None if it has no complete copy."""
         return read_label(self._fd)
 
     @label.setter
@@ -167,7 +167,10 @@ class StateFile:
         send_chunks(read_chunks(), group, to, on_chunk)
 
     def receive(self, group: Group, src_rank: int, on_chunk: Callable[[], None] = lambda: None) -> None:
-        """Replace the contents with those of another rank's file. Raises TransferError if they arrive damaged."""
+        """Replace the contents with the contents of another rank's file.
+
+        Raises TransferError if they arrive damaged.
+        """
         fields = torch.zeros(LABEL_BYTES, dtype=torch.uint8, device="cpu")
         group.receive(fields, src_rank)
         label = Label.decode(bytes(view_bytes(fields)))

@@ -38,7 +38,7 @@ _MIN_PODS_FOR_SAFE_TURNS = 4
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WritePlan:
-    """What one rank does in one snapshot.
+    """The actions of one rank in one snapshot.
 
     Attributes:
         own: Its own part.
@@ -46,7 +46,7 @@ class WritePlan:
         has_large_slices: Whether the shared parts are large, and in several pods.
         has_turns: Whether the pods overwrite the shared parts in two turns.
         is_small: Whether the own parts of all ranks are small.
-        distances: Those of its buddies.
+        distances: The distances of its buddies.
         files: The files of each part that it holds, starting with the one to write.
         sizes: The bytes of each such part, or an upper limit.
         optional_parts: The parts whose second generation only protects against a lost pod.

@@ -1,19 +1,19 @@
 """Carries the training state that a framework's own checkpoint does not know about.
 
 Such state is whatever changes and is reachable from the model, the loss, the trainer and its callbacks: an average of
-the weights, a teacher, a queue of negatives, a counter. Read from the top down:
+the weights, a teacher, a queue of negatives, a counter. Read the modules in this order:
 
-- `records`: `CheckedState`, with which the session saves that state and checks what a framework has loaded.
+- `records`: `CheckedState`, with which the session saves that state and checks the state that a framework has loaded.
 - `optimizers`: `OptimizerState`, which copies optimizers exactly and without their `state_dict` methods.
 - `carried`: `CarriedState`, which exports and loads the tracked state.
 - `tracker`: finds the entries that change.
-- `watchers`: notice changes without copying what stays the same.
+- `watchers`: notice changes without copying unchanged values.
 - `encoding`: an entry as JSON and tensors, without pickle.
 - `storage`: lets tensors that shared memory share it again.
 - `library_generators`: random number generators in the global variables of imported modules.
 - `graph`: walks the objects, and names each by a path that is the same in every process.
 - `kinds`: which objects hold training state, and how their contents are read and written.
-- `classes`: what a library's class says about its instances, such as that they are clients.
+- `classes`: the facts that a library's class reveals about its instances, such as that they are clients.
 - `other_optimizers`: optimizers that step although no root leads to them.
 - `adapters`: state that is reached through methods instead of attributes, including `register_state`.
 """

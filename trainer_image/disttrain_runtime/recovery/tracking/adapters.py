@@ -63,7 +63,8 @@ def register_state(**objects: object) -> None:
 def ignore_state(*objects: object) -> None:
     """Declare that objects belong to their process, so that a recovery neither restores nor reports them.
 
-    Use this for what cannot affect the result, such as a timer or the client of a service. Call it before training.
+    Use this for state that cannot affect the result, such as a timer or the client of a service. Call it before
+    training.
 
     Args:
         *objects: The objects themselves, and not their names.
@@ -72,12 +73,12 @@ def ignore_state(*objects: object) -> None:
 
 
 def get_ignored_state() -> Sequence[object]:
-    """Return what the script has passed to `ignore_state`."""
+    """Return the objects that the script has passed to `ignore_state`."""
     return _ignored
 
 
 def get_registered_state() -> Mapping[str, object]:
-    """Return what the script has passed to `register_state`."""
+    """Return the objects that the script has passed to `register_state`."""
     return _registered
 
 
@@ -100,7 +101,7 @@ class StateDict(Adapter):
 
 
 def has_own_state_dict(cls: type) -> bool:
-    """Return whether a class has `state_dict` methods, other than those that a framework defines or calls."""
+    """Return whether a class has `state_dict` methods, other than the methods that a framework defines or calls."""
     has_methods = all(callable(getattr(cls, name, None)) for name in ("state_dict", "load_state_dict"))
     # torch's `Stateful` only declares the methods. Apart from loaders, its subclasses usually wrap the whole model.
     bases = (base for base in cls.__mro__ if base.__name__ != "Stateful" or not hasattr(cls, "__iter__"))
@@ -110,7 +111,8 @@ def has_own_state_dict(cls: type) -> bool:
 def needs_state_dict(owner: object, is_restored: Callable[[object], bool]) -> bool:
     """Return whether an object has state that its attributes do not show, and it is safe to ask the object for it.
 
-    The methods of an object with a model, an optimizer or a loader may be collectives, and would load those again.
+    The methods of an object with a model, an optimizer or a loader may be collectives, and would load these objects
+    again.
     """
     code = getattr(getattr(type(owner), "state_dict", None), "__code__", None)
     if code is not None and any(name.startswith(_COLLECTIVES) for name in code.co_names):

@@ -43,10 +43,10 @@ class Export:
     """The tracked state of one rank.
 
     Attributes:
-        entries: What training has changed.
-        checksums: Those of the constants, which are the tensors that training has not changed.
+        entries: The values that training has changed.
+        checksums: The checksums of the constants, which are the tensors that training has not changed.
         constants: The values of the smaller constants.
-        not_restored: Descriptions of what no checkpoint can hold.
+        not_restored: Descriptions of the state that no checkpoint can hold.
         clock: See `StateTracker.clock`.
         storages: The result of `SharedStorage.describe`, as JSON.
         generators: The result of `LibraryGenerators.read` by the rank, as JSON. A rank that a resize adds keeps its own
@@ -128,7 +128,10 @@ class CarriedState:
         self.tracker: StateTracker | None = None
         self._problem = "it is not tracked"
         self._inherited: list[str] = []
-        """What earlier restores have left out. It stays wrong, also if another failure prevents the report."""
+        """The state that earlier restores have left out.
+
+        It stays wrong, also if another failure prevents the report.
+        """
 
     @contextmanager
     def _guard(self) -> Iterator[None]:
@@ -142,7 +145,7 @@ class CarriedState:
             logger.warning("state outside the model and the optimizer is no longer tracked", exc_info=error)
 
     def track(self, roots: StateRoots, optimizers: OptimizerState | None = None) -> None:
-        """Start tracking. The current state of the objects must be what any process has before it trains."""
+        """Start tracking. The current state of the objects must be the state that any process has before it trains."""
         with self._guard():
             tracker = self.tracker = StateTracker(roots, self._device, optimizers.list_ids() if optimizers else ())
             self._optimizers = None if roots.is_opaque else optimizers
@@ -184,7 +187,10 @@ class CarriedState:
         return Export(unchecked=[f"{Check.OTHER_STATE.value} ({self._problem})"])
 
     def find_problems(self, step: int) -> list[str]:
-        """Describe what an `export` would leave out now. The smaller entries are also decoded, as a load would."""
+        """Describe the state that an `export` would leave out now.
+
+        The smaller entries are also decoded, as a load would.
+        """
         if (tracker := self.tracker) is not None:
             with self._guard():
                 tracker.begin_review(step)
@@ -243,7 +249,7 @@ class CarriedState:
                 tracker.convert_clocks(keys, export.clock)
 
     def report(self, export: Export, checks: RecoveryChecks) -> None:
-        """Record what a restored state lacks."""
+        """Record the missing parts of a restored state."""
         unchecked = export.unchecked if self.tracker is not None else self.export().unchecked
         for problem in export.not_restored:
             checks.add_not_restored(problem)

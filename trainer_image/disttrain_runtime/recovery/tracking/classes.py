@@ -1,4 +1,4 @@
-"""Tells from a class what its instances are for, and whether their attributes are all that they consist of.
+"""Tells from a class the purpose of its instances, and whether their attributes are all that they consist of.
 
 `kinds` uses these facts for the classes of libraries. They rest on Python's standard library and on common names, so
 they hold for any library.
@@ -70,7 +70,7 @@ def has_native_state(cls: type) -> bool:
 
 
 def has_finalizer(cls: type) -> bool:
-    """Return whether instances release something when they are freed. That of optimizers is the runtime's own."""
+    """Return whether instances release something when they are freed. An optimizer's finalizer is the runtime's own."""
     return getattr(cls, "__del__", None) not in (None, getattr(Optimizer, "__del__", None))
 
 

@@ -1,7 +1,8 @@
 """Converts restored readings of the monotonic clock, which counts from the boot of a node, to the clock of this node.
 
-A number's value cannot tell a reading from a sum of losses, so the source decides: a reading is what is assigned from
-`time.monotonic()` or `time.perf_counter()`. The downtime counts as elapsed time, as it does on the same node.
+A number's value cannot tell a reading from a sum of losses, so the source decides: a reading is a value that is
+assigned from `time.monotonic()` or `time.perf_counter()`. The downtime counts as elapsed time, as it does on the same
+node.
 """
 
 from __future__ import annotations
@@ -81,7 +82,7 @@ class ClockChange:
 
 
 def _list_sources(owner: object) -> list[str]:
-    """Return the files that may assign to a member of `owner`: those of its class, and of the running functions."""
+    """Return the files that may assign to a member of `owner`: the files of its class, and of the running functions."""
     modules = [getattr(sys.modules.get(base.__module__), "__dict__", {}) for base in type(owner).__mro__]
     modules += [owner] if type(owner) is dict else []
     frame: FrameType | None = sys._getframe()

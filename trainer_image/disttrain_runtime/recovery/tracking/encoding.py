@@ -132,7 +132,7 @@ class Encoder:
         return {key for key, (_, value) in self._labels.items() if issubclass(type(value), cls)}
 
     def encode(self, name: str, value: Any, owner: str | None = None) -> Encoded:
-        """Encode a value. What the object at the path `owner` holds is copied instead of named, apart from tensors.
+        """Encode a value. The members of the object at the path `owner` are copied, not named, apart from tensors.
 
         Raises:
             EncodingError: A part of the value cannot be copied.
@@ -149,7 +149,7 @@ class Encoder:
         return self._result
 
     def encode_copy(self, name: str, value: Any) -> Encoded:
-        """Encode a value with the bytes of its tensors, even if they are views of those in the graph."""
+        """Encode a value with the bytes of its tensors, even if they are views of the tensors in the graph."""
         get_anchors, self._get_anchors = self._get_anchors, None
         try:
             return self.encode(name, value)
@@ -253,7 +253,8 @@ class Encoder:
         return {
             _identify_sharding(tensor): path
             for path, tensor in tensors
-            if is_dtensor(tensor) and not any(p.is_partial() for p in tensor.placements)  # `empty_like` drops those.
+            # `empty_like` drops these placements.
+            if is_dtensor(tensor) and not any(p.is_partial() for p in tensor.placements)
         }
 
     def _add_tensors(self, tensors: list[Tensor]) -> int | None:
@@ -415,7 +416,7 @@ def is_plain_object(value: object) -> bool:
 def is_managed(value: object) -> bool:
     """Return whether a library has marked a tensor in memory of its own, as a paged optimizer does.
 
-    CUDA's managed memory looks like that of the CPU. A copy of it is ordinary memory of the device.
+    CUDA's managed memory looks like the memory of the CPU. A copy of it is ordinary memory of the device.
     """
     return type(value) is Tensor and bool(vars(value)) and value.is_cpu and not value.untyped_storage().resizable()
 

@@ -41,7 +41,7 @@ MISSING: Any = object()
 """The value of a variable that does not exist."""
 _MEMBER_TABLES = (PARAMETER_TABLE, BUFFER_TABLE, MODULE_TABLE)
 BASE_ATTRIBUTES = frozenset(vars(nn.Module()))
-"""What every module has: its mode, and its tables of members and hooks."""
+"""The attributes that every module has: its mode, and its tables of members and hooks."""
 _MODULE_INTERNALS = frozenset({*BASE_ATTRIBUTES, "forward", "_original_forward", COMPILED_CALL})
 _MAX_ITEMS = 256
 _MAX_TENSOR_ITEMS = 16_384
@@ -140,7 +140,7 @@ class ObjectGraph:
             foreign += self._walk(foreign.popleft())
 
     def _walk(self, first: tuple[str, Any, Kind]) -> list[tuple[str, Any, Kind]]:
-        """Enter what is reachable from an object, up to the objects of libraries, and return those."""
+        """Enter the objects that are reachable from an object, and return the library objects at which this stops."""
         queue = deque([first])
         foreign: list[tuple[str, Any, Kind]] = []
         while queue:
@@ -292,7 +292,7 @@ def is_inside(key: str, paths: Iterable[str]) -> bool:
 
 
 def count_hooks(modules: Iterable[nn.Module]) -> int:
-    """Return the number of forward and backward hooks, without those of FSDP."""
+    """Return the number of forward and backward hooks, without FSDP's hooks."""
     hooks = (hook for module in modules for name in HOOK_TABLES for hook in vars(module).get(name, {}).values())
     return sum(not fsdp.is_fsdp_hook(hook) for hook in hooks)
 

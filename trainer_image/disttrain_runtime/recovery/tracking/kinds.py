@@ -90,7 +90,7 @@ class Adapter(ABC):
 
 
 def classify(value: object) -> Kind:
-    """Return the kind of an object. That of a library's object depends on what it holds now."""
+    """Return the kind of an object. The kind of a library's object depends on its present members."""
     cls: type = type(value)
     kind = classify_type(cls)
     if kind is Kind.FOREIGN:
@@ -111,7 +111,7 @@ def _classify_by_contents(value: object) -> Kind:
     if any(map(_is_training_data, own)):
         return Kind.FOREIGN
     held: set[type] = set(map(type, list_members(value)))
-    # A wrapper may write a log and still lead to a simulator, whereas what is behind a client is not ours to change.
+    # A wrapper may write a log and still lead to a simulator, whereas the state behind a client is not ours to change.
     has_data = random.Random in own or any(map(_is_training_data, held))
     return Kind.RESOURCE if any(map(classes.is_remote if has_data else classes.is_service, held)) else Kind.FOREIGN
 
@@ -138,7 +138,7 @@ def _is_flat(value: object) -> bool:
 
 
 def list_members(value: object) -> list[Any]:
-    """Return an object and a sample of what it holds at any depth, nearest first. Modules are not entered."""
+    """Return an object and a sample of its members at any depth, nearest first. Modules are not entered."""
     members: list[Any] = [value]
     seen = {id(value)}
     for member in members:

@@ -1,6 +1,6 @@
 """`OptimizerState`: copies optimizers exactly, without pickle and without their `state_dict` methods.
 
-Those methods cast dtypes, omit attributes, and raise for some sharded optimizers. Here an optimizer is a list of
+These methods cast dtypes, omit attributes, and raise for some sharded optimizers. Here an optimizer is a list of
 pieces: each item of its `state`, each value in its groups, and whatever else training has changed in it. An object that
 existed before training is loaded in place, because other objects may refer to it.
 """
@@ -59,7 +59,7 @@ _MAX_INITIAL_BYTES = 64 * 1024
 _MAX_TESTED_BYTES = 128 * 1024 * 1024
 """The device may have no room for a copy of a larger piece, such as the moments of ZeRO's flat master weights."""
 _DETAILS = re.compile(r'\["(path|id|label|address|storage of)", "[^"]*"|-?\b\d[\d.e+-]*(, )?')
-"""What two encoded pieces of the same kind may differ in."""
+"""The details in which two encoded pieces of the same kind may differ."""
 
 
 class _Piece(NamedTuple):
@@ -95,7 +95,7 @@ class OptimizerState:
     # Naming objects
 
     def _build(self, given: list[Any], *, is_late: bool) -> None:
-        """Name what the optimizers consist of. If they may have stepped, nothing counts as unchanged."""
+        """Name the pieces of the optimizers. If they may have stepped, nothing counts as unchanged."""
         self._given = given
         self._outer = [_unwrap(optimizer) for optimizer in given if optimizer is not None]
         self._graph = ObjectGraph({}, {})
@@ -162,7 +162,8 @@ class OptimizerState:
                 kind = classify_type(type(child))
                 if kind is not Kind.VALUE and id(child) not in paths and id(child) not in visited:
                     visited.add(id(child))
-                    # What a step may have created does not exist in another process, so it is copied as a whole.
+                    # An object that a step may have created does not exist in another process, so it is copied as a
+                    # whole.
                     is_fixed = isinstance(child, Optimizer) or kind in _PROCESS_LOCAL
                     is_named = is_fixed or not (is_late or kind is Kind.TUPLE)
                     queue.append((self._name(name, child) if is_named else name, child, is_ours))
@@ -341,7 +342,7 @@ class OptimizerState:
         """Load a copy of the result of `state_dict`.
 
         Raises:
-            RecoveryError: The state is that of other optimizers, parameters or shards.
+            RecoveryError: The state belongs to other optimizers, parameters or shards.
         """
         self._refresh()
         classes = {path: type(optimizer).__name__ for path, optimizer in self._optimizers.items()}
@@ -457,7 +458,9 @@ class OptimizerState:
         return {name: xxhash.xxh3_64_hexdigest(ascii(text + checksum).encode()) for name, text, checksum in checksums}
 
     def find_problems(self, *, is_full: bool = True) -> list[str]:
-        """Describe what a recovery would not restore. The smallest piece of each new kind is copied as a test.
+        """Describe the state that a recovery would not restore.
+
+        The smallest piece of each new kind is copied as a test.
 
         Without `is_full`, the test runs only if `state_dict` has had to leave something out.
         """
@@ -495,7 +498,7 @@ class OptimizerState:
                 self._problems[f"{subject} {summarize_names(names)} ({cause})"] = None
 
     def _test_copy(self, encoder: ExactEncoder, piece: _Piece) -> str:
-        """Send a piece the way of a recovery, and return what goes wrong, or an empty string."""
+        """Send a piece the way of a recovery, and return the problem, or an empty string."""
         try:
             encoder.forget_shared()
             encoded = _encode(encoder, "", piece)
@@ -553,7 +556,7 @@ def _list_parameters(optimizers: Iterable[Any]) -> list[Tensor]:
 
 
 def _index_storages(values: Iterable[Any]) -> dict[int, object]:
-    """Return the memory of those values that are tensors, by its ID."""
+    """Return the memory of the values that are tensors, by its ID."""
     parts = (part for value in values if isinstance(value, Tensor) for part in list_dense_parts(value))
     return {id(storage): storage for storage in (part.untyped_storage() for part in parts if type(part) is Tensor)}
 
@@ -571,7 +574,7 @@ def _label_key(key: object, index: int) -> str:
 
 
 def _read_variables(owner: Any) -> dict[str, Any]:
-    """Return the attributes of an object, without an optimizer's tables and without what belongs to the process."""
+    """Return the attributes of an object, without an optimizer's tables and without process-local values."""
     attributes = read_attributes(owner)
     if not hasattr(owner, "param_groups"):
         return attributes
@@ -608,7 +611,7 @@ def _describe(
 ) -> str:
     """Return the types, shapes and scalars in a value, and add its dense tensors to a list.
 
-    This shares no code with the encoder, so that it reveals what the encoder loses.
+    This shares no code with the encoder, so that it reveals the values that the encoder loses.
     """
     seen: dict[int, tuple[int, object]] = {}
 

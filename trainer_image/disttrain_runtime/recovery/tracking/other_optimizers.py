@@ -24,7 +24,9 @@ from disttrain_runtime.torch_compat.optimizers import pop_stepped_optimizers
 
 
 class OtherOptimizers(Adapter):
-    """The state, the groups and the parameters of those that have stepped. The script can still free any of them.
+    """The state, the groups and the parameters of the optimizers that have stepped.
+
+    The script can still free any of them.
 
     Args:
         paths: The path of each tracked object by its ID.
@@ -73,7 +75,7 @@ class OtherOptimizers(Adapter):
                 self._late[optimizer] = self._late.get(optimizer, 0) + 1
 
     def list_lost(self, is_carried: Callable[[Optimizer], bool]) -> list[str]:
-        """Describe those that training has created and keeps using for tracked tensors, as a new process has none."""
+        """Describe the optimizers that training has created and still uses for tracked tensors, which are lost."""
         self._collect_steps()
         return [
             f"{self._name(optimizer)} (training has created it where it cannot be found)"

@@ -49,14 +49,15 @@ TENSORS_FILE = RECORD_PREFIX + "tensors_{}"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateRecord:
-    """What one rank had at a sync point.
+    """The record of one rank's state at a sync point.
 
     Attributes:
-        weights: The checksums of the parameters and persistent buffers, other than those in `export`.
+        weights: The checksums of the parameters and persistent buffers, other than the ones in `export`.
         optimizer: The checksums of the optimizers' state, by parameter.
         client: The checksums of the result of `StateRoots.read_state`.
         is_client_plain: Whether that has no tensor subclass, which a client converts, so that no source is exact.
-        layout: What the checksums depend on: the type of device and, for a sharded model, the number of ranks.
+        layout: The settings that the checksums depend on: the type of device and, for a sharded model, the number of
+            ranks.
         are_replicas_equal: Whether all ranks had the same parameters.
         are_optimizers_equal: See `CheckedState`.
         has_trained: Likewise.
@@ -120,7 +121,7 @@ class CheckedState:
         is_restored: Whether the client has let the session restore and check the state.
         optimizers: The state of the optimizers, after `track`.
         attempt: Identifies this call of this process in the records that it writes.
-        restored_attempt: That of the record that it has loaded, or an empty string.
+        restored_attempt: The `attempt` of the record that it has loaded, or an empty string.
         restored_file_mark: The `file_mark` of that record.
     """
 
@@ -185,7 +186,7 @@ class CheckedState:
         return self.optimizers is not None and not self._roots.is_opaque
 
     def find_problems(self, step: int) -> list[tuple[str, str]]:
-        """Return what would not survive a save and a load, and for each what the user can do."""
+        """Return the state that would not survive a save and a load, each with a fix for the user."""
         if self.optimizers is None:
             return []
         for_optimizer = "Keep only tensors, numbers and plain objects in the optimizer"
@@ -264,10 +265,10 @@ class CheckedState:
     def load(
         self, packed: Mapping[str, Any], *, is_resized: bool, can_refuse: bool, allows_changes: bool = False
     ) -> None:
-        """Load the result of `pack`, and compare it and the client's weights with what was live.
+        """Load the result of `pack`, and compare it and the client's weights with the record.
 
         Args:
-            packed: That of this rank, or of a replica if the group has grown.
+            packed: This rank's result of `pack`, or a replica's if the group has grown.
             is_resized: Whether the group had another size.
             can_refuse: Whether there is another source.
             allows_changes: See `confirm_checkpoint`.
@@ -363,13 +364,14 @@ class CheckedState:
         })  # fmt: skip
 
     def confirm_checkpoint(self, directory: Path, rank: int, *, is_resized: bool, allows_changes: bool) -> None:
-        """Restore the tracked state from a checkpoint, and check what the client has loaded from it.
+        """Restore the tracked state from a checkpoint, and check the state that the client has loaded from it.
 
         Args:
             directory: The checkpoint.
             rank: This rank.
             is_resized: Whether another number of ranks wrote the checkpoint.
-            allows_changes: Whether the script may differ from that of an earlier job. Its constants are then kept.
+            allows_changes: Whether the script may differ from the script of an earlier job. Its constants are then
+                kept.
 
         Raises:
             StateMismatchError: A weight differs from the one that was saved.
@@ -440,7 +442,7 @@ class CheckedState:
 
 
 def read_record(directory: Path, rank: int) -> StateRecord | None:
-    """Return a rank's record in a checkpoint, or that of rank zero for a rank that a resize has added."""
+    """Return a rank's record in a checkpoint, or rank zero's record for a rank that a resize has added."""
     first = _read_record(directory, 0, None)
     return (_read_record(directory, rank, first) if rank else None) or first
 

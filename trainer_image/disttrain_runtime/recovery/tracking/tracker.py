@@ -1,4 +1,4 @@
-"""`StateTracker`: finds what training changes, and encodes and loads it. It never communicates.
+"""`StateTracker`: finds the state that training changes, and encodes and loads it. It never communicates.
 
 An entry is a variable that was assigned to, or an object that was changed in place, since the tracker was created. Only
 entries are copied, sent and saved, because another process gets everything else by running the script.
@@ -110,7 +110,8 @@ class StateRoots:
         omits_frozen: Whether snapshots may leave out frozen weights, for which tracking must precede the restore.
         read_state: Returns nested state that the client itself saves and loads, so that it is only
             compared. A difference under the key "model" rejects the source of the state.
-        describe_layout: Returns what the result of `read_state` depends on, such as the partition of the model.
+        describe_layout: Returns the settings that the result of `read_state` depends on, such as the partition of the
+            model.
     """
 
     models: Mapping[str, nn.Module]
@@ -186,7 +187,10 @@ class StateTracker:
     """
 
     def __init__(self, roots: StateRoots, device: torch.device, optimizer_ids: Collection[int] = ()) -> None:
-        """Start tracking. `optimizer_ids` has the optimizers inside those of the roots, which are copied with them."""
+        """Start tracking.
+
+        `optimizer_ids` has the optimizers inside the roots' optimizers, which are copied with them.
+        """
         self.roots = roots
         self._device = device
         self._graph = build_graph(roots)
@@ -197,13 +201,13 @@ class StateTracker:
         self._resource_reviews: dict[tuple[Scope, str], int] = {}
         """The review in which each variable was last given a resource."""
         self._opened_resources: set[tuple[Scope, str]] = set()
-        """Those of the variables that do not get a new one before each review."""
+        """The resources of the variables that do not get a new one before each review."""
         self._wrapper_attributes = {id(v): set(dir(v)) for v in roots.excluded.values() if isinstance(v, nn.Module)}
         """The initial attributes of each module that is not entered, such as DDP's wrapper."""
         self._step = self._num_reviews = self._num_known_entries = 0
         self._reset_objects: dict[str, Any] = {}
         self._reset_variables: dict[str, Any] = {}
-        """The initial values of what has changed before the first step, to which `load` returns."""
+        """The initial values of the variables that have changed before the first step, to which `load` returns."""
         self._new_optimizers: set[int] = set()
         """The IDs of the optimizers that training has created and that the last `encode` has copied."""
         self._other_optimizers: OtherOptimizers | None = None
@@ -375,7 +379,10 @@ class StateTracker:
         return [path for path in self._stateful if path + _STATE_DICT in self._entries]
 
     def _compare_scope(self, path: str) -> None:
-        """Add entries for a scope's new values. No reference to those is kept, so that the script can free them."""
+        """Add entries for a scope's new values.
+
+        No reference to the values is kept, so that the script can free them.
+        """
         scope = self._graph.scopes[path]
         before = self._seen[path]
         now = self._seen[path] = scope.read()
@@ -403,7 +410,7 @@ class StateTracker:
             return False
         if scope.is_script or type(value) is not bool or not name.startswith("_"):
             return True
-        # A library's private flag may record what this process has done, such as installing hooks on first use.
+        # A library's private flag may record an action of this process, such as installing hooks on first use.
         owner = self._graph.objects.get(scope.path.removesuffix(":slots"))
         if isinstance(owner, nn.Module):
             return not count_hooks(owner.modules())
@@ -419,7 +426,7 @@ class StateTracker:
         return classify(value) is Kind.RESOURCE and value is not MISSING and id(value) not in self._graph.paths
 
     def forget_unreachable(self) -> None:
-        """Drop the initial tensors that the script has replaced, such as those of an average that is not in place."""
+        """Drop the initial tensors that the script has replaced, as in an average that is not in place."""
         if not self.constants.checksums or not self._entries.keys() - {MODES}:
             return
         reachable = build_graph(self.roots)
@@ -443,7 +450,7 @@ class StateTracker:
             self._initial.pop(path, None)
 
     def _reset(self) -> None:
-        """Undo the changes of this process, other than those of the weights."""
+        """Undo the changes of this process, other than to the weights."""
         weights = self.list_paths(self.roots.list_weights().values())
         for path, contents in self._reset_objects.items():
             if path not in weights:
@@ -504,7 +511,7 @@ class StateTracker:
 
     def _encode_state_dict(self, encoder: Encoder, key: str) -> dict[str, Encoded]:
         path = key.removesuffix(_STATE_DICT)
-        with suppress(Exception):  # The object may refuse in any way. What it hides is then reported.
+        with suppress(Exception):  # The object may refuse in any way. The state that it hides is then reported.
             if state := self._stateful[path].state_dict():
                 return {key: encoder.encode(key, state, owner=path)}
         return {}
@@ -527,7 +534,7 @@ class StateTracker:
         }
 
     def _list_carried_keys(self) -> list[str]:
-        """Return the keys without those of objects that have turned out to be clients, by connecting on first use."""
+        """Return the keys, except for objects that have turned out to be clients, by connecting on first use."""
         changed = self._list_changed_foreign() if self._graph.by_kind[Kind.FOREIGN] else {}
         services = [path for path, value in changed.items() if classify(value) is Kind.RESOURCE]
         return [key for key in self._entries if not (services and is_inside(key, services))]
@@ -535,7 +542,8 @@ class StateTracker:
     def _sort(self, keys: Iterable[str]) -> list[str]:
         """Return keys in the order of loading: tensors, to which a state dict may refer, state dicts, and the rest.
 
-        `load_state_dict` thus finds its object as the set-up has left it, and the attributes add what it leaves out.
+        `load_state_dict` thus finds its object as the set-up has left it, and the attributes add the state that it
+        leaves out.
         """
         tensors, arrays = self._graph.by_kind[Kind.TENSOR], self._graph.by_kind[Kind.ARRAY]
         return sorted(keys, key=lambda k: (k not in tensors and k not in arrays, not k.endswith(_STATE_DICT), k))
@@ -570,7 +578,7 @@ class StateTracker:
         constants: Mapping[str, Encoded],
         on_loaded: Callable[[Mapping[str, Tensor]], None] = lambda _: None,
     ) -> list[str]:
-        """Put the entries and constants of another process in place, and return the names of those that do not fit.
+        """Put the entries and constants of another process in place, and return the names of any that do not fit.
 
         `on_loaded` gets the tensors that were created, by their labels.
         """
@@ -587,7 +595,7 @@ class StateTracker:
             except (LookupError, TypeError, ValueError, AttributeError):
                 failures.append(self.describe(key))
         # `load_state_dict` replaces the groups of an inner optimizer, which now has its tracked ones again. The outer
-        # one must share those, or its scheduler would set learning rates that nothing uses.
+        # one must share these groups, or its scheduler would set learning rates that nothing uses.
         tracked = {id(new): old for o, groups in loaded for new, old in zip(groups, o.param_groups, strict=False)}
         for optimizer in filter(_has_groups, self.roots.get_optimizers()):
             optimizer.param_groups[:] = [tracked.get(id(group), group) for group in optimizer.param_groups]
@@ -657,7 +665,7 @@ class StateTracker:
         return (scope.format_path(name) if scope else key.replace(_SEPARATOR, ".")).removeprefix("__main__.")
 
     def list_paths(self, values: Iterable[object]) -> set[str]:
-        """Return the paths of those objects that existed before training."""
+        """Return the paths of the given objects that existed before training."""
         return {self._graph.paths[id(value)] for value in values if id(value) in self._graph.paths}
 
     def count_bytes(self, path: str) -> int:

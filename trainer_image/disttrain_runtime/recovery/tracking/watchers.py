@@ -1,4 +1,4 @@
-"""Notices which objects have changed since training began, without copying those that stay the same.
+"""Notices which objects have changed since training began, without copying the objects that stay the same.
 
 A quick check compares the identity of attributes and the version counters of tensors. A write through `.data` or NumPy
 advances no counter, so the full check of a snapshot or a checkpoint also compares the values.
@@ -52,7 +52,7 @@ def hash_bytes(tensor: Tensor) -> bytes:
 
 @contextmanager
 def reuse_hashes(known: Hashes | None = None) -> Iterator[Hashes]:
-    """Hash each large CPU tensor only once inside the block and that of `known`. None may change meanwhile."""
+    """Hash each large CPU tensor only once inside the block and the block of `known`. None may change meanwhile."""
     global _hashes
     _hashes = WeakKeyDictionary() if known is None else known
     try:
@@ -253,7 +253,7 @@ class ConstantWatcher:
         return dict(zip(paths, zip(compute_checksums(groups), devices, strict=True), strict=True))
 
     def find_changed(self, *, is_full: bool) -> list[str]:
-        """Return those that have changed, and stop watching them."""
+        """Return the values that have changed, and stop watching them."""
         versions = self._read_versions()
         written = set(compress(versions, map(operator.ne, versions.values(), self._versions.values())))
         self._versions = versions

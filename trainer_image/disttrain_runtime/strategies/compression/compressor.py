@@ -131,7 +131,7 @@ class Compressor:
         """Return the compressed sum over the group of `weight * (tensors - minus)`. Collective.
 
         Args:
-            tensors: Values by parameter name. Those of parameters that this compressor does not cover are summed
+            tensors: Values by parameter name. The values of parameters that this compressor does not cover are summed
                 without compression.
             weight: This rank's weight.
             pool: Memory for the results, which stay valid until its next use.

@@ -1,4 +1,4 @@
-"""Error feedback: what compression loses in one step is added to the next step's values.
+"""Error feedback: the error of the compression in one step is added to the next step's values.
 
 With the rank's gradient (or delta) g, its residual e and the compression function C, each step computes
 
@@ -92,10 +92,10 @@ class ErrorFeedback:
         self._staged_buffers = {}
 
     def load(self, saved: Sequence[Mapping[str, Tensor]], rank: int, world_size: int) -> None:
-        """Restore the residuals from those of all ranks that saved a checkpoint.
+        """Restore the residuals from the residuals of all ranks that saved a checkpoint.
 
         If the number of ranks has changed, every rank takes the mean of the saved residuals. This preserves their mean
-        over the ranks, which is what the next step adds to the gradient.
+        over the ranks, which the next step adds to the gradient.
         """
         if len(saved) == world_size:
             self.residuals = dict(saved[rank])

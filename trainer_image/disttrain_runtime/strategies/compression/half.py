@@ -1,7 +1,7 @@
 """Compression to 16-bit floats, which an ordinary all-reduce can sum in transit.
 
 Each of W ranks sends its n values as h(v / W), where h rounds to fp16 or bf16: 2 (W - 1) / W · 2n bytes per step. The
-residual captures the rounding error of h, but not that of the additions in transit.
+residual captures the rounding error of h, but not the error of the additions in transit.
 
 A finite value beyond the range of fp16 is clamped, and the excess stays in the residual. With loss scaling it becomes
 infinite instead, so that the scaler skips the step and lowers the scale. Infinite values always stay infinite.

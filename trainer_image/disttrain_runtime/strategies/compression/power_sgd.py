@@ -261,7 +261,7 @@ def _split_dense(message: Tensor, dense: Sequence[Segment]) -> Sequence[Tensor]:
 def _orthogonalize(matrices: Tensor) -> Tensor:
     """Return orthonormal columns for matrices of shape (batch, rows, rank). May overwrite its argument.
 
-    Gram-Schmidt sets a linearly dependent column to zero, because what remains of it is only rounding noise.
+    Gram-Schmidt sets a linearly dependent column to zero, because its remainder is only rounding noise.
     """
     if matrices.shape[2] > _MAX_GRAM_SCHMIDT_RANK and matrices.dtype.itemsize > 2:
         orthonormal: Tensor = torch.linalg.qr(matrices).Q

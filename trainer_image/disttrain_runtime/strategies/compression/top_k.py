@@ -22,7 +22,7 @@ DEFAULT_RATIO = 0.01
 
 
 class TopKCodec(Codec):
-    """Selects the largest `ratio` of the values in a bucket, or of those in each parameter."""
+    """Selects the largest `ratio` of the values in a bucket, or of the values in each parameter."""
 
     def __init__(self, ratio: float | None = None) -> None:
         self._ratio = ratio or DEFAULT_RATIO

@@ -6,7 +6,7 @@ they are used, and keeps its own part of them. The values are therefore the same
 of ranks, and a rank needs memory for its shard and for the largest layer.
 
 Values that a rank does not know are NaN. That reveals a tensor that nothing initializes, and an initializer that reads
-what another rank holds.
+another rank's part.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def initialize_tensors(
     Args:
         model: The unpartitioned model. The objects in its slots are replaced.
         tensors: All tensors of the model, pinned to the objects that receive the values.
-        wanted: Those of them that are initialized. It is the same on all ranks.
+        wanted: The tensors that are initialized. It is the same on all ranks.
         initializer: `Task.initializer`.
 
     Returns:
@@ -93,7 +93,7 @@ class _FullTensors:
         return any(tensor.is_parameter and tensor in self._wanted for tensor in self._list_tensors(module))
 
     def run(self, initializer: Initializer, module: nn.Module) -> None:
-        """Call an initializer on a module, and store this rank's part of what it has written."""
+        """Call an initializer on a module, and store this rank's part of the written values."""
         tensors = self._list_tensors(module)
         self._kept = self._list_tensors(module, recurse=False)
         initializer(module)
@@ -112,7 +112,8 @@ class _FullTensors:
 
     def _expand(self, tensor: ModelTensor) -> Tensor:
         if tensor not in self._full:
-            # One call may go through all tensors of the model, so those that it has finished with are dropped now.
+            # One call may go through all tensors of the model, so the tensors that it has finished with are dropped
+            # now.
             for other in [t for t in self._full if t not in self._kept and count_storage_users(self._full[t]) == 1]:
                 self._store(other)
             template = tensor.template
@@ -155,7 +156,7 @@ def _list_modules(module: nn.Module, owner: nn.Module | None) -> Iterator[tuple[
 
 
 def _initialize_by_default(module: Any, owner: Any) -> None:
-    """Repeat what the module's constructor, or that of the transformers model around it, does on a real device."""
+    """Repeat the initialization by the module's constructor, or by its transformers model, on a real device."""
     if owner is not None:
         owner._init_weights(module)
     elif callable(reset := getattr(module, "reset_parameters", None) or getattr(module, RESET_PARAMETERS, None)):

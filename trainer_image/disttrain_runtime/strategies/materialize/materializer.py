@@ -1,8 +1,9 @@
 """`Materializer`: lets a plan partition the task's own model without a copy of its values.
 
 `reset` gives the model the structure that it was built with, with all tensors on the meta device. The plan partitions
-it, and `materialize` allocates what this rank holds. The values come last: from a checkpoint, from a pod's memory or,
-through `load_initial_values`, from what the task specifies. This happens once, unless a checkpoint is repaired first.
+it, and `materialize` allocates this rank's part. The values come last: from a checkpoint, from a pod's memory or,
+through `load_initial_values`, from the task's initializers and files. This happens once, unless a checkpoint is
+repaired first.
 
 Buffers are small and some are in no checkpoint, so every rank keeps the initial values of all of them.
 """
@@ -169,7 +170,7 @@ class Materializer:
         self._built_values = {}
 
     def _release_originals(self) -> None:
-        """Take the values out of the parameters that the task has built, and make those stand for their successors."""
+        """Take the values out of the parameters that the task has built, and make them stand for their successors."""
         self._built_values = {tensor: tensor.original.detach() for tensor in self._built}
         for tensor in self._tensors:
             if tensor.is_parameter:  # A parameter that the optimizer omits has been frozen by now.
@@ -263,7 +264,7 @@ def _distribute(tensor: ModelTensor, full: Tensor, group: Group) -> None:
 
 
 def _find_aliases(values: dict[ModelTensor, Tensor]) -> list[tuple[Tensor, ModelTensor]]:
-    """Return other tensors in the memory of parameters, such as those of a `state_dict()` that a closure has kept."""
+    """Return other tensors in the memory of parameters, as in a `state_dict()` that a closure has kept."""
     shared = [(tensor, full) for tensor, full in values.items() if full.numel() and count_storage_users(full) > 1]
     spans = [(full.data_ptr(), full.data_ptr() + full.nbytes, tensor) for tensor, full in shared]
     if not spans:

@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 _INDEX = "model.safetensors.index.json"
 _SINGLE_FILE = "model.safetensors"
 _WRAPPER_NAMES = re.compile(r"(?<![^.])(_orig_mod|base_layer|original_module|modules_to_save\.[^.]+)\.")
-"""What `torch.compile` and peft insert into the names of the tensors that they wrap."""
+"""The parts that `torch.compile` and peft insert into the names of the tensors that they wrap."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +103,7 @@ def match_pretrained(
 
 
 def _check_tied_values(sources: Mapping[str, PretrainedTensor]) -> None:
-    """Refuse a tied tensor for whose names the files have different values, as those of Flan-T5 do."""
+    """Refuse a tied tensor for whose names the files have different values, as with Flan-T5."""
     (first, found), *others = sources.items()
     for name, other in others:
         if other != found and not torch.equal(other.read(), found.read()):
@@ -184,7 +184,7 @@ def _list_new_names(keys: Collection[str], model: Any, names: Collection[str]) -
     base = f"{model.base_model_prefix}."
     for key in keys:
         new_key, pattern = loading.rename_source_key(key, renamings, converters) if transforms else (key, None)
-        # The files may be those of the model without its head, or the other way round.
+        # The files may hold the model without its head, or the other way round.
         forms = [(name, form) for name in (new_key, key) for form in (name, base + name, name.removeprefix(base))]
         if match := next(((name, form) for name, form in forms if form in names), None):
             yield key, match[1], pattern is not None and match[0] == new_key

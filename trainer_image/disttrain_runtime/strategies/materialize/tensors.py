@@ -1,7 +1,7 @@
 """The tensors of a model, which stay the same entries while the objects in its modules are replaced.
 
 Partitioning and materializing a model both replace its `nn.Parameter` objects. The task's code may have kept the
-objects that the model was built with, so `redirect` turns those into references to their successors.
+objects that the model was built with, so `redirect` turns these objects into references to their successors.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class ModelTensor:
         is_persistent: Whether it belongs to the model's state dict.
         names: Its qualified names. A tied tensor has several.
         slots: The modules that hold it, each with the name of the attribute.
-        pinned: What `list_current` returns while other objects are in the slots.
+        pinned: The tensors that `list_current` returns while other objects are in the slots.
     """
 
     original: Tensor

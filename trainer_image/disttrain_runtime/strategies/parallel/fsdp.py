@@ -136,7 +136,7 @@ class FSDP(ShardedPlan):
 
     @override
     def no_sync(self) -> AbstractContextManager[None]:
-        """Return a context in which every rank accumulates full, unsharded gradients, unless those are large."""
+        """Return a context in which every rank accumulates full, unsharded gradients, unless they are large."""
         assert isinstance(self.model, FSDPModule)
         return nullcontext() if self._is_large else _without_gradient_sync(self.model)
 
@@ -203,7 +203,7 @@ def _check_uniform_dtype(modules: Iterable[nn.Module]) -> None:
 def make_precision_policy(model: nn.Module, dtype: torch.dtype | None) -> MixedPrecisionPolicy:
     """Return a policy that converts parameters before the all-gather if autocast would convert them after it.
 
-    The results are the same, and half as many bytes are sent. All other parameters, such as those of norms and
+    The results are the same, and half as many bytes are sent. All other parameters, as in norms and
     embeddings, are gathered and used in full precision. torch 2.14 cannot choose the dtype per parameter, so there all
     parameters are gathered in full precision.
     """

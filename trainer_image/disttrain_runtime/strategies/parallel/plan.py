@@ -173,10 +173,10 @@ class ParallelPlan(metaclass=ABCMeta):
         self.group = group
 
     def verify(self) -> None:  # noqa: B027 - Optional.
-        """Check that the loaded model computes what the task's model does, or raise `TaskError`. Collective."""
+        """Check that the loaded model computes the same as the task's model, or raise `TaskError`. Collective."""
 
     def count_global_loss_terms(self, batch: Batch) -> float:
-        """Return what the mean loss of the global batch averages over. Collective if the task defines `weight`."""
+        """Return the number of terms in the mean loss of the global batch. Collective if the task defines `weight`."""
         if batch.weights is None:
             return batch.share.global_batch_size
         self.hooks.enter(Phase.SYNCHRONIZING)
@@ -197,8 +197,8 @@ class ParallelPlan(metaclass=ABCMeta):
 
         Args:
             batch: This rank's slice of the global batch.
-            total: The gradients are those of the sum of the loss terms divided by this number. The sum covers this
-                replica's samples, or those of all replicas if `reduces_gradients` is set.
+            total: The gradients belong to the sum of the loss terms divided by this number. The sum covers this
+                replica's samples, or the samples of all replicas if `reduces_gradients` is set.
 
         Returns:
             This rank's mean loss, detached.
@@ -227,7 +227,7 @@ class ParallelPlan(metaclass=ABCMeta):
             return self._compute_task_loss(call_model(self.forward_module, batch.inputs), batch)
 
     def _compute_task_loss(self, outputs: Any, batch: Batch | Microbatch) -> Tensor:
-        """Return the mean loss of the model's outputs, after checking what it averages over."""
+        """Return the mean loss of the model's outputs, after checking the terms of its mean."""
         loss = compute_loss(self.task, outputs, batch.targets, empty=batch.empty)
         self._mean_check.validate(loss, outputs, batch.targets, batch.samples, batch.terms)
         return loss
@@ -246,7 +246,7 @@ class ParallelPlan(metaclass=ABCMeta):
         return nullcontext()
 
     def watch_task_code(self) -> AbstractContextManager[None]:
-        """Return a context for the task's hooks, in which a use of what this rank lacks raises `TaskError`."""
+        """Return a context for the task's hooks, in which a use of a tensor that this rank lacks raises `TaskError`."""
         return nullcontext()
 
     def finish_backward(self) -> None:  # noqa: B027 - Optional.
@@ -342,7 +342,7 @@ class ShardedPlan(ParallelPlan):
         return self.shard
 
     def release_memory(self) -> None:
-        """Free what is left of the model as it was built. For a small model that is not worth the time."""
+        """Free the remains of the model as it was built. For a small model that is not worth the time."""
         if self._is_large:
             gc.collect()
             release_free_memory()

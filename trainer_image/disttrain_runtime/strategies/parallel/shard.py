@@ -33,8 +33,8 @@ class ModelShard:
     """One rank's piece of the model.
 
     Attributes:
-        model: The module that is trained. Its parameters may be DTensors, and those of other pipeline stages are on
-            the meta device.
+        model: The module that is trained. Its parameters may be DTensors, and the parameters of other pipeline stages
+            are on the meta device.
         group: All ranks of the job. Rank `r` holds shard `r % count` of replica `r // count`.
         is_sharded: Whether the model was produced by a sharded plan.
         is_placeholder: Whether this is the empty shard that a sharded plan has before it partitions the model.
@@ -61,7 +61,7 @@ class ModelShard:
     copies: frozenset[nn.Parameter] = frozenset()
 
     def __post_init__(self) -> None:
-        # While FSDP has the full parameters gathered, the model lists those instead of the sharded ones.
+        # While FSDP has the full parameters gathered, the model lists them instead of the sharded ones.
         self._named_params = {} if self.is_placeholder else dict(unwrap_compiled(self.model).named_parameters())
 
     @property

@@ -82,7 +82,7 @@ class TensorPlan:
         head_counts: The attributes of attention modules that count heads, by module name and attribute name, with
             their values in the unsharded model. A rank that computes some of the heads must divide them.
         is_explicit: Whether the task named the layers.
-        is_guessed: Whether nobody has stated that the pairs compute what the unsharded model does.
+        is_guessed: Whether nobody has stated that the pairs compute the same as the unsharded model.
         needs_check: False if they are certain to.
     """
 
@@ -159,7 +159,7 @@ def find_stage_starts(plan: TensorPlan, chain: Sequence[str]) -> list[int]:
 
 
 def is_within(name: str, modules: Sequence[str]) -> bool:
-    """Return whether a qualified name is that of one of the modules, or of something inside them."""
+    """Return whether a qualified name denotes one of the modules, or something inside them."""
     return any(not module or name == module or name.startswith(f"{module}.") for module in modules)
 
 
@@ -198,7 +198,7 @@ def _match_model_plan(model: nn.Module) -> tuple[dict[str, str], bool]:
         patterns = inspect.getattr_static(module, "_tp_plan", None)
         if not patterns or not isinstance(patterns, Mapping) or is_within(name, owners):
             continue
-        owners.append(name)  # Its plan includes those of its submodules.
+        owners.append(name)  # Its plan includes the plans of its submodules.
         for pattern, value in patterns.items():
             style = _parse_style(value)
             matches = _match(layers, _join(name, pattern), style) if style else {}
@@ -355,7 +355,7 @@ def _is_plain_lora(module: nn.Module) -> bool:
 
 
 def _expand_lora(model: nn.Module, name: str, style: str) -> dict[str, str]:
-    """Return the styles of the layers inside a LoRA wrapper, or that of a plain layer itself.
+    """Return the styles of the layers inside a LoRA wrapper, or the style of a plain layer itself.
 
     B has the outputs of the base layer and A has its inputs, so one of them is sharded like it and the other is not.
     """
@@ -389,7 +389,7 @@ def _find_broken_ties(model: nn.Module, styles: Mapping[str, str], can_shard_tie
 
 
 def _list_layers(model: nn.Module) -> dict[str, nn.Module]:
-    """Return all modules by name, except those inside a layer that peft has wrapped."""
+    """Return all modules by name, except the modules inside a layer that peft has wrapped."""
     layers = {}
     wrapper = None
     for name, module in model.named_modules():

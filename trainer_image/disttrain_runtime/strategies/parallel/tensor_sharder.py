@@ -209,7 +209,7 @@ def _transform_parameters(module: nn.Module, transform: Callable[[Tensor], Tenso
 
 
 def _shard_gradient(weight: Tensor) -> Tensor:
-    """Keep only this rank's rows of an embedding's gradient. Torch computes those of the whole vocabulary."""
+    """Keep only this rank's rows of an embedding's gradient. Torch computes the rows of the whole vocabulary."""
     assert isinstance(weight, DTensor)
     view = weight.view_as(weight)
     placements = weight.placements

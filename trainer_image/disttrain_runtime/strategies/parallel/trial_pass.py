@@ -27,7 +27,7 @@ _SKETCH_SIZE = 251
 _TOLERANCE, _HALF_TOLERANCE = 1e-3, 5e-2
 """The allowed relative error with 32 and with 16 bits."""
 _SMALL_GRADIENT = 1e-2
-"""Gradients below this fraction of the largest one may be rounding errors, like that of an attention key's bias."""
+"""Gradients below this fraction of the largest one may be rounding errors, as for the bias of an attention key."""
 _PERTURBATION = 0.02
 
 

@@ -19,7 +19,7 @@ from disttrain_runtime.distributed.group import all_gather_async
 
 
 class _ModelWithUsage(nn.Module):
-    """Adds a parameter to what DDP reduces, without changing the model."""
+    """Adds a parameter to DDP's reduction, without changing the model."""
 
     def __init__(self, model: nn.Module, usage: nn.Parameter) -> None:
         super().__init__()
@@ -43,7 +43,7 @@ class GradientCompleter:
         is_compressed: Whether the buckets are compressed. The usage is then sent separately, to keep it exact.
 
     Attributes:
-        module: What DDP must wrap.
+        module: The module that DDP must wrap.
     """
 
     def __init__(self, model: nn.Module, *, is_accumulated: bool, is_compressed: bool) -> None:

@@ -2,7 +2,7 @@
 
 A *release* is one use of the Gaussian mechanism: a step of DP-SGD, or a sync point of DP-FedAvg. Its samples, its noise
 and all other random numbers are determined by the run, the world size and the release's index. A step that is lost
-and repeated is therefore the same release and counts once. Anything that could change what a step computes (another
+and repeated is therefore the same release and counts once. Anything that could change a step's result (another
 job, other arguments, another world size, now or at an earlier step) gives it new samples and new noise, and it then
 counts separately.
 """
@@ -21,7 +21,7 @@ from opacus.accountants.analysis import rdp
 from disttrain_contract.strategy import SAMPLE
 
 RDP_ORDERS = tuple(RDPAccountant.DEFAULT_ALPHAS)
-"""Rényi orders to optimize over. Using those of Opacus gives the same epsilon as its accountant."""
+"""Rényi orders to optimize over. Using the orders of Opacus gives the same epsilon as its accountant."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,7 +35,7 @@ class Span:
         sample_rate: Probability that a sample or worker takes part in a release.
         first: Index of the first release.
         end: Index after the last release.
-        unit: What is protected: a sample or a worker.
+        unit: The unit of privacy: a sample or a worker.
         reach: DP-FedAvg only: the number of completed steps at the last release. A later run may use another sync
             interval and cannot derive it.
     """
@@ -106,7 +106,7 @@ def compute_reservation_end(release: int, limit: int) -> int:
 
 
 def _get_identity(span: Span) -> tuple[str, str, int, float, float]:
-    """Return what two spans must share for equal indices to mean the same release."""
+    """Return the fields that two spans must share for equal indices to mean the same release."""
     return span.run, span.unit, span.world_size, span.noise_multiplier, span.sample_rate
 
 

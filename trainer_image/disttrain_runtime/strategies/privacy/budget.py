@@ -65,7 +65,7 @@ class ReleaseSchedule:
 
 
 class PrivacyBudget:
-    """One rank's view of what the job has spent and may still spend, valid for one group.
+    """One rank's view of the job's spent and remaining budget, valid for one group.
 
     Args:
         config: The job's privacy settings.
@@ -183,7 +183,7 @@ def open_budget(
     layout: Mapping[str, Any] | None,
     processors: str | None,
 ) -> tuple[PrivacyBudget, Lineage]:
-    """Open the ledger for a new group and work out what remains of the budget. Collective.
+    """Open the ledger for a new group and work out the remainder of the budget. Collective.
 
     Args:
         config: The job's privacy settings.

@@ -1,8 +1,8 @@
 """The privacy ledger: `privacy.json` in the job's directory, which holds the job's secret and all releases so far.
 
-Rank 0 records a release before it begins, so the ledger never understates what was spent, whenever a process dies. The
-file is fenced: only the newest incarnation that opened it may write. A stale rank behind a network partition therefore
-cannot spend budget that the new group does not know about.
+Rank 0 records a release before it begins, so the ledger never understates the spent budget, whenever a process dies.
+The file is fenced: only the newest incarnation that opened it may write. A stale rank behind a network partition
+therefore cannot spend budget that the new group does not know about.
 """
 
 from __future__ import annotations

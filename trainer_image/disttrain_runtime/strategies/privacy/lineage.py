@@ -1,9 +1,9 @@
 """The lineage of a private model: which runs trained it, with how many ranks, and from which step on. Pure.
 
-A step's result depends on the configuration, the world size and the weights that it starts from, and those depend on
-all earlier steps. The lineage and the step together therefore identify a release, and noise keys are derived from both.
-If a job returns to an earlier world size with different weights, it draws new noise. Reusing the old noise would let an
-observer subtract the two results and obtain a difference of gradients without any noise.
+A step's result depends on the configuration, the world size and the weights that it starts from, and the weights depend
+on all earlier steps. The lineage and the step together therefore identify a release, and noise keys are derived from
+both. If a job returns to an earlier world size with different weights, it draws new noise. Reusing the old noise would
+let an observer subtract the two results and obtain a difference of gradients without any noise.
 
 The lineage is part of the training state, so it is in every checkpoint and every snapshot.
 """
@@ -29,12 +29,12 @@ _OPENING_SEPARATOR = "/opening "
 def make_run_name(
     config: WorkerConfig, processors: str | None, opening: int, layout: Mapping[str, Any] | None = None
 ) -> str:
-    """Return a name for everything, except the world size and the weights, that determines what a step computes.
+    """Return a name for everything, except the world size and the weights, that determines a step's result.
 
     Args:
         config: The job's identity and configuration.
-        processors: What the rounding depends on, or None if a repeated step may differ even so. Each group then counts
-            as a separate run, with its own noise.
+        processors: The hardware that the rounding depends on, or None if a repeated step may differ even so. Each group
+            then counts as a separate run, with its own noise.
         opening: The number that the ledger drew for this group. The incarnation would not be unique, because a run
             that is restarted by hand always has the first one.
         layout: How the model is sharded, which affects rounding; None if it is not.

@@ -129,7 +129,7 @@ def _is_raised_in_opacus(error: Exception) -> bool:
 
 
 def _reset_hooks(model: nn.Module) -> None:
-    """Drop what Opacus recorded in the previous pass.
+    """Drop the values that Opacus recorded in the previous pass.
 
     It saves each layer's input until the layer's backward pass. If the loss did not depend on a layer, that input
     would remain and be paired with the next pass's gradient.

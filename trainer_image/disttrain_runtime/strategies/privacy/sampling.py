@@ -1,7 +1,7 @@
 """Selection of each rank's samples in private training. Pure.
 
 The privacy analysis depends on how samples are selected, so these functions replace the ordinary shuffled order. The
-size of a Poisson batch is as secret as its members: the slices report the expected batch size, which is what throughput
+size of a Poisson batch is as secret as its members: the slices report the expected batch size, which throughput
 metrics then count.
 """
 

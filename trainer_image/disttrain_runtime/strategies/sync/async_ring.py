@@ -1,11 +1,11 @@
 """The `asyncRing` method: replicas average their progress in the background while they continue to train.
 
-Every H steps each replica starts a *round*: an asynchronous all-reduce of d_r, what it has learned since the previous
+Every H steps each replica starts a *round*: an asynchronous all-reduce of d_r, its progress since the previous
 round. When a round completes:
 
     a = Σ_r w_r d_r        c ← c + a        x_r ← x_r + a - d_r
 
-The replica's own progress is thus replaced by the weighted mean, and what it has learned in the meantime stays. A round
+The replica's own progress is thus replaced by the weighted mean, and its progress in the meantime stays. A round
 that is `maxStaleness` steps old is waited for. At any time x_r is the sum of the global parameters c, the rounds in
 flight and the newest progress. At a sync point all rounds are complete, and every replica equals c bit for bit.
 
@@ -13,7 +13,7 @@ With a compressor C, a round sums C(w_r d_r). A replica subtracts only the part 
 into the next round. At a sync point the remainder is sent uncompressed.
 
 Li et al. 2018, "Pipe-SGD", and Zhou et al. 2020, "DaSGD: delayed averaging", apply the same idea to gradients and to
-local SGD. The ring is that of the collective library's all-reduce, which runs on gloo's threads or NCCL's stream. A
+local SGD. The ring belongs to the collective library's all-reduce, which runs on gloo's threads or NCCL's stream. A
 round needs all replicas, so a permanently slow one still sets the pace (docs/design/0017).
 """
 

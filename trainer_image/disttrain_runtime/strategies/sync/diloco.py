@@ -2,9 +2,9 @@
 
     Δ = Σ_r w_r (c - x_r)        v ← μ v + Δ        c ← c - η (Δ + μ v)        x_r ← c
 
-Here c holds the global parameters, x_r those of replica r, and w_r is its share of the samples. η and μ are the outer
-learning rate and Nesterov momentum. See Douillard et al. 2023, "DiLoCo: Distributed Low-Communication Training of
-Language Models". With η = 1 and μ = 0 this is model averaging in which only deltas are sent, which is how
+Here c holds the global parameters, x_r the parameters of replica r, and w_r is its share of the samples. η and μ are
+the outer learning rate and Nesterov momentum. See Douillard et al. 2023, "DiLoCo: Distributed Low-Communication
+Training of Language Models". With η = 1 and μ = 0 this is model averaging in which only deltas are sent, which is how
 `modelAveraging` runs with compression or worker-level privacy. Error feedback helps more here than with gradients,
 because small changes add up over many steps (Sarfi et al. 2025, "Communication Efficient LLM Pre-training with
 SparseLoCo").
@@ -73,7 +73,7 @@ class DiLoCo(LocalSynchronizer):
     Attributes:
         velocity: The outer optimizer's momentum buffers.
         fragments: The names of this rank's parameters in each fragment.
-        unsynced: For each fragment, what was trained on since it was last exchanged.
+        unsynced: For each fragment, the samples that were trained on since it was last exchanged.
     """
 
     default_every = 50
@@ -111,8 +111,8 @@ class DiLoCo(LocalSynchronizer):
 
     @override
     def is_sync_step(self, finished: int) -> bool:
-        # No fragment may be exchanged twice between sync points, because only those commit the compressor's residuals.
-        # The last step exchanges all fragments, so the turns just before it need one each.
+        # No fragment may be exchanged twice between sync points, because only sync points commit the compressor's
+        # residuals. The last step exchanges all fragments, so the turns just before it need one each.
         is_near_end = self.task.total_steps - finished < self.every
         is_synchronous = finished <= (self.config.synchronization.synchronous_steps or 0)
         return bool(self.get_due_fragments(finished)) and (finished % self.every == 0 or is_synchronous or is_near_end)

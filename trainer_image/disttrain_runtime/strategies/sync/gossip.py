@@ -15,8 +15,8 @@ With a compressor C, replicas send their change since the last sync point, at wh
 
     x_r ← x_r + ½ C(x_i - a) - ½ C(x_r - a)
 
-A replica subtracts exactly what its peer adds, so Σ x_r is still preserved, and what C drops stays in the replica (the
-compensating rule of Carli et al. 2010, "Gossip consensus algorithms via quantized communication").
+A replica subtracts exactly the amount that its peer adds, so Σ x_r is still preserved, and the part that C drops stays
+in the replica (the compensating rule of Carli et al. 2010, "Gossip consensus algorithms via quantized communication").
 
 At a sync point all replicas are replaced by their mean. The metric `replicaDistance` is their relative distance from
 it just before that: sqrt(Σ_r |x_r - mean|² / W) / |mean|.

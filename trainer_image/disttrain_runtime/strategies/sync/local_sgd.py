@@ -4,7 +4,8 @@ Between sync points, each replica takes ordinary optimizer steps on its slice of
 samples steps with a zero gradient. When replicas are averaged, each is weighted by the samples that it trained on, so
 uneven slices count correctly.
 
-By default every replica has its own optimizer state. One that a resize adds starts with a copy of that of another.
+By default every replica has its own optimizer state. One that a resize adds starts with a copy of another replica's
+state.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ class LocalSynchronizer(Synchronizer):
         every: The number of steps between exchanges.
         sync_every: The number of steps between sync points. It equals `every` unless a subclass changes it.
         params: The values of `shard.params`. `exchange` and `merge_replicas` may write to them in place.
-        samples: What was trained on since the last `merge_replicas`.
+        samples: The samples that were trained on since the last `merge_replicas`.
         pool: Reusable memory for messages.
     """
 
@@ -69,14 +70,17 @@ class LocalSynchronizer(Synchronizer):
         self.pool = BufferPool()
 
     def exchange(self, step: StepInfo) -> None:
-        """Exchange data with other replicas. Called after every optimizer step, including those before a sync point."""
+        """Exchange data with other replicas.
+
+        Called after every optimizer step, including the steps before a sync point.
+        """
 
     def merge_replicas(self, step: StepInfo) -> None:
         """Make `params`, or else `global_params`, bitwise identical on all replicas. Collective."""
         raise NotImplementedError
 
     def count_samples(self, local: float, total: float) -> None:
-        """Record what was trained on. With `Task.weight`, the total is added only just before `merge_replicas`."""
+        """Record the trained samples. With `Task.weight`, the total is added only just before `merge_replicas`."""
         self.samples.add(local, total)
 
     @override
@@ -113,7 +117,7 @@ class LocalSynchronizer(Synchronizer):
 
         Returns:
             The compressor, or None without compression; the names of the parameters that it covers; and the names of
-            those that must be sent as they are.
+            the parameters that must be sent as they are.
         """
         exclusive = self.shard.exclusive_params
         group = self.shard.replica_group
@@ -135,7 +139,7 @@ def save_local_progress(shard: ModelShard, unsynced: Sequence[SampleCount]) -> d
 def load_local_progress(
     shard: ModelShard, global_params: Mapping[str, Tensor], state: Mapping[str, Any], num_fragments: int
 ) -> list[SampleCount]:
-    """Restore what `save_local_progress` returned, or start from the global parameters if `state` does not fit.
+    """Restore a result of `save_local_progress`, or start from the global parameters if `state` does not fit.
 
     Returns:
         The unsynced samples of each fragment.

@@ -5,12 +5,12 @@ After step k H it is the turn of replica r = (k - 1) mod W:
     u = w_r (x_r - c)        w_r = replica r's share of the samples since its last turn
     c ← c + u                x_i ← x_i + u for every other replica i        x_r ← c
 
-At any time, x_i equals the global parameters c plus what replica i has learned since its last turn. After the last
+At any time, x_i equals the global parameters c plus the progress of replica i since its last turn. After the last
 step all replicas take their turn at once. Updates come in a fixed order and are at most W H steps old. This is the
 delayed gradient descent of Langford, Smola and Zinkevich 2009, "Slow Learners are Fast", with the progress of several
 steps in place of one gradient.
 
-With a compressor C, all replicas receive C(u). What C drops stays in the replica and is sent in its next turn:
+With a compressor C, all replicas receive C(u). The part that C drops stays in the replica and is sent in its next turn:
 x_r ← x_r + C(u) - C(u) / w_r. The final exchange is not compressed.
 
 Every replica stores c, so a replica that a resize removes loses only its steps since its last turn.
@@ -41,7 +41,7 @@ class RoundRobin(LocalSynchronizer):
     """Broadcasts one replica's progress at each sync point.
 
     Attributes:
-        unsynced: What was trained on since this replica's last turn.
+        unsynced: The samples that were trained on since this replica's last turn.
     """
 
     replicas_drift = True

@@ -10,7 +10,7 @@ them differ sets `has_local_steps`, and its steps end differently:
 
     (optimizer) -> after_update -> at sync points only: synchronize -> commit
 
-Such a method needs no recovery code. Snapshots and checkpoints are taken at sync points only, so between those the
+Such a method needs no recovery code. Snapshots and checkpoints are taken at sync points only, so between them the
 hooks may change the model and the optimizer freely. `LocalSynchronizer` is the usual base class for these methods.
 
 The hooks that may change parameters run under `torch.no_grad()`, so they can write to `shard.params` in place. These
@@ -68,7 +68,7 @@ class StepInfo:
 
     Attributes:
         finished: The number of steps that are complete once this one is.
-        loss_terms: What this replica's mean loss averages over: samples, or the sum of `Task.weight`.
+        loss_terms: The number of terms in this replica's mean loss: samples, or the sum of `Task.weight`.
         global_loss_terms: The same for all replicas together, or None if it takes a collective to find out.
         relative_batch_size: This replica's number of samples divided by the mean over the replicas.
     """
@@ -197,7 +197,7 @@ class Synchronizer:
         """Make everything since the previous sync point final. Must not communicate."""
 
     def discard(self) -> None:
-        """Discard what `commit` would have made final, after the warm-up or, without `has_local_steps`, an overflow."""
+        """Drop the changes that `commit` would keep, after the warm-up or, without `has_local_steps`, an overflow."""
 
     def reset(self) -> None:
         """Start from the model and optimizer as they are now, which is the same on all replicas.
@@ -232,7 +232,7 @@ class Synchronizer:
         """Load the rank-local state.
 
         Args:
-            states: What `rank_local_state_dict` returned for this shard in each replica. It is empty if nothing usable
+            states: The result of `rank_local_state_dict` for this shard in each replica. It is empty if nothing usable
                 was saved, and its length differs from `num_replicas` after a resize.
             replica_index: The entry that belongs to this rank if the lengths are equal.
             num_replicas: The current number of replicas.

@@ -1,7 +1,7 @@
 """Discovery of the layers that a pipeline can place on different stages, and interception of the calls to them.
 
-In a *chain*, each layer feeds the next. Any other model keeps its own `forward`, which calls the layers. What it does
-between those calls, such as building an attention mask or computing the loss, is called the *outer code*.
+In a *chain*, each layer feeds the next. Any other model keeps its own `forward`, which calls the layers. The code that
+it runs between those calls, such as building an attention mask or computing the loss, is called the *outer code*.
 """
 
 from __future__ import annotations

@@ -23,13 +23,13 @@ from disttrain_runtime.torch_compat.modules import BatchNormBase, get_parameter_
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """What each virtual stage holds.
+    """The tensors that each virtual stage holds.
 
     Attributes:
         model: The unpartitioned model, which may be on the meta device.
         modules: For each virtual stage, the names of the modules whose own tensors it holds.
         outer_parameters: For each virtual stage, the names of the parameters that the outer code uses.
-        holders: The virtual stages that hold each parameter, by its first name and in the order of the model.
+        holders: The virtual stages that have each parameter, by its first name and in the order of the model.
     """
 
     model: nn.Module
@@ -78,8 +78,8 @@ class Placement:
 def place_tensors(model: nn.Module, segments: Sequence[TraceSegment]) -> Placement:
     """Place the tensors of a model on the virtual stages that run these segments.
 
-    A stage holds its layers and what the outer code uses for it. Buffers outside the layers, such as the frequencies of
-    a rotary embedding, are on all stages, and unused parameters are on the last.
+    A stage holds its layers and the parameters that the outer code uses for it. Buffers outside the layers, such as the
+    frequencies of a rotary embedding, are on all stages, and unused parameters are on the last.
     """
     names = {module: name for name, module in model.named_modules()}
     held = [

@@ -1,9 +1,9 @@
 """The pipeline plan: consecutive layers are placed on different ranks, and microbatches flow through them.
 
 It is built on `torch.distributed.pipelining`. The layers are divided into *chunks* (virtual stages), one or two per
-rank depending on the schedule. The gradient equals that of a single process: it is the sum over the microbatches of
-each one's mean loss times its share of the global batch. Each rank sends twice the activations at its boundaries per
-step, once in each direction.
+rank depending on the schedule. The gradient equals the gradient of a single process: it is the sum over the
+microbatches of each one's mean loss times its share of the global batch. Each rank sends twice the activations at its
+boundaries per step, once in each direction.
 
 A stage can be sharded further. With `tensor` its layers are tensor parallel. With `shard` its parameters are sharded by
 FSDP, over all data-parallel ranks (`full`) or over the ranks of one worker (`hybrid`). They are then gathered once
@@ -232,7 +232,7 @@ class Pipeline(ShardedPlan):
         )
 
     def _place_tensors(self) -> Placement:
-        """Decide which chunks hold each tensor, and check that they compute what the whole model does."""
+        """Decide which chunks hold each tensor, and check that they compute the same as the whole model."""
         tracer = self._tracer
         inputs = self._example
         placement = place_tensors(tracer.structure, split_trace(tracer.trace(inputs, training=True), self._ranges))
@@ -344,7 +344,8 @@ class Pipeline(ShardedPlan):
         by_size = {m.samples: m.inputs for m in microbatches}
         segments = {size: self._get_segments(inputs, training=True) for size, inputs in by_size.items()}
         schedule = self._get_schedule(segments[microbatches[0].samples])
-        # This must come second: building a schedule moves the layers, which makes FSDP free what it has gathered.
+        # This must come second: building a schedule moves the layers, which makes FSDP free the parameters that it has
+        # gathered.
         if self._fsdp_axes:
             for module in self.model.modules():
                 if isinstance(module, FSDPModule):
@@ -375,7 +376,7 @@ class Pipeline(ShardedPlan):
         return self.precision.scale_loss(loss)
 
     def _get_segments(self, inputs: Any, *, training: bool) -> list[TraceSegment]:
-        """Return what each chunk runs for a microbatch."""
+        """Return the segment that each chunk runs for a microbatch."""
         trace = self._tracer.trace(inputs, training=training)
         if trace not in self._segments:
             segments = split_trace(trace, self._ranges)

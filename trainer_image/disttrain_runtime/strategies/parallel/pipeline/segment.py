@@ -35,7 +35,7 @@ from disttrain_runtime.torch_compat.modules import TENSOR_TABLES
 from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_unflatten
 
 _TOLERANCE = 1e-4
-"""By what fraction of its largest element an output in full precision may change when the model is split."""
+"""By which fraction of its largest element an output in full precision may change when the model is split."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -91,7 +91,7 @@ class SegmentRunner:
         """Return the activations to send as a tuple or, for the last segment, the outputs of the model.
 
         Args:
-            segment: What to run.
+            segment: The segment to run.
             inputs: The inputs of the model.
             received: The activations from the previous stage.
             key: Determines the random numbers. A seed per layer makes them independent of the partition.
@@ -147,7 +147,8 @@ class SegmentRunner:
         leaves = list(call.outputs)
         for number, leaf in enumerate(leaves):
             if (position, number) in values:
-                # An in-place operation must change neither a leaf of the graph nor what is passed to the next stage.
+                # An in-place operation must change neither a leaf of the graph nor a value that is passed to the next
+                # stage.
                 leaves[number] = values[position, number].clone()
             elif isinstance(leaf, Tensor):
                 leaves[number] = _make_placeholder(leaf.shape, leaf.dtype, self._device)
@@ -178,7 +179,7 @@ class SegmentRunner:
 def verify_segments(
     tracer: Tracer, inputs: Any, ranges: Sequence[LayerRange], held: Sequence[Collection[str]], *, training: bool
 ) -> None:
-    """Check on stand-ins that the stages together compute what the whole model does.
+    """Check on stand-ins that the stages together compute the same as the whole model.
 
     Args:
         tracer: Traces the model.
@@ -193,7 +194,7 @@ def verify_segments(
     trace = tracer.trace(inputs, training=training)
 
     def run(segment: TraceSegment, received: Any, names: Collection[str] | None) -> Any:
-        # Each stage gets a new stand-in, because it does not see what another one stores in a module either.
+        # Each stage gets a new stand-in, because it does not see the values that another one stores in a module either.
         with tracer.use_stand_in(training=training) as model, torch.no_grad():
             if names is not None:
                 _release_other_modules(model, names)

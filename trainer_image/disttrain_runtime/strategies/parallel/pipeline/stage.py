@@ -39,7 +39,7 @@ class StepState:
 
     Attributes:
         inputs: Model inputs by microbatch.
-        segments: What to run for each microbatch. The first has the largest activations.
+        segments: The segment to run for each microbatch. The first has the largest activations.
         seed: RNG seed of the step.
         compute_loss: Maps the model's outputs and the index of a microbatch to the scalar to differentiate. Without
             it, the last virtual stage returns the outputs.
@@ -206,7 +206,8 @@ class Stage(PipelineStage):
             weight = torch.full_like(as_tuple(loss)[0], step_state.loss_weights[step_state.microbatch])
             bwd_kwargs["output_grads"] = (weight,) if isinstance(loss, tuple) else weight
         if backward_type == "input":
-            # Before 2.16, PyTorch detaches the outputs in place, which raises for a view such as that of nn.Flatten.
+            # Before 2.16, PyTorch detaches the outputs in place, which raises for a view such as the output of
+            # nn.Flatten.
             bwd_kwargs["stage_output"] = tuple(
                 output.clone() if is_view(output) else output for output in as_tuple(bwd_kwargs["stage_output"])
             )

@@ -30,9 +30,9 @@ from disttrain_runtime.torch_compat.dispatch import TorchDispatchMode, disable_c
 from disttrain_runtime.torch_compat.pytree import TreeSpec, tree_flatten, tree_leaves, tree_map_only, tree_unflatten
 
 Activation = tuple[int, int]
-"""An output of a layer: the position of the call in its trace, and that of the tensor among the flattened outputs."""
+"""An output of a layer: the call's position in its trace, and the tensor's position among the flattened outputs."""
 Source = Activation | str
-"""What the outer code can compute a value from, apart from the inputs: an activation, or a parameter by name."""
+"""A source of a value in the outer code, apart from the inputs: an activation, or a parameter by name."""
 
 USE_SHARD = "use parallelism.shard instead of a pipeline"
 _CONSTANTS = (type(None), bool, int, str)
@@ -49,7 +49,7 @@ class LayerCall:
     Attributes:
         name: The layer.
         index: The position of this call in the first trace, to which the partition refers.
-        sources: What the arguments depend on.
+        sources: The sources that the arguments depend on.
         outputs: The flattened outputs, with meta tensors in place of tensors.
         structure: How the outputs are nested.
     """
@@ -63,13 +63,13 @@ class LayerCall:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Trace:
-    """The calls to layers in one forward pass, and what the outputs of the model depend on."""
+    """The calls to layers in one forward pass, and the sources that the outputs of the model depend on."""
 
     calls: Sequence[LayerCall]
     output_sources: frozenset[Source]
 
     def find_sources(self, first: int, end: int | None = None) -> set[Source]:
-        """Return what a range of calls depends on. Without `end`, it includes the outputs of the model."""
+        """Return the sources that a range of calls depends on. Without `end`, it includes the outputs of the model."""
         sources = {source for call in self.calls[first:end] for source in call.sources}
         return sources | self.output_sources if end is None else sources
 

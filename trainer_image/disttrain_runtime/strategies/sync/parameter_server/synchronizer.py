@@ -58,7 +58,7 @@ _FULL_MATRIX_OPTIMIZERS = (torch.optim.Adafactor, torch.optim.Muon)
 
 
 class ParameterServer(Synchronizer):
-    """One rank's side of the method. Every rank is a worker, and those of the first replicas are also servers.
+    """One rank's side of the method. Every rank is a worker, and the ranks of the first replicas are also servers.
 
     The rank's own optimizer never steps. It only holds the servers' state as of the last sync point, from which
     snapshots and checkpoints are made and new servers start.
