@@ -3,7 +3,7 @@
 Claims and commits take the same file lock, so nothing can happen between a commit's check and its rename. The
 incarnation number decides who may claim. A random claimant token, unique to the claiming process, decides who may
 commit. The mirror process acts for the claimant by using its token. The parts of a snapshot come from many pods and
-replace nothing, so for them the incarnation decides.
+replace nothing, so for them the incarnation decides. The *holder* of a fence is the incarnation that claimed it last.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Carries the ranks' step histories to the volume, through their agent's pipe. A *row* is the record of one step.
 
-A rank that wrote them itself could not exit while the volume hangs. The contents of a row mean nothing here; see
+A rank that wrote the rows itself could not exit while the volume hangs. The contents of a row mean nothing here; see
 `recovery.repeats.history`. The agent imports this module, so it must not import torch.
 """
 

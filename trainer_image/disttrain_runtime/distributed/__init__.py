@@ -1,1 +1,1 @@
-"""Helpers around `torch.distributed`: forming and aborting process groups, small collectives and device meshes."""
+"""Helpers around `torch.distributed`: forming and leaving process groups, small collectives and device meshes."""

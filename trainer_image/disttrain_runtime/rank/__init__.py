@@ -1,6 +1,6 @@
 """This process as a rank of a job, whatever it trains.
 
-- `runtime`, `nccl`: form and abort process groups.
+- `runtime`: the configuration, the process group, SIGTERM, and the exit after a failure.
 - `connection`, `control`, `reporting`: the messages to and from the agent.
 - `heartbeat`, `exit_state`: the state that the agent reads from shared memory. The agent imports them, so they need no
   torch.

@@ -96,7 +96,7 @@ def _build_label(feature: Feature, part: str) -> str:
 
 
 def _handle_error(feature: Feature, error: Exception, part: str = "") -> None:
-    if type(error).__name__ == "PeerGoneError":  # Reading a tensor raises it after an abort. Importing it is slow.
+    if type(error).__name__ == "PeerGoneError":  # A failed peer is no fault of the feature. Importing it is slow.
         raise error
     reason = _describe_error(error)
     switch_off(feature, reason, part)

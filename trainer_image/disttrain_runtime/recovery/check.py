@@ -1,9 +1,9 @@
 """Check: `Reviewer` finds out which state a recovery would restore while there is no failure.
 
-The ranks review their state together after the first steps of a process, and before each snapshot and checkpoint. They
-test that it can be saved and loaded, and compare it between the replicas instead of assuming that it is equal. Where it
-has always differed, each rank gets files of its own in a checkpoint. NaN, and a difference between replicas that had
-agreed, are findings for the operator; see `damage`.
+A *review* is a test of the live state that all ranks make together, after the first steps of a process and before each
+snapshot and checkpoint. They test that the state can be saved and loaded, and compare it between the replicas instead
+of assuming that it is equal. Where it has always differed, each rank gets files of its own in a checkpoint. NaN, and a
+difference between replicas that had agreed, are findings for the operator; see `damage`.
 """
 
 from __future__ import annotations

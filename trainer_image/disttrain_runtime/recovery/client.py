@@ -18,7 +18,10 @@ from disttrain_runtime.recovery.save import CheckpointSaver, Draft, TakenSnapsho
 
 
 class PlainResume(Enum):
-    """Who resumes a call when the runtime's own restore has failed."""
+    """Who carries out a *plain resume*, the last method of recovery after the session's own restore has failed.
+
+    In a plain resume, the program continues as it would under torchrun, so the recovery is not exact.
+    """
 
     FRAMEWORK = auto()
     """A framework loads the client's checkpoint."""

@@ -4,7 +4,7 @@ A thread of the rank does so when the agent asks through the heartbeat page, bec
 read holds the GIL for about 20 ms. The agent imports this module, so it must not import torch.
 
 NCCL's collectives are recorded when the host enqueues them. A rank whose GPU is stuck in an earlier kernel therefore
-looks like the ranks that wait for it, and is found only when it fails to leave the aborted group.
+looks like the ranks that wait for it, and the recorder cannot tell them apart.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def find_pending_collective(since_ns: int) -> str | None:
     """Describe the oldest collective that has not completed, and prefer one on a GPU.
 
     Args:
-        since_ns: A wall-clock time. Older entries are ignored, because those of an aborted group may never complete.
+        since_ns: A wall-clock time. Older entries are ignored, because an earlier group may have left them pending.
 
     Returns:
         An empty string if there is none, or None if this process has no flight recorder.

@@ -1,4 +1,6 @@
-"""Stores equal files once, for *holders*: users of a file, such as a checkpoint or a script's save, that act alone.
+"""Stores equal files once, for users that know nothing of each other.
+
+A *holder* of an object is such a user, for example a checkpoint or a script's own save.
 
     <url>/objects/<SHA-256>/<ID>/data       the contents
     <url>/objects/<SHA-256>/<ID>/<holder>   a hold, which keeps them from being deleted

@@ -1,5 +1,13 @@
 """Keeps the results of training that a later set-up removes or empties, and puts them back if training continues.
 
+After a restart, this script would delete the samples and the log of the steps that it does not repeat:
+
+    shutil.rmtree("samples", ignore_errors=True)
+    os.makedirs("samples")
+    log = open("losses.csv", "w")
+    for step, batch in enumerate(loader):
+        ...  # Trains, and writes to both.
+
 A file is kept before the script changes it, and leaves the archive only when it is back in place. The first version in
 the archive wins, so any start may be killed. All ranks share the archive, because each may clear the same folder.
 """

@@ -1,5 +1,13 @@
 """Joins an output folder that has a new date or number with the folder of the first start.
 
+After a restart, this script would spread the files of one run over two folders:
+
+    out = Path("runs", time.strftime("%Y%m%d-%H%M%S"))
+    out.mkdir(parents=True, exist_ok=True)
+    for epoch in range(epochs):
+        train_epoch(model)
+        torch.save(model.state_dict(), out / f"epoch-{epoch}.pt")
+
 The new name becomes a symbolic link, because both are in use: restored variables have the first name, and the variables
 of the set-up have the new one.
 """

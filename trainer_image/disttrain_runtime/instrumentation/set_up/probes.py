@@ -1,5 +1,13 @@
 """Lets a set-up that insists on a new output folder accept the one that its own first start has created.
 
+After a restart, this script would refuse its own folder:
+
+    if os.path.exists(args.out):
+        raise FileExistsError(f"{args.out} exists; choose another name")
+    dist.barrier()
+    os.makedirs(args.out, exist_ok=True)
+    train(model, args.out)
+
 No file is moved. A path appears to be missing only to a check that would end the script, and only if it was missing in
 the first start.
 

@@ -1,5 +1,13 @@
 """The record that a rank's first start leaves for later starts of the program, in this job or one that continues it.
 
+A restart of this script needs the seed and the name of the folder from the first start:
+
+    out = Path("runs", time.strftime("%Y%m%d-%H%M%S"))
+    out.mkdir(parents=True, exist_ok=True)
+    train_set, test_set = random_split(data, [0.9, 0.1])  # The script sets no seed.
+    for batch in DataLoader(train_set):
+        ...
+
 Only a process that trains in a `TrainingSession` leaves a record. Any other script starts anew, as under torchrun.
 """
 

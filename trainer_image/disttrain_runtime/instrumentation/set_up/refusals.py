@@ -1,5 +1,13 @@
 """Recognizes a check that ends the script if a path exists, as opposed to one that looks for a checkpoint to load.
 
+Only the first of these two checks is a refusal. The second must see the files:
+
+    if os.path.exists(args.out) and not args.resume:
+        sys.exit("the output folder exists")
+    last = os.path.join(args.out, "last.pt")
+    if os.path.exists(last):
+        model.load_state_dict(torch.load(last))
+
 A check refuses if its statement is certain to raise or exit when the path exists, and not otherwise. Conditions without
 calls, such as `not args.resume`, are evaluated in the frame. No call of the script is made.
 """

@@ -1,5 +1,13 @@
 """Gives each start of a rank the same random seeds, for as long as its set-up lasts.
 
+This script sets no seed, so after a restart it would train on samples that it had held out:
+
+    train_set, test_set = random_split(data, [0.9, 0.1])
+    loader = DataLoader(train_set, shuffle=True)
+    for epoch in range(epochs):
+        for batch in loader:
+            ...
+
 Where Python, NumPy or torch would take a seed from the system, they get one that is derived from a random secret of the
 first start. When a later start begins to train, they are seeded from the system after all, so that no noise is used
 twice unless the runtime restores the generators together with the weights. `os.urandom` and `secrets` are untouched.

@@ -30,7 +30,7 @@ class _RankDamage:
     """One rank's evidence about the origin of a NaN. See `find_nan_origin` for the first two fields.
 
     Attributes:
-        loss_step: The first step since the last check in which the loss was not finite, or 0.
+        loss_step: The first step since the last review in which the loss was not finite, or 0.
     """
 
     is_damaged: bool
