@@ -50,6 +50,7 @@ from disttrain_runtime.recovery.client import (
     TrainingCall,
     get_checkpoint_path,
     get_saved_world_size,
+    has_optimizers,
     is_from_memory,
 )
 from disttrain_runtime.recovery.data.passes import OtherLoaders
