@@ -8,7 +8,7 @@ from pathlib import Path
 
 import yaml
 
-from dev.docs import chart, cli, crd, python_api
+from dev.docs import chart, cli, crd, patches, python_api
 
 REPOSITORY = Path(__file__).parents[2]
 CHART = REPOSITORY / "helm" / "disttrain"
@@ -28,6 +28,7 @@ def render_pages() -> dict[str, str]:
         "cli.md": ("the help texts in operator/disttrain/cli", cli.render_page()),
         "sdk.md": ("the docstrings in operator/disttrain/sdk", python_api.render_sdk_page(REPOSITORY / "operator")),
         "runtime.md": ("the runtime's docstrings", python_api.render_runtime_page(REPOSITORY / "trainer_image")),
+        "replaced-functions.md": ("the runtime's features and patches", patches.render_page(REPOSITORY)),
         "chart.md": ("the chart's values.yaml and values.schema.json", chart.render_page(schema, values)),
     }
     return {name: HEADER.format(source=source) + text for name, (source, text) in pages.items()}

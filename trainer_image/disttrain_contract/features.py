@@ -229,14 +229,14 @@ DEPENDENTS = {
 """The features that are switched off together with another, because they would not work or give a wrong result."""
 
 
-def parse_disabled(text: str) -> dict[Feature, Feature]:
-    """Return each feature that a value of `DISABLE_VARIABLE` switches off, with the named one that causes it.
+def parse_disabled(text: str) -> tuple[Feature, ...]:
+    """Return the features that a value of `DISABLE_VARIABLE` switches off, followed by their dependents.
 
     This ignores the wrong names, which `describe_mistake` finds.
     """
     names = _split_names(text)
-    named = {each: each for each in Feature if each.value in names and each.switch is not Switch.NONE}
-    return named | {each: cause for cause in named for each in DEPENDENTS.get(cause, ()) if each not in named}
+    named = [each for each in Feature if each.value in names and each.switch is not Switch.NONE]
+    return tuple(dict.fromkeys([*named, *(each for cause in named for each in DEPENDENTS.get(cause, ()))]))
 
 
 def describe_mistake(text: str) -> str | None:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from disttrain_contract.features import DISABLE_VARIABLE, Feature, Switch
 from tests.support.harness.local_run import (
     ONE_POD,
     SCRIPTS,
@@ -97,6 +98,19 @@ def test_accelerate_resumes(tmp_path: Path, fault: str, rank: int, at: int, expe
     assert describe_recovery(job) == ("Succeeded", *expected) and job["status"]["recovery"]["count"] == 1
     assert ("step_20; the earlier files are in place" in run.log) == (fault == "kill-save")
     assert run.digests == reference_digests("accelerate_loop.py") and " is off" not in run.log
+
+
+@pytest.mark.more
+def test_script_resumes_by_itself_with_all_features_off(tmp_path: Path) -> None:
+    features = [feature for feature in Feature if feature.switch is not Switch.NONE]
+    env = {DISABLE_VARIABLE: ",".join(features)}
+    command = with_fault("kill", 1, 25, "ddp_loop.py", "--resume")
+    with LocalRun(tmp_path, command, snapshot_steps=1, env=env, recovery={"resumeLoops": True}, **ONE_POD) as run:
+        status = run.wait()["status"]
+    assert (status["state"], status["recovery"]["count"]) == ("Succeeded", 1)
+    assert run.digests == reference_digests("ddp_loop.py")
+    assert status["instrumentation"]["integration"] == "Script"
+    assert all(feature.value in status["instrumentation"]["message"] for feature in features)
 
 
 @pytest.mark.more

@@ -50,12 +50,18 @@ def switch_off(feature: Feature, reason: str, part: str = "") -> None:
 
 
 def describe_features_off() -> list[str]:
-    """Return one message for each feature that is off."""
-    disabled = [
-        f"{feature.label} is off: {DISABLE_VARIABLE} names {cause.value}. {feature.loss}"
-        for feature, cause in DISABLED.items()
-    ]
-    return disabled + [f"{label} is off: {reason}" for label, reason in _reasons.items()]
+    """Return messages that say which features are off and why, and what a job loses without the disabled ones.
+
+    The status has limited room, so the names come first.
+    """
+    reasons = [f"{label} is off: {reason}" for label, reason in _reasons.items()]
+    if not DISABLED:
+        return reasons
+    losses: dict[str, list[str]] = {}
+    for feature in DISABLED:
+        losses.setdefault(feature.loss, []).append(feature.value)
+    consequences = [f"without {', '.join(names)}: {loss}" for loss, names in losses.items()]
+    return [f"{DISABLE_VARIABLE} switches off {', '.join(DISABLED)}", *reasons, *consequences]
 
 
 def add_listener(listener: Callable[[], None]) -> None:

@@ -11,8 +11,11 @@ from pathlib import Path
 import pytest
 
 from disttrain_contract import env
+from disttrain_contract.exits import ExitCode
+from disttrain_contract.features import DISABLE_VARIABLE, Feature, Switch
 from disttrain_contract.messages import decode_rank_message
 from disttrain_runtime import instrumentation
+from disttrain_runtime.instrumentation import launch
 from disttrain_runtime.rank.heartbeat import HeartbeatPage
 
 CONNECTS = """
@@ -30,6 +33,37 @@ os.wait()
 for _ in range(2):
     with features.guard(features.Feature.STEP_TIMING):
         1 / 0
+"""
+
+CHANGES = """
+import os, sys, types
+import numpy.random, queue, random, runpy, safetensors.torch, shutil, torch, torch._dynamo, torch.distributed.launcher
+from torch.distributed import _functional_collectives
+from disttrain_runtime import instrumentation
+from disttrain_runtime.rank import script_files, step_timer
+from disttrain_runtime.recovery import session
+from disttrain_runtime.system import patching
+from disttrain_runtime.torch_compat.data import hook_iterators
+
+def list_functions():
+    modules = [m for name, m in sys.modules.items() if type(m) is types.ModuleType and not name.startswith("disttrain")]
+    classes = [value for m in modules for value in vars(m).values() if issubclass(type(value), type)]
+    owners = modules + [cls for cls in classes if not str(cls.__module__).startswith("disttrain")]
+    return {(id(owner), name): (owner, value) for owner in owners for name, value in vars(owner).items()
+            if callable(value) or issubclass(type(value), classmethod)}
+
+before = list_functions()
+owners = {owner for owner, _ in before} - {id(sys.modules["__main__"])}
+os.environ["DISTTRAIN_INSTRUMENTATION"] = "Full"
+instrumentation.install(command=["python", "train.py"])
+script_files.current.begin("attempt", 0, print, is_restored=False)
+step_timer.TIMER.start(torch.device("cpu"))
+if "disttrain_runtime.integrations.loops" in sys.modules:
+    hook_iterators(lambda *_: None)
+declared = {id(each._value) for stack in patching._stacks.values() for each in stack}
+for key, (owner, value) in list_functions().items():
+    if key[0] in owners and value is not before.get(key, (None, None))[1]:
+        print("declared" if id(value) in declared else "undeclared", f"{owner.__name__}.{key[1]}")
 """
 
 
@@ -99,3 +133,38 @@ def test_observe_leaves_out_frameworks_and_trackers(tmp_path: Path) -> None:
         set(run(code, tmp_path, {env.INSTRUMENTATION: "", "LEVEL": level})[0].split()) for level in ("Full", "Observe")
     )
     assert full - observed == {"calls", "transformers", "lightning", "mlflow", "wandb", "tensorboard"}
+
+
+def list_changes(folder: Path, disabled: str) -> dict[str, str]:
+    variables = {env.INSTRUMENTATION: "", env.RESUME_LOOPS: "1", "LOCAL_RANK": "0", launch.SOCKET_VARIABLE: "none"}
+    output, errors = run(CHANGES, folder, variables | {DISABLE_VARIABLE: disabled, env.JOB_DIR: str(folder)})
+    assert " is off" not in errors
+    return {name: kind for kind, name in map(str.split, output.splitlines())}
+
+
+@pytest.mark.torch
+def test_each_changed_function_is_declared(tmp_path: Path) -> None:
+    changes = list_changes(tmp_path, "")
+    assert {"torch.save", "os.rename", "Queue.get", "random.seed", "Work.wait", "DataLoader.__iter__"} <= changes.keys()
+    assert [name for name, kind in changes.items() if kind != "declared"] == []
+
+
+@pytest.mark.torch
+def test_no_function_changes_with_all_features_off(tmp_path: Path) -> None:
+    assert list_changes(tmp_path, ",".join(each for each in Feature if each.switch is not Switch.NONE)) == {}
+
+
+def test_status_says_what_is_lost(tmp_path: Path) -> None:
+    code = (
+        "from disttrain_runtime.rank.features import describe_features_off; print(*describe_features_off(), sep='\\n')"
+    )
+    lines = run(code, tmp_path, {DISABLE_VARIABLE: "recovery"})[0].splitlines()
+    assert lines[0] == "DISTTRAIN_DISABLE switches off recovery, early-fetch, trainer, lightning, loops"
+    assert lines[-1] == f"without trainer, lightning, loops: {Feature.LOOPS.loss}"
+
+
+def test_unknown_feature_ends_process(tmp_path: Path) -> None:
+    with pytest.raises(subprocess.CalledProcessError) as raised:
+        run("print('started')", tmp_path, {DISABLE_VARIABLE: "seed"})
+    assert (raised.value.returncode, raised.value.stdout) == (ExitCode.USER_ERROR, "")
+    assert "DISTTRAIN_DISABLE names 'seed', which is not a feature" in raised.value.stderr

@@ -118,6 +118,8 @@ def test_root_trainer_keeps_installer_restricted() -> None:
         (trainer(command=["python"]), "Move it to spec.command"),
         (trainer(args=["--lr=1"]), "Move it to spec.args"),
         (trainer(env=[{"name": "RANK", "value": "0"}]), "RANK is set by the runtime"),
+        (trainer(env=[{"name": "DISTTRAIN_JOB", "value": "a"}]), "DISTTRAIN_JOB is set by the runtime"),
+        (trainer(env=[{"name": "DISTTRAIN_DISABLE", "value": "seeds,seed"}]), "names 'seed', which is not a feature"),
         (trainer(env=[{"name": "A", "value": 1}]), "env[0].value: must be a string. Put the value in quotes"),
         (trainer(volumeMounts=[{"name": "a", "mountPath": "/disttrain/"}]), "its own volume at /disttrain"),
         ({"containers": {"name": "trainer"}}, "containers: must be a list"),

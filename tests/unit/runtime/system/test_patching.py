@@ -163,12 +163,11 @@ def test_wrong_names_are_described() -> None:
     assert describe_mistake("") is describe_mistake("seeds, loops") is None
     assert "'seed', which is not a feature. Use any of: atomic-saves, " in str(describe_mistake("loops,seed"))
     assert "step-counting, which cannot be switched off" in str(describe_mistake("step-counting"))
-    assert parse_disabled("step-counting,seed,loops") == {Feature.LOOPS: Feature.LOOPS}
+    assert parse_disabled("step-counting,seed,loops") == (Feature.LOOPS,)
 
 
 def test_dependent_features_are_switched_off_too() -> None:
-    disabled = parse_disabled("recovery,trainer")
-    assert disabled[Feature.LIGHTNING] is Feature.RECOVERY and disabled[Feature.TRAINER] is Feature.TRAINER
+    assert parse_disabled("recovery,trainer") == ("recovery", "trainer", "early-fetch", "lightning", "loops")
     assert Feature.LOOPS in parse_disabled("save-protection") and len(parse_disabled("atomic-saves")) == 1
 
 
