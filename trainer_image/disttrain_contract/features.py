@@ -13,7 +13,7 @@ DISABLE_VARIABLE = "DISTTRAIN_DISABLE"
 
 
 class Switch(Enum):
-    """What `DISABLE_VARIABLE` does to a feature."""
+    """The effect of `DISABLE_VARIABLE` on a feature."""
 
     PATCHES = "patches"
     """Its patches are not installed, and its guarded functions do nothing."""
@@ -28,8 +28,8 @@ class Feature(str, Enum):
 
     Attributes:
         label: The name in messages, which continue with "is off".
-        purpose: What the feature does.
-        loss: What a job loses without the feature, or why it has no switch.
+        purpose: A description of the feature.
+        loss: The job's loss without the feature, or why it has no switch.
         switch: How the feature is switched off.
     """
 
@@ -39,7 +39,7 @@ class Feature(str, Enum):
     switch: Switch
 
     def __new__(cls, name: str, label: str, purpose: str, loss: str, switch: Switch = Switch.PATCHES) -> Feature:
-        """Create a member from its row below."""
+        """Create a member from its entry below."""
         member = str.__new__(cls, name)
         member._value_ = name
         member.label, member.purpose, member.loss, member.switch = label, purpose, loss, switch

@@ -143,15 +143,15 @@ class TrainingSession:
     `track_state` when its objects are set up, and `restore`. In each step it calls `begin_step`, `end_step` and `sync`.
 
     Args:
-        call: What is trained.
-        connection: The default is that of a script, for which `connect_for_training` must have succeeded.
+        call: The description of the training call.
+        connection: The default is a script's connection, for which `connect_for_training` must have succeeded.
         checkpoints: The default is for the files of a framework.
         group: The result of `link_ranks`, if the client has needed it to describe the call.
 
     Attributes:
         group: The process group.
-        checks: Where the client records what it could not restore.
-        status: Takes phases, notes, metrics, and what a recovery would lose.
+        checks: Where the client records the state that it could not restore.
+        status: Takes phases, notes, metrics, and the state that a recovery would lose.
         directory: The job's directory, for a framework that keeps further files in it.
     """
 
@@ -214,11 +214,11 @@ class TrainingSession:
 
         Args:
             client: The training call.
-            named_checkpoint: The checkpoint from which the script asks to resume. That of rank zero counts.
+            named_checkpoint: The checkpoint from which the script asks to resume. Rank zero's argument counts.
             read_step: Returns the step of such a checkpoint.
             own_step: The step whose state the script has already loaded.
             repeatable_steps: Training goes on from `own_step` only if there is no snapshot, and the last checkpoint is
-                more than this many steps older. That of rank zero counts.
+                more than this many steps older. Rank zero's argument counts.
 
         Raises:
             TrainingStopped: This rank or a peer received SIGTERM, or all ranks restart. The state has been saved if
@@ -471,7 +471,7 @@ class TrainingSession:
         self._points.save(reason)
 
     def save_with_script(self, source: Path) -> AbstractContextManager[Draft | None]:
-        """Make a checkpoint of what the script saves to `source` inside the block, and take a snapshot. Collective.
+        """Make a checkpoint of the script's save to `source` inside the block, and take a snapshot. Collective.
 
         The block gets a draft for further files, or None without a usable volume. Its errors are the script's.
         """

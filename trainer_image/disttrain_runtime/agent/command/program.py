@@ -1,4 +1,4 @@
-"""Decides what the agent starts: the job's command, or the training script that a launcher in it names."""
+"""Decides which program the agent starts: the job's command, or the training script that a launcher in it names."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _MAX_SCRIPT_BYTES = 256 * 1024
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Program:
-    """What the agent starts in each incarnation."""
+    """The program that the agent starts in each incarnation."""
 
     worker: WorkerEnv
     """The pod's configuration, in which `run.launch` is PerPod or PerRank."""
@@ -167,7 +167,7 @@ def decide_launch(
         )
     if nodes == 1 and workers > 1 and (run.independent_workers or completed or not command.runs_per_pod):
         return RunAlone()
-    # A later launcher, such as that of an evaluation, may use fewer processes than the training.
+    # A later launcher, such as one for an evaluation, may use fewer processes than the training.
     configured = None if completed else run.processes_per_worker
     if problem := find_size_problem(call, workers, configured, elastic=run.elastic):
         return problem
@@ -206,5 +206,5 @@ def _clean_environment(command: Program, environment: Mapping[str, str]) -> dict
     cleaned = {k: v for k, v in environment.items() if k not in env.RESERVED | inherited | {"NODE_RANK"}}
     path = cleaned.pop("PYTHONPATH", "").split(":")
     if SITE_DIRECTORY in path:
-        path.remove(SITE_DIRECTORY)  # A second entry is that of `spec.pip`, which the ranks keep.
+        path.remove(SITE_DIRECTORY)  # A second entry belongs to `spec.pip`, which the ranks keep.
     return cleaned | ({"PYTHONPATH": ":".join(path)} if any(path) else {})

@@ -1,6 +1,6 @@
-"""Records what a rank does to files, and keeps the versions that it replaces or removes.
+"""Records a rank's changes to files, and keeps the versions that it replaces or removes.
 
-The interpreter's audit events (PEP 578) show the changes, and `atomic_save` announces those of `torch.save` and
+The interpreter's audit events (PEP 578) show the changes, and `atomic_save` announces the writes of `torch.save` and
 safetensors. Appending, as to a log, is ignored. A step without a save writes nothing.
 """
 
@@ -103,7 +103,7 @@ class SaveRecorder:
         self._count = self._step = self._entries = self._writers = 0
         self._thread = 0
         self._saves: dict[bool, _OpenSave] = {}
-        """By whether another thread than that of the steps writes. Such a save lasts until the next one begins."""
+        """By whether a thread other than the training thread writes. Such a save lasts until the next one begins."""
         self._expected: set[str] = set()
         self._streaks: dict[str, tuple[int, int]] = {}
         self._kept: dict[Path, int] = {}

@@ -109,7 +109,7 @@ def _wrap_logger(module: Any) -> None:
     def get_next_version(original: Handler, self: Any) -> int:
         history = get_history("TensorBoardLogger", self.root_dir, self.name)
         earlier = history.find_run(None)
-        # Fabric's `root_dir` lacks the name, unlike that of Lightning's subclass.
+        # Fabric's `root_dir` lacks the name, unlike the `root_dir` of Lightning's subclass.
         parent = f"{getattr(self, 'save_dir', self.root_dir)}/{self.name}"
         version = int(earlier if earlier and _can_reuse(f"{parent}/version_{earlier}") else original(self))
         history.add_run(None, str(version))

@@ -5,12 +5,13 @@ logic repeats or skips batches, validations and scheduler steps. So new processe
 with the counters set to the start of the epoch and the data moved to the last batch of that step. They compute that
 batch without an update, and then put the saved state in place. Lightning's loops go on from there by themselves.
 
-The repeated batch also recreates what exists only after a step: logged metrics, and DDP's final gradient buckets, on
-which the order of summation depends. The session undoes what the batch does to the module and the callbacks.
+The repeated batch also recreates the state that exists only after a step: logged metrics, and DDP's final gradient
+buckets, on which the order of summation depends. The session undoes the batch's changes to the module and the
+callbacks.
 
 The sync point comes before `on_train_batch_end`, so that this hook, the validation and the script's saves run again on
-the restored state. With a later one, the repeated batch would have to leave out that hook, which may undo what
-`on_train_batch_start` has done, or run it on a state that no step had, which it may save.
+the restored state. With a later one, the repeated batch would have to leave out that hook, which may undo the changes
+that `on_train_batch_start` has done, or run it on a state that no step had, which it may save.
 """
 
 from __future__ import annotations
@@ -285,7 +286,7 @@ class FitCall(SessionClient):
 
     @override
     def save_files(self, draft: Draft) -> None:
-        """Write Lightning's checkpoint, and what it lacks for an exact resume."""
+        """Write Lightning's checkpoint, and the state that it lacks for an exact resume."""
         trainer = self._trainer
         path = draft.path / resume.CHECKPOINT_FILE
         supplement = shards.capture_supplement(trainer, self._session.group) if self._is_parallel else None
@@ -370,7 +371,8 @@ class FitCall(SessionClient):
             with ExitStack() as patches:
                 patches.enter_context(_FIT_LOOP.apply(self._end_training, owner=trainer.fit_loop, name="on_run_end"))
                 run()
-        elif support.has_script_hook(self._package, trainer, "on_train_start"):  # It may create what the result fills.
+        # It may create objects that the result fills.
+        elif support.has_script_hook(self._package, trainer, "on_train_start"):
             trainer.fit_loop.setup_data()
             trainer.fit_loop.on_run_start()
         if not self._has_started:
@@ -606,7 +608,7 @@ class FitCall(SessionClient):
     def _finish_resume(self) -> None:
         self._session.restore()
         self._packed = self._saved_weights = {}
-        self._trainer._checkpoint_connector._ckpt_path = self._ckpt_path  # This is what `trainer.ckpt_path` returns.
+        self._trainer._checkpoint_connector._ckpt_path = self._ckpt_path  # `trainer.ckpt_path` returns this.
 
     # The script's checkpoints
 

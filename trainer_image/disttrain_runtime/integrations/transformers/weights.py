@@ -188,7 +188,7 @@ def save_omitted_weights(model: nn.Module, optimizer: torch.optim.Optimizer, che
 
 @torch.no_grad()
 def load_omitted_weights(model: nn.Module, checkpoint: Path) -> set[str]:
-    """Load what `save_omitted_weights` has written, if anything, and return the names."""
+    """Load the weights that `save_omitted_weights` has written, if anything, and return the names."""
     path = checkpoint / OMITTED_WEIGHTS_FILE
     saved = safetensors.torch.load_file(path) if path.exists() else {}
     weights = _list_weights(model)
