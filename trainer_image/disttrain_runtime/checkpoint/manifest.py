@@ -15,8 +15,8 @@ from typing import Any
 from disttrain_contract.checkpoint_files import digest_manifest, parse_manifest
 from disttrain_contract.paths import MANIFEST
 
-FORMAT = 2
-"""Format 1, which has no shared files and no references between tied tensors, is read as well."""
+FORMAT = 3
+"""Checkpoints of any other format are refused and kept."""
 MAX_BYTES = 16 * 1024 * 1024
 """The largest accepted manifest. A model with 100,000 tensors needs about 8 MB."""
 _FILE_NAME = re.compile(r"(frozen-|digests-)?[a-z][a-z0-9_]*\.(safetensors|json)|(static-|disttrain_)[a-z0-9_.]+")
@@ -147,8 +147,10 @@ def decode(data: bytes) -> tuple[Manifest, str]:
         body, digest = parse_manifest(data)
     except ValueError as error:
         raise RejectedError(str(error)) from error
-    if body.get("format") not in (1, FORMAT):
-        raise ForeignError(f"it uses format {body.get('format')}, but this runtime reads 1 to {FORMAT}")
+    if body.get("format") != FORMAT:
+        raise ForeignError(
+            f"another version of disttrain wrote it in format {body.get('format')}, and this one reads {FORMAT}"
+        )
     try:
         manifest = _build_manifest(body)
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
@@ -208,7 +210,6 @@ def _format_tensor(parameter: ParameterShape) -> str:
 
 
 def _build_manifest(body: dict[str, Any]) -> Manifest:
-    body.pop("is_from_survivor", None)  # Version 0.3.0 wrote this.
     fingerprint = body.pop("fingerprint")
     parameters = tuple(ParameterShape(p["name"], p["dtype"], tuple(p["shape"])) for p in fingerprint.pop("parameters"))
     manifest = Manifest(

@@ -151,7 +151,6 @@ def _has_checkpoints(volume: Volume) -> bool:
         f"{paths.CALL_PREFIX}*/step-*",
         f"{paths.CALL_PREFIX}*/{REPLACING}*",
         f"{paths.CALL_PREFIX}*/{STORED_PREFIX}*",
-        f"{paths.CALL_PREFIX}*/memory-*",  # The stored snapshots of version 0.3.0.
     )
     return bool(_list_steps(volume)) or any(any(volume.checkpoints.glob(pattern)) for pattern in patterns)
 

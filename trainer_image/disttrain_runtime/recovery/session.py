@@ -50,7 +50,6 @@ from disttrain_runtime.recovery.client import (
     FromCheckpoint,
     FromScript,
     FromSnapshot,
-    PlainResume,
     SaveReason,
     SessionClient,
     Start,
@@ -118,7 +117,7 @@ def _begin_call(connection: Connection, call: TrainingCall, group: Group) -> Fra
     checkpoints = _get_checkpoints(connection)
     # All ranks must choose the same directory.
     identity = group.broadcast(normalize_identity(call.identity))
-    checkpoints.begin_call(identity, call.kept_checkpoints, has_own_resume=call.plain_resume is PlainResume.SCRIPT)
+    checkpoints.begin_call(identity, call.kept_checkpoints)
     checkpoints.join(connection.runtime.config)
     return checkpoints
 

@@ -17,7 +17,7 @@ from disttrain_contract.messages import Checkpoint, CheckpointProblem, LossSpike
 from disttrain_runtime.checkpoint import chosen_step, space
 from disttrain_runtime.checkpoint.drafts import CheckpointOverwrittenError, ScriptCheckpoint, seal_draft
 from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints
-from disttrain_runtime.checkpoint.framework.calls import CallRecord, LoopEntry, choose_directories, hash_without_times
+from disttrain_runtime.checkpoint.framework.calls import CallRecord, choose_directories, hash_without_times
 from disttrain_runtime.checkpoint.interval import FailureHistory, write_history
 from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError, decode, encode
 from disttrain_runtime.checkpoint.read_back import ALWAYS_VERIFY_BYTES
@@ -56,7 +56,6 @@ class Rank(FrameworkCheckpoints):
         rank=0,
         args=(),
         script_limit=None,
-        has_own_resume=False,
         **checkpoint,
     ):
         self.events = Events()
@@ -67,7 +66,7 @@ class Rank(FrameworkCheckpoints):
             job_dir=folder / "job",
         )
         super().__init__(config, self.events)
-        self.begin_call(call, script_limit, has_own_resume=has_own_resume)
+        self.begin_call(call, script_limit)
         self.join(config)
 
     def save(self, step, text="weights", **options):
@@ -182,29 +181,22 @@ def test_hash_of_arguments_ignores_times_and_ranks():
     assert len({hash_without_times(["--value", value]) for value in settings}) == len(settings)
 
 
-@pytest.mark.parametrize("place", ["volume", "remote"])
-def test_loop_refuses_checkpoint_of_0_3_0(tmp_path, place):
-    old = CallIdentity(framework="Loop", model="old", settings={}, output_dir="")
-    entry = LoopEntry(
-        run="", callers="", is_named=True, is_repeated=False, arguments="", numbers={}, texts={}, hyperparameters={},
-        schedule="", data=0, weights=0, has_optimizer_state=False,
-    )  # fmt: skip
-    new = replace(old, model="new", iteration="", entry=entry)
-    options = {"remote": f"file://{tmp_path}/remote"} if place == "remote" else {}
-    first = start(tmp_path, call=old, **options)
+@pytest.mark.parametrize("model", [CALL.model, "unrecognized"])
+def test_checkpoint_of_another_format_is_refused_and_kept(tmp_path, model):
+    first = start(tmp_path)
     first.save(10)
     first.finish()
-    if place == "remote":
-        shutil.rmtree(tmp_path / "job")
+    (path,) = tmp_path.rglob("step-*/manifest.json")
+    old = encode(replace(decode(path.read_bytes())[0], format=2))[0]
+    path.unlink()
+    path.write_bytes(old)
 
+    call = replace(CALL, model=model)
     for incarnation in (2, 3):
-        with pytest.raises(EntrypointError, match=r"0\.3\.0 has written.*They are kept"):
-            start(tmp_path, call=new, incarnation=incarnation, **options)
-    rolled_back = Rank(tmp_path, call=old, incarnation=4, **options)
-    assert rolled_back.restore().step == 10
-    rolled_back.finish()
-    assert Rank(tmp_path, call=new, incarnation=5, has_own_resume=True, **options).restore(own_step=8).step == 8
-    assert Rank(tmp_path, call=new, uid="b", resume="Never", **options).restore().step == 0
+        with pytest.raises(EntrypointError, match="another version of disttrain wrote it in format 2"):
+            start(tmp_path, call=call, incarnation=incarnation)
+    assert path.read_bytes() == old
+    assert Rank(tmp_path, call=call, uid="b", resume="Never").restore().step == 0
 
 
 def record(position, *, is_finished=False, job_uid="a", **changes):
@@ -225,7 +217,6 @@ def record(position, *, is_finished=False, job_uid="a", **changes):
         pytest.param([record(1)], record(1, settings={}, job_uid="b"), 2, id="other settings in another job"),
         pytest.param([record(1, is_finished=True)], record(1, settings={}), 2, id="skip to other settings"),
         pytest.param([record(1, iteration="1")], record(1, iteration="2"), 2, id="other iteration"),
-        pytest.param([record(1)], record(1, iteration="2"), 1, id="record of 0.3.0"),
         pytest.param([record(1)], record(1, model="other"), 2, id="other model"),
     ],
 )

@@ -101,7 +101,8 @@ def test_changed_byte_is_detected(index: int, flip: int) -> None:
         ({"epoch": 1e300}, "cannot be read"),
         ({"surprise": 1}, "cannot be read"),
         ({"fingerprint": None}, "cannot be read"),
-        ({"format": 3}, "format 3, but this runtime reads 1 to 2"),
+        ({"format": 2}, "in format 2, and this one reads 3"),
+        ({"format": 4}, "in format 4, and this one reads 3"),
     ],
 )
 def test_forged_manifest_is_rejected(changes: dict[str, Any], why: str) -> None:
@@ -146,8 +147,3 @@ def test_world_size_uid_and_incarnation_may_differ() -> None:
 def test_renamed_directory_is_rejected() -> None:
     with pytest.raises(RejectedError, match="renamed or copied"):
         check(MANIFEST, EXPECTED, step=50)
-
-
-def test_removed_field_of_an_older_version_is_ignored() -> None:
-    body = asdict(MANIFEST) | {"is_from_survivor": True}
-    assert decode(json.dumps(body | {"digest": digest_manifest(body)}).encode())[0] == MANIFEST

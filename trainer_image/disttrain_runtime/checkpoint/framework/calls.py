@@ -138,8 +138,8 @@ class CallIdentity:
     output_dir: str
     data: int = 0
     """A fingerprint of the training data. It may differ between ranks, and in a script that shuffles without a seed."""
-    iteration: str | None = None
-    """A hash of the variables of the script's loops around the call, such as a fold, or None if it is unknown."""
+    iteration: str = ""
+    """A hash of the variables of the script's loops around the call, such as a fold."""
     entry: LoopEntry | None = None
 
 
@@ -234,13 +234,6 @@ def describe_shard_conflict(record: CallRecord, call: CallRecord, *, is_match: b
     return new.describe_size_conflict(old)
 
 
-def is_outdated_loop(record: CallRecord, call: CallRecord) -> bool:
-    """Return whether version 0.3.0 has written a record for this loop or a later one. It cannot be continued."""
-    old, new = record.identity, call.identity
-    is_old_format = old.framework == new.framework and old.entry is None and new.entry is not None
-    return is_old_format and record.position >= call.position
-
-
 def hash_without_times(arguments: Sequence[str]) -> str:
     """Return a hash of a script's arguments without their dates, times and ranks, which may change in a restart."""
     return hash_description(join_stable_arguments(arguments))
@@ -272,7 +265,7 @@ def rate_match(record: CallRecord, call: CallRecord, *, allow_changes: bool) -> 
         allow_changes: Whether a call of an earlier job is continued with other settings (`resume: Always`).
     """
     old = record.identity
-    new = call.identity if old.iteration is not None else replace(call.identity, iteration=None)
+    new = call.identity
     if (old, record.program) == (new, call.program):
         return 4
     if (old.framework, old.model, old.iteration) != (new.framework, new.model, new.iteration):

@@ -29,7 +29,6 @@ from disttrain_runtime.checkpoint.framework.calls import (
     find_used_directories,
     hash_description,
     hash_without_times,
-    is_outdated_loop,
     list_changed_settings,
     rate_match,
 )
@@ -43,20 +42,20 @@ from disttrain_runtime.checkpoint.manifest import (
     NO_FINGERPRINT,
     NO_SAMPLING,
     ExpectedCheckpoint,
+    ForeignError,
     Manifest,
     RejectedError,
     VerifiedCheckpoint,
 )
-from disttrain_runtime.checkpoint.search import truncate_reasons
+from disttrain_runtime.checkpoint.search import make_foreign_error, truncate_reasons
 from disttrain_runtime.checkpoint.stored_snapshots import list_stored
-from disttrain_runtime.checkpoint.volume import WRITING, Volume
+from disttrain_runtime.checkpoint.volume import WRITING, CheckpointReader, Volume
 from disttrain_runtime.config import WorkerConfig
-from disttrain_runtime.errors import EntrypointError, ForeignCheckpointError
+from disttrain_runtime.errors import EntrypointError
 from disttrain_runtime.rank.identity import identify_training
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.durable import replace_file, sync_directory, write_file
-from disttrain_runtime.system.wording import choose_wording
 
 
 class FrameworkCheckpoints(CheckpointManager):
@@ -74,22 +73,17 @@ class FrameworkCheckpoints(CheckpointManager):
         self._used: frozenset[str] | None = None
         """The directories of earlier programs of the command, once they have been looked up."""
         self._script_limit: int | None = None
-        self._has_own_resume = False
         self._exhausted_step = -1
         """The step of the result that the current call continues, if its loop had reached its end."""
 
-    def begin_call(
-        self, identity: CallIdentity, script_limit: int | None = None, *, has_own_resume: bool = False
-    ) -> None:
+    def begin_call(self, identity: CallIdentity, script_limit: int | None = None) -> None:
         """Start a call of `train()` or `fit()`. Every rank must do so for every call, in the script's order.
 
         Args:
             identity: The model, settings and data of the call.
             script_limit: How many checkpoints the script keeps, if it has a limit.
-            has_own_resume: Whether the script has already loaded a save of its own.
         """
         self._script_limit = script_limit
-        self._has_own_resume = has_own_resume
         self._exhausted_step = -1
         self.wait()
         self._store.stop_uploads()
@@ -119,7 +113,7 @@ class FrameworkCheckpoints(CheckpointManager):
         volume, recorded = self._locate_call()
         self._check_shards(volume, recorded)
         if recorded is None:
-            self._check_versions(volume.job_dir)
+            _check_formats(volume.job_dir)
         self._volume = volume
         volume.create()
         sync_directory(root.checkpoints)
@@ -246,16 +240,6 @@ class FrameworkCheckpoints(CheckpointManager):
             if conflict and name not in (self._used or ()) and (volume.steps() or list(list_stored(volume))):
                 raise EntrypointError(conflict)
 
-    def _check_versions(self, job_dir: Path) -> None:
-        for name, record in sorted(read_call_records(job_dir).items()):
-            volume = Volume(job_dir, name)
-            if self._would_abandon(record) and (volume.steps() or any(volume.checkpoints.glob("memory-*"))):
-                raise _make_version_error(str(volume.checkpoints))
-
-    def _would_abandon(self, record: CallRecord) -> bool:
-        """Return whether the current loop would start over beside the state that version 0.3.0 has saved."""
-        return not self._has_own_resume and is_outdated_loop(record, self._calls[-1])
-
     def _describe_other_calls(self) -> list[str]:
         """Say why the current call does not continue the checkpoints that could be taken for its own."""
         job_dir = self._store.volume.job_dir
@@ -289,8 +273,6 @@ class FrameworkCheckpoints(CheckpointManager):
         if record.is_finished:
             finished_calls.append(record.identity)
         self._store.volume.discard(path)
-        if self._would_abandon(record):
-            raise _make_version_error("checkpoint.remote")
         if record.identity not in finished_calls and (
             conflict := describe_shard_conflict(record, call, is_match=False)
         ):
@@ -326,12 +308,18 @@ class FrameworkCheckpoints(CheckpointManager):
         return ExpectedCheckpoint(job=self._config.identity.job, sampling=NO_SAMPLING, fingerprint=NO_FINGERPRINT)
 
 
-def _make_version_error(place: str) -> ForeignCheckpointError:
-    fresh = choose_wording(cluster="spec.checkpoint.resume: Never", local="--fresh")
-    return ForeignCheckpointError(
-        f"disttrain 0.3.0 has written this loop's checkpoints, and this version cannot continue them. They are kept in "
-        f"{place}. Run the job again with version 0.3.0 to finish it, or with {fresh} to start from step 0"
-    )
+def _check_formats(job_dir: Path) -> None:
+    """Refuse to start over beside the checkpoints of another version, in whose records no call may be recognized."""
+    checkpoints = Volume(job_dir).checkpoints
+    for path in sorted(checkpoints.glob(f"{paths.CALL_PREFIX}*/step-*")):
+        try:
+            with CheckpointReader(path) as reader:
+                reader.read_manifest()
+        except ForeignError as error:
+            reason = f"{path.relative_to(checkpoints)}: {error}"
+            raise make_foreign_error("the volume", [reason], str(checkpoints)) from error
+        except RejectedError:
+            continue  # The call that owns a damaged checkpoint reports it.
 
 
 def _describe_torn_drafts(volume: Volume, restored_step: int) -> list[str]:

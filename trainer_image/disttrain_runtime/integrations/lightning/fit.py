@@ -215,7 +215,7 @@ class FitCall(SessionClient):
             self._point = resume.read_resume_point(start.path, self._session.group.rank, start.world_size)
             ckpt_path = self._point.file
         elif path is not None and self._is_plain_resume:
-            ckpt_path = resume.find_lightning_file(path)
+            ckpt_path = path / resume.CHECKPOINT_FILE
         elif path or files.to_local_path(ckpt_path):
             ckpt_path = path
         has_point = isinstance(start, FromSnapshot) or self._point is not None

@@ -23,7 +23,7 @@ from disttrain_runtime.serialization.records import check_version
 from disttrain_runtime.serialization.tensor_file import DTYPE_NAMES
 
 CHECKPOINT_FILE = "model.ckpt"
-"""The name of Lightning's file in a checkpoint. Those of version 0.3.0 may have the name that the script chose."""
+"""The name of Lightning's file in a checkpoint."""
 POINT_VERSION = 1
 """The version of a saved `ResumePoint`. Increase it with any change to its fields or to the classes in them."""
 _POINT_NAME = "the position of Lightning's loops"
@@ -153,7 +153,7 @@ def write_resume_point(
         }
     }
     if rank == 0:
-        files[_SHARED_FILE] = {"checkpoint": CHECKPOINT_FILE, "snapshot": shared}
+        files[_SHARED_FILE] = {"snapshot": shared}
     for file_name, contents in files.items():
         with (directory / file_name).open("wb") as file:
             torch.save(contents, file)
@@ -168,16 +168,10 @@ def read_resume_point(directory: Path, rank: int, world_size: int) -> ResumePoin
         shared=shared["snapshot"],
         own=decode_rank_snapshot(to_bytes(own["snapshot"])),
         world_size=world_size,
-        file=directory / shared["checkpoint"],
+        file=directory / CHECKPOINT_FILE,
         gradients=own["gradients"],
         supplement=own["supplement"],
     )
-
-
-def find_lightning_file(directory: Path) -> Path:
-    """Return Lightning's own checkpoint in a verified one."""
-    name: str = torch.load(directory / _SHARED_FILE, map_location="cpu", weights_only=False)["checkpoint"]
-    return directory / name
 
 
 def convert_batch_index(point: ResumePoint, world_size: int, num_batches: float, accumulate: int) -> int:

@@ -25,7 +25,7 @@ from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, resto
 from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES
 from disttrain_runtime.recovery.tracking.watchers import SMALL_BYTES
 from disttrain_runtime.serialization.digests import digest_state, find_differences, summarize_names
-from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map_only
+from disttrain_runtime.torch_compat.pytree import tree_leaves
 
 _UNSAVED_CHECKPOINT_FIELDS = (
     "dirpath", "current_score", "_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation",
@@ -133,10 +133,7 @@ def restore(trainer: Any, shared: SharedSnapshot, own: RankSnapshot, checks: Rec
     for scheduler, state in zip(list_schedulers(trainer), shared.schedulers, strict=False):
         scheduler.load_state_dict(copy.deepcopy(state))
     if shared.precision:
-        precision = copy.deepcopy(shared.precision)
-        if isinstance(getattr(trainer.precision_plugin, "scaler", None), torch.GradScaler):
-            precision = tree_map_only(Tensor, Tensor.item, precision)  # Version 0.3.0 has saved them as tensors.
-        trainer.precision_plugin.load_state_dict(precision)
+        trainer.precision_plugin.load_state_dict(copy.deepcopy(shared.precision))
     restore_callbacks(trainer, own)
     results = trainer.fit_loop.epoch_loop._results
     for key, result in results.items():

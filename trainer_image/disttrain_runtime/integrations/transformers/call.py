@@ -322,8 +322,6 @@ class TrainerCall(SessionClient):
 
     def _complete_step(self, saved: SavedLoop, log_save_evaluate: Callable[[], None]) -> None:
         """Run what had not yet followed the restored step, other than the end of its epoch."""
-        if saved.lacks_callbacks:
-            self._send_event("on_step_end")
         if saved.step_part is StepPart.CALLBACKS:
             log_save_evaluate()
         elif self._trainer.control.should_save:

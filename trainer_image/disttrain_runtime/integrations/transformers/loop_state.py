@@ -93,14 +93,9 @@ class SavedLoop:
         return cls(**{item.name: position[item.name] for item in fields(cls)})
 
     @property
-    def lacks_callbacks(self) -> bool:
-        """Whether this is a checkpoint that version 0.3.0 has written after a failure, before `on_step_end`."""
-        return bool(self.common["stage"] < StepPart.CALLBACKS)
-
-    @property
     def step_part(self) -> StepPart:
         """How far the step had come."""
-        return StepPart.CALLBACKS if self.lacks_callbacks else StepPart(self.common["stage"])
+        return StepPart(self.common["stage"])
 
 
 def read_saved_loop(checkpoint: Path, rank: int) -> dict[str, Any] | None:
