@@ -35,7 +35,6 @@ from dev.cluster.progress import print_line, step
 from disttrain.sdk import Client
 from disttrain.sdk.job import Job
 from disttrain_contract import labels
-from disttrain_operator.manifests.packing import unpack_status
 
 NAMESPACE = "bench-partition"
 NAME = "split"
@@ -148,7 +147,7 @@ def run_round(
     return {
         "zombie": _run_in_worker(env, STALE_COMMIT_SCRIPT, fence), "step": step_before, "cut_took": partitioned - start,
         "new_step_seconds": first - start, "whole_seconds": rejoined - healed,
-        "recovery": unpack_status(client.get_job(NAME).raw.get("status")).get("recovery"),
+        "recovery": (client.get_job(NAME).raw.get("status") or {}).get("recovery"),
     }  # fmt: skip
 
 
@@ -213,7 +212,7 @@ def _watch(client: Client, seconds: float, commits: dict[int, set[tuple[int, str
 
 
 def _record_commit(job: Job, commits: dict[int, set[tuple[int, str]]] | None) -> None:
-    last = unpack_status(job.raw.get("status")).get("checkpoint", {}).get("lastCommitted")
+    last = (job.raw.get("status") or {}).get("checkpoint", {}).get("lastCommitted")
     if commits is not None and last:
         commits.setdefault(last["step"], set()).add((last["incarnation"], last["digest"]))
 
@@ -223,12 +222,12 @@ def _step(job: Job) -> int:
 
 
 def _incarnation(job: Job) -> int:
-    return int(unpack_status(job.raw.get("status")).get("incarnation", 0))
+    return int((job.raw.get("status") or {}).get("incarnation", 0))
 
 
 def _is_training(job: Job, workers: int) -> bool:
-    results = unpack_status(job.raw.get("status")).get("workers", {})
-    return job.state == "Running" and int(results.get("active", 0)) == workers
+    results = (job.raw.get("status") or {}).get("workers", {})
+    return job.state == "Running" and int(results.get("ready", 0)) == workers
 
 
 if __name__ == "__main__":

@@ -59,8 +59,6 @@ from disttrain_operator.kube.start_burst import RECHECK_INTERVAL, StartBurst
 from disttrain_operator.kube.workloads import Workloads
 from disttrain_operator.manifests import pacing, queue_names, status
 from disttrain_operator.manifests.errors import SpecError
-from disttrain_operator.manifests.old_status import adapt_to_old_crd
-from disttrain_operator.manifests.packing import pack_status
 from disttrain_operator.workqueue import MAX_BACKOFF
 
 REQUEUE_NOW = 0.0
@@ -386,10 +384,7 @@ class Reconciler:
         job = cached.job
         is_running = is_true(decision.status.conditions, ConditionType.RUNNING)
         eta = pacing.eta_seconds(memory.speed_window, decision.status, now) if is_running else None
-        wire = status.to_wire(decision.status, eta_seconds=eta)
-        if not job.can_pack_status and not self.is_local:
-            wire = adapt_to_old_crd(wire)
-        body = _build_status_update(job, cached.version, wire)
+        body = _build_status_update(job, cached.version, status.to_wire(decision.status, eta_seconds=eta))
         try:
             written = await self.api.replace(JOBS, body, "status")
         except (Conflict, NotFound):
@@ -560,5 +555,5 @@ def _build_status_update(job: Job, version: str, wire: Raw) -> Raw:
         "apiVersion": labels.API_VERSION,
         "kind": labels.KIND,
         "metadata": {"name": job.name, "namespace": job.namespace, "uid": job.uid, "resourceVersion": version},
-        "status": pack_status(wire) if job.can_pack_status else wire,
+        "status": wire,
     }

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -21,33 +19,6 @@ from support.helm import CHART, Helm
 pytestmark = [pytest.mark.cluster, pytest.mark.more, pytest.mark.disruptive, pytest.mark.timeout(900)]
 
 WAIT = ("--wait", "--timeout", "180s")
-RELEASE_0_3_0 = "123cfcef"
-RELEASE_INSTRUCTIONS = """
-USER 0
-RUN rm -r /opt/disttrain /opt/bundle/lib/disttrain_runtime /opt/bundle/lib/disttrain_contract
-COPY operator /opt/disttrain
-COPY trainer_image/disttrain_contract /opt/disttrain/disttrain_contract
-COPY trainer_image/disttrain_contract /opt/bundle/lib/disttrain_contract
-COPY trainer_image/disttrain_runtime /opt/bundle/lib/disttrain_runtime
-RUN python -m compileall -q --invalidation-mode checked-hash /opt/disttrain /opt/bundle/lib
-RUN chmod -R a+rX /opt/disttrain /opt/bundle/lib
-USER 1000:1000
-"""
-"""Puts the code of that release into the operator's image, whose packages have not changed since."""
-LOOP = """
-import time
-import torch
-
-torch.distributed.init_process_group("gloo")
-torch.manual_seed(0)
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
-optimizer = torch.optim.AdamW(model.parameters())
-for step in range(1_000_000):
-    time.sleep(0.2)
-    optimizer.zero_grad()
-    model(torch.randn(2, 4)).square().mean().backward()
-    optimizer.step()
-"""
 
 
 def list_operators(system: Cluster) -> set[str]:
@@ -159,65 +130,6 @@ def test_group_never_has_two_builds(cluster: Cluster, system: Cluster, tmp_path:
     train.patch({"workers": 3})
     wait_for_new_pods(old)
     assert (train.status["recovery"]["count"], train.status["checkpoint"].get("lostSteps", 0)) == (1, 0)
-
-
-@pytest.mark.timeout(1500)
-def test_lost_pod_after_upgrade_from_0_3_0(cluster: Cluster, system: Cluster, tmp_path: Path) -> None:
-    """A task continues. A loop fails, and version 0.3.0 can still continue from its checkpoint."""
-    archive = ["git", "archive", RELEASE_0_3_0, "operator", "trainer_image", "helm"]
-    packed = subprocess.run(archive, cwd=REPOSITORY, capture_output=True, check=False)
-    if packed.returncode:
-        pytest.skip(f"the history does not reach back to {RELEASE_0_3_0}: git fetch --unshallow")
-    subprocess.run(["tar", "x"], cwd=tmp_path, input=packed.stdout, check=True)
-    old = tmp_path / "helm/disttrain", load_derived_image(system, tmp_path, "0.3.0", RELEASE_INSTRUCTIONS)
-    helm = Helm(system.kubeconfig, system.namespace)
-    revision = json.loads(helm("status", "disttrain", "--output", "json"))["version"]
-
-    def install(chart: Path, tag: str) -> None:
-        operators = list_operators(system)
-        helm("upgrade", "disttrain", str(chart), "--reset-then-reuse-values", f"--set-string=image.tag={tag}", *WAIT)
-        system.until("the old operators are gone", lambda: operators.isdisjoint(list_operators(system)))
-
-    checkpoint = {"volume": {"size": "256Mi"}, "everySteps": 25}
-    code = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "code"}, "data": {"train.py": LOOP}}
-    manifest = job(
-        "loop",
-        command=["python", "/code/train.py"],
-        workers=2,
-        checkpoint=checkpoint,
-        recovery=SLOW_HANG_DETECTION | {"resumeLoops": True},
-        volumes=[{"name": "code", "configMap": {"name": "code"}}],
-        volumeMounts=[{"name": "code", "mountPath": "/code"}],
-    )
-    try:
-        install(*old)
-        task = create_endless_job(cluster, "task", workers=2, checkpoint=checkpoint, recovery=SLOW_HANG_DETECTION)
-        cluster.apply(code, manifest)
-        loop = cluster.job("loop")
-        task.wait_checkpoint(25)
-        loop.wait_checkpoint(25)
-        pods = task.uids() | loop.uids()
-
-        install(CHART, image("operator", environment()).rpartition(":")[2])
-        task_step, loop_step = (j.wait_checkpoint(j.status["progress"]["step"] + 10)["step"] for j in (task, loop))
-        assert task.uids() | loop.uids() == pods
-        cluster.kubectl("delete", "pod", "task-1", "loop-1", "--grace-period=0", "--force")
-
-        assert task.wait_recovery(0)["restoredStep"] >= task_step
-        task.wait_checkpoint(task.status["progress"]["step"] + 10)
-        assert set(pods.values()).isdisjoint(task.uids().values())
-        failed = loop.wait("Failed")
-        assert failed["reason"] == "EntrypointError"
-        assert "disttrain 0.3.0 has written" in failed["message"] and "They are kept" in failed["message"]
-
-        cluster.kubectl("delete", "dtj", "task", "loop", "--cascade=foreground", timeout=200)
-        install(*old)
-        cluster.apply(manifest)
-        restored = int(re.findall(r"restored from step (\d+)", loop.wait_logs(0, "restored from step"))[0])
-        assert restored >= loop_step
-        loop.wait_step(restored + 10)
-    finally:
-        helm("rollback", "disttrain", str(revision), *WAIT)
 
 
 def test_job_survives_new_ca(cluster: Cluster, system: Cluster) -> None:

@@ -49,8 +49,6 @@ MAX_SUSPECTS = 16
 """Limit on the ranks of a `Finding`."""
 MAX_STALLS = 4
 """Limit on the stalls of an `Activity`, which keeps the newest."""
-_OLD_SOURCES = {"survivor": "memory", "buddy": "memory"}
-"""The values of `Restore.source` that pods of version 0.3.0 still send after an upgrade of the operator."""
 
 HEARTBEAT_SECONDS = 2.0
 LEASE_SECONDS = 6.0
@@ -774,7 +772,6 @@ def truncate_report(report: Report) -> Report:
             name: getattr(restore, name)[:MAX_TEXT]
             for name in ("source", "digest", "kept", "inherited_path", "archive_path")
         }
-        texts["source"] = _OLD_SOURCES.get(restore.source, texts["source"])
         training = restore.training
         training = training and replace(training, script=training.script[:MAX_DIGEST], key=training.key[:MAX_DIGEST])
         restore = replace(restore, skipped=skipped, training=training, **texts)

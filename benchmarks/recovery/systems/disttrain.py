@@ -14,7 +14,6 @@ from typing import Any
 
 from benchmarks.recovery.systems.base import RANK_ENV, RANKS, Run, source_path
 from benchmarks.recovery.systems.server import NAMESPACE, api_server, delete_pod, find_missing_requirement, kubelet
-from disttrain_operator.manifests.packing import unpack_status
 from support.harness.apiserver import ApiServer
 from support.harness.operator_process import OperatorProcess
 
@@ -94,7 +93,7 @@ class _RunningJob:
 
     def _status(self) -> dict[str, Any]:
         job = json.loads(self._server.kubectl("get", "dtj", JOB, "-n", NAMESPACE, "-o", "json"))
-        return unpack_status(job.get("status"))
+        return dict(job.get("status") or {})
 
 
 def _wait_for_leader(operator: OperatorProcess) -> None:

@@ -18,7 +18,6 @@ from disttrain.api.runtime import TrainRuntimeSpec
 from disttrain.api.spec import DistTrainJobSpec
 from disttrain.api.status import DistTrainJobStatus
 from disttrain_contract import labels
-from disttrain_operator.manifests.packing import CONTROLLER, PACKED_FIELDS, RESULT_FIELDS
 
 Schema = dict[str, Any]
 
@@ -192,33 +191,11 @@ def _suspension_observed_rule() -> Schema:
     }
 
 
-def _status_schema() -> Schema:
-    """Return the schema of the status as it is stored, with its bookkeeping packed into one string."""
-    status = structural(DistTrainJobStatus, "status")
-    for path, names in PACKED_FIELDS.items():
-        parent = status
-        for name in path.split(".")[1:]:
-            parent = parent["properties"][name]
-        for name in names:
-            parent["properties"][name].pop("default", None)
-            until = " until the job has finished" if f"{path}.{name}" in RESULT_FIELDS else ""
-            parent["properties"][name]["description"] += f" Stored in status.controller{until}."
-        if required := [name for name in parent.pop("required", ()) if name not in names]:
-            parent["required"] = required
-    status["properties"][CONTROLLER] = {
-        "type": "string",
-        "default": "{}",  # It tells the operator that the installed CRD has this field.
-        "description": "The operator's bookkeeping as one line of JSON, which keeps `kubectl describe` short. "
-        "The SDK and `disttrain get -o yaml` show each of its fields at its own path.",
-    }
-    return status
-
-
 def crd() -> Schema:
     """Return the CustomResourceDefinition."""
     spec = structural(DistTrainJobSpec, "spec")
     # kstatus takes an object without a status for ready, so Helm and Flux would not wait for a new job.
-    status = _status_schema() | {"default": {"observedGeneration": 0}}
+    status = structural(DistTrainJobStatus, "status") | {"default": {"observedGeneration": 0}}
     return {
         "apiVersion": "apiextensions.k8s.io/v1",
         "kind": "CustomResourceDefinition",

@@ -39,8 +39,8 @@ class JobWarning(ApiModel):
     """A problem that does not stop the job."""
 
     type: Annotated[str, Field(max_length=316)] = Field(
-        description="What it is about: Learning, Volume, Stuck, Files, Image, Restart, Restore, Checkpoint, Snapshot, "
-        "RemoteCopy, Loss, Node, Preflight, Straggler, Standby or Queue."
+        description="What it is about: Learning, Replicas, Volume, Stuck, Files, Image, Restart, Restore, Checkpoint, "
+        "Snapshot, RemoteCopy, Loss, Node, Preflight, Straggler, Standby or Queue."
     )
     reason: Annotated[str, Field(max_length=1024)] = Field(
         description="The cause in CamelCase. The corresponding event has the same reason."
@@ -53,12 +53,9 @@ class Workers(ApiModel):
     """Counts of worker pods."""
 
     desired: int = Field(0, description="The value of spec.workers.")
-    ready: int = Field(0, description="Pods whose agent is connected.")
-    active: int = Field(0, description="Pods whose ranks are training.")
-    succeeded: int = Field(0, description="Workers whose ranks all exited with code 0.")
-    failed: int = Field(0, description="Workers that are currently failed.")
+    ready: int | None = Field(None, description="Connected workers that have not finished. Absent after the end.")
     standby: int | None = Field(None, description="Connected standby pods (spec.standby).")
-    summary: str | None = Field(None, description="ready/desired, for the printer column.")
+    summary: str | None = Field(None, description="Ready and finished workers out of the desired ones, such as 2/3.")
 
 
 class StandbyStatus(ApiModel):
@@ -508,6 +505,9 @@ class GangStatus(ApiModel):
 class DistTrainJobStatus(ApiModel):
     """The state of the job, as observed by the operator."""
 
+    format_version: int | None = Field(
+        None, description="The layout of this status. The operator fails a job that was started with another one."
+    )
     observed_generation: int | None = Field(
         None, description="The generation of the spec on which this status is based, or 0 if the job is new."
     )
@@ -560,9 +560,7 @@ class DistTrainJobStatus(ApiModel):
         None,
         max_length=MAX_WORKERS,
         description="Worker indices of the pods in the current group, ordered by group rank. For example, [0, 3, "
-        "2] means "
-        "that pod JOB-3 has replaced JOB-1. Pods that are not listed are standbys. Stored in status.controller while "
-        "each worker has the group rank of its index.",
+        "2] means that pod JOB-3 has replaced JOB-1. Pods that are not listed are standbys.",
     )
     finished: list[int] | None = Field(
         None,

@@ -19,7 +19,6 @@ from disttrain.sdk.run.options import JobOptions
 from disttrain.sdk.run.starter import RunStarter
 from disttrain.sdk.updates import JobDeleted, JobUpdated, Update
 from disttrain_contract.sizes import format_size
-from disttrain_operator.manifests.packing import unpack_job
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -50,7 +49,7 @@ def run_on_cluster(client: ClusterClient, options: JobOptions, *, detach: bool, 
     show_notice(f"job {job.name} created in namespace {job.namespace}, with {origin}")
     show_notice(f"to see its curves and failures: {session.prog()} dashboard {job.name}{session.in_namespace(job)}")
     if detach:
-        session.print_object(unpack_job(job.raw), output or "name")
+        session.print_object(job.raw, output or "name")
         _show_how_to_attach(job, "the job runs in the background")
         return CliExitCode.SUCCEEDED
     show_notice("Ctrl-C detaches, and the job keeps running")
@@ -64,7 +63,7 @@ def run_on_cluster(client: ClusterClient, options: JobOptions, *, detach: bool, 
         _show_how_to_attach(job, "the job can no longer be followed, but was not stopped")
         raise
     if final is not None and output is not None:
-        session.print_object(unpack_job(final.raw), output)
+        session.print_object(final.raw, output)
     _show_result(job, final, output_filter)
     return for_job(final)
 

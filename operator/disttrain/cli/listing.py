@@ -11,7 +11,6 @@ import typer
 from disttrain.cli import options, session
 from disttrain.cli.exits import CliExitCode
 from disttrain.cli.options import Output
-from disttrain_operator.manifests.packing import unpack_job
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -118,7 +117,7 @@ def _print(
 ) -> None:
     match output:
         case Output.JSON | Output.YAML:
-            console.print(format_document([unpack_job(job.raw) for job in jobs], output, many), soft_wrap=True, end="")
+            console.print(format_document([job.raw for job in jobs], output, many), soft_wrap=True, end="")
         case Output.NAME:
             for job in jobs:
                 console.print(f"disttrainjob.disttrain.dev/{job.name}{note}")

@@ -19,7 +19,6 @@ from disttrain_contract.history import CurveBuilder
 from disttrain_operator.core.conditions import is_problem
 from disttrain_operator.core.goodput import switch_bucket
 from disttrain_operator.manifests import status as status_manifest
-from disttrain_operator.manifests.packing import unpack_status
 from disttrain_operator.manifests.template import fill_short_fields
 
 Json = dict[str, Any]
@@ -59,7 +58,7 @@ def is_writing(entry: JobEntry, workers: Sequence[Worker]) -> bool:
 def summarize_job(entry: JobEntry, now: datetime) -> Json:
     """Return a row of the job list."""
     job = entry.job
-    status = unpack_status(entry.job.raw.get("status"))
+    status = entry.job.raw.get("status") or {}
     ledger = switch_bucket(status_manifest.from_wire(status).goodput, None, entry.abandoned_at or now)
     return {
         "id": entry.id,
@@ -81,7 +80,7 @@ def summarize_job(entry: JobEntry, now: datetime) -> Json:
 def describe_job(entry: JobEntry, workers: Sequence[Worker], now: datetime) -> Json:
     """Return everything on a job's page except its curves and logs."""
     job = entry.job
-    status = unpack_status(entry.job.raw.get("status"))
+    status = entry.job.raw.get("status") or {}
     program = [job.spec["entrypoint"]] if job.spec.get("entrypoint") else job.spec.get("command") or ()
     failures = _list_failures(status)
     # The failure that ends a job is not followed by a recovery.

@@ -20,7 +20,6 @@ from disttrain_operator.kube.cache import Cache
 from disttrain_operator.kube.errors import AlreadyExists, Conflict, NotFound, Rejected
 from disttrain_operator.kube.kinds import CLAIMS, CORE_EVENTS, JOBS, PODS, Kind, ObjectVersion, Raw
 from disttrain_operator.manifests.meta import rfc3339
-from disttrain_operator.manifests.packing import unpack_job
 
 
 class LocalApiServer:
@@ -44,8 +43,7 @@ class LocalApiServer:
         self._name: str = job["metadata"]["name"]
         self.cache = Cache()
         self.on_change: Callable[[], None] = lambda: None
-        # The CRD's default for `status.controller` would make the operator pack the status.
-        self._store(JOBS, _with_metadata(self._initialize(unpack_job(job)), generation=1))
+        self._store(JOBS, _with_metadata(self._initialize(job), generation=1))
 
     @property
     def job(self) -> Raw:

@@ -17,7 +17,6 @@ from disttrain.sdk.escape import escape_control_chars, escape_strings
 from disttrain_contract import labels, names
 from disttrain_contract.launch_line import count_line_processes
 from disttrain_contract.messages import RecoveryMode
-from disttrain_operator.manifests.packing import unpack_status
 from disttrain_operator.manifests.template import parse_template
 
 Raw = Mapping[str, Any]
@@ -75,12 +74,12 @@ class Job:
     @cached_property
     def status(self) -> DistTrainJobStatus:
         """The typed status, with control characters escaped and unknown fields omitted."""
-        return DistTrainJobStatus.model_validate(escape_strings(unpack_status(self.raw.get("status"))), extra="ignore")
+        return DistTrainJobStatus.model_validate(escape_strings(self.raw.get("status") or {}), extra="ignore")
 
     @property
     def has_status(self) -> bool:
         """Whether an operator has written the status. Until then it has only the API server's default."""
-        return bool(unpack_status(self.raw.get("status")).keys() - {"observedGeneration"})
+        return bool((self.raw.get("status") or {}).keys() - {"observedGeneration"})
 
     @property
     def state(self) -> str:

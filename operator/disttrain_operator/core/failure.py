@@ -391,8 +391,7 @@ def _from_report(pod: Pod, failure: Failure) -> MemberFailure:
         seconds_ago=failure.seconds_ago + since_exit,
         has_lost_position=failure.has_lost_position,
         is_oom_kill=failure.is_oom_kill,
-        # An agent of version 0.3.0 does not send the flag.
-        is_inconclusive=failure.is_inconclusive or is_uninformative(failure.message),
+        is_inconclusive=failure.is_inconclusive,
         is_volume_full=reports_full_volume(failure.message),
         node_at_fault=failure.failure_class is FailureClass.HARDWARE,
     )

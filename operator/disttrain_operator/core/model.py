@@ -290,9 +290,6 @@ class WorkerCounts:
 
     desired: int = 0
     ready: int = 0
-    active: int = 0
-    succeeded: int = 0
-    failed: int = 0
     standby: int | None = None
     """The number of connected standbys, or None if the job requests none."""
 
@@ -600,7 +597,7 @@ class Status:
     replacement: Replacement | None = None
     tolerances: tuple[Tolerance, ...] = ()
     members: tuple[int, ...] = ()
-    """The worker index for each group rank. An older operator leaves it empty, which means 0, 1, 2 and so on."""
+    """The worker index for each group rank. It is empty until the job is admitted."""
     finished: tuple[int, ...] = ()
     """The worker indices of members that have succeeded in this incarnation. Their pods may be removed."""
     lacks_reference: bool = False
@@ -661,8 +658,8 @@ class Job:
     created: datetime
     spec: Spec
     status: Status = field(default_factory=Status)
-    can_pack_status: bool = False
-    """Whether the job has `status.controller`. It does not in a local run, or under a CRD that would prune it."""
+    has_unsupported_status: bool = False
+    """Whether an operator with another format of the status has started the job, so that `status` is incomplete."""
     deleting: bool = False
     invalid: str | None = None
     """Why this operator cannot run the spec, for example because the CRD is older or newer."""

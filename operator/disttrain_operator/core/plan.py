@@ -122,6 +122,8 @@ def _decide(snapshot: ObservedJob, now: datetime) -> Plan:
         return Plan(status=status, reason="the job is being deleted or is managed by another controller")
     if finish.is_finished(status):
         return finish.clean_up(snapshot, now)
+    if job.has_unsupported_status:
+        return refusal.fail_for_unsupported_status(snapshot, now)
     if job.spec.suspend:
         return finish.suspend(snapshot, now)
     decision = runtime.record_copy(snapshot, now) or refusal.keep_suspended(snapshot, now)

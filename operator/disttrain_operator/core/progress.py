@@ -45,7 +45,7 @@ def apply_reports(snapshot: ObservedJob, now: datetime) -> Status:
         status,
         observed_generation=job.generation,
         finished=finished,
-        workers=_count_workers(snapshot, succeeded=len(finished)),
+        workers=_count_workers(snapshot),
         progress=_merge_progress(status.progress, reported and replace(reported, snapshot=None)),
         instrumentation=program.merge_instrumentation(status, reports, start),
         source=status.source or next((report.source for report in reports if report.source is not None), None),
@@ -65,7 +65,7 @@ def apply_reports(snapshot: ObservedJob, now: datetime) -> Status:
 
 
 def has_run(status: Status) -> bool:
-    """Return whether the job has ever been running. Older operators did not record `first_run`."""
+    """Return whether the job has ever been running."""
     has_trained = status.progress is not None or status.goodput.seconds.get(TimeBucket.PRODUCTIVE)
     return status.first_run is not None or bool(has_trained)
 
@@ -112,16 +112,13 @@ def _list_finished_members(snapshot: ObservedJob) -> tuple[int, ...]:
     return tuple(index for index in member_indices(snapshot.job) if index in observed or index in status.finished)
 
 
-def _count_workers(snapshot: ObservedJob, succeeded: int) -> WorkerCounts:
+def _count_workers(snapshot: ObservedJob) -> WorkerCounts:
     job = snapshot.job
     pods = group.member_pods(snapshot).values()
     incarnation = job.status.incarnation
     return WorkerCounts(
         desired=0 if job.spec.suspend else job.spec.workers,
         ready=sum(group.is_ready(pod) and not group.is_finished(pod, incarnation) for pod in pods),
-        active=sum(group.is_active(pod, incarnation) for pod in pods),
-        succeeded=succeeded,
-        failed=sum(pod.is_dead for pod in pods),
         standby=max(0, len(group.ready_standbys(snapshot)) - group.count_vacancies(job)) if job.spec.standby else None,
     )
 

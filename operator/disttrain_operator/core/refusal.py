@@ -1,4 +1,4 @@
-"""Fails a job whose pods can never be created, instead of letting it wait as it does for a full quota."""
+"""Fails a job that this operator can never run, instead of letting it wait as it does for a full quota."""
 
 from __future__ import annotations
 
@@ -11,6 +11,16 @@ from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import ObservedJob
 from disttrain_operator.core.pod_problems import INVALID_POD
 from disttrain_operator.core.status import set_job_condition
+
+
+def fail_for_unsupported_status(snapshot: ObservedJob, now: datetime) -> Plan:
+    """Fail a job whose failure budget, members and checkpoints this operator cannot read from its status."""
+    message = (
+        "another version of disttrain has started this job, and this version cannot read its status. Its checkpoints "
+        "are kept. Delete the job and create it again, with that version if it should continue from them. If the job "
+        "is new, the cluster has the CRDs of another version, so apply those of this release"
+    )
+    return finish.fail(snapshot, snapshot.job.status, now, "UnsupportedStatus", message)
 
 
 def fail_if_refused(snapshot: ObservedJob, now: datetime) -> Plan | None:

@@ -271,7 +271,7 @@ def update_workers_ready(snapshot: ObservedJob, status: Status, now: datetime) -
     """Say whether the members are ready to start their ranks, or what they wait for."""
     kind = ConditionType.WORKERS_READY
     members = frozenset(member_indices(snapshot.job))
-    connected = status.workers.ready + status.workers.succeeded
+    connected = status.workers.ready + len(status.finished)
     mismatch = group.describe_process_mismatch(snapshot) or versions.describe_mismatch(snapshot)
     if connected >= len(members) and mismatch is None:
         if status.preflight is PreflightState.RUNNING and snapshot.job.spec.preflight is not None:
@@ -572,7 +572,7 @@ def _update_running(snapshot: ObservedJob, status: Status, now: datetime) -> Sta
     if current is not None and current.status == "True":
         if current.reason == RESTORING and not _is_restoring(snapshot, status):
             status = _set_running(snapshot, status, now)
-        return replace(status, first_run=status.first_run or current.since)  # Older operators did not record it.
+        return status
     started = sum(
         group.is_active(pod, incarnation)
         or group.is_finished(pod, incarnation)

@@ -13,8 +13,8 @@ from disttrain_operator.core.model import ObservedJob, Pod
 
 
 def get_build(pod: Pod) -> str:
-    """Return what identifies the runtime of a ready pod. Agents up to version 0.3.0 report no digest."""
-    return (pod.report.runtime_digest if pod.report is not None else "") or pod.runtime_image
+    """Return what identifies the runtime of a ready pod."""
+    return pod.report.runtime_digest if pod.report is not None else ""
 
 
 def index_by_build(pods: Iterable[Pod]) -> dict[str, Pod]:

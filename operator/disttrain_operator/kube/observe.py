@@ -28,7 +28,6 @@ from disttrain_operator.manifests import pod as pod_manifest
 from disttrain_operator.manifests import quantity, queue_names, raw, runtime, status, workload
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import parse_time
-from disttrain_operator.manifests.packing import CONTROLLER
 from disttrain_operator.manifests.template import parse_template
 
 Raw = Mapping[str, Any]
@@ -70,7 +69,7 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
     queue_annotations = queue_names.select_queue_names(raw.strings(meta, "annotations"))
     queue = raw.text(spec, "queueName") or kueue_labels.get(workload.QUEUE_LABEL)
     state = status.from_wire(obj.get("status"))
-    can_pack_status = CONTROLLER in raw.obj(obj, "status")
+    has_unsupported_status = status.has_other_format(raw.obj(obj, "status"))
     digest = _compute_digest(spec)
     is_same_job = previous is not None and previous.uid == meta.get("uid") and previous.status.runtime == state.runtime
     is_same_size = previous is not None and _get_fixed_workers(previous.status) == _get_fixed_workers(state)
@@ -82,7 +81,7 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
             queue_annotations=queue_annotations,
             generation=raw.integer(meta, "generation") or 0,
             status=state,
-            can_pack_status=can_pack_status,
+            has_unsupported_status=has_unsupported_status,
             deleting="deletionTimestamp" in meta,
             labels=_parse_inherited_labels(meta),
         )
@@ -106,7 +105,7 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
         kueue_labels=kueue_labels,
         queue_annotations=queue_annotations,
         status=state,
-        can_pack_status=can_pack_status,
+        has_unsupported_status=has_unsupported_status,
         deleting="deletionTimestamp" in meta,
         invalid=invalid,
         template=template if size_error is None else PodTemplate(),

@@ -7,11 +7,14 @@ agent.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from datetime import datetime
 from types import MappingProxyType
 from typing import Any
 
+from disttrain.api.crd import structural
+from disttrain.api.status import DistTrainJobStatus
 from disttrain_contract.messages import MAX_METRICS, Checkpoint, EarlyTermination, Instrumentation, Progress, Training
 from disttrain_operator.core.conditions import Condition, Conditions, ConditionType, JobWarning
 from disttrain_operator.core.model import (
@@ -31,17 +34,22 @@ from disttrain_operator.core.model import (
 from disttrain_operator.core.status import list_result_problems
 from disttrain_operator.manifests import raw, runtime
 from disttrain_operator.manifests.codec import MAX_TEXT, Field, Layouts, derive_codec, round_measurement
+from disttrain_operator.manifests.limits import SchemaLimits
 from disttrain_operator.manifests.meta import rfc3339
-from disttrain_operator.manifests.old_status import convert_old_status
-from disttrain_operator.manifests.packing import unpack_status
 
 Wire = dict[str, Any]
+
+FORMAT_VERSION = 1
+"""Increase it when this operator can no longer continue a job from the status that the last release has written."""
 
 
 def to_wire(status: Status, *, eta_seconds: int | None = None) -> Wire:
     """Return the JSON of a status, including the values that are computed for display and never read back."""
-    wire: Wire = _STATUS.write(status)
-    wire["workers"]["summary"] = f"{status.workers.ready + status.workers.succeeded}/{status.workers.desired}"
+    wire: Wire = {"formatVersion": FORMAT_VERSION} | _STATUS.write(status)
+    workers = wire["workers"]
+    if status.completion_time is not None:
+        del workers["ready"]
+    workers["summary"] = f"{workers.get('ready', 0) + len(status.finished)}/{status.workers.desired}"
     if problems := list_result_problems(status):
         wire["resultProblems"] = ",".join(problems)
     if "progress" in wire:
@@ -50,12 +58,18 @@ def to_wire(status: Status, *, eta_seconds: int | None = None) -> Wire:
         # An open bucket is not in the sums yet.
         if status.goodput.current is None and (ratio := status.goodput.ratio) is not None:
             wire["goodput"]["ratio"] = ratio
+    _LIMITS.apply(wire)
     return wire
 
 
 def from_wire(wire: object) -> Status:
     """Parse the JSON of a status, ignoring unknown and malformed fields."""
-    return _STATUS.read(convert_old_status(unpack_status(wire))) or Status()
+    return _STATUS.read(wire) or Status()
+
+
+def has_other_format(wire: Mapping[str, Any]) -> bool:
+    """Return whether the JSON is the status of a job that an operator with another `FORMAT_VERSION` has started."""
+    return bool(wire.get("incarnation")) and wire.get("formatVersion") != FORMAT_VERSION
 
 
 def _read_conditions(wire: object) -> Conditions:
@@ -151,7 +165,7 @@ _LAYOUTS: Layouts = {
         "observed_generation": Field(fallback=0),
     },
     JobWarning: {"message": _MAY_BE_EMPTY, "since": Field(write=rfc3339)},
-    WorkerCounts: dict.fromkeys(("desired", "ready", "active", "succeeded", "failed"), _ALWAYS),
+    WorkerCounts: dict.fromkeys(("desired", "ready"), _ALWAYS),
     StandbyFailures: {"cause": _MAY_BE_EMPTY},
     GangStatus: {"releases": Field(read=lambda v: max(0, v) if type(v) is int else None)},
     ImageVersion: {"name": _MAY_BE_EMPTY},
@@ -182,6 +196,7 @@ _LAYOUTS: Layouts = {
     GoodputLedger: {"seconds": None, "timeline": None, "last_step_at": Field("lastStepTime")},
 }
 _STATUS = derive_codec(Status, _LAYOUTS)
+_LIMITS = SchemaLimits(structural(DistTrainJobStatus))
 _CONDITIONS = derive_codec(Conditions, _LAYOUTS)
 _LEDGER = derive_codec(GoodputLedger, _LAYOUTS)
 _BUCKET = derive_codec(TimeBucket, _LAYOUTS)

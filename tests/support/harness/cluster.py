@@ -26,7 +26,6 @@ from disttrain.sdk.errors import NotFound, Unreachable
 from disttrain.sdk.transport import Request, Transport
 from disttrain_contract import labels
 from disttrain_contract.paths import BUNDLE_PYTHON
-from disttrain_operator.manifests.packing import unpack_status
 
 Wire = dict[str, Any]
 PYTHON = str(BUNDLE_PYTHON)
@@ -226,7 +225,7 @@ class Job:
     @property
     def status(self) -> Wire:
         current = self.cluster.get("dtj", self.name)
-        return unpack_status((current or {}).get("status"))
+        return (current or {}).get("status") or {}
 
     def condition(self, kind: str) -> Wire:
         return next((c for c in self.status.get("conditions", []) if c["type"] == kind), {})

@@ -23,18 +23,15 @@ from disttrain_contract.messages import AgentState, Assignment, Report, decode_a
 from disttrain_operator.kube.client import KubeClient
 from disttrain_operator.kube.errors import ClusterError
 from disttrain_operator.kube.kinds import JOBS, PODS, Kind, Raw
-from disttrain_operator.manifests.packing import unpack_job
 from support.harness.apiserver import OPERATOR, REPOSITORY, ApiServer
 
 SERVICE_ACCOUNTS = Kind("api/v1", "serviceaccounts")
 
 
 class OperatorProcess:
-    """One operator replica. `code` is the checkout from which it runs, and `port` that of an earlier replica."""
+    """One operator replica. `port` is the port of an earlier replica."""
 
-    def __init__(
-        self, server: ApiServer, folder: Path, name: str = "operator-0", code: Path = REPOSITORY, port: int = 0
-    ) -> None:
+    def __init__(self, server: ApiServer, folder: Path, name: str = "operator-0", port: int = 0) -> None:
         self.name = name
         self.stream_port, self.health_port = allocate_ports(2)
         self.stream_port = port or self.stream_port
@@ -42,7 +39,7 @@ class OperatorProcess:
         scheme = "wss" if "DISTTRAIN_TLS_DIR" in os.environ else "ws"
         env = os.environ | {
             "KUBECONFIG": str(server.kubeconfig(OPERATOR)),
-            "PYTHONPATH": f"{code / 'operator'}:{code / 'trainer_image'}",
+            "PYTHONPATH": f"{REPOSITORY / 'operator'}:{REPOSITORY / 'trainer_image'}",
             "DISTTRAIN_OPERATOR_NAMESPACE": "disttrain-system",
             "DISTTRAIN_OPERATOR_POD": name,
             "DISTTRAIN_STREAM_URL": f"{scheme}://127.0.0.1:{self.stream_port}",
@@ -103,7 +100,7 @@ class ClusterDriver:
                 await asyncio.sleep(0.05)
 
     async def job(self, name: str) -> Raw:
-        return unpack_job(await self.api.get(JOBS, "team", name))
+        return await self.api.get(JOBS, "team", name)
 
     async def pods(self, job: str) -> list[Raw]:
         listed = [i async for i in self.api.list_metadata(PODS, "team", f"disttrain.dev/job={job}")]

@@ -1908,6 +1908,9 @@ spec:
             description: The state of the job, as observed by the operator.
             type: object
             properties:
+              formatVersion:
+                type: integer
+                description: The layout of this status. The operator fails a job that was started with another one.
               observedGeneration:
                 type: integer
                 description: The generation of the spec on which this status is based, or 0 if the job is new.
@@ -1983,7 +1986,7 @@ spec:
                   type: object
                   properties:
                     type:
-                      description: 'What it is about: Learning, Volume, Stuck, Files, Image, Restart, Restore, Checkpoint,
+                      description: 'What it is about: Learning, Replicas, Volume, Stuck, Files, Image, Restart, Restore, Checkpoint,
                         Snapshot, RemoteCopy, Loss, Node, Preflight, Straggler, Standby or Queue.'
                       maxLength: 316
                       type: string
@@ -2005,27 +2008,27 @@ spec:
               attempts:
                 type: integer
                 description: Total number of failures that were ever counted against spec.recovery.budget. Those that still
-                  count are listed in recovery.charged. Stored in status.controller.
+                  count are listed in recovery.charged.
               startTime:
                 format: date-time
                 type: string
-                description: When the job last became active. Stored in status.controller until the job has finished.
+                description: When the job last became active.
               firstRunTime:
                 format: date-time
                 type: string
-                description: When all workers were first running. Stored in status.controller.
+                description: When all workers were first running.
               preflight:
                 maxLength: 64
                 type: string
-                description: Running or Finished. Absent until the next preflight check begins. Stored in status.controller.
+                description: Running or Finished. Absent until the next preflight check begins.
               preflightTime:
                 format: date-time
                 type: string
-                description: When a preflight check last began or ended. Stored in status.controller.
+                description: When a preflight check last began or ended.
               remoteRecoveryTime:
                 format: date-time
                 type: string
-                description: When the last problem with remote storage ended. Stored in status.controller.
+                description: When the last problem with remote storage ended.
               completionTime:
                 format: date-time
                 type: string
@@ -2033,11 +2036,11 @@ spec:
               restartAfter:
                 format: date-time
                 type: string
-                description: End of the restart backoff. The next incarnation does not start earlier. Stored in status.controller.
+                description: End of the restart backoff. The next incarnation does not start earlier.
               replacing:
                 maxItems: 4096
                 type: array
-                description: UIDs of failed pods that are being replaced. Stored in status.controller.
+                description: UIDs of failed pods that are being replaced.
                 items:
                   maxLength: 64
                   type: string
@@ -2045,20 +2048,19 @@ spec:
                 maxItems: 1024
                 type: array
                 description: Worker indices of the pods in the current group, ordered by group rank. For example, [0, 3, 2]
-                  means that pod JOB-3 has replaced JOB-1. Pods that are not listed are standbys. Stored in status.controller
-                  while each worker has the group rank of its index.
+                  means that pod JOB-3 has replaced JOB-1. Pods that are not listed are standbys.
                 items:
                   type: integer
               finished:
                 maxItems: 1024
                 type: array
                 description: Indices of the workers whose ranks all succeeded in this incarnation. Their pods may be deleted
-                  while other workers still run. Stored in status.controller.
+                  while other workers still run.
                 items:
                   type: integer
               lacksReference:
                 type: boolean
-                description: Whether the pods are refused because an object that they name does not exist. Stored in status.controller.
+                description: Whether the pods are refused because an object that they name does not exist.
               standby:
                 description: Recent failures of standby pods. Usually absent.
                 type: object
@@ -2090,27 +2092,18 @@ spec:
                 type: object
                 properties:
                   desired:
-                    description: The value of spec.workers. Stored in status.controller.
+                    default: 0
+                    description: The value of spec.workers.
                     type: integer
                   ready:
-                    default: 0
-                    description: Pods whose agent is connected.
                     type: integer
-                  active:
-                    description: Pods whose ranks are training. Stored in status.controller.
-                    type: integer
-                  succeeded:
-                    description: Workers whose ranks all exited with code 0. Stored in status.controller.
-                    type: integer
-                  failed:
-                    description: Workers that are currently failed. Stored in status.controller.
-                    type: integer
+                    description: Connected workers that have not finished. Absent after the end.
                   standby:
                     type: integer
                     description: Connected standby pods (spec.standby).
                   summary:
                     type: string
-                    description: ready/desired, for the printer column.
+                    description: Ready and finished workers out of the desired ones, such as 2/3.
               progress:
                 description: Training progress.
                 type: object
@@ -2128,7 +2121,7 @@ spec:
                     description: Total number of steps to train.
                   epoch:
                     type: integer
-                    description: The current epoch, counted from 0. Stored in status.controller.
+                    description: The current epoch, counted from 0.
                   loss:
                     type: number
                     description: Training loss.
@@ -2137,12 +2130,11 @@ spec:
                     description: Recent training speed.
                   samplesPerSecond:
                     type: number
-                    description: Throughput of all ranks combined. Stored in status.controller.
+                    description: Throughput of all ranks combined.
                   stepTimes:
                     maxItems: 16
                     type: array
-                    description: The times of each rank. With over eight ranks, the median and the eight slowest. Stored in
-                      status.controller.
+                    description: The times of each rank. With over eight ranks, the median and the eight slowest.
                     items:
                       description: The parts of a typical recent step on one rank.
                       required:
@@ -2205,7 +2197,7 @@ spec:
                         maxLength: 32768
                         type: string
               image:
-                description: The image with which the job started. Stored in status.controller.
+                description: The image with which the job started.
                 required:
                 - name
                 - digest
@@ -2219,11 +2211,13 @@ spec:
                     type: string
               source:
                 description: The code that the job runs. Absent until it is unpacked.
+                required:
+                - digest
                 type: object
                 properties:
                   digest:
                     description: SHA-256 digest of the uploaded archive, or of the files from git or the ConfigMap. It is
-                      part of what identifies the run. Stored in status.controller.
+                      part of what identifies the run.
                     maxLength: 128
                     type: string
                   commit:
@@ -2265,6 +2259,9 @@ spec:
                       type: string
               instrumentation:
                 description: What is attached to the program. Absent until a rank has reported it.
+                required:
+                - integration
+                - recovery
                 type: object
                 properties:
                   integration:
@@ -2284,51 +2281,46 @@ spec:
                     description: Which features are off, and why.
                   canResize:
                     type: boolean
-                    description: False if a snapshot cannot continue with another number of workers. Stored in status.controller.
+                    description: False if a snapshot cannot continue with another number of workers.
                   fixedWorkers:
                     type: integer
                     description: The number of workers that the job keeps, even with spec.elastic, because it uses DeepSpeed
                       ZeRO, or its own loop with a sharded model or with requireExact.
-                required:
-                - integration
-                - recovery
               checkpoint:
                 description: The checkpoints from which the job can restore.
                 type: object
                 properties:
                   lastCommitted:
                     description: The newest committed checkpoint.
+                    required:
+                    - step
+                    - digest
                     type: object
                     properties:
                       step:
                         description: The step after which the state was saved.
                         type: integer
                       digest:
-                        description: SHA-256 digest of the manifest, which lists the digests of all files. Stored in status.controller
-                          until the job has finished.
+                        description: SHA-256 digest of the manifest, which lists the digests of all files.
                         type: string
                       time:
                         type: string
-                        description: When the checkpoint was committed. Stored in status.controller.
+                        description: When the checkpoint was committed.
                       path:
                         type: string
-                        description: Path of the checkpoint on the volume. Stored in status.controller until the job has finished.
+                        description: Path of the checkpoint on the volume.
                       incarnation:
                         type: integer
-                        description: The incarnation that wrote the checkpoint. Stored in status.controller.
+                        description: The incarnation that wrote the checkpoint.
                       bytes:
                         type: integer
                         description: Bytes written for the checkpoint, without the files that it shares with earlier ones.
-                          Stored in status.controller.
                       seconds:
                         type: number
-                        description: Time taken to write the checkpoint. Stored in status.controller.
+                        description: Time taken to write the checkpoint.
                       stalledSeconds:
                         type: number
-                        description: Total time for which checkpoints have blocked training in that incarnation. Stored in
-                          status.controller.
-                    required:
-                    - step
+                        description: Total time for which checkpoints have blocked training in that incarnation.
                   remoteCopy:
                     maxLength: 32768
                     type: string
@@ -2354,7 +2346,6 @@ spec:
                   resizedAtStep:
                     type: integer
                     description: The last step before a resize or before a command was suspended, while steps are repeated.
-                      Stored in status.controller.
               recovery:
                 description: The job's failure history.
                 type: object
@@ -2367,18 +2358,17 @@ spec:
                     maxLength: 64
                     type: string
                     description: FromMemory, FilesVerified or StartedFresh. Absent if the latest restore caused a warning.
-                      Stored in status.controller.
                   restoreMessage:
                     maxLength: 32768
                     type: string
-                    description: The step and the source of that restore. Stored in status.controller.
+                    description: The step and the source of that restore.
                   last:
                     description: The most recent failure.
                     type: object
                     properties:
                       incarnation:
                         type: integer
-                        description: The incarnation that failed. Stored in status.controller.
+                        description: The incarnation that failed.
                       cause:
                         maxLength: 32768
                         type: string
@@ -2391,10 +2381,10 @@ spec:
                         description: The first rank that failed.
                       pod:
                         type: string
-                        description: The pod that failed. Stored in status.controller.
+                        description: The pod that failed.
                       node:
                         type: string
-                        description: The node on which the pod ran. Stored in status.controller.
+                        description: The node on which the pod ran.
                       exitCode:
                         type: integer
                         description: Exit code of the rank.
@@ -2408,7 +2398,7 @@ spec:
                         description: When the failure happened.
                       step:
                         type: integer
-                        description: The last step that was completed before the failure. Stored in status.controller.
+                        description: The last step that was completed before the failure.
                       stepIsLowerBound:
                         type: boolean
                         description: True if only an earlier report is known, as after the loss of all pods. The real values
@@ -2422,7 +2412,7 @@ spec:
                           script (the program''s own resume code) or none (it started over from step 0). Absent if unknown.'
                       detectSeconds:
                         type: number
-                        description: Time from the failure to the operator's decision. Stored in status.controller.
+                        description: Time from the failure to the operator's decision.
                       recoverSeconds:
                         type: number
                         description: Time from the failure to the first new step or, for a script that is only observed, to
@@ -2443,10 +2433,10 @@ spec:
                       plainResume:
                         type: boolean
                         description: Whether an exact recovery was given up. The framework or the script then resumes by itself.
-                          A loop that cannot do so keeps its state, and starts the interrupted epoch again. Stored in status.controller.
+                          A loop that cannot do so keeps its state, and starts the interrupted epoch again.
                       oomKill:
                         type: boolean
-                        description: Whether the kernel killed a process for lack of memory. Stored in status.controller.
+                        description: Whether the kernel killed a process for lack of memory.
                       response:
                         maxLength: 64
                         type: string
@@ -2463,7 +2453,7 @@ spec:
                     maxItems: 64
                     type: array
                     description: Up to 50 failures before the most recent one, oldest first. Their causes and tracebacks are
-                      shortened, and only the newest keep a traceback. Stored in status.controller.
+                      shortened, and only the newest keep a traceback.
                     items:
                       description: A failure and the recovery from it.
                       type: object
@@ -2552,7 +2542,7 @@ spec:
                           type: string
                           description: 'Where the fault was, once that is known: Transient, Pod, Node or Program.'
                   checks:
-                    description: What was verified after recoveries and resumes. Stored in status.controller.
+                    description: What was verified after recoveries and resumes.
                     type: object
                     properties:
                       incarnation:
@@ -2605,6 +2595,8 @@ spec:
                         description: The change of a node that preceded that step, and may explain it.
                   snapshot:
                     description: The newest snapshot, and what snapshots cost. Absent if the ranks take none.
+                    required:
+                    - step
                     type: object
                     properties:
                       step:
@@ -2612,30 +2604,26 @@ spec:
                         type: integer
                       everySteps:
                         type: integer
-                        description: The interval, if spec.recovery.snapshotEverySteps sets it. Stored in status.controller.
+                        description: The interval, if spec.recovery.snapshotEverySteps sets it.
                       everySeconds:
                         type: number
-                        description: The interval that the ranks have chosen otherwise. Stored in status.controller.
+                        description: The interval that the ranks have chosen otherwise.
                       pauseSeconds:
                         type: number
-                        description: Measured time for which a snapshot blocks training. Stored in status.controller.
+                        description: Measured time for which a snapshot blocks training.
                       transferSeconds:
                         type: number
-                        description: Measured time that it then takes to reach other pods. Stored in status.controller.
+                        description: Measured time that it then takes to reach other pods.
                       bytes:
                         type: integer
-                        description: Size of the state of rank 0 in the snapshot. Stored in status.controller.
-                    required:
-                    - step
+                        description: Size of the state of rank 0 in the snapshot.
                   snapshotUse:
                     maxLength: 64
                     type: string
                     description: 'What the current incarnation does with an earlier snapshot. Expected: it loads it. Retried:
-                      it loads it after an attempt that has failed. Rejected: it drops it. Absent if it expects none. Stored
-                      in status.controller.'
+                      it loads it after an attempt that has failed. Rejected: it drops it. Absent if it expects none.'
                   training:
                     description: The furthest training that a command has reached. Only this one can lose steps in a restart.
-                      Stored in status.controller.
                     type: object
                     properties:
                       script:
@@ -2654,26 +2642,24 @@ spec:
                         description: The number of trainings since that launcher or the command began.
                   startupSeconds:
                     type: number
-                    description: Time that a command took to reach its first step. The default recovery timeout uses it. Stored
-                      in status.controller.
+                    description: Time that a command took to reach its first step. The default recovery timeout uses it.
                   charged:
                     maxItems: 1001
                     type: array
-                    description: Times of the failures that currently count against spec.recovery.budget. Stored in status.controller.
+                    description: Times of the failures that currently count against spec.recovery.budget.
                     items:
                       format: date-time
                       type: string
                   chargedStep:
                     type: integer
-                    description: The newest committed step at the time of the last counted failure. Stored in status.controller.
+                    description: The newest committed step at the time of the last counted failure.
                   withoutProgress:
                     type: integer
                     description: Number of consecutive counted failures without progress. It determines the restart backoff.
-                      Stored in status.controller.
                   occurrences:
                     maxItems: 32
                     type: array
-                    description: The history from which the operator chooses the next stage of the escalation. Stored in status.controller.
+                    description: The history from which the operator chooses the next stage of the escalation.
                     items:
                       description: One appearance of a fault that training has not got past yet.
                       required:
@@ -2754,7 +2740,7 @@ spec:
                                 type: string
                                 description: Node of its pod.
                   replacement:
-                    description: The replacement of pods that is in progress. Stored in status.controller.
+                    description: The replacement of pods that is in progress.
                     required:
                     - pods
                     - class
@@ -2824,7 +2810,7 @@ spec:
                     maxLength: 64
                     type: string
                     description: 'The avoided nodes that new pods may use for lack of room: Records for the nodes that this
-                      job has not left itself, or All. Stored in status.controller.'
+                      job has not left itself, or All.'
                   nodeFailures:
                     maxItems: 64
                     type: array
@@ -2861,51 +2847,49 @@ spec:
                 properties:
                   current:
                     type: string
-                    description: The category to which time is currently attributed. Stored in status.controller.
+                    description: The category to which time is currently attributed.
                   since:
                     format: date-time
                     type: string
-                    description: When the current category began. Stored in status.controller.
+                    description: When the current category began.
                   lastStepTime:
                     format: date-time
                     type: string
-                    description: When the step in status.progress was completed. Stored in status.controller.
+                    description: When the step in status.progress was completed.
                   ratio:
                     type: number
                     description: Productive time divided by all time that was not suspended. Set once the job has finished.
                   queuedSeconds:
                     type: number
-                    description: Time spent waiting for admission or for pods to be scheduled. Stored in status.controller.
+                    description: Time spent waiting for admission or for pods to be scheduled.
                   suspendedSeconds:
                     type: number
-                    description: Time spent suspended. Stored in status.controller.
+                    description: Time spent suspended.
                   startingSeconds:
                     type: number
-                    description: Time spent starting pods, pulling images and importing, up to the first step. Stored in status.controller.
+                    description: Time spent starting pods, pulling images and importing, up to the first step.
                   productiveSeconds:
                     type: number
-                    description: Time spent on new steps. For a program that reports no steps, all time while it runs. Stored
-                      in status.controller.
+                    description: Time spent on new steps. For a program that reports no steps, all time while it runs.
                   checkpointStallSeconds:
                     type: number
-                    description: Time for which checkpoints blocked training. Stored in status.controller.
+                    description: Time for which checkpoints blocked training.
                   stalledSeconds:
                     type: number
-                    description: Time in which the ranks were stalled or waited for a straggler. Stored in status.controller.
+                    description: Time in which the ranks were stalled or waited for a straggler.
                   detectingSeconds:
                     type: number
                     description: Time from the last step before a failure, or from the end, until the operator responded.
-                      Stored in status.controller.
                   recoveringSeconds:
                     type: number
-                    description: Time from detection until the state is restored and training continues. Stored in status.controller.
+                    description: Time from detection until the state is restored and training continues.
                   recomputingSeconds:
                     type: number
-                    description: Time spent repeating steps that were lost in a failure. Stored in status.controller.
+                    description: Time spent repeating steps that were lost in a failure.
                   timeline:
                     maxItems: 256
                     type: array
-                    description: The latest 200 intervals, oldest first. The totals also cover earlier ones. Stored in status.controller.
+                    description: The latest 200 intervals, oldest first. The totals also cover earlier ones.
                     items:
                       description: An interval of the job's time. It ends when the next one starts or the job finishes.
                       required:
@@ -2921,11 +2905,6 @@ spec:
                           description: When the interval began.
                           format: date-time
                           type: string
-              controller:
-                type: string
-                default: '{}'
-                description: The operator's bookkeeping as one line of JSON, which keeps `kubectl describe` short. The SDK
-                  and `disttrain get -o yaml` show each of its fields at its own path.
             default:
               observedGeneration: 0
         x-kubernetes-validations:

@@ -22,7 +22,6 @@ from disttrain_contract.verification import (
     VerificationPlan,
     decode_records,
 )
-from disttrain_operator.manifests.packing import unpack_status
 
 
 class ClusterVerifier:
@@ -59,7 +58,7 @@ class ClusterVerifier:
             with suppress(errors.TimedOut):
                 client.wait_until(job.name, until=lambda current: current.finished, timeout=self._timeout)
             job = client.get_job(job.name)
-            (directory / "status.json").write_text(json.dumps(unpack_status(job.raw.get("status")), indent=1))
+            (directory / "status.json").write_text(json.dumps(job.raw.get("status") or {}, indent=1))
             return RecordedRun(job, self._download_records(job, directory))
         finally:
             with suppress(errors.NotFound):

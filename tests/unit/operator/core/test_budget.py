@@ -177,10 +177,9 @@ def test_bug_fails_fast_and_outage_is_retried_for_minutes() -> None:
         assert reason == "BudgetExhausted" and seconds > 300
 
 
-@pytest.mark.parametrize(("message", "flag"), [("cannot start 'python'", True), ("exit code 3", False)])
-def test_inconclusive_cause_is_not_a_repeated_error(message: str, flag: bool) -> None:
+def test_inconclusive_cause_is_not_a_repeated_error() -> None:
     command = make_job(workers=1, status=running(), runs_task=False)
-    reason, seconds = fail_repeatedly(command, message, FailureClass.CODE, traceback="", is_inconclusive=flag)
+    reason, seconds = fail_repeatedly(command, "exit code 3", FailureClass.CODE, traceback="", is_inconclusive=True)
     assert reason == "BudgetExhausted" and seconds > 300
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from dataclasses import replace
 from typing import Any
@@ -18,7 +17,6 @@ from disttrain_contract.messages import (
     RecoveryMode,
     Restore,
     SnapshotReport,
-    decode_report,
 )
 from disttrain_operator.core.actions import DeletePod, Plan
 from disttrain_operator.core.model import NodeProblem, Pod, SnapshotUse
@@ -303,15 +301,3 @@ def test_slow_transfer_warns_of_a_drain() -> None:
     assert "every 800 s" in message and "terminationGracePeriodSeconds to 120" in message
     assert report(41) == [message]
     assert report(5) == []
-
-
-def test_report_and_status_of_version_0_3_are_understood() -> None:
-    attached = {"integration": "Trainer", "recovery": "SurvivorCheckpoint"}
-    restore = {"step": 25, "source": "survivor", "survivor_incarnation": 0}
-    old = {"incarnation": 2, "state": "running", "instrumentation": attached, "restore": restore, "surviving_ranks": 1}
-    job = restart_ranks()
-    wire = to_wire(job.status) | {"instrumentation": attached}
-    wire["recovery"] |= {"joinsSurvivors": True, "snapshotUse": None}
-    job.job = replace(job.job, status=from_wire(wire))
-    job.plan(22, make_pod(0, decode_report(json.dumps(old | {"progress": {"step": 26}}))), starting(1))
-    assert (job.status.incarnation, job.recovery.method, job.recovery.lost_steps) == (2, "Memory", 0)

@@ -790,7 +790,7 @@ def test_finished_member_pod_may_be_removed() -> None:
     first = run_plan(job, active(0), done(1), active(2))
     assert first.status.finished == (1,)
     second = run_plan(replace(job, status=first.status), active(0), active(2))
-    assert (second.status.incarnation, second.status.workers.succeeded, second.actions) == (1, 1, ())
+    assert (second.status.incarnation, len(second.status.finished), second.actions) == (1, 1, ())
     last = run_plan(replace(job, status=second.status), done(0), done(2))
     assert condition(last, ConditionType.SUCCEEDED).status == "True"
     failed_later = run_plan(replace(job, status=second.status), crashed(0), active(2))

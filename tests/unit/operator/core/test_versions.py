@@ -34,10 +34,7 @@ def starts_ranks(decision: Plan) -> bool:
     return any(assignment.membership for assignment in get_assignments(decision).values())
 
 
-@pytest.mark.parametrize(
-    ("old", "new"),
-    [(OLD, NEW), (OLD, REBUILT), (("", "operator:1"), REBUILT), (("", "operator:0.2.0"), ("", "operator:0.3.0"))],
-)
+@pytest.mark.parametrize(("old", "new"), [(OLD, NEW), (OLD, REBUILT)])
 def test_older_pod_saves_and_is_replaced(old: Build, new: Build) -> None:
     job = CommandJob(claim=CLAIM)
     older, replacement = pod(0, old, **TRAINING), pod(1, new, 21)

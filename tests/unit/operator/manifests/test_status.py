@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import json
 import math
-from dataclasses import replace
+from collections.abc import Iterator, Mapping
+from dataclasses import is_dataclass, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from enum import Enum
+from types import UnionType
+from typing import Any, get_args, get_origin, get_type_hints
 
 import jsonschema
 import pytest
@@ -15,20 +18,25 @@ from hypothesis import strategies as st
 
 from disttrain.api import DistTrainJobStatus
 from disttrain.api.crd import crd
+from disttrain.api.schema import MAX_WORKERS
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import BestMetric, Checkpoint, EarlyTermination, Progress
-from disttrain_operator.core.conditions import Condition, ConditionType
+from disttrain_operator.core import faults, findings, node_health
+from disttrain_operator.core.conditions import Condition, ConditionType, WarningType
 from disttrain_operator.core.model import (
+    MAX_EARLIER_FAILURES,
+    MAX_TIMELINE_ENTRIES,
     GoodputLedger,
     NodeFailure,
     Recovery,
+    Runtime,
+    RuntimeRef,
     StandbyFailures,
     Status,
     TimeBucket,
     WorkerCounts,
 )
 from disttrain_operator.manifests.codec import round_measurement
-from disttrain_operator.manifests.packing import pack_status, unpack_status
 from disttrain_operator.manifests.status import from_wire, to_wire
 
 TIMES = st.datetimes(min_value=datetime(2020, 1, 1), max_value=datetime(2090, 1, 1), timezones=st.just(UTC))  # noqa: DTZ001 - hypothesis adds the zone
@@ -72,9 +80,6 @@ STATUSES = st.builds(
         WorkerCounts,
         desired=INTEGERS,
         ready=INTEGERS,
-        active=INTEGERS,
-        succeeded=INTEGERS,
-        failed=INTEGERS,
         standby=maybe(INTEGERS),
     ),
     members=st.lists(INTEGERS, max_size=5, unique=True).map(tuple),
@@ -138,9 +143,9 @@ def test_round_trip_is_stable(status: Status) -> None:
     assert to_wire(from_wire(wire)) == wire
 
 
-ALLOWED = jsonschema.Draft202012Validator(
-    crd()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["status"]
-)
+SCHEMA = crd()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["status"]
+ALLOWED = jsonschema.Draft202012Validator(SCHEMA)
+NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
 
 @given(STATUSES)
@@ -148,24 +153,84 @@ def test_status_matches_crd_schema(status: Status) -> None:
     wire = to_wire(status, eta_seconds=3)
     ALLOWED.validate(wire)
     DistTrainJobStatus.model_validate(wire)
-    ALLOWED.validate(pack_status(wire))
-    assert unpack_status(pack_status(wire)) == wire
 
 
-@pytest.mark.parametrize("packed", ["", "[1]", 5, '{"incarnation": {}}'])
-def test_malformed_bookkeeping_is_ignored(packed: object) -> None:
-    assert from_wire({"incarnation": 2, "controller": packed}) == Status(incarnation=2)
+def list_unbounded(schema: dict[str, Any], path: str) -> Iterator[str]:
+    is_open_map = "additionalProperties" in schema and "maxProperties" not in schema
+    if is_open_map or (schema["type"] == "array" and "maxItems" not in schema):
+        yield path
+    for name, child in schema.get("items", schema).get("properties", {}).items():
+        yield from list_unbounded(child, f"{path}.{name}")
 
 
-def test_values_of_version_0_3_are_converted() -> None:
-    failure = {"incarnation": 1, "class": "OutOfMemory", "failedAt": "2030-01-01T00:00:00Z"}
-    first = failure | {"cause": "out of memory: killed by the kernel", "source": "buddy"}
-    last = failure | {"method": "SurvivorCheckpoint", "fallback": "Checkpoint: only the framework's own resume is used"}
-    attached = {"integration": "Trainer", "recovery": "SurvivorCheckpoint", "fixedWorkers": 2}
-    wire = to_wire(from_wire({"recovery": {"history": [first], "last": last}, "instrumentation": attached}))
-    assert wire["recovery"]["history"][0].items() >= {"source": "memory", "oomKill": True}.items()
-    assert wire["recovery"]["last"].items() >= {"method": "Checkpoint", "plainResume": True}.items()
-    assert wire["instrumentation"] == attached | {"recovery": "Checkpoint"}
+def test_every_list_is_bounded() -> None:
+    assert list(list_unbounded(SCHEMA, "status")) == []
+
+
+def fill(hint: Any, *, is_oversized: bool = True) -> Any:
+    """Return a value with all fields set. Its strings and the last entry of each list exceed every limit."""
+    if isinstance(hint, UnionType):
+        return fill(get_args(hint)[0], is_oversized=is_oversized)
+    if hint is GoodputLedger:
+        seconds = dict.fromkeys(TimeBucket, 1.0)
+        return GoodputLedger(TimeBucket.QUEUED, NOW, seconds, ((TimeBucket.QUEUED, NOW),) * 5000, NOW)
+    if hint is Runtime:  # The CRD of the runtime bounds it.
+        return Runtime(ref=RuntimeRef("TrainRuntime", "a"), generation=1, template="{}", allowed_overrides=("env",))
+    if get_origin(hint) is tuple:
+        item = get_args(hint)[0]
+        earlier = [fill(item, is_oversized=False)] * 5000 if is_oversized else []
+        return (*earlier, fill(item, is_oversized=is_oversized))
+    if get_origin(hint) is Mapping:
+        return {str(number): 1.0 for number in range(5000)}
+    if is_dataclass(hint):
+        values = {name: fill(each, is_oversized=is_oversized) for name, each in get_type_hints(hint).items()}
+        return hint(**values | {"status": "True"} if hint is Condition else values)
+    if issubclass(hint, Enum):
+        return list(hint)[-1]
+    return {str: "x" * (40_000 if is_oversized else 1), datetime: NOW, int: 1, float: 1.0, bool: True}[hint]
+
+
+def list_missing(schema: dict[str, Any], wire: dict[str, Any], path: str) -> Iterator[str]:
+    for name, child in schema.get("items", schema).get("properties", {}).items():
+        if name not in wire:
+            yield f"{path}.{name}"
+        else:
+            yield from list_missing(child, wire[name][-1] if "items" in child else wire[name], f"{path}.{name}")
+
+
+def test_oversized_status_is_shortened_to_the_schema() -> None:
+    status = fill(Status)
+    wire = to_wire(status, eta_seconds=3)
+    ALLOWED.validate(wire)
+    assert wire["recovery"]["history"][-1]["cause"].startswith("xx"), "the newest entries are kept"
+    # These are written only for other values than those of `fill`.
+    absent = [
+        "status.resultProblems",
+        "status.workers.ready",
+        "status.instrumentation.canResize",
+        "status.goodput.ratio",
+    ]
+    assert list(list_missing(SCHEMA, wire, "status")) == absent
+
+
+@pytest.mark.parametrize(
+    ("path", "limit"),
+    [
+        ("conditions", len(ConditionType)),
+        ("warnings", len(WarningType)),
+        ("members", MAX_WORKERS),
+        ("goodput.timeline", MAX_TIMELINE_ENTRIES),
+        ("recovery.history", MAX_EARLIER_FAILURES),
+        ("recovery.occurrences", faults.MAX_OCCURRENCES),
+        ("recovery.tolerances", findings.MAX_TOLERANCES),
+        ("recovery.nodeFailures", node_health.MAX_RECORDED),
+    ],
+)
+def test_schema_has_room_for_what_the_planner_keeps(path: str, limit: int) -> None:
+    schema = SCHEMA
+    for name in path.split("."):
+        schema = schema["properties"][name]
+    assert limit <= schema["maxItems"]
 
 
 LEAVES = st.none() | st.booleans() | st.integers() | st.floats() | st.text()
@@ -237,8 +302,10 @@ def test_malformed_progress_is_sanitized() -> None:
 
 
 def test_summary_counts_finished_workers() -> None:
-    done = Status(workers=WorkerCounts(desired=3, ready=1, succeeded=2))
-    assert to_wire(done)["workers"]["summary"] == "3/3"
+    done = Status(workers=WorkerCounts(desired=3, ready=1), finished=(0, 2))
+    assert to_wire(done)["workers"] == {"desired": 3, "ready": 1, "summary": "3/3"}
+    ended = Status(workers=WorkerCounts(desired=3, ready=1), finished=(0, 1, 2), completion_time=NOW)
+    assert to_wire(ended)["workers"] == {"desired": 3, "summary": "3/3"}
 
 
 def test_checkpoint_and_replacing_round_trip() -> None:
@@ -247,11 +314,3 @@ def test_checkpoint_and_replacing_round_trip() -> None:
     )
     assert from_wire(to_wire(Status(checkpoint=saved))).checkpoint == saved
     assert from_wire(to_wire(replace(Status(), replacing=("a", "b")))).replacing == ("a", "b")
-
-
-def test_finished_job_shows_checkpoint_path() -> None:
-    committed = {"step": 4, "path": "/checkpoints/train/step-4", "digest": "sha256:5e"}
-    running = {"startTime": "2030-01-01T00:00:00Z", "checkpoint": {"lastCommitted": committed}}
-    finished = running | {"completionTime": "2030-01-02T00:00:00Z"}
-    assert pack_status(running)["checkpoint"] == {"lastCommitted": {"step": 4}}
-    assert pack_status(finished) == finished | {"controller": "{}"}

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from disttrain_operator.core.conditions import ConditionType, is_true
+from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.kube.kinds import JOBS, Raw
 from support.fakes.kube import Write, crash_after
 from support.harness.cluster_simulator import STEPS, ClusterSimulator, fail_rank_fault
@@ -30,8 +30,9 @@ def newer(job: Raw) -> None:
 
 
 def older(job: Raw) -> None:
-    """Remove all fields except those of the earliest version."""
+    """Remove the fields that an earlier version with the same format could lack."""
     known = (
+        "formatVersion",
         "conditions",
         "incarnation",
         "attempts",
@@ -63,3 +64,15 @@ async def test_recovery_started_by_another_version_completes(edit: Callable[[Raw
     await sim.until(lambda w: w.finished)
     assert is_true(sim.status.conditions, ConditionType.SUCCEEDED) and sim.training.step == STEPS
     assert (sim.status.incarnation, sim.status.attempts) == (2, 1), "not charged again"
+
+
+@pytest.mark.parametrize("version", [None, 2])
+async def test_status_of_another_format_fails_the_job(version: int | None) -> None:
+    sim = ClusterSimulator()
+    await sim.until(lambda w: w.training.step == 6)
+    sim.kube.change(JOBS, "team", "mnist", lambda job: job["status"].update(formatVersion=version))
+    sim.start_operator()
+    await sim.until(lambda w: w.finished)
+    failed = find(sim.status.conditions, ConditionType.FAILED)
+    assert failed is not None and failed.reason == "UnsupportedStatus" and "checkpoints are kept" in failed.message
+    assert sim.status.incarnation == 1
