@@ -68,7 +68,7 @@ def test_elastic_job_shrinks_and_grows(cluster: Cluster) -> None:
     last = cluster.until("recovered", lambda: (r := train.status["recovery"]["last"]).get("recoverSeconds") and r)
     assert last["class"] == "PodLost" and last["source"] == "memory" and last["lostSteps"] <= SNAPSHOT_STEPS
     train.wait_step(smaller["progress"]["step"] + 20)
-    assert train.condition("WorkersReady")["reason"] == "Shrunk", train.condition("WorkersReady")
+    assert train.condition("WorkersReady")["reason"] == "PartialGroup", train.condition("WorkersReady")
     cluster.kubectl("delete", "resourcequota", "full")
     grown = cluster.until("grown", lambda: len((s := train.status).get("members", [0, 1, 2])) == 3 and s)
     train.wait_step(grown["progress"]["step"] + 10)

@@ -59,11 +59,13 @@ def running(incarnation: int = 1, **fields: Any) -> Status:
         type=ConditionType.RUNNING, status="True", reason="Running", message="", since=NOW, observed_generation=1
     )
     admitted = replace(up, type=ConditionType.ADMITTED, reason="Accepted")
+    fields.setdefault("first_run", NOW)
     return Status(incarnation=incarnation, start_time=NOW, conditions=(admitted, up), **fields)
 
 
 def starting(incarnation: int = 1, **fields: Any) -> Status:
     """Return the status of an admitted job whose group is not running yet."""
+    fields.setdefault("first_run", None)
     return replace(running(incarnation, **fields), conditions=running().conditions[:1])
 
 

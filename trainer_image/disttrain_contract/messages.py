@@ -85,6 +85,8 @@ UNCHANGED_STEPS_THRESHOLD = 100
 
 A few such steps are normal: learning rate warm-up starts at 0, and finding a loss scale takes about 15 steps.
 """
+MIN_STEPS_BEFORE_SPIKE = 20
+"""The number of losses that the ranks must have seen since their start to report a `LossSpike`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -81,7 +81,7 @@ def step_dir_name(step: int) -> str:
 
 def log_file(job_directory: PurePosixPath, incarnation: int, rank: int) -> PurePosixPath:
     """Return the file to which the agent copies the output of a rank."""
-    return job_directory / LOGS / f"incarnation-{incarnation:04d}" / f"rank-{rank}.log"
+    return job_directory / LOGS / f"start-{incarnation:04d}" / f"rank-{rank}.log"
 
 
 def agent_log_file(job_directory: PurePosixPath, worker: int) -> PurePosixPath:

@@ -21,8 +21,9 @@ class Condition(ApiModel):
 
     type: Annotated[str, Field(max_length=316)] = Field(
         description="Admitted, WorkersReady, Running, Recoverable, RecoveryExact, Suspended, Succeeded or Failed. "
-        "Degraded is True while there is a warning or RecoveryExact is False. For Helm and Flux, Reconciling is True "
-        "until the job has finished, and Stalled is True once it has failed."
+        "Degraded is True while there is a warning, RecoveryExact is False, or an unfinished job has Recoverable with "
+        "the reason StateNotCarried. For Helm and Flux, Reconciling is True until the job has finished, and "
+        "Stalled is True once it has failed."
     )
     status: Literal["True", "False", "Unknown"] = Field(description="True, False or Unknown.")
     observed_generation: int | None = Field(
@@ -106,6 +107,9 @@ class ProgressStatus(ApiModel):
     total_steps: int | None = Field(None, description="Total number of steps to train.")
     epoch: int | None = Field(None, description="The current epoch, counted from 0.")
     loss: float | None = Field(None, description="Training loss.")
+    first_spike_step: int | None = Field(
+        None, description="The step of the first loss spike of the current training that no recovery has undone."
+    )
     steps_per_second: float | None = Field(None, description="Recent training speed.")
     samples_per_second: float | None = Field(None, description="Throughput of all ranks combined.")
     step_times: list[StepTimesStatus] | None = Field(
@@ -443,8 +447,8 @@ class RecoveryStatus(ApiModel):
     node_failures: list[NodeFailure] | None = Field(
         None,
         max_length=64,
-        description="Recent failures that count against a node. The operator copies them into its node records, which "
-        "decide which nodes new pods avoid.",
+        description="Recent failures that count against a node, at most two of each kind. The operator copies them "
+        "into its node records, which decide which nodes new pods avoid.",
     )
 
 

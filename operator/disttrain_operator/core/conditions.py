@@ -27,7 +27,7 @@ class ConditionType(StrEnum):
     RUNNING = "Running"
     """True once all members have started their ranks, which may still be restoring their state."""
     DEGRADED = "Degraded"
-    """Present, and True, while the job has a warning."""
+    """Present, and True, while the job has a warning, or a recovery has lost state or would lose some."""
     RECOVERABLE = "Recoverable"
     """Present only once the ranks have tested whether a recovery would restore their state."""
     RECOVERY_EXACT = "RecoveryExact"

@@ -606,6 +606,8 @@ class Status:
     gang: GangStatus = GangStatus()
     workers: WorkerCounts = field(default_factory=WorkerCounts)
     progress: Progress | None = None
+    first_spike_step: int | None = None
+    """The first step of the warning `Loss`. None once a later training has begun, which cannot undo that step."""
     checkpoint: Checkpoint | None = None
     is_uploaded: bool | None = None
     """Whether `checkpoint` is known to be in the bucket of a job without a volume. None for other jobs."""

@@ -33,6 +33,8 @@ MAX_AGREED_NODES = 3
 """The number of nodes that all jobs avoid only because namespaces agree. One tenant may own several namespaces."""
 MAX_RECORDED = 32
 """The number of failures that a job records. More in eight hours point to the program or an already avoided node."""
+MAX_REPEATS = 2
+"""The number of failures with the same node, class and evidence that a job records. `NodeHistory` has earlier ones."""
 MAX_RECORDS = 512
 """The number of records of all namespaces, which take about 80 KB."""
 MAX_AVOIDED = 32
@@ -65,9 +67,11 @@ class NodeScore:
 
 
 def record_failure(failures: tuple[NodeFailure, ...], new: NodeFailure, now: datetime) -> tuple[NodeFailure, ...]:
-    """Append a failure, and drop the failures beyond `MAX_AGE` and `MAX_RECORDED`."""
-    recent = (f for f in failures if now - f.at < MAX_AGE)
-    return (*recent, new)[-MAX_RECORDED:]
+    """Append a failure, and drop the failures beyond `MAX_AGE`, `MAX_REPEATS` and `MAX_RECORDED`."""
+    recent = [*(f for f in failures if now - f.at < MAX_AGE), new]
+    for repeat in [f for f in recent if replace(f, at=new.at) == new][:-MAX_REPEATS]:
+        recent.remove(repeat)
+    return tuple(recent[-MAX_RECORDED:])
 
 
 def list_records(namespace: str, status: Status) -> list[NodeRecord]:

@@ -375,12 +375,12 @@ def _update_derived_fields(snapshot: ObservedJob, status: Status, now: datetime)
         status = faults.close_ended_faults(snapshot, status, now)
         status = queueing.update_queue_warning(snapshot, status, now)
         status = exactness.update_exactness(snapshot, status, now)
+        status = recoverable.update_recoverable(snapshot, status, now)
     status = update_summary(snapshot, status, now)
     if status.incarnation != job.status.incarnation:
         status = replace(status, finished=())
     if is_untouched:
         return status
-    status = recoverable.update_recoverable(snapshot, status, now)
     # `kubectl wait` ignores a condition whose observedGeneration is older than the spec.
     status = replace(
         status, conditions=tuple(replace(c, observed_generation=job.generation) for c in status.conditions)

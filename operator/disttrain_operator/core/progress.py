@@ -60,7 +60,9 @@ def apply_reports(snapshot: ObservedJob, now: datetime) -> Status:
         status = _track_resize(status, restore, reported)
         status = replace(status, last_recovery=_track_recovery(snapshot, status, restore, reported, now))
         if start is not None and reported is not None:  # Until then, `status.progress` is that of the previous one.
-            status = replace(status, training=start.training)
+            spike_step = None if program.begins_next_training(start, status) else status.first_spike_step
+            status = replace(status, training=start.training, first_spike_step=spike_step)
+    status = _advance_to_checkpoint(snapshot, status, start)
     return replace(status, charges=budget.refill(job.spec, status, now))
 
 
@@ -132,6 +134,19 @@ def _merge_progress(old: Progress | None, new: Progress | None) -> Progress | No
     merged = new.metrics if new.evaluated or EVAL_LOSS in new.metrics else {**old.metrics, **new.metrics}
     metrics = dict(list(merged.items())[:MAX_METRICS]) if len(merged) > len(new.metrics) else new.metrics
     return replace(new, metrics=metrics, best=new.best or old.best, step_times=new.step_times or old.step_times)
+
+
+def _advance_to_checkpoint(snapshot: ObservedJob, status: Status, start: Restore | None) -> Status:
+    """Raise the step to the last commit of the same training, which is reported sooner than the progress."""
+    saved, known = status.checkpoint, status.progress
+    if saved is None or known is None or saved.step <= known.step:
+        return status
+    if saved.incarnation == status.incarnation:
+        is_same_training = start is not None and start.call == program.get_call(saved)
+    else:  # The previous ranks have saved as they stopped.
+        is_same_training = start is None and find_progress(snapshot) is None and has_new_checkpoint(snapshot, status)
+        is_same_training &= program.get_call(saved) == program.get_call(snapshot.job.status.checkpoint or saved)
+    return replace(status, progress=replace(known, step=saved.step)) if is_same_training else status
 
 
 def _find_newest_snapshot(status: Status, restore: Restore | None, reported: Progress | None) -> SnapshotReport | None:

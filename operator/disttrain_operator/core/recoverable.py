@@ -17,7 +17,7 @@ from disttrain_operator.core import program
 from disttrain_operator.core.conditions import ConditionType, find, remove_condition
 from disttrain_operator.core.members import list_current_reports
 from disttrain_operator.core.model import ObservedJob, Status
-from disttrain_operator.core.status import set_job_condition
+from disttrain_operator.core.status import STATE_NOT_CARRIED, set_job_condition
 
 NOT_PROTECTED = "NotProtected"
 
@@ -38,7 +38,7 @@ def update_recoverable(snapshot: ObservedJob, status: Status, now: datetime) -> 
         # The count comes first, because the CLI recognizes a repeated message by its beginning.
         count = f" for {len(losses)} reasons" if len(losses) > 1 else ""
         message = f"a recovery would be incomplete{count}: {'; '.join(losses)}"
-        return set_job_condition(snapshot, status, kind, False, "StateNotCarried", message, now)
+        return set_job_condition(snapshot, status, kind, False, STATE_NOT_CARRIED, message, now)
     if not program.has_state_source(snapshot.job.spec, status):  # The test has passed, but the job would start over.
         return replace(status, conditions=remove_condition(status.conditions, kind))
     message = "the training state that was found has passed a test of saving and loading"

@@ -31,7 +31,7 @@ def check_restore(incarnation: int, restore: Restore, recorded: Checkpoint | Non
         return False, "NothingVerified", f"no checkpoint passed verification, so training starts at step 0{skipped}"
     if restore.source in ("script", "unknown"):
         message = f"the program's own code chose where it resumed{skipped}"
-        return (False, "NothingVerified", message) if restore.skipped else None
+        return (False, "ResumeNotVerified", message) if restore.skipped else None
     return _compare_with_commit(restore, recorded, resumed, skipped)
 
 

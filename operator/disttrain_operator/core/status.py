@@ -13,7 +13,7 @@ from datetime import datetime, timedelta
 
 from disttrain_contract.env import InstrumentationLevel
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Restore
+from disttrain_contract.messages import MIN_STEPS_BEFORE_SPIKE, AgentState, Restore
 from disttrain_operator.core import (
     admission,
     findings,
@@ -65,6 +65,7 @@ PREFLIGHT_RUNNING = "PreflightRunning"
 PREFLIGHT_PASSED = "PreflightPassed"
 RESTORING = "Restoring"
 STEPS_CLOSE = "StepsClose"
+STATE_NOT_CARRIED = "StateNotCarried"
 STATUS_STALE = "StatusStale"
 STARTED_OVER = "StartedOver"
 NON_FINITE_WEIGHTS = "NonFiniteWeights"
@@ -72,6 +73,7 @@ FORK_SERVER_UNAVAILABLE = "ForkServerUnavailable"
 MAX_STACK_LENGTH = 2500
 """The number of characters at the end of a stack that the Stuck warning shows."""
 
+_DAMAGE_CLASSES = frozenset({FailureClass.NON_FINITE, FailureClass.DIVERGENCE})
 _OUTCOMES = frozenset({"Succeeded", "Failed"})
 _KSTATUS_TYPES = frozenset({ConditionType.KSTATUS_RECONCILING, ConditionType.KSTATUS_STALLED})
 _SUMMARY_TYPES = _KSTATUS_TYPES | {ConditionType.DEGRADED}
@@ -161,6 +163,11 @@ def _clear_ended_warnings(status: Status) -> Status:
 def _update_degraded(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     reasons = [warning.reason for warning in status.warnings]
     sources = [f"status.warnings: {', '.join(reasons)}"] if reasons else []
+    recoverable = find(status.conditions, ConditionType.RECOVERABLE)
+    # An unprotected program may resume by itself. After the end, no recovery can lose state any more.
+    if recoverable is not None and recoverable.reason == STATE_NOT_CARRIED and status.completion_time is None:
+        reasons.insert(0, recoverable.reason)
+        sources.insert(0, f"the condition {ConditionType.RECOVERABLE}")
     exact = find(status.conditions, ConditionType.RECOVERY_EXACT)
     if exact is not None and exact.status == "False":
         reasons.insert(0, exact.reason)
@@ -279,8 +286,8 @@ def update_workers_ready(snapshot: ObservedJob, status: Status, now: datetime) -
             return set_job_condition(snapshot, status, kind, None, PREFLIGHT_RUNNING, message, now)
         slow_restart = _describe_fork_server_errors(snapshot)
         if group.count_vacancies(snapshot.job):
-            message = "; ".join(filter(None, (_describe_shrunk_group(snapshot, status, now), slow_restart)))
-            return set_job_condition(snapshot, status, kind, False, "Shrunk", message, now)
+            message = "; ".join(filter(None, (_describe_partial_group(snapshot, status, now), slow_restart)))
+            return set_job_condition(snapshot, status, kind, False, "PartialGroup", message, now)
         if slow_restart:
             return set_job_condition(snapshot, status, kind, True, FORK_SERVER_UNAVAILABLE, slow_restart, now)
         if status.preflight and (current := find(status.conditions, kind)) and current.reason == PREFLIGHT_PASSED:
@@ -358,7 +365,7 @@ def _describe_fork_server_errors(snapshot: ObservedJob) -> str | None:
     return f"ranks in pod {name}{others} restart slowly until the agent has a working fork server again: {error}"
 
 
-def _describe_shrunk_group(snapshot: ObservedJob, status: Status, now: datetime) -> str:
+def _describe_partial_group(snapshot: ObservedJob, status: Status, now: datetime) -> str:
     blocker = _check_standbys(snapshot, status, now)
     size = f"{len(member_indices(snapshot.job))} of {snapshot.job.spec.workers} workers"
     builds = versions.index_by_build(group.member_pods(snapshot).values())
@@ -595,7 +602,10 @@ def _set_running(snapshot: ObservedJob, status: Status, now: datetime) -> Status
     message = f"training runs on {workers}"
     if status.recoveries:
         message += f" after {format_count(status.recoveries, 'restart')}"
-    if (restore := progress.find_restore(snapshot)) is not None and restore.kept and restore.source != "none":
+    restore = progress.find_restore(snapshot)
+    if restore is not None and restore.source == "script":  # Other restores have an event of their own.
+        message += _describe_lost_steps(status, restore)
+    if restore is not None and restore.kept and restore.source != "none":
         message += f". {restore.kept}"
     return set_job_condition(snapshot, status, ConditionType.RUNNING, True, "Running", message, now)
 
@@ -755,10 +765,18 @@ def _update_files_consistent(snapshot: ObservedJob, status: Status, now: datetim
 
 
 def _update_loss_spike(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
-    """Report the latest loss spike. The warning stays, because only the user can tell whether it has done harm."""
+    """Report the latest loss spike until a recovery undoes it. Only the user can tell whether it has done harm."""
     reported = progress.find_progress(snapshot)
-    if reported is None or (spike := reported.loss_spike) is None:
+    if reported is None:
         return status
+    if (spike := reported.loss_spike) is None:
+        if _is_spike_undone(status, progress.find_restore(snapshot), reported.step):
+            return clear_warnings(replace(status, first_spike_step=None), WarningType.LOSS)
+        return status
+    if find_warning(status, WarningType.LOSS) is None:
+        status = replace(status, first_spike_step=spike.step)
+    elif status.first_spike_step is not None:
+        status = replace(status, first_spike_step=min(status.first_spike_step, spike.step))
     job = snapshot.job
     message = (
         f"the loss rose to {spike.loss:.4g} at step {spike.step}, from at most {spike.recent_maximum:.4g} in the steps "
@@ -777,24 +795,53 @@ def _update_loss_spike(snapshot: ObservedJob, status: Status, now: datetime) -> 
     return set_warning(status, WarningType.LOSS, "LossSpike", message, now)
 
 
+def _is_spike_undone(status: Status, restore: Restore | None, step: int) -> bool:
+    """Return whether the ranks, which report no spike at `step`, have computed the first spike's step again."""
+    first = status.first_spike_step
+    if first is None or restore is None or not restore.step < first < step:
+        return False
+    if restore.source == progress.UNKNOWN_SOURCE or program.precedes_training(restore, status):
+        return False
+    last = status.last_recovery
+    is_healed = last is not None and last.restored_step == restore.step and last.failure_class in _DAMAGE_CLASSES
+    # New ranks need some losses before they notice a spike, so one that is repeated earlier goes unreported.
+    return is_healed or first - restore.step > MIN_STEPS_BEFORE_SPIKE
+
+
 def _update_restore_source(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     restore = progress.find_restore(snapshot)
     if restore is None:
         return status
+    kind = WarningType.RESTORE
+    current = find_warning(status, kind)
+    # All later states derive from one that could not be verified, until training starts over.
+    is_inherited = current is not None and current.reason in ("DigestMismatch", "ResumeNotVerified")
     result = restore_check.check_restore(status.incarnation, restore, snapshot.job.status.checkpoint)
     if result is None:
-        return status
-    kind = WarningType.RESTORE
+        return clear_warnings(status, kind) if is_inherited and _is_clean_start(restore) else status
     is_expected, reason, message = result
     if reason == "CommittedMissing" and status.is_uploaded is False:
         message += ", because its pod ended before the upload"
+    message += _describe_lost_steps(status, restore)
     if not is_expected:
         return set_warning(replace(status, restore_reason=None, restore_message=None), kind, reason, message, now)
     status = replace(status, restore_reason=reason, restore_message=message)
-    current = find_warning(status, kind)
-    # All later states derive from the one that could not be verified.
-    is_kept = current is not None and current.reason in ("DigestMismatch", "NothingVerified")
-    return status if is_kept else clear_warnings(status, kind)
+    return status if is_inherited and not _is_clean_start(restore) else clear_warnings(status, kind)
+
+
+def _is_clean_start(restore: Restore) -> bool:
+    """Return whether the first training of the command starts from step 0. A later one may use an earlier result."""
+    is_first = restore.call <= 1 and (restore.training is None or not any(restore.training.position))
+    return restore.source == "none" and is_first
+
+
+def _describe_lost_steps(status: Status, restore: Restore) -> str:
+    """Return a clause to append with the steps that the failure before this restore has lost, if there are any."""
+    last = status.last_recovery
+    if last is None or not last.lost_steps or (last.restored_step, last.source) != (restore.step, restore.source):
+        return ""
+    bound = "at least " if last.step_is_lower_bound else ""
+    return f"; the failure lost {bound}{format_count(last.lost_steps, 'step')}"
 
 
 # Training health

@@ -131,6 +131,7 @@ _LAYOUTS: Layouts = {
         "standby_failures": Field("standby"),
         "runtime": Field(read=lambda v: runtime.from_wire(v) if isinstance(v, dict) else None, write=runtime.to_wire),
         "goodput": Field(read=_read_goodput, write=_write_goodput),
+        "first_spike_step": Field(parent="progress"),
         "checkpoint": Field("lastCommitted", parent="checkpoint"),
         "is_uploaded": Field("uploaded", parent="checkpoint"),
         "inherited_step": _IN_CHECKPOINT,

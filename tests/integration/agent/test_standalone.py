@@ -30,7 +30,7 @@ async def test_single_worker_runs_without_operator(standalone_agent: MakeAgent) 
     assert await agent.wait_for_exit() == 0
     assert "[rank 0] rank 0 of 2\n" in agent.output and "[rank 1] rank 1 of 2\n" in agent.output
     assert agent.termination_report.state is AgentState.FINISHED and agent.termination_report.failure is None
-    logs = agent.folder / "volume/mnist/logs/incarnation-0001"
+    logs = agent.folder / "volume/mnist/logs/start-0001"
     assert (logs / "rank-1.log").read_text().partition("Z ")[2] == "rank 1 of 2\n"
     records = [line.partition("Z ")[2] for line in (logs.parent / "agents/agent-0.log").read_text().splitlines()]
     assert records and records == [line for line in agent.output.splitlines() if line.startswith("[agent] ")]
@@ -212,7 +212,7 @@ async def test_slow_reader_applies_backpressure(standalone_agent: MakeAgent) -> 
     reading, writing = os.pipe()
     agent = standalone_agent(replace(python(program), processes_per_worker=1)).start(stdout=writing)
     os.close(writing)
-    await until(lambda: (agent.folder / "volume/mnist/logs/incarnation-0001/rank-0.log").exists())
+    await until(lambda: (agent.folder / "volume/mnist/logs/start-0001/rank-0.log").exists())
     await asyncio.sleep(1)  # Long enough to print everything if the output were read.
     assert not (agent.folder / "done").exists()
     with os.fdopen(reading, "rb") as late:

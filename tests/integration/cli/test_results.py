@@ -118,10 +118,10 @@ def test_checkpoints_of_all_kinds(cli: Cli, job_dir: Path) -> None:
 
 def test_logs_come_from_the_volume_once_the_pods_are_gone(cli: Cli, api: FakeApi, job_dir: Path) -> None:
     logs = {
-        "incarnation-0001/rank-0.log.1": stamp(-60, "an earlier job") + stamp(1, "rotated"),
-        "incarnation-0001/rank-0.log": stamp(3, "step 1", "step 2"),
-        "incarnation-0001/rank-1.log": stamp(4, "ValueError: bad"),
-        "incarnation-0002/rank-1.log": stamp(6, "replaced") + stamp(7, "unfinished")[:-1],
+        "start-0001/rank-0.log.1": stamp(-60, "an earlier job") + stamp(1, "rotated"),
+        "start-0001/rank-0.log": stamp(3, "step 1", "step 2"),
+        "start-0001/rank-1.log": stamp(4, "ValueError: bad"),
+        "start-0002/rank-1.log": stamp(6, "replaced") + stamp(7, "unfinished")[:-1],
         "agents/agent-1.log": stamp(5, "[agent] incarnation 2"),
     }
     write_files(job_dir / "logs", logs)

@@ -59,7 +59,7 @@ def test_one_pod_serves_all_requests(pods: VolumePods, tmp_path: Path) -> None:
             report_step(pods, step)
             assert source.read_history(entry.id)["calls"][0]["series"]["loss"][0] == (1, 2, 3)[:step]
         assert source.read_log(entry.id, 1, "")["names"] == []
-        logs = tmp_path / "claims/mnist-checkpoints/mnist/logs/incarnation-0001"
+        logs = tmp_path / "claims/mnist-checkpoints/mnist/logs/start-0001"
         logs.mkdir()
         (logs / "rank-0.log").write_text("2030-01-01T00:00:00.000000001Z stored\n")
         assert source.read_log(entry.id, 1, "") == {"names": ["rank-0.log"], "name": "rank-0.log", "text": "stored"}

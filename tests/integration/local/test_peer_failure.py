@@ -64,7 +64,7 @@ for step in range(10):
 """
 
 
-@pytest.mark.parametrize("statement", ["sys.exit(0)", "os._exit(0)"])
+@pytest.mark.parametrize("statement", ["sys.exit(0)", "os._exit(0)", "dist.destroy_process_group(); break"])
 def test_own_exit_is_no_network_failure(tmp_path, statement):
     script = tmp_path / "train.py"
     script.write_text(EARLY_EXIT.format(statement=statement))

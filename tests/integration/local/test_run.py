@@ -58,7 +58,7 @@ def test_killed_agent_is_replaced(tmp_path: Path) -> None:
     assert (job["status"]["recovery"]["count"], job["status"]["recovery"]["last"]["pod"]) == (1, "job-1")
     assert "PodLost" in [event["reason"] for event in run.events]
     assert job == read_job(run.job_dir)
-    assert "up 1 1" in (run.job_dir / "logs/incarnation-0002/rank-1.log").read_text()
+    assert "up 1 1" in (run.job_dir / "logs/start-0002/rank-1.log").read_text()
     assert list_alive(processes) == []
 
 

@@ -35,4 +35,4 @@ def test_step_directories_sort_by_step() -> None:
 
 def test_log_file_path() -> None:
     path = paths.log_file(paths.job_dir(paths.CHECKPOINT_MOUNT, "mnist"), incarnation=3, rank=11)
-    assert str(path) == "/checkpoints/mnist/logs/incarnation-0003/rank-11.log"
+    assert str(path) == "/checkpoints/mnist/logs/start-0003/rank-11.log"

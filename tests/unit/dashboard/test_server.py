@@ -129,7 +129,7 @@ def test_run_without_processes_is_interrupted(server: DashboardServer, run: Outp
 
 
 def test_log_is_the_cleaned_end_of_the_file(server: DashboardServer, run: OutputDirectory) -> None:
-    logs = run.path / "logs/incarnation-0002"
+    logs = run.path / "logs/start-0002"
     logs.mkdir(parents=True)
     (logs / "rank-10.log").write_bytes(b"old\n" * 100_000 + b"2030-01-01T00:00:00.1Z 10%\r\x1b[32m100%\x1b[0m \xff\n")
     (logs / "rank-2.log").touch()

@@ -13,12 +13,11 @@ from collections.abc import Sequence
 from itertools import pairwise
 
 from disttrain_contract.compat import IntEnum
-from disttrain_contract.messages import LossSpike
+from disttrain_contract.messages import MIN_STEPS_BEFORE_SPIKE, LossSpike
 
 SPIKE_FACTOR = 5.0
 """A spike exceeds this multiple of the highest recent loss."""
 RECENT_STEPS = 100
-MIN_STEPS = 20
 MIN_SPIKE_LOSS = 0.1
 """Near zero, a ratio of two losses says nothing."""
 _HEADER = struct.Struct("=Bd")
@@ -104,8 +103,13 @@ def is_spike(loss: float, recent: Sequence[float]) -> bool:
 
     A loss that has been negative, as in reinforcement learning, has no scale with which it could be compared.
     """
-    if loss < MIN_SPIKE_LOSS or len(recent) < MIN_STEPS or loss <= SPIKE_FACTOR * recent[-1] or min(recent) < 0:
+    if (
+        loss < MIN_SPIKE_LOSS
+        or len(recent) < MIN_STEPS_BEFORE_SPIKE
+        or loss <= SPIKE_FACTOR * recent[-1]
+        or min(recent) < 0
+    ):
         return False
     positive = [value for value in recent if value > 0]
     rises = [later / earlier for earlier, later in pairwise(positive)]
-    return len(positive) >= MIN_STEPS and loss > max(positive) * max(SPIKE_FACTOR, *rises)
+    return len(positive) >= MIN_STEPS_BEFORE_SPIKE and loss > max(positive) * max(SPIKE_FACTOR, *rises)

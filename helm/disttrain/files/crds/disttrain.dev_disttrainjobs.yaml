@@ -1942,8 +1942,9 @@ spec:
                   properties:
                     type:
                       description: Admitted, WorkersReady, Running, Recoverable, RecoveryExact, Suspended, Succeeded or Failed.
-                        Degraded is True while there is a warning or RecoveryExact is False. For Helm and Flux, Reconciling
-                        is True until the job has finished, and Stalled is True once it has failed.
+                        Degraded is True while there is a warning, RecoveryExact is False, or an unfinished job has Recoverable
+                        with the reason StateNotCarried. For Helm and Flux, Reconciling is True until the job has finished,
+                        and Stalled is True once it has failed.
                       maxLength: 316
                       type: string
                     status:
@@ -2125,6 +2126,9 @@ spec:
                   loss:
                     type: number
                     description: Training loss.
+                  firstSpikeStep:
+                    type: integer
+                    description: The step of the first loss spike of the current training that no recovery has undone.
                   stepsPerSecond:
                     type: number
                     description: Recent training speed.
@@ -2814,8 +2818,8 @@ spec:
                   nodeFailures:
                     maxItems: 64
                     type: array
-                    description: Recent failures that count against a node. The operator copies them into its node records,
-                      which decide which nodes new pods avoid.
+                    description: Recent failures that count against a node, at most two of each kind. The operator copies
+                      them into its node records, which decide which nodes new pods avoid.
                     items:
                       description: A failure that counts against the node on which it happened.
                       required:

@@ -21,7 +21,7 @@ MAX_BACKOFF_SECONDS = 60.0
 """Upper limit of the exponential backoff while the API server is unavailable."""
 
 
-_STARTUP_REASONS = ("WaitingForWorkers", "Shrunk")
+_STARTUP_REASONS = ("WaitingForWorkers", "PartialGroup")
 """Reasons for WorkersReady=False that are normal while a job starts."""
 
 

@@ -17,7 +17,7 @@ from disttrain_contract import names, paths
 MAX_READ_BYTES = 4 * 1024 * 1024
 MAX_BUFFER_BYTES = 64 * 1024 * 1024
 """Limits the memory of all files together, because the merge holds a part of each."""
-_FILE = re.compile(rf"(?:incarnation-(\d+)/rank-(\d+)|{paths.AGENT_LOGS}/agent-(\d+))(?:\.[0-9a-f]{{8}})?\.log(\.1)?")
+_FILE = re.compile(rf"(?:start-(\d+)/rank-(\d+)|{paths.AGENT_LOGS}/agent-(\d+))(?:\.[0-9a-f]{{8}})?\.log(\.1)?")
 """In a bucket, the name also has a token of the pod that wrote the file."""
 
 

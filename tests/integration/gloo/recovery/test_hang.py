@@ -55,7 +55,7 @@ def find_loader(rank: int) -> int:
 
 
 def read_stacks(tmp_path: Path) -> str:
-    logs = tmp_path / "volume" / "mnist" / "logs" / "incarnation-0001"
+    logs = tmp_path / "volume" / "mnist" / "logs" / "start-0001"
     return "".join(file.read_text() for file in sorted(logs.glob("stacks-*.txt")))
 
 

@@ -87,7 +87,7 @@ def test_files_links_and_logs(client: Client, worker: Worker, tmp_path: Path) ->
         "up": "..",
     }.items():
         (worker.directory / "work" / name).symlink_to(target)
-    worker.save("logs/incarnation-0001/rank-0.log", b"one\ntwo\n")
+    worker.save("logs/start-0001/rank-0.log", b"one\ntwo\n")
     with client.open_files("mnist") as files:
         assert {file.path: file.kind for file in files.list(".", recursive=True)} == {
             "best": "directory", "best/model": "file", "last": "file", "loop": "other", "out": "directory",

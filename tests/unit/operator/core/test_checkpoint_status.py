@@ -55,3 +55,15 @@ def test_fresh_start_clears_inherited_step() -> None:
     began = replace(running(), inherited_step=500)
     restarted = plan_with_report(began, make_report(step=30, restore=Restore(step=0, source="none")))
     assert restarted.status.inherited_step is None
+
+
+@pytest.mark.parametrize(("call", "step"), [(1, 10), (2, 7)])
+def test_step_does_not_trail_checkpoint_of_same_training(call: int, step: int) -> None:
+    saved = replace(make_checkpoint(10), path="/checkpoints/mnist/checkpoints/call-0001/step-00000010")
+    report = make_report(step=7, checkpoint=saved, restore=Restore(step=0, source="none", call=call))
+    assert plan_with_report(running(), report).status.progress.step == step
+
+
+def test_step_follows_last_save_of_stopped_ranks() -> None:
+    status = replace(plan_with_report(running(), make_report(step=7)).status, incarnation=2)
+    assert plan_with_report(status, make_report(step=7, checkpoint=make_checkpoint(10))).status.progress.step == 10

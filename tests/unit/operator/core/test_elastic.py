@@ -68,7 +68,7 @@ def test_shrunk_group_is_running_and_reports_why() -> None:
     decision = run_plan(make_elastic_job(starting(2, members=(0, 2))), active(0, 2), active(2, 2), stuck)
     assert decision.status.state == "Running"
     ready = condition(decision, ConditionType.WORKERS_READY)
-    assert (ready.status, ready.reason) == ("False", "Shrunk")
+    assert (ready.status, ready.reason) == ("False", "PartialGroup")
     assert (
         ready.message
         == "the group continues with 2 of 3 workers until more are ready (spec.elastic); pod mnist-1: no node has room"

@@ -81,9 +81,9 @@ def test_deadlock_restarts_group() -> None:
     assert (last.rank, last.traceback) == (1, "in forward")
     assert "; the stacks of all ranks are in the logs of their pods; if this duration is normal, set" in last.cause
     cause = run_plan(make_job(status=running(), claim=ClaimSpec(name="data")), *pods).status.last_recovery.cause
-    assert "the stacks of all ranks are in /checkpoints/mnist/logs/incarnation-0001/stacks-*.txt and" in cause
+    assert "the stacks of all ranks are in /checkpoints/mnist/logs/start-0001/stacks-*.txt and" in cause
     local = run_plan(make_job(status=running(), claim=ClaimSpec(name="data")), *pods, is_local=True)
-    assert "are in logs/incarnation-0001/stacks-*.txt in the output directory" in local.status.last_recovery.cause
+    assert "are in logs/start-0001/stacks-*.txt in the output directory" in local.status.last_recovery.cause
     assert [event.reason for event in decision.events] == ["Hang"]
 
 

@@ -125,6 +125,14 @@ def test_recorded_failures_are_bounded() -> None:
     assert len(failures) == node_health.MAX_RECORDED and failures[-1].node == "n99"
 
 
+def test_job_records_two_failures_of_a_kind() -> None:
+    crashes = [replace(CRASH, at=NOW + n * HOUR / 60) for n in range(31)]
+    failures: tuple[NodeFailure, ...] = (LOST,)
+    for crash in crashes:
+        failures = node_health.record_failure(failures, crash, crash.at)
+    assert failures == (LOST, *crashes[-2:])
+
+
 def test_future_failure_has_full_weight() -> None:
     assert node_health.score_nodes(record(LOST), NOW - HOUR)[0].score == 1.0
 

@@ -757,8 +757,8 @@ def test_container_start_error_is_an_image_failure() -> None:
 
 def test_finished_connected_worker_is_counted_once() -> None:
     finished = make_pod(0, make_report(1, AgentState.FINISHED))
-    counts = run_plan(make_job(workers=2, status=running()), finished, active(1)).status.workers
-    assert (counts.ready, counts.succeeded) == (1, 1)
+    status = run_plan(make_job(workers=2, status=running()), finished, active(1)).status
+    assert (status.workers.ready, status.finished) == (1, (0,))
 
 
 def test_secondary_failure_waits_for_root_cause() -> None:

@@ -141,3 +141,16 @@ def test_termination_message_prefers_traceback() -> None:
     sent = make_report(instrumentation=attach(tuple(character * MAX_LOSS for character in "abcdef")), failure=failure)
     received = decode_report(encode_within(sent, 4096))
     assert (received.failure, received.instrumentation) == (failure, attach(None))
+
+
+def test_only_lost_state_sets_degraded() -> None:
+    decision = plan_job(running(), report((LOCK,)))
+    assert condition(decision, ConditionType.DEGRADED).reason == "StateNotCarried"
+    assert find(plan_job(store(decision), report(())).status.conditions, ConditionType.DEGRADED) is None
+    finished = plan_job(store(decision), report((LOCK,), state=AgentState.FINISHED)).status
+    assert finished.state == "Succeeded" and find(finished.conditions, ConditionType.DEGRADED) is None
+
+    script = Instrumentation(integration="Script", recovery=RecoveryMode.RESTART)
+    unprotected = plan_job(running(), make_pod(0, make_report(step=3, instrumentation=script)))
+    assert condition(unprotected, KIND).reason == "NotProtected"
+    assert find(unprotected.status.conditions, ConditionType.DEGRADED) is None

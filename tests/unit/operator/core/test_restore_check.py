@@ -10,7 +10,10 @@ from disttrain_contract.messages import Restore
 from disttrain_operator.core.conditions import ConditionType, WarningType, find
 from disttrain_operator.core.restore_check import check_restore
 from support.snapshots import (
+    CommandJob,
     active,
+    crashed,
+    failed,
     later,
     make_checkpoint,
     make_job,
@@ -106,4 +109,28 @@ def test_unverified_restore_outlasts_next_recovery() -> None:
     status = run_plan(job, make_pod(0, make_report(2, step=11, restore=unverified))).status
     job = replace(job, status=replace(status, incarnation=3))
     decision = run_plan(job, make_pod(0, make_report(3, step=21, restore=Restore(step=20, source="memory"))))
+    assert warning(decision, WarningType.RESTORE).reason == "ResumeNotVerified"
+    job = replace(job, status=replace(decision.status, incarnation=4))
+    assert not run_plan(
+        job, make_pod(0, make_report(4, step=1, restore=Restore(step=0, source="none")))
+    ).status.warnings
+
+
+def test_start_without_intact_checkpoint_is_reported_until_next_restore() -> None:
+    job = make_job(workers=1, status=running(2))
+    decision = run_plan(
+        job, make_pod(0, make_report(2, step=1, restore=Restore(step=0, source="none", skipped=("step 10: torn",))))
+    )
     assert warning(decision, WarningType.RESTORE).reason == "NothingVerified"
+    job = replace(job, status=replace(decision.status, incarnation=3))
+    decision = run_plan(job, make_pod(0, make_report(3, step=21, restore=Restore(step=20, source="memory"))))
+    assert not decision.status.warnings
+
+
+@pytest.mark.parametrize(("source", "reason"), [("memory", "FromMemory"), ("script", "Running")])
+def test_event_has_lost_steps(source: str, reason: str) -> None:
+    job = CommandJob(workers=1)
+    job.plan(10, make_pod(0, make_report(step=25)))
+    job.plan(20, crashed(0, failure=replace(failed(), step=25)))
+    decision = job.plan(30, make_pod(0, make_report(2, step=23, restore=Restore(step=22, source=source))))
+    assert [event.reason for event in decision.events if "the failure lost 3 steps" in event.message] == [reason]

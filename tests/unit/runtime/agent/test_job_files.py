@@ -273,7 +273,7 @@ def test_save_is_restored_whole_or_not_at_all(store: Store, is_uploaded: bool) -
     pods = start(2, remaining, Pod(store, "c"))
     assert [pod.read_outputs() for pod in pods] == [list_shards(1 + is_uploaded)] * 2
     assert finish(*pods) == ("" if is_uploaded else "FilesRolledBack")
-    kept = read_bucket(store).get("previous/files-before-first-incarnation-2/latest-0.pt")
+    kept = read_bucket(store).get("previous/files-before-first-start-2/latest-0.pt")
     assert kept == (None if is_uploaded else "step 2")
 
 

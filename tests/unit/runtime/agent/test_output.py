@@ -115,9 +115,9 @@ def test_oldest_logs_are_deleted(
     monkeypatch.setattr(output, "MAX_RANK_LOG_BYTES", 100)
     files = VolumeLogFiles()
     for incarnation in range(300):
-        files.write(str(tmp_path / f"incarnation-{incarnation:04d}" / "rank-0.log"), b"12345678")
+        files.write(str(tmp_path / f"start-{incarnation:04d}" / "rank-0.log"), b"12345678")
     remaining = sorted(path.parent.name for path in tmp_path.glob("*/rank-0.log"))
-    assert len(remaining) == 13 and remaining[-1] == "incarnation-0299"
+    assert len(remaining) == 13 and remaining[-1] == "start-0299"
     assert not caplog.messages
 
 
@@ -128,7 +128,7 @@ def test_memory_does_not_grow_with_incarnations(tmp_path: Path, caplog: pytest.L
     tracemalloc.start()
     for incarnation in range(300):
         for rank in range(3):
-            files.write(str(tmp_path / f"incarnation-{incarnation:04d}" / f"rank-{rank}.log"), b"x")
+            files.write(str(tmp_path / f"start-{incarnation:04d}" / f"rank-{rank}.log"), b"x")
     gc.collect()
     snapshot = tracemalloc.take_snapshot().filter_traces([tracemalloc.Filter(True, output.__file__)])
     tracemalloc.stop()

@@ -619,7 +619,7 @@ def _build_base(store: Store, generation: Generation, run: RunRecord, resume: st
     files, newer = choose_files(old, indexes)
     archive = f"{kinds.ARCHIVE}-{run.job_uid}"
     rolled_back = sorted(filter(kinds.is_output, newer))
-    files = {**files, **{f"{archive}-incarnation-{generation.incarnation}/{name}": newer[name] for name in rolled_back}}
+    files = {**files, **{f"{archive}-start-{generation.incarnation}/{name}": newer[name] for name in rolled_back}}
     record = run_record.encode_record(run).decode()
     if run.job_uid in old.job_uids:
         conflicts.check_reads(old, indexes)

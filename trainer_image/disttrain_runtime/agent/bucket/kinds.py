@@ -15,7 +15,7 @@ _RECORD = re.compile(
     rf"({paths.LOGS}|{paths.PREVIOUS_RUNS})/.*|{STAGE}({paths.TENSORBOARD}/.*"
     rf"|{paths.CHECKPOINTS}/({paths.CALL_PREFIX}\d+|rejected)/[^/]+)"
 )
-_POD_LOG = re.compile(rf"{paths.LOGS}/(incarnation-\d+|{paths.AGENT_LOGS})/.*")
+_POD_LOG = re.compile(rf"{paths.LOGS}/(start-\d+|{paths.AGENT_LOGS})/.*")
 _SAVE_RECORD = re.compile(rf"{paths.LOGS}/{paths.SAVE_RECORDS}/[^/]+/.*")
 _JOURNAL = re.compile(rf"{paths.LOGS}/{paths.SAVE_RECORDS}/files/rank-\d+\.jsonl")
 SCRIPT_RECORDS = re.compile(rf"{STAGE}{paths.CHECKPOINTS}/{paths.CALL_PREFIX}\d+/{re.escape(SCRIPT_RECORD)}")
