@@ -30,9 +30,6 @@ T = TypeVar("T")
 LogSource = tuple[str, int | None]
 """A pod and a rank."""
 
-RESULTS_DIRECTORY = "disttrain-runs"
-"""Where the suggested download goes. The next run does not upload it."""
-
 
 def run_on_cluster(client: ClusterClient, options: JobOptions, *, detach: bool, output: str | None) -> int:
     """Start a run and return the exit code.
@@ -196,12 +193,6 @@ def _show_result(job: Job, final: Job | None, output_filter: OutputFilter[LogSou
 
 
 def _show_download(job: Job) -> None:
+    from disttrain.cli.render.advice import format_download_command
+
     session.err().print(f"to download the results:\n{format_download_command(job)}", soft_wrap=True)
-
-
-def format_download_command(job: Job) -> str:
-    """Return the command that downloads what the job's program has most likely saved."""
-    words = [*(job.spec.get("command") or ()), *(job.spec.get("args") or ())]
-    path = "/" if any("DISTTRAIN_JOB_DIR" in word or "/checkpoints/" in word for word in words) else "."
-    action = f"export {job.name}" if job.spec.get("entrypoint") else f"cp {job.name}:{path}"
-    return f"{session.prog()} {action} {RESULTS_DIRECTORY}/{job.name}{session.in_namespace(job)}"

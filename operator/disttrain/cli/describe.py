@@ -494,6 +494,4 @@ def _print_next_steps(console: Console, job: Job) -> None:
     for suggestion in advice.for_job(job, session.prog()):
         console.print(Text(f"  {suggestion}"), soft_wrap=True)
     if job.succeeded and (job.claim_name or job.storage_url) and job.spec.get("source"):
-        from disttrain.cli.cluster_run import format_download_command
-
-        console.print(Text(f"  download the results: {format_download_command(job)}"), soft_wrap=True)
+        console.print(Text(f"  download the results: {advice.format_download_command(job)}"), soft_wrap=True)

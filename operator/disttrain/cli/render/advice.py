@@ -19,6 +19,8 @@ from disttrain_operator.core.startup import START_FAILED
 NO_STATUS = "the job has no status yet; check that the operator is running: disttrain doctor"
 EXACTNESS_GUIDE = "docs/guides/exact-recovery.md"
 LAUNCH_ADVICE = "the command did not form one process group; correct it as the message says (docs/guides/launch.md)"
+RESULTS_DIRECTORY = "disttrain-runs"
+"""Where the suggested download goes. The next run does not upload it."""
 
 
 def for_job(job: Job, prog: str = "disttrain") -> list[str]:
@@ -225,3 +227,11 @@ def checkpoint_location(job: Job) -> str:
         return f"bucket {job.storage_url}, {path}" if is_stored else ""
     claim = job.claim_name
     return f"claim {claim}, {path}" if claim else path
+
+
+def format_download_command(job: Job) -> str:
+    """Return the command that downloads what the job's program has most likely saved."""
+    words = [*(job.spec.get("command") or ()), *(job.spec.get("args") or ())]
+    path = "/" if any("DISTTRAIN_JOB_DIR" in word or "/checkpoints/" in word for word in words) else "."
+    action = f"export {job.name}" if job.spec.get("entrypoint") else f"cp {job.name}:{path}"
+    return f"{session.prog()} {action} {RESULTS_DIRECTORY}/{job.name}{session.in_namespace(job)}"
