@@ -227,7 +227,7 @@ def _incarnation(job: Job) -> int:
 
 def _is_training(job: Job, workers: int) -> bool:
     results = (job.raw.get("status") or {}).get("workers", {})
-    return job.state == "Running" and int(results.get("ready", 0)) == workers
+    return job.state == "Running" and int(results.get("active", 0)) == workers
 
 
 if __name__ == "__main__":

@@ -50,5 +50,5 @@ def test_lossy_link_causes_no_recovery(cluster: Cluster, degrade_link: Callable[
     status = train.status
     assert link.lost > 20 and link.forwarded > 10 * link.lost
     assert (status["incarnation"], status.get("recovery", {}).get("count", 0)) == (1, 0), status["recovery"]
-    assert train.uids() == before and status["workers"]["ready"] == 2
+    assert train.uids() == before and status["workers"]["active"] == 2
     cluster.kubectl("delete", "dtj", "far", "--wait=false")

@@ -55,6 +55,7 @@ class Workers(ApiModel):
 
     desired: int = Field(0, description="The value of spec.workers.")
     ready: int | None = Field(None, description="Connected workers that have not finished. Absent after the end.")
+    active: int | None = Field(None, description="Workers whose ranks are running. Absent after the end.")
     standby: int | None = Field(None, description="Connected standby pods (spec.standby).")
     summary: str | None = Field(None, description="Ready and finished workers out of the desired ones, such as 2/3.")
 

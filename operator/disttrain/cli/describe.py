@@ -165,7 +165,7 @@ def _build_overview(job: Job, now: datetime, claim: Mapping[str, Any] | None) ->
 
     counts = job.status.workers
     is_over = job.succeeded or job.failed
-    active = f" connected, {counts.active} training" if counts is not None and not is_over else ""
+    active = f" connected, {counts.active or 0} training" if counts is not None and not is_over else ""
     standbys = formatting.pluralize(job.standby, "standby")
     standby = f"; {counts.standby or 0} of {standbys} ready" if counts is not None and job.standby else ""
     return {

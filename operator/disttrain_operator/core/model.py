@@ -290,6 +290,7 @@ class WorkerCounts:
 
     desired: int = 0
     ready: int = 0
+    active: int = 0
     standby: int | None = None
     """The number of connected standbys, or None if the job requests none."""
 

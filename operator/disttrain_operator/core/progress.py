@@ -121,6 +121,7 @@ def _count_workers(snapshot: ObservedJob) -> WorkerCounts:
     return WorkerCounts(
         desired=0 if job.spec.suspend else job.spec.workers,
         ready=sum(group.is_ready(pod) and not group.is_finished(pod, incarnation) for pod in pods),
+        active=sum(group.is_active(pod, incarnation) for pod in pods),
         standby=max(0, len(group.ready_standbys(snapshot)) - group.count_vacancies(job)) if job.spec.standby else None,
     )
 

@@ -48,7 +48,7 @@ def to_wire(status: Status, *, eta_seconds: int | None = None) -> Wire:
     wire: Wire = {"formatVersion": FORMAT_VERSION} | _STATUS.write(status)
     workers = wire["workers"]
     if status.completion_time is not None:
-        del workers["ready"]
+        del workers["ready"], workers["active"]
     workers["summary"] = f"{workers.get('ready', 0) + len(status.finished)}/{status.workers.desired}"
     if problems := list_result_problems(status):
         wire["resultProblems"] = ",".join(problems)
@@ -166,7 +166,7 @@ _LAYOUTS: Layouts = {
         "observed_generation": Field(fallback=0),
     },
     JobWarning: {"message": _MAY_BE_EMPTY, "since": Field(write=rfc3339)},
-    WorkerCounts: dict.fromkeys(("desired", "ready"), _ALWAYS),
+    WorkerCounts: dict.fromkeys(("desired", "ready", "active"), _ALWAYS),
     StandbyFailures: {"cause": _MAY_BE_EMPTY},
     GangStatus: {"releases": Field(read=lambda v: max(0, v) if type(v) is int else None)},
     ImageVersion: {"name": _MAY_BE_EMPTY},

@@ -50,6 +50,11 @@ async def train(harness: OperatorHarness, agents: list[SimulatedAgent], incarnat
     attached = Instrumentation(integration="Trainer", recovery=RecoveryMode.MEMORY, not_recoverable=())
     report = Report(incarnation=incarnation, state=AgentState.RUNNING, instrumentation=attached, has_snapshot=True)
     agents[1].send_report(report)
+
+    async def has_started() -> bool:
+        return bool((await driver.job("first"))["status"]["workers"]["active"])
+
+    await driver.until(has_started)  # Rank zero cannot restore before the others have started.
     progress = Progress(
         step=step,
         total_steps=1000,

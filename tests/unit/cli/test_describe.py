@@ -38,7 +38,7 @@ def recovered(api: FakeApi) -> FakeApi:
         state="Running",
         incarnation=2,
         attempts=7,
-        workers={"summary": "3/3"},
+        workers={"summary": "3/3", "active": 3},
         progress={"step": 20, "totalSteps": 30, "loss": 0.25},
         recovery={"count": 1, "last": LAST, "charged": ["2026-01-01T00:00:00Z"], "nodeFailures": NODE_FAILURES},
         checkpoint={
@@ -103,7 +103,7 @@ def test_standbys_and_group_ranks(api: FakeApi, cli: Cli) -> None:
     api.put(JOBS, job(standby=1))
     for index in range(4):
         api.put("pods", pod("mnist", index, phase="Running"))
-    api.status("mnist", state="Running", members=[0, 3, 2], workers={"summary": "3/3", "standby": 1})
+    api.status("mnist", state="Running", members=[0, 3, 2], workers={"summary": "3/3", "active": 3, "standby": 1})
     output = " ".join(cli("describe", "mnist").out.split())
     assert "1 of 1 standby ready" in output
     assert "1 mnist-1 standby" in output and "3 mnist-3 1 Running" in output

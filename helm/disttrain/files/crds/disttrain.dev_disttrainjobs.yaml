@@ -2099,6 +2099,9 @@ spec:
                   ready:
                     type: integer
                     description: Connected workers that have not finished. Absent after the end.
+                  active:
+                    type: integer
+                    description: Workers whose ranks are running. Absent after the end.
                   standby:
                     type: integer
                     description: Connected standby pods (spec.standby).

@@ -80,6 +80,7 @@ STATUSES = st.builds(
         WorkerCounts,
         desired=INTEGERS,
         ready=INTEGERS,
+        active=INTEGERS,
         standby=maybe(INTEGERS),
     ),
     members=st.lists(INTEGERS, max_size=5, unique=True).map(tuple),
@@ -207,6 +208,7 @@ def test_oversized_status_is_shortened_to_the_schema() -> None:
     absent = [
         "status.resultProblems",
         "status.workers.ready",
+        "status.workers.active",
         "status.instrumentation.canResize",
         "status.goodput.ratio",
     ]
@@ -303,7 +305,7 @@ def test_malformed_progress_is_sanitized() -> None:
 
 def test_summary_counts_finished_workers() -> None:
     done = Status(workers=WorkerCounts(desired=3, ready=1), finished=(0, 2))
-    assert to_wire(done)["workers"] == {"desired": 3, "ready": 1, "summary": "3/3"}
+    assert to_wire(done)["workers"] == {"desired": 3, "ready": 1, "active": 0, "summary": "3/3"}
     ended = Status(workers=WorkerCounts(desired=3, ready=1), finished=(0, 1, 2), completion_time=NOW)
     assert to_wire(ended)["workers"] == {"desired": 3, "summary": "3/3"}
 
