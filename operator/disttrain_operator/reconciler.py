@@ -56,6 +56,7 @@ from disttrain_operator.kube.preemptions import PreemptionWatch, ReadEvictions
 from disttrain_operator.kube.rate_limit import TokenBucket
 from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.kube.start_burst import RECHECK_INTERVAL, StartBurst
+from disttrain_operator.kube.status_limits import shorten_status
 from disttrain_operator.kube.workloads import Workloads
 from disttrain_operator.manifests import pacing, queue_names, status
 from disttrain_operator.manifests.errors import SpecError
@@ -555,5 +556,5 @@ def _build_status_update(job: Job, version: str, wire: Raw) -> Raw:
         "apiVersion": labels.API_VERSION,
         "kind": labels.KIND,
         "metadata": {"name": job.name, "namespace": job.namespace, "uid": job.uid, "resourceVersion": version},
-        "status": wire,
+        "status": shorten_status(wire),
     }

@@ -117,7 +117,7 @@ def _print(
 ) -> None:
     match output:
         case Output.JSON | Output.YAML:
-            console.print(format_document([job.raw for job in jobs], output, many), soft_wrap=True, end="")
+            console.print(format_document([dict(job.raw) for job in jobs], output, many), soft_wrap=True, end="")
         case Output.NAME:
             for job in jobs:
                 console.print(f"disttrainjob.disttrain.dev/{job.name}{note}")

@@ -13,8 +13,6 @@ from datetime import datetime
 from types import MappingProxyType
 from typing import Any
 
-from disttrain.api.crd import structural
-from disttrain.api.status import DistTrainJobStatus
 from disttrain_contract.messages import MAX_METRICS, Checkpoint, EarlyTermination, Instrumentation, Progress, Training
 from disttrain_operator.core.conditions import Condition, Conditions, ConditionType, JobWarning
 from disttrain_operator.core.model import (
@@ -34,7 +32,6 @@ from disttrain_operator.core.model import (
 from disttrain_operator.core.status import list_result_problems
 from disttrain_operator.manifests import raw, runtime
 from disttrain_operator.manifests.codec import MAX_TEXT, Field, Layouts, derive_codec, round_measurement
-from disttrain_operator.manifests.limits import SchemaLimits
 from disttrain_operator.manifests.meta import rfc3339
 
 Wire = dict[str, Any]
@@ -58,7 +55,6 @@ def to_wire(status: Status, *, eta_seconds: int | None = None) -> Wire:
         # An open bucket is not in the sums yet.
         if status.goodput.current is None and (ratio := status.goodput.ratio) is not None:
             wire["goodput"]["ratio"] = ratio
-    _LIMITS.apply(wire)
     return wire
 
 
@@ -197,7 +193,6 @@ _LAYOUTS: Layouts = {
     GoodputLedger: {"seconds": None, "timeline": None, "last_step_at": Field("lastStepTime")},
 }
 _STATUS = derive_codec(Status, _LAYOUTS)
-_LIMITS = SchemaLimits(structural(DistTrainJobStatus))
 _CONDITIONS = derive_codec(Conditions, _LAYOUTS)
 _LEDGER = derive_codec(GoodputLedger, _LAYOUTS)
 _BUCKET = derive_codec(TimeBucket, _LAYOUTS)

@@ -36,6 +36,7 @@ from disttrain_operator.core.model import (
     TimeBucket,
     WorkerCounts,
 )
+from disttrain_operator.kube.status_limits import shorten_status
 from disttrain_operator.manifests.codec import round_measurement
 from disttrain_operator.manifests.status import from_wire, to_wire
 
@@ -200,8 +201,7 @@ def list_missing(schema: dict[str, Any], wire: dict[str, Any], path: str) -> Ite
 
 
 def test_oversized_status_is_shortened_to_the_schema() -> None:
-    status = fill(Status)
-    wire = to_wire(status, eta_seconds=3)
+    wire = shorten_status(to_wire(fill(Status), eta_seconds=3))
     ALLOWED.validate(wire)
     assert wire["recovery"]["history"][-1]["cause"].startswith("xx"), "the newest entries are kept"
     # These are written only for other values than those of `fill`.

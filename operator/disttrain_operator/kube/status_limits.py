@@ -1,4 +1,4 @@
-"""Shortens the lists and strings of a JSON object to the limits of its schema, for `status`.
+"""Shortens the lists and strings of a status to the limits of the CRD, just before the reconciler writes it.
 
 The API server rejects a whole status for one value that is too long, and the job could then neither restart nor finish.
 The planner bounds the lists that grow. This module also covers values that depend on a job's size or on its reports.
@@ -7,17 +7,32 @@ The planner bounds the lists that grow. This module also covers values that depe
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cache
 from typing import Any
 
+from disttrain.api.crd import structural
+from disttrain.api.status import DistTrainJobStatus
 
-class SchemaLimits:
+
+def shorten_status(wire: dict[str, Any]) -> dict[str, Any]:
+    """Shorten the JSON of a status in place, and return it."""
+    _build_limits().apply(wire)
+    return wire
+
+
+@cache
+def _build_limits() -> _SchemaLimits:
+    return _SchemaLimits(structural(DistTrainJobStatus))
+
+
+class _SchemaLimits:
     """The `maxItems` and `maxLength` of a structural schema and of its children."""
 
     def __init__(self, schema: Mapping[str, Any]) -> None:
         self._limit: int | None = schema.get("maxItems", schema.get("maxLength"))
-        items = SchemaLimits(schema["items"]) if "items" in schema else None
+        items = _SchemaLimits(schema["items"]) if "items" in schema else None
         self._items = items if items is not None and items._has_limits else None
-        children = ((name, SchemaLimits(child)) for name, child in schema.get("properties", {}).items())
+        children = ((name, _SchemaLimits(child)) for name, child in schema.get("properties", {}).items())
         self._properties = {name: child for name, child in children if child._has_limits}
 
     @property
