@@ -98,7 +98,8 @@ class StateRecord:
         """
         check_version("the record of the training state", state, RECORD_VERSION)
         values = {item.name: state[item.name] for item in fields(cls)}
-        return cls(**values | {"export": Export.from_state_dict(state["export"], base)})
+        values["export"] = Export.from_state_dict(state["export"], base)
+        return cls(**values)
 
 
 @dataclass(frozen=True, slots=True)
