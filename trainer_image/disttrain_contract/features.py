@@ -60,8 +60,8 @@ class Feature(str, Enum):
     )  # fmt: skip
     LAUNCHERS = (
         "launchers", "starting the ranks of a launcher in the agent",
-        "Lets the agent start the ranks of a launcher that runs inside a shell line or another program.",
-        "A launcher starts its own ranks, and a script without one runs once in each pod",
+        "Lets the agent start the ranks of torchrun, `accelerate launch` and deepspeed.",
+        "A launcher starts its own ranks, which cannot recover from memory. A shell line without one runs once per pod",
     )  # fmt: skip
     PIP_LOCK = (
         "pip-lock", "the lock around pip install",

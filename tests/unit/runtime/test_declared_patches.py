@@ -177,4 +177,5 @@ def test_targets_exist() -> None:
             owner = getattr(owner, parent)
         if not name.endswith("*") and not isinstance(owner, dict) and not hasattr(owner, name):
             missing.add(target)
-    assert missing == {"torch.optim:Optimizer.__del__"}
+    # The runtime adds the first, and only transformers 4 has the second.
+    assert missing <= {"torch.optim:Optimizer.__del__", "transformers.training_args:default_logdir"}

@@ -14,12 +14,14 @@ from pathlib import PurePosixPath
 
 from disttrain_contract import env, paths
 from disttrain_contract.env import LaunchMode, RunConfig, WorkerEnv
+from disttrain_contract.features import Feature
 from disttrain_contract.launchers import PYTHON, add_torchrun_options, parse_launcher, torchrun_env
 from disttrain_contract.messages import Membership
 from disttrain_contract.strategy import runtime_modules
 from disttrain_contract.topology import rank_env, rank_of
 from disttrain_runtime.agent.python_command import can_fork, parse_python_command
 from disttrain_runtime.instrumentation import SITE_DIRECTORY
+from disttrain_runtime.rank.features import is_enabled
 from disttrain_runtime.system.allocator import DEFAULT_MMAP_THRESHOLD
 from disttrain_runtime.torch_compat.lazy import COMPILER_MODULE
 
@@ -163,7 +165,7 @@ def _build_pod_spec(worker: WorkerEnv, members: Membership, group_rank: int, bas
     environment |= {"RANK": str(group_rank), "NODE_RANK": str(group_rank), "WORLD_SIZE": str(members.workers)}
     position = torchrun_env(members, group_rank)
     argv = tuple(expand_variables(argument, environment | position) for argument in build_rank_command(worker.run))
-    if worker.run.instrumentation == env.InstrumentationLevel.NONE:  # The launcher really runs.
+    if not replaces_launchers(worker.run):
         if worker.run.independent_workers:
             position = {"PET_NPROC_PER_NODE": position["PET_NPROC_PER_NODE"]}
         if (call := parse_launcher(argv)) is not None and call.name == "torchrun":
@@ -172,6 +174,11 @@ def _build_pod_spec(worker: WorkerEnv, members: Membership, group_rank: int, bas
     return RankSpec(
         rank_of(group_rank, 0, members.processes_per_worker), 0, argv, environment | position, is_forkable=False
     )
+
+
+def replaces_launchers(run: RunConfig) -> bool:
+    """Return whether the agent starts the ranks of a launcher, which otherwise really runs."""
+    return run.instrumentation != env.InstrumentationLevel.NONE and is_enabled(Feature.LAUNCHERS)
 
 
 def _is_training_script(argv: Sequence[str]) -> bool:

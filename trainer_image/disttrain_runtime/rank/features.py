@@ -50,10 +50,7 @@ def switch_off(feature: Feature, reason: str, part: str = "") -> None:
 
 
 def describe_features_off() -> list[str]:
-    """Return messages that say which features are off and why, and what a job loses without the disabled ones.
-
-    The status has limited room, so the names come first.
-    """
+    """Return messages that say which features are off and why, and what a job loses without the disabled ones."""
     reasons = [f"{label} is off: {reason}" for label, reason in _reasons.items()]
     if not DISABLED:
         return reasons

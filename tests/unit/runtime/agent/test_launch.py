@@ -103,6 +103,12 @@ def test_real_torchrun_gets_rendezvous_options() -> None:
     assert spec.argv[-3:] == ("--nnodes=1", "-m", "mine"), "the user's options come last and take precedence"
 
 
+def test_torchrun_really_runs_with_launchers_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("disttrain_runtime.rank.features.DISABLED", ("launchers",))
+    torchrun = replace(WORKER, run=RunConfig(command=("torchrun", "train.py"), launch="PerPod"))
+    assert "--nnodes=3" in build_rank_specs(torchrun, MEMBERS, 1, {})[0].argv
+
+
 @pytest.mark.parametrize(
     ("command", "has_variables"),
     [(("python", "train.py"), False), (("sh", "-c", "torchrun train.py"), True)],

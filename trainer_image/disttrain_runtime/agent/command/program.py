@@ -11,10 +11,10 @@ from pathlib import Path
 from string import Template
 
 from disttrain_contract import env
-from disttrain_contract.env import InstrumentationLevel, LaunchMode, WorkerEnv
+from disttrain_contract.env import LaunchMode, WorkerEnv
 from disttrain_contract.launch_line import find_launch_problem, read_launch_line
 from disttrain_contract.launchers import PYTHON, LauncherCall, count_processes, find_size_problem, parse_launcher
-from disttrain_runtime.agent.launch import build_rank_command, expand_variables
+from disttrain_runtime.agent.launch import build_rank_command, expand_variables, replaces_launchers
 from disttrain_runtime.agent.python_command import parse_python_command
 from disttrain_runtime.instrumentation import SITE_DIRECTORY
 from disttrain_runtime.instrumentation.launch.protocol import LaunchRequest, RunAlone
@@ -78,7 +78,7 @@ def _skip_torchrun(program: Program, call: LauncherCall | None) -> Program | Non
     worker = program.worker
     run = program.worker.run
     written = parse_launcher(build_rank_command(run), program.environment)  # Its variables differ between ranks.
-    if call is None or written is None or not written.program or run.instrumentation == InstrumentationLevel.NONE:
+    if call is None or written is None or not written.program or not replaces_launchers(run):
         return None
     if call.name != "torchrun":  # Other launchers add variables.
         return None
