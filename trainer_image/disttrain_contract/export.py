@@ -1,7 +1,7 @@
 """`ExportPlan`, which tells `disttrain export` how to turn a checkpoint into a folder for `from_pretrained`.
 
 The ranks have the model and its libraries, and the client may not even have torch. The ranks therefore decide which
-files the folder has and what its tensors are called, and store that in the checkpoint. The client only copies bytes.
+files the folder has and how its tensors are named, and store that in the checkpoint. The client only copies bytes.
 """
 
 from __future__ import annotations

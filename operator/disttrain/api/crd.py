@@ -86,7 +86,7 @@ def _convert_node(raw: Schema, defs: Schema, path: str) -> Schema:
 
 
 def _resolve(raw: Schema, defs: Schema) -> Schema:
-    """Inline references and unwrap optionals. Keywords of the field override those of its type."""
+    """Inline references and unwrap optionals. Keywords of the field override the keywords of its type."""
     if "$ref" in raw:
         target = defs[raw["$ref"].rsplit("/", 1)[1]]
         return _resolve({**target, **{k: v for k, v in raw.items() if k != "$ref"}}, defs)

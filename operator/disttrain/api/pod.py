@@ -1,7 +1,7 @@
 """Models of `spec.template` and of the short fields, which have the shapes of the pod fields that they set.
 
-The models describe only what disttrain reads or what users often mistype. The rest is stored as it is, and the API
-server validates it when the pod is created.
+The models describe only the fields that disttrain reads or that users often mistype. The rest is stored as it is, and
+the API server validates it when the pod is created.
 """
 
 from __future__ import annotations

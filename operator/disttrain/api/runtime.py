@@ -41,7 +41,7 @@ class RuntimeRef(ApiModel):
 
 
 class TrainRuntimeSpec(ApiModel):
-    """A pod template for the workers of jobs, and what those jobs may change."""
+    """A pod template for the workers of jobs, and the fields that these jobs may change."""
 
     template: dict[str, Any] = Field(
         description="A standard pod template, as in spec.template of a job. The container named trainer runs the "

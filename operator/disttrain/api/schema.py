@@ -1,4 +1,4 @@
-"""The base class of the API models, shared field types, and markers for what JSON Schema cannot express.
+"""The base class of the API models, shared field types, and markers for the rules that JSON Schema cannot express.
 
 The markers declare CEL rules and immutable fields. They are stored in pydantic's `json_schema_extra`, and
 `disttrain.api.crd` translates them into Kubernetes validation rules.

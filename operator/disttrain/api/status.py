@@ -151,7 +151,7 @@ class SourceStatus(ApiModel):
 
 
 class InstrumentationStatus(ApiModel):
-    """What the runtime has attached to the program, as its ranks report it."""
+    """The instrumentation that the runtime has attached to the program, as its ranks report it."""
 
     integration: Annotated[str, Field(max_length=64)] = Field(
         description="Task, Trainer, Lightning, Loop for a script with resumable loops, or Script for a program that is "
@@ -346,7 +346,10 @@ class NodeFailure(ApiModel):
 
 
 class RecoveryChecksStatus(ApiModel):
-    """What the ranks have verified after recoveries and resumes. The RecoveryExact condition summarizes it."""
+    """The state that the ranks have verified after recoveries and resumes.
+
+    The RecoveryExact condition summarizes it.
+    """
 
     incarnation: int | None = Field(None, description="The last incarnation that has reported where it resumed.")
     pending_step: int | None = Field(None, description="The step that it restored, until its checks are reported.")

@@ -221,7 +221,7 @@ def _to_cel(condition: FieldIn | FieldAtLeast) -> str:
 
 
 def _list_paths(field: str) -> list[str]:
-    """Return the CEL paths of a field's parent objects, followed by that of the field."""
+    """Return the CEL paths of a field's parent objects, followed by the path of the field."""
     names = field.split(".")
     return ["self." + ".".join(names[:count]) for count in range(1, len(names) + 1)]
 

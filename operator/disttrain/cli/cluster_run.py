@@ -84,7 +84,7 @@ def print_manifest(
 
 
 def list_files(options: JobOptions) -> int:
-    """Print the files that a run would upload on stdout, and those that it leaves out on stderr."""
+    """Print the files that a run would upload on stdout, and the files that it leaves out on stderr."""
     from disttrain.sdk.escape import escape_control_chars
     from disttrain.sdk.run.archive import check_size
     from disttrain.sdk.run.files import select_files

@@ -116,7 +116,7 @@ class LocalApiServer:
                 metadata = obj["metadata"]
                 yield ObjectVersion(metadata["namespace"], name, metadata["uid"], metadata["resourceVersion"])
 
-    # What the user and the kubelet do
+    # The actions of the user and the kubelet
 
     def create_pod(self, manifest: Raw) -> Raw:
         """Store a pod and start its processes."""

@@ -220,7 +220,7 @@ class Client:
         """Return the jobs, sorted by namespace and name.
 
         Args:
-            all_namespaces: List the jobs of the whole cluster instead of those in the client's namespace.
+            all_namespaces: List the jobs of the whole cluster instead of only the client's namespace.
         """
         return self._cluster.list_jobs(all_namespaces=all_namespaces)
 

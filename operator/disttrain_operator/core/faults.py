@@ -228,7 +228,7 @@ def list_target_pods(snapshot: ObservedJob, experiment: Experiment) -> list[Pod]
 
 
 def describe_experiment(snapshot: ObservedJob, experiment: Experiment) -> str:
-    """Return what happens to the pods as a clause that begins with "; ", or an empty string."""
+    """Return the action for the pods as a clause that begins with "; ", or an empty string."""
     if not (pods := list_target_pods(snapshot, experiment)):
         return ""
     subject = f"pod {pods[0].name} is" if len(pods) == 1 else f"{len(pods)} pods are"

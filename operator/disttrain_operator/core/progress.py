@@ -59,7 +59,7 @@ def apply_reports(snapshot: ObservedJob, now: datetime) -> Status:
     if start is None or not program.precedes_training(start, status):
         status = _track_resize(status, restore, reported)
         status = replace(status, last_recovery=_track_recovery(snapshot, status, restore, reported, now))
-        if start is not None and reported is not None:  # Until then, `status.progress` is that of the previous one.
+        if start is not None and reported is not None:  # Until then, `status.progress` describes the previous one.
             spike_step = None if program.begins_next_training(start, status) else status.first_spike_step
             status = replace(status, training=start.training, first_spike_step=spike_step)
     status = _advance_to_checkpoint(snapshot, status, start)
@@ -90,7 +90,7 @@ def find_restore(snapshot: ObservedJob) -> Restore | None:
 
 
 def find_recovery_report(snapshot: ObservedJob) -> RecoveryReport | None:
-    """Return what the ranks of the current incarnation have verified, if they have reported it."""
+    """Return the recovery checks of the current incarnation, if its ranks have reported them."""
     return next((r.recovery for r in list_current_reports(snapshot) if r.recovery is not None), None)
 
 
@@ -151,7 +151,7 @@ def _advance_to_checkpoint(snapshot: ObservedJob, status: Status, start: Restore
 
 
 def _find_newest_snapshot(status: Status, restore: Restore | None, reported: Progress | None) -> SnapshotReport | None:
-    """Keep the known snapshot during a recovery from it, because new ranks report only those that they have taken."""
+    """Keep the known snapshot during a recovery from it, because new ranks report only their own."""
     if not program.takes_snapshots(status.instrumentation):
         return None
     if reported is not None and reported.snapshot is not None:
@@ -237,7 +237,7 @@ def _track_recovery(
     """Complete the last recovery with the restored state and, once training has resumed, its duration.
 
     A script that is only observed has resumed with its first step, and any other program when it passes the step of the
-    failure. What the program does not report stays unknown.
+    failure. A value that the program does not report stays unknown.
     """
     last = status.last_recovery
     spec = snapshot.job.spec

@@ -39,7 +39,7 @@ _MAX_NAMED_PODS = 4
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """A replacement that has yet to end: when to look again, and what each agent does meanwhile, by pod UID."""
+    """A replacement that has yet to end: when to look again, and each agent's action meanwhile, by pod UID."""
 
     until: datetime | None = None
     transfers: Mapping[str, SnapshotTransfer] = field(default_factory=dict)

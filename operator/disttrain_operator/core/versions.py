@@ -13,7 +13,7 @@ from disttrain_operator.core.model import ObservedJob, Pod
 
 
 def get_build(pod: Pod) -> str:
-    """Return what identifies the runtime of a ready pod."""
+    """Return the identity of the runtime of a ready pod."""
     return pod.report.runtime_digest if pod.report is not None else ""
 
 

@@ -39,7 +39,7 @@ spec:
           metadata:
             type: object
           spec:
-            description: A pod template for the workers of jobs, and what those jobs may change.
+            description: A pod template for the workers of jobs, and the fields that these jobs may change.
             required:
             - template
             type: object

@@ -230,7 +230,7 @@ def checkpoint_location(job: Job) -> str:
 
 
 def format_download_command(job: Job) -> str:
-    """Return the command that downloads what the job's program has most likely saved."""
+    """Return the command that downloads the files that the job's program has most likely saved."""
     words = [*(job.spec.get("command") or ()), *(job.spec.get("args") or ())]
     path = "/" if any("DISTTRAIN_JOB_DIR" in word or "/checkpoints/" in word for word in words) else "."
     action = f"export {job.name}" if job.spec.get("entrypoint") else f"cp {job.name}:{path}"

@@ -474,7 +474,7 @@ def check_permissions(state: ClusterState) -> Iterator[Finding]:
         yield _report_unknown("permissions", state.denied)
         return
     blocked = [command for command, needed in REQUIRED.items() if state.denied.intersection(needed)]
-    blocked = [command for command in blocked if command != "doctor"]  # The other findings say what it could not read.
+    blocked = [command for command in blocked if command != "doctor"]  # The other findings name the unread objects.
     if not blocked:
         yield Finding("permissions", Severity.OK, "you may run jobs, and read their logs and files")
         return

@@ -25,7 +25,7 @@ SHARED = "ReadWriteMany"
 BUCKET_ADVICE = "; with --storage s3://BUCKET/PREFIX, workers can run on any node"
 ONE_NODE = "ReadWriteOnce"
 PROBE_SECONDS = 60.0
-"""How long to wait for the provisioner's answer. After that, the upload waits and reports what it waits for."""
+"""How long to wait for the provisioner's answer. After that, the upload waits and reports the reason."""
 DELETE_SECONDS = 60.0
 _CLAIMS = "persistentvolumeclaims"
 _DEFAULT_CLASS = "storageclass.kubernetes.io/is-default-class"

@@ -201,7 +201,7 @@ def name_script(argv: Sequence[str]) -> str:
 
 
 def _clean_environment(command: Program, environment: Mapping[str, str]) -> dict[str, str]:
-    """Return a launcher's environment without what the agent has set for the command's own process."""
+    """Return a launcher's environment without the variables that the agent has set for the command's own process."""
     inherited = {name for name in environment if env.is_reserved(name) and name not in command.environment}
     cleaned = {k: v for k, v in environment.items() if k not in env.RESERVED | inherited | {"NODE_RANK"}}
     path = cleaned.pop("PYTHONPATH", "").split(":")

@@ -156,7 +156,7 @@ def _read_size(path: str) -> int:
 
 
 def _open(original: Handler, /, file: Any, mode: Any = "r", *args: Any, **kwargs: Any) -> Any:
-    # With an opener, as in tempfile, the name need not be that of the file.
+    # With an opener, as in tempfile, the name need not denote the file.
     is_write = isinstance(mode, str) and "r" not in mode and kwargs.get("opener") is None
     if not is_write or not (path := _resolve(file, follows_link=True)):
         return original(file, mode, *args, **kwargs)

@@ -119,7 +119,7 @@ def _wrap_logger(module: Any) -> None:
 
 
 def _wrap_config_callback(module: Any) -> None:
-    """Let LightningCLI replace the configuration that this job has saved. It still refuses that of another run."""
+    """Let LightningCLI replace the configuration that this job has saved. It still refuses another run's."""
 
     def setup(original: Handler, self: Any, trainer: Any, *args: Any, **kwargs: Any) -> None:
         if not self.already_saved and not self.overwrite and getattr(self, "save_to_log_dir", True):

@@ -569,7 +569,7 @@ class FitCall(SessionClient):
         trainer = self._trainer
         outputs = {}
         if not trainer.strategy.handles_gradient_accumulation:  # DeepSpeed counts the batches itself.
-            # A loss that the script prints here would not be that of any step.
+            # A loss that the script prints here would not belong to any step.
             with (
                 _STRATEGY.apply(_run_closure, owner=trainer.strategy, name="optimizer_step"),
                 redirect_stdout(io.StringIO()),

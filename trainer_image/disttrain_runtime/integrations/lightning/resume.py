@@ -92,7 +92,7 @@ def unpack_resume_point(packed: Mapping[str, Any], world_size: int) -> ResumePoi
 
 
 def add_rank_zero_entries(checkpoint: dict[str, Any], group: Group) -> None:
-    """Add what a hook has saved only on rank zero, whose file Lightning would give to all ranks. Collective."""
+    """Add the entries that a hook has saved only on rank zero, whose file all ranks would load. Collective."""
     ranks = group.gather(_CheckpointKeys(list(map(str, checkpoint))))
     missing = {key: value for key, value in checkpoint.items() if any(str(key) not in rank.names for rank in ranks)}
     file = io.BytesIO()

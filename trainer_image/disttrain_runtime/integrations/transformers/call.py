@@ -3,9 +3,9 @@
 It relies on the callback events and on `_save_checkpoint`, which have been stable since transformers 4.4x. The hooks
 wrap the trainer's `CallbackHandler` rather than join its list, so that they run before or after all callbacks.
 
-The trainer writes every checkpoint itself. Those that the script asks for go to `output_dir` as always, and are then
-linked into the job's volume. Those that `spec.checkpoint` or SIGTERM asks for go only to the volume, so they do not
-count against `save_total_limit`.
+The trainer writes every checkpoint itself. Checkpoints that the script asks for go to `output_dir` as always, and are
+then linked into the job's volume. Checkpoints that `spec.checkpoint` or SIGTERM asks for go only to the volume, so they
+do not count against `save_total_limit`.
 
 Each step has one sync point, after the `on_step_end` callbacks. A save of the script also takes a snapshot.
 """
@@ -270,7 +270,7 @@ class TrainerCall(SessionClient):
 
     @override
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Load what the trainer would have loaded from a checkpoint, other than the optimizer."""
+        """Load the state that the trainer would have loaded from a checkpoint, other than the optimizer."""
         assert self._saved is not None
         self._live.load_state_dict(state)
         self._loop.restore_schedule(self._saved.schedule)
@@ -300,7 +300,7 @@ class TrainerCall(SessionClient):
         roots = find_state_roots(self._trainer, is_sharded=self._is_sharded)
         roots = replace(roots, track_loaders=self._other_loaders.track)
         if get_checkpoint_path(self._start) is not None and not weights.has_adapters(self._trainer.model):
-            roots = replace(roots, omits_frozen=False)  # The trainer has replaced what the set-up builds.
+            roots = replace(roots, omits_frozen=False)  # The trainer has replaced the weights that the set-up builds.
         self._session.track_state(self._live.prepare_tracking(self._session, roots))
         self._has_begun = True
         for logs in self._trainer.state.log_history:
@@ -308,7 +308,7 @@ class TrainerCall(SessionClient):
         return control
 
     def _restore(self, saved: SavedLoop) -> StepPart:
-        """Restore and check what the trainer has not loaded, and return how far the last step had come."""
+        """Restore and check the state that the trainer has not loaded, and return how far the last step had come."""
         step_part = self._loop.restore(saved, is_finished=self._is_restored_result)
         self._session.restore()  # Not earlier, because the set-up hooks must see the initial weights.
         self._saved = None
@@ -321,7 +321,7 @@ class TrainerCall(SessionClient):
         return step_part
 
     def _complete_step(self, saved: SavedLoop, log_save_evaluate: Callable[[], None]) -> None:
-        """Run what had not yet followed the restored step, other than the end of its epoch."""
+        """Run the work that was still to follow the restored step, other than the end of its epoch."""
         if saved.step_part is StepPart.CALLBACKS:
             log_save_evaluate()
         elif self._trainer.control.should_save:
@@ -357,7 +357,7 @@ class TrainerCall(SessionClient):
         trainer.control = getattr(type(handler), event)(handler, trainer.args, trainer.state, trainer.control)
 
     def _log_save_evaluate(self, start_time: float) -> None:
-        """Do what the callbacks have asked for after the restored step."""
+        """Log, evaluate and save as the callbacks have asked after the restored step."""
         loop = self._loop
         model = self._trainer.model_wrapped
         ignored = self._arguments.get("ignore_keys_for_eval")
@@ -399,7 +399,7 @@ class TrainerCall(SessionClient):
             original(*args, **kwargs)
 
     def _report_not_restored(self, state: str, reason: str, *parts: Check) -> None:
-        """Say in the status that the result differs from that of an undisturbed run."""
+        """Say in the status that the result differs from the result of an undisturbed run."""
         self._session.status.add_note(f"{state} could not be restored: {reason}")
         self._session.checks.add_not_restored(f"{state} ({reason})", *parts)
 
@@ -513,7 +513,7 @@ class TrainerCall(SessionClient):
         return trainer.control
 
     def _inspect_first_step(self) -> None:
-        """Read DDP's buckets, and report what would keep a recovery from working. Collective."""
+        """Read DDP's buckets, and report any obstacle to a recovery. Collective."""
         trainer = self._trainer
         ddp = find_ddp(trainer.model_wrapped)
         # With two ranks, a sum does not depend on the order.
@@ -600,7 +600,7 @@ class TrainerCall(SessionClient):
         name = group.broadcast_bytes(str(copy or "").encode()).decode()
         self._best_copy = self._session.directory.share(Path(name)) if name else None
         is_received = self._best_copy is not None and self._best_copy != Path(name)
-        # In a pod other than that of rank zero, the directory may hold nothing but the state of the generators.
+        # In a pod other than the pod of rank zero, the directory may hold nothing but the state of the generators.
         required = "" if self._is_sharded else "trainer_state.json"
         if is_received or (step and not Path(state.best_model_checkpoint or "/-", required).exists()):
             if name:
@@ -609,7 +609,7 @@ class TrainerCall(SessionClient):
                 self._report_not_restored("the best model", f"the checkpoint of step {step} is lost")
 
     def _load_best_model(self, original: Method) -> None:
-        """Load the copy for a call that finished earlier, because the original may now be that of a later call."""
+        """Load the copy for a call that finished earlier, because the original may now belong to a later call."""
         self._finish()
         with ExitStack() as patches:
             # The state keeps the original, which the trainer would otherwise delete under `save_total_limit=1`.
@@ -688,7 +688,7 @@ class TrainerCall(SessionClient):
         self._keep_best_checkpoint(source, is_best=is_best())
 
     def _add_to_script_files(self, draft: Draft, source: Path) -> None:
-        """Write what the script's checkpoint lacks for an exact resume. Collective."""
+        """Write the state that the script's checkpoint lacks for an exact resume. Collective."""
         rng_file = source / f"rng_state_{self._session.group.rank}.pth"
         with draft.catch_write_errors():
             self._write_omitted_weights(draft.path)
@@ -775,7 +775,7 @@ def _has_state_dict(optimizer: Any) -> bool:
 
 
 def _read_step(checkpoint: Path) -> int:
-    with suppress(OSError, ValueError, KeyError):  # The trainer reports what is wrong with the checkpoint.
+    with suppress(OSError, ValueError, KeyError):  # The trainer reports the problem of the checkpoint.
         return int(json.loads((checkpoint / "trainer_state.json").read_bytes())["global_step"])
     return 0
 

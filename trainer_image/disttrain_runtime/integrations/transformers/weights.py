@@ -69,7 +69,7 @@ class LoadedNames:
 
 @contextmanager
 def convert_loaded_weights(model: nn.Module, checkpoint: Path) -> Iterator[LoadedNames]:
-    """Convert what `model.load_state_dict(…, strict=False)` receives inside the block to the model's own format."""
+    """Convert the input of `model.load_state_dict(…, strict=False)` inside the block to the model's own format."""
     names = LoadedNames()
     sharded_names = _read_index(checkpoint)
     pending: dict[str, Tensor] = {}
