@@ -53,3 +53,8 @@ def get_non_persistent_names(module: nn.Module) -> set[str]:
 def convert_own_tensors(module: nn.Module, convert: Callable[[Tensor], Tensor]) -> None:
     """Convert tensors as `module.to` does, but not the tensors of the children."""
     module._apply(convert, recurse=False)  # type: ignore[no-untyped-call]
+
+
+def list_global_hooks() -> list[Callable[..., object]]:
+    """Return the hooks that run around the forward and backward pass of every module."""
+    return [hook for name in HOOK_TABLES for hook in vars(nn.modules.module)[f"_global{name}"].values()]

@@ -9,7 +9,12 @@ from collections.abc import Callable
 from typing import Any
 
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.optim.optimizer import (
+    _global_optimizer_post_hooks,
+    _global_optimizer_pre_hooks,
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
 
 from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
@@ -24,6 +29,7 @@ _BOOKKEEPING = (
     "found_inf",
     "differentiable",
 )
+STEP_HOOK_TABLES = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
 INIT_OPTIMIZER_STATE = "_init_optim_state"
 """The function of `torch.distributed.checkpoint` that steps an optimizer only to create its state."""
 ORTHOGONALIZE = Patch("torch.optim._muon:_zeropower_via_newtonschulz", feature=Feature.STRATEGIES, scope=Scope.BLOCK)
@@ -51,6 +57,11 @@ def enable_step_hooks(optimizer: Optimizer) -> None:
 def list_hook_tables(optimizer: Optimizer) -> list[str]:
     """Return the names of the attributes that hold the optimizer's hooks."""
     return [key for key in vars(optimizer) if key.startswith("_optimizer_") and key.endswith("_hooks")]
+
+
+def list_global_hooks() -> list[Any]:
+    """Return the hooks that run around the step of every optimizer."""
+    return [*_global_optimizer_pre_hooks.values(), *_global_optimizer_post_hooks.values()]
 
 
 def has_step_hooks(optimizer: Optimizer) -> bool:

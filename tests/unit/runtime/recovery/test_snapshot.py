@@ -18,6 +18,9 @@ import torch
 from scipy.stats import qmc
 from sklearn.preprocessing import StandardScaler
 from torch import nn
+from torch.nn.modules.module import register_module_forward_hook
+from torch.nn.utils import prune
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.optim.swa_utils import AveragedModel
 from torch.quasirandom import SobolEngine
 
@@ -352,6 +355,108 @@ def test_state_that_cannot_be_carried_is_named(create, advance, tmp_path):
     (description,) = rank.publish().not_restored
     assert "callback.value" in description
     train([rank], 1)
+
+
+def ignore_call(*_):
+    pass
+
+
+def make_library_hook(module):
+    def hook(*_):
+        pass
+
+    hook.__module__ = module
+    return hook
+
+
+def in_step(step, act, create=lambda _: None):
+    """Return a kind that calls `act` before one step."""
+
+    def advance(c):
+        c.step = getattr(c, "step", 0) + 1
+        if c.step == step:
+            act(c)
+        return 0
+
+    return create, advance
+
+
+def replace_hook(c):
+    c.model._forward_hooks.clear()
+    c.model.register_forward_hook(lambda *_: None)
+
+
+@pytest.mark.parametrize("hook", [ignore_call, make_library_hook("sklearn.base")], ids=["script", "library"])
+@pytest.mark.parametrize(
+    ("find_register", "owner"),
+    [
+        (lambda c: c.model.register_forward_hook, "model"),
+        (lambda c: c.model.register_forward_pre_hook, "model"),
+        (lambda c: c.model.bias.register_hook, "model.bias"),
+        (lambda c: c.model.bias.register_post_accumulate_grad_hook, "model.bias"),
+        (lambda c: c.optimizer.register_step_pre_hook, "optimizers[0]"),
+        (lambda c: c.optimizer.register_step_post_hook, "optimizers[0]"),
+        (lambda _: register_module_forward_hook, "all modules"),
+        (lambda _: register_optimizer_step_post_hook, "all optimizers"),
+    ],
+)
+def test_late_hook_is_named_early(find_register, owner, hook):
+    rank = Rank(lambda _: 0, lambda _: 0)
+    train([rank], 2)
+    with find_register(rank.callback)(hook):
+        assert [lost for lost, _ in rank.state.find_problems(2)] == [f"the hooks of {owner}"]
+    assert rank.state.find_problems(3) == []
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        in_step(2, lambda c: c.model.bias.register_hook(torch.sign)),
+        in_step(2, lambda c: c.model.bias.register_hook(partial(torch.clamp, min=0))),
+        in_step(2, lambda c: c.model.bias.register_hook(torch.Tensor.sign)),
+        in_step(2, lambda c: c.model.bias.register_hook(torch.ones(4).mul)),
+        in_step(2, lambda c: prune.identity(c.model, "bias")),
+        in_step(2, replace_hook, lambda model: model.register_forward_hook(ignore_call).id),
+        in_step(1, lambda c: c.optimizer.register_step_post_hook(ignore_call)),
+    ],
+    ids=["function", "partial", "unbound method", "method", "pruning", "replaced", "first step"],
+)
+def test_other_changes_of_hooks_are_named_early(kind):
+    train([rank := Rank(*kind)], 3)
+    assert any(lost.startswith("the hooks of") for lost, _ in rank.state.find_problems(3))
+
+
+@pytest.mark.parametrize(("step", "module"), [(1, "sklearn.base"), (2, "torch.distributed.fsdp"), (2, "transformers")])
+def test_hook_that_each_process_adds_is_not_named(step, module):
+    train([rank := Rank(*in_step(step, lambda c: c.model.register_forward_hook(make_library_hook(module))))], 3)
+    assert rank.state.find_problems(3) == []
+
+
+def add_head(c):
+    c.model.head = nn.Linear(4, 1, bias=False)
+    c.optimizer.add_param_group({"params": c.model.head.parameters()})
+
+
+@pytest.mark.parametrize(
+    ("act", "lost"),
+    [
+        (add_head, "the added parameters model.head.weight"),
+        (lambda c: c.optimizer.add_param_group({"params": nn.Parameter(torch.ones(1))}), "param_groups[1]"),
+    ],
+    ids=["in the model", "outside"],
+)
+def test_late_parameter_group_is_named_early(act, lost):
+    train([rank := Rank(*in_step(2, act))], 2)
+    ((description, _),) = rank.state.find_problems(2)
+    assert lost in description
+
+
+def test_late_hook_of_a_wrapper_is_named():
+    wrapper = nn.Sequential(model := nn.Linear(1, 1))
+    state = CheckedState(CPU, "uid", RecoveryChecks(None, require_exact=False))
+    state.track(StateRoots(models={"model": model}, excluded={"wrapper": wrapper}), 1)
+    wrapper.register_forward_hook(ignore_call)
+    assert [lost for lost, _ in state.find_problems(1)] == ["the hooks of wrapper"]
 
 
 def test_object_of_the_trainers_package_is_carried(tmp_path, monkeypatch):

@@ -37,7 +37,7 @@ from disttrain_runtime.system.user_code import OWN_PACKAGES, is_user_module
 
 SCALAR_TYPES = frozenset({bool, int, float, str, type(None)})
 FRAMEWORKS = frozenset({"torch", "transformers", "accelerate", "lightning", "pytorch_lightning", "lightning_fabric"})
-_SERVICES = frozenset({
+SERVICES = frozenset({
     "tqdm", "rich", "loguru", "psutil", "matplotlib", "fsspec", "huggingface_hub", "tokenizers", "datasets", "evaluate",
     "deepspeed", "wandb", "mlflow", "tensorboard", "tensorboardX", "comet_ml", "clearml", "neptune", "optuna",
 })  # fmt: skip
@@ -191,7 +191,7 @@ def classify_type(cls: type) -> Kind:
 
 def _classify_by_base(cls: type) -> Kind | None:
     names = {base.__name__ for base in cls.__mro__}
-    if "FullyShardedDataParallel" in names or any(get_package(b) in _SERVICES for b in cls.__mro__):
+    if "FullyShardedDataParallel" in names or any(get_package(b) in SERVICES for b in cls.__mro__):
         return Kind.RESOURCE
     rules: list[tuple[Any, Kind]] = [
         ((int, float, str, bytes, type(None), range, type, enum.Enum, PurePath, torch.dtype, torch.device), Kind.VALUE),

@@ -30,7 +30,7 @@ from disttrain_runtime.recovery.rank_state import from_bytes
 from disttrain_runtime.recovery.snapshots.state_file import StateFile, build_state_file
 from disttrain_runtime.recovery.tracking.carried import CarriedState, Export, checksum_entries
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.tracker import LOST_HOOKS, LOST_PARAMETERS, StateRoots
 from disttrain_runtime.recovery.tracking.watchers import compute_checksums
 from disttrain_runtime.serialization.digests import digest_state, find_differences, list_dense_parts, summarize_names
 from disttrain_runtime.serialization.frozen import identify_view
@@ -200,8 +200,10 @@ class CheckedState:
             self._first_test_step = self._first_test_step or step
             self._next_test_step = 2 * step - self._first_test_step + 1
         in_optimizers = self.optimizers.find_problems(is_full=is_full) if self.is_testable else []
+        for_additions = "Add them before training starts, and let them take effect from the step that you choose"
         return [(lost, for_optimizer) for lost in in_optimizers] + [
-            (x, for_others) for x in self.carried.find_problems(step)
+            (lost, for_additions if lost.startswith((LOST_HOOKS, LOST_PARAMETERS)) else for_others)
+            for lost in self.carried.find_problems(step)
         ]
 
     def _take_record(self, *, with_client: bool = True, is_full: bool = True) -> StateRecord:

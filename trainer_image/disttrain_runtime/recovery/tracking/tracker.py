@@ -52,8 +52,8 @@ from disttrain_runtime.recovery.tracking.graph import (
     count_hooks,
     is_inside,
     is_script_function,
-    list_hooks,
 )
+from disttrain_runtime.recovery.tracking.hooks import HookWatcher
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify
 from disttrain_runtime.recovery.tracking.other_optimizers import OtherOptimizers
 from disttrain_runtime.recovery.tracking.watchers import (
@@ -72,6 +72,8 @@ from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED, list_hook_tab
 from disttrain_runtime.torch_compat.zero import get_partition
 
 MODES = "training modes"
+LOST_HOOKS, LOST_PARAMETERS = "the hooks of", "the added parameters"
+"""How two descriptions of `list_untracked` begin. A state dict cannot restore these."""
 _MAX_ARRAY_BYTES = 256 * 1024 * 1024
 """A larger array, or tensor outside a module, is probably data and may be mapped from a file, so it is not read."""
 _SEPARATOR = "="
@@ -226,6 +228,7 @@ class StateTracker:
         parameters = [] if roots.is_opaque else _list_parameters(roots.models.values())
         weights = {graph.paths[id(parameter)]: parameter for parameter in parameters}
         self._parameters = weights
+        self._weight_names = set() if roots.is_opaque else set(roots.list_weights())
         self._anchors: tuple[list[int], storage.Anchors] | None = None
         self._movable: list[Tensor] = []
         """The tensors whose addresses show whether `_anchors` is out of date."""
@@ -310,17 +313,13 @@ class StateTracker:
 
     def _watch_objects(self) -> None:
         graph = self._graph
-        self._num_hooks = self._count_hooks()
+        self._hooks = HookWatcher(functools.partial(_list_hook_owners, self.roots, graph, self._parameters))
         objects = graph.by_kind[Kind.OBJECT].items()
         self._stateful = {path: value for path, value in objects if has_own_state_dict(type(value))}
         self._covered: list[str] = []
         """The objects whose state dicts the last `encode` has copied. Nothing inside them is reported."""
         native = {path: value for path, value in graph.by_kind[Kind.FOREIGN].items() if kinds.is_native_object(value)}
         self._native = {path: checksum for path, value in native.items() if (checksum := self._checksum_native(value))}
-
-    def _count_hooks(self) -> dict[str, int]:
-        owners: dict[str, nn.Module | Tensor] = {**self._graph.list_modules(), **self._parameters}
-        return {path: sum(map(is_script_function, list_hooks(owner))) for path, owner in owners.items()}
 
     def _checksum_native(self, value: object) -> str:
         with suppress(EncodingError):
@@ -346,6 +345,7 @@ class StateTracker:
         is_new = step != self._step
         self._step = step
         self._num_reviews += is_new
+        self._hooks.accept_library_hooks()
         self._reset_objects, self._reset_variables = {}, {}
         self.find_changes(is_full=True)
         # Walking all objects again is costly, and initial tensors are usually replaced early.
@@ -680,11 +680,24 @@ class StateTracker:
         for path, part in self._find_unreadable().items():
             lost[path] = f"{self.describe(path)} (a {type(part).__name__} cannot be copied)"
         found = [text for path, text in lost.items() if not is_inside(path, self._covered)]
-        if hooked := [path for path, count in self._count_hooks().items() if count != self._num_hooks[path]]:
-            found.append(f"the hooks of {summarize_names(hooked)}")
+        if hooked := self._hooks.list_changed():
+            found.append(f"{LOST_HOOKS} {summarize_names(hooked)}")
+        if added := self._list_added_parameters():
+            found.append(f"{LOST_PARAMETERS} {summarize_names(added)}")
         if self._other_optimizers is not None:
             found += self._other_optimizers.list_lost(self._is_optimizer_carried)
         return found
+
+    def _list_added_parameters(self) -> list[str]:
+        """Return the trained parameters that the models did not have at first, so that they cannot be loaded."""
+        if self.roots.is_opaque:
+            return []
+        added = {name: id(value) for name, value in self.roots.list_weights().items() if name not in self._weight_names}
+        if not added:
+            return []
+        optimizers = filter(_has_groups, self.roots.get_optimizers())
+        trained = {id(p) for optimizer in optimizers for group in optimizer.param_groups for p in group["params"]}
+        return [name for name, identity in added.items() if identity in trained]
 
     def _find_unreadable(self) -> dict[str, object]:
         """Return, by the path of each library object that has changed, a part of it that cannot be written."""
@@ -706,6 +719,17 @@ class StateTracker:
         """Return whether a new optimizer has been copied, or is inside one of the client's."""
         held = {id(member) for each in self.roots.get_optimizers() for member in kinds.list_members(each)}
         return id(optimizer) in self._new_optimizers or id(optimizer) in held
+
+
+def _list_hook_owners(
+    roots: StateRoots, graph: ObjectGraph, parameters: Mapping[str, Tensor]
+) -> dict[str, nn.Module | Tensor | Optimizer]:
+    wrappers = {path: value for path, value in roots.excluded.items() if isinstance(value, nn.Module)}
+    optimizers = list(roots.get_optimizers())
+    for optimizer in optimizers:  # A wrapper adds the optimizers inside it to this list.
+        optimizers += [v for v in vars(optimizer).values() if isinstance(v, Optimizer) and v not in optimizers]
+    named = {f"optimizers[{index}]": optimizer for index, optimizer in enumerate(optimizers)}
+    return {**wrappers, **graph.list_modules(), **parameters, **named}
 
 
 def _has_own_values(value: Any) -> bool:
