@@ -78,6 +78,7 @@ class StartingPoint:
         changed_settings: The names of the settings that differ from the checkpoint's, for a message.
         is_plain: Whether a checkpoint was given up for the state that the script has loaded itself.
         needs_repair: Whether the ranks must replace damaged files that they have too, and then search again.
+        may_be_dry_run: Whether the start is reported only by `report_deferred_restore`. See `_may_be_dry_run`.
     """
 
     path: Path | None = None
@@ -90,6 +91,7 @@ class StartingPoint:
     changed_settings: str = ""
     is_plain: bool = False
     needs_repair: bool = False
+    may_be_dry_run: bool = False
 
 
 class CheckpointManager(ABC):
@@ -150,6 +152,7 @@ class CheckpointManager(ABC):
         self._store.last_save = StepTime(0, self._clock())
         self._store.history = None
         self._has_failed = self._has_new_spike = False
+        self._deferred_restore: Restore | None = None
         self._deferred_claim: Callable[[], None] | None = None
         self._commit_seconds = 0.0
         self.call_name = ""
@@ -264,8 +267,21 @@ class CheckpointManager(ABC):
             self._store.last_save = StepTime(own_step, self._clock())
         if not start.is_finished:
             self._start_history(has_lost_state=self._config.identity.incarnation > 1)
+        if not (start.is_verified or start.stored_snapshot or start.is_plain) and self._may_be_dry_run(has_later_call):
+            self._deferred_restore = message
+            return replace(start, may_be_dry_run=True)
         self._report_restore(replace(message, is_earlier_call=has_later_call and start.is_finished))
         return start
+
+    def _may_be_dry_run(self, has_later_call: bool) -> bool:
+        """Return whether a call without state may end without a step, on the way to the call that was interrupted."""
+        return False
+
+    def report_deferred_restore(self) -> None:
+        """Report the start of a call that has turned out to be no dry run. Rank zero only."""
+        restore, self._deferred_restore = self._deferred_restore, None
+        if restore is not None:
+            self._report_restore(restore)
 
     @abstractmethod
     def _find_starting_point(self, fence: Fence, named: Path | None) -> tuple[StartingPoint, Restore]:

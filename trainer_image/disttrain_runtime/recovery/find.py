@@ -38,7 +38,11 @@ class _SearchResult:
 
 
 class StateFinder:
-    """The search of one training call. `share_directory` returns where this rank can read a directory of rank zero."""
+    """The search of one training call. `share_directory` returns where this rank can read a directory of rank zero.
+
+    Attributes:
+        may_be_dry_run: After `find`, whether the call has no state and precedes a call that an earlier process reached.
+    """
 
     def __init__(
         self,
@@ -55,7 +59,7 @@ class StateFinder:
         self._checkpoints = checkpoints
         self._snapshots = snapshots
         self._share_directory = share_directory
-        self._has_own_resume = False
+        self._has_own_resume = self.may_be_dry_run = False
 
     def find(
         self,
@@ -85,6 +89,7 @@ class StateFinder:
         while (found := self._ask_rank_zero(named, read_step, own_step, repeatable_steps)).needs_repair:
             client.repair_checkpoints()
             self._group.barrier()
+        self.may_be_dry_run = found.may_be_dry_run
         if found.stored_snapshot:
             return FromSnapshot(step=found.step, world_size=found.world_size, directory=found.stored_snapshot)
         if found.is_verified:

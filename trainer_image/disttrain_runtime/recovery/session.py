@@ -152,6 +152,8 @@ class TrainingSession:
         checks: Where the client records the state that it could not restore.
         status: Takes phases, notes, metrics, and the state that a recovery would lose.
         directory: The job's directory, for a framework that keeps further files in it.
+        is_dry_run: Whether the call precedes the interrupted one, has no state, and has made no step so far. Such a
+            call is no part of the recovery, so it reports nothing. A loop that only tests a batch is an example.
     """
 
     _restorer: StateRestorer
@@ -193,7 +195,7 @@ class TrainingSession:
         handler = FindingHandler(runtime, group, call, snapshots, checkpoints, self._saver)
         self._reviewer = Reviewer(runtime, group, call, state, self._repeats, self.status, handler)
         self._points = SyncPoints(runtime, group, checkpoints, snapshots, self._saver, self._reviewer, self.status)
-        self._is_finished = False
+        self._is_finished = self.is_dry_run = False
         if isinstance(group, LinkedGroup):  # After the collectives above, no rank is in an earlier call.
             group.links.close_retired_channels()
 
@@ -242,6 +244,7 @@ class TrainingSession:
                 client = weakref.proxy(client)
                 self._restorer = StateRestorer(runtime, self.group, self._state, self._snapshots, client, start)
                 self._points.begin(client, start.step)
+                self.is_dry_run = finder.may_be_dry_run
                 with _end_file_tracking(), self._train(start):
                     yield start
             except (TrainingStopped, KeyboardInterrupt):
@@ -255,7 +258,8 @@ class TrainingSession:
     @contextmanager
     def _train(self, start: Start) -> Iterator[None]:
         self.checks.set_restored_step(start.step)
-        self._note_unused_state(start)
+        if not self.is_dry_run:
+            self._note_unused_state(start)
         self._connection.is_repeating_call = isinstance(start, Finished)
         self._heartbeat.enter(Phase.STARTING, start.step)
         self.status.progress.report_next_step(start.step)
@@ -416,6 +420,10 @@ class TrainingSession:
 
     def end_step(self, step: int) -> None:
         """Count `step` steps as completed, after the optimizer's update. This does not communicate."""
+        if self.is_dry_run:
+            self.is_dry_run = False
+            self._checkpoints.report_deferred_restore()
+            self._note_unused_state(self._restorer.start)
         self._points.step = step
         TIMER.end_step(step)
         script_files.current.end_step(step)
@@ -494,10 +502,11 @@ class TrainingSession:
         """Check and report the last step, after which the script may change the weights. Collective."""
         if self._is_finished:
             return
-        self.check_last_step()
-        self.status.report(self.step, is_final=True)
-        self._repeats.report_progress(is_final=True)
-        self._reviewer.publish_checks()
+        if not self.is_dry_run:
+            self.check_last_step()
+            self.status.report(self.step, is_final=True)
+            self._repeats.report_progress(is_final=True)
+            self._reviewer.publish_checks()
         self._is_finished = True
         self._heartbeat.enter(Phase.BETWEEN_STEPS)
 

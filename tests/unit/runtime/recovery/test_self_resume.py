@@ -110,6 +110,35 @@ def test_loader_that_is_its_own_iterator_keeps_its_pass(count):
     assert take(items, 25) == [index % len(DATA) for index in range(count, count + 25)]
 
 
+@pytest.mark.parametrize("count", [4, 20, 29])
+def test_subclass_that_prepares_its_iterator_is_resumed(count):
+    class Table(DataLoader):
+        def __iter__(self):
+            vars(self)["dataset"] = range(len(DATA))
+            batches = super().__iter__()
+            vars(self)["dataset"] = DATA
+            return batches
+
+    old, new = (Table(DATA, collate_fn=lambda rows: DATA[range(len(DATA))[rows[0]]]) for _ in range(2))
+
+    items = seek(Cursor("batches", cycle(new)), capture_after(cycle(old), count))
+
+    assert take(items, 2) == [count % 20, (count + 1) % 20]
+    assert new.dataset is DATA
+
+
+def test_loop_over_optimizers_does_not_compare_their_state():
+    optimizer = torch.optim.Adam([parameter := torch.ones(1, requires_grad=True)])
+    old = Cursor("optimizers", iter([optimizer, None]))
+    parameter.sum().backward()
+    optimizer.step()
+    next(old)
+
+    items = seek(Cursor("optimizers", iter([torch.optim.Adam([torch.zeros(1)]), None])), old.capture())
+
+    assert list(items) == [None]
+
+
 def test_program_reads_the_count_of_a_resumed_iterator():
     position = capture_after(iter(DataLoader(DATA)), 9)
 

@@ -149,6 +149,20 @@ class FrameworkCheckpoints(CheckpointManager):
         return start, replace(message, skipped=truncate_reasons(skipped), call=paths.parse_call_number(volume.call))
 
     @override
+    def _may_be_dry_run(self, has_later_call: bool) -> bool:
+        call = self._calls[-1]
+        if call.identity.entry is None:  # Only a loop can become a call without being meant to train.
+            return False
+        if has_later_call or self._config.job_dir is None:
+            return has_later_call
+        with suppress(OSError):
+            return any(
+                record.position > call.position and record.program_without_times == call.program_without_times
+                for record in read_call_records(self._config.job_dir).values()
+            )
+        return False
+
+    @override
     def _report_restore(self, restore: Restore) -> None:
         super()._report_restore(replace(restore, training=identify_training(sys.argv, restore.call)))
 

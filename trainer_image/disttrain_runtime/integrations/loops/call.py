@@ -221,7 +221,7 @@ class LoopCall(LoopClient):
             if self._state.outputs is not None:
                 self._state.outputs.finish()
             is_saved = self._origin is _Origin.RESULT and not self._updates.has_updated
-            if outermost.loop.can_skip and self._session.step and not is_saved:
+            if outermost.loop.can_skip and self._session.step and not (is_saved or self._session.is_dry_run):
                 self._state.read_result()
                 self._is_inside = False
                 has_ended = outermost.is_cut_short or has_zero_rates(self._objects.optimizers)

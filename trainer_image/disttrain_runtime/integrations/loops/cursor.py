@@ -21,6 +21,7 @@ from types import GeneratorType
 from typing import Any, cast
 
 import torch
+from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from disttrain_runtime.distributed.group import SoloGroup
@@ -30,7 +31,7 @@ from disttrain_runtime.integrations.loops.position import CursorPosition, Loader
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.recovery.data.digests import BatchDigests
-from disttrain_runtime.recovery.data.passes import Method, Shift
+from disttrain_runtime.recovery.data.passes import Method, Shift, has_loader_state, is_stream
 from disttrain_runtime.recovery.data.recorder import (
     DataRecorder,
     EpochSource,
@@ -38,6 +39,7 @@ from disttrain_runtime.recovery.data.recorder import (
     Resumed,
     find_length,
 )
+from disttrain_runtime.recovery.data.states import has_state
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
@@ -57,6 +59,8 @@ _MAX_RECORDED_ITEMS = 16
 _WATCHED_PLACEHOLDERS = 16
 _STALE_PLACEHOLDERS = 2
 """How many may outlive a seek without being used, as in the tuple that `enumerate` reuses."""
+_LOADER_INPUTS = ("dataset", "sampler", "batch_sampler", "collate_fn", "worker_init_fn")
+"""The attributes that a loader passes to its iterator."""
 KEEP_FIX = "Iterate over the loader again instead of storing its batches, as itertools.cycle does"
 _SEED_FIX = "The likely cause is data that is split or shuffled without a seed, so set one before the data is created"
 _ALONE = SoloGroup(0, 1, torch.device("cpu"))
@@ -143,6 +147,11 @@ def _get_reader() -> Cursor | None:
     if _is_main_thread():
         return _active[0] if _active else None
     return cast("Cursor | None", threads.get_positions())
+
+
+def _exclude_time(reader: Cursor | None, began: float) -> None:
+    if reader is not None:
+        reader.seek_seconds -= time.perf_counter() - began
 
 
 def _forget_main_thread() -> None:
@@ -248,13 +257,26 @@ class LoaderPass:
         self.is_exhausted = self.is_in_thread = False
         self.start = 0
         """How many batches the loader has left out by itself, because the program has loaded its state."""
+        self._inputs = {name: vars(loader)[name] for name in _LOADER_INPUTS if name in vars(loader)}
         earlier = _recorders.get(id(loader))
         self.recorder = earlier.fork() if earlier else DataRecorder(_UNUSED_CHECKS)
         self.iterator: Iterator[Any] | None = None
         if (reader := _get_reader()) is None or not reader.is_replaying(loader):
+            began = time.perf_counter()
             self.recorder.start_epoch(loader)
             self.iterator = open_loader(loader)
+            _exclude_time(reader, began)
             self.start = count_yielded(self.iterator)
+
+    def reopen(self) -> Iterator[Any]:
+        """Return a new real iterator. A subclass may have replaced the loader's inputs just for this pass."""
+        attributes = vars(self.loader)
+        replaced = {name: attributes.get(name) for name, old in self._inputs.items() if attributes.get(name) is not old}
+        attributes.update(self._inputs)
+        try:
+            return open_loader(self.loader)
+        finally:
+            attributes.update(replaced)
 
     def remember(self) -> None:
         """Keep the recorder for the loader's next pass."""
@@ -289,13 +311,16 @@ class LoaderPass:
         if use is not None and use.replay is not None:
             return self._replay(use, use.replay)
         assert self.iterator is not None
+        began = time.perf_counter()
         self.recorder.begin_load()
         try:
             batch = next(self.iterator)
+            self.recorder.end_load(batch)
         except StopIteration:
             self.is_exhausted = True
             raise
-        self.recorder.end_load(batch)
+        finally:
+            _exclude_time(reader, began)
         if reader is not None:
             reader.note_load()
         self.count += 1
@@ -336,14 +361,18 @@ class Cursor:
         is_owner: If False, the iterator ends when the program drops it, provided that it supports weak references.
 
     Attributes:
+        name: The iterator, as messages name it.
         count: The number of items so far.
         has_batches: Whether the items come from a loader, or the last one had tensors.
+        has_optimizers: Whether the last item had an optimizer and no batch.
+        has_advanced: Whether an item has been taken during a training call.
+        seek_seconds: The time that the items so far have taken, without the time of loaders that a seek skips.
         starts_late: Whether a seek has found that the program has left out items that cannot be put back.
         feed: The queue from which the iterator has last taken a batch of another thread.
     """
 
     def __init__(self, name: str, iterator: Iterator[Any], *, is_owner: bool = True) -> None:
-        self._name = name
+        self.name = name
         self.count = 0
         uses: dict[int, _LoaderUse] = {}
         self._uses = uses
@@ -352,7 +381,8 @@ class Cursor:
         self._number: int | None = None
         """The last item, if the items count upward. A program that resumes by itself starts such a loop elsewhere."""
         self._stride = 0
-        self.has_batches = self.starts_late = False
+        self.has_batches = self.has_optimizers = self.has_advanced = self.starts_late = False
+        self.seek_seconds = 0.0
         self._counters = _read_counters(iterator)
         """The initial attributes of an iterator that only counts. Those that change are its position."""
         self._digests: BatchDigests | None = None
@@ -421,7 +451,9 @@ class Cursor:
             alive = set(map(id, _list_alive(self._placeholders)))
             self._refuse_placeholders([part for part in tree_leaves(item) if id(part) in alive])
             self._placeholders = self._placeholders if alive else []
-        self.has_batches = bool(self._uses) or any(isinstance(part, torch.Tensor) for part in tree_leaves(item))
+        parts = [] if self._uses else tree_leaves(item)
+        self.has_batches = bool(self._uses) or any(isinstance(part, torch.Tensor) for part in parts)
+        self.has_optimizers = not self.has_batches and any(issubclass(type(part), Optimizer) for part in parts)
         self._digests = BatchDigests(item) if not self._uses and self._number is None else None
         if self._digests is not None:
             self.note_load()
@@ -441,7 +473,7 @@ class Cursor:
 
     def _refuse_placeholders(self, kept: Sequence[object]) -> None:
         if kept:
-            raise PositionError(f"{self._name} keeps batches for later, and these cannot be restored. {KEEP_FIX}")
+            raise PositionError(f"{self.name} keeps batches for later, and these cannot be restored. {KEEP_FIX}")
 
     def _count_number(self, item: object) -> None:
         last, self._number = self._number, None
@@ -452,10 +484,13 @@ class Cursor:
 
     def _take(self) -> Any:
         _active.append(self)
+        began = time.perf_counter()
         try:
             item = self._put_back.pop() if self._put_back else next(self.iterator)
         finally:
             _active.pop()
+        self.seek_seconds += time.perf_counter() - began
+        self.has_advanced |= is_training
         self.count += 1
         return item
 
@@ -471,6 +506,17 @@ class Cursor:
     def keeps_batches(self) -> bool:
         """Whether the iterator is known to yield stored batches, which a seek cannot restore."""
         return bool(self._uses) and isinstance(self.iterator, itertools.cycle)
+
+    @property
+    def reads_stream_again(self) -> bool:
+        """Whether a seek must read a stream from the start of its pass, because nothing else holds its position."""
+        loaders = [use.current.loader for use in self._uses.values()]
+        return any(is_stream(each) and not (has_loader_state(each) or has_state(each.dataset)) for each in loaders)
+
+    @property
+    def counts_upward(self) -> bool:
+        """Whether the items are increasing integers."""
+        return self._number is not None
 
     def is_replaying(self, loader: object) -> bool:
         """Return whether a new pass over a loader only has to yield placeholders."""
@@ -599,14 +645,14 @@ class Cursor:
                 following = [] if stride else list(itertools.islice(self.iterator, 1))
                 stride = stride or (following[0] if following else item + 1) - item
                 if stride <= 0 or (item - number) % stride:
-                    raise PositionError(f"{self._name} begins at {item} and skips {number}, where training had stopped")
+                    raise PositionError(f"{self.name} begins at {item} and skips {number}, where training had stopped")
                 self._put_back = [*following, *range(item, number, -stride)]
                 return number
             self.count += 1
             if self.count == 1:
                 on_first_item()
         if self.count:
-            raise PositionError(f"{self._name} does not yield {number} again, where training had stopped. {_SEED_FIX}")
+            raise PositionError(f"{self.name} does not yield {number} again, where training had stopped. {_SEED_FIX}")
         self.starts_late = True
         return number
 
@@ -632,7 +678,7 @@ class Cursor:
                 item = self._take()
             except StopIteration:
                 raise PositionError(
-                    f"{self._name} ends after {self.count} items, but training had stopped at item "
+                    f"{self.name} ends after {self.count} items, but training had stopped at item "
                     f"{position.count}. It must yield the same items each time the script runs. {_SEED_FIX}"
                 ) from None
             on_item()
@@ -664,14 +710,14 @@ class Cursor:
         self._require_match(is_proven=is_exact)
         if not is_exact:
             checks.add_not_restored(
-                f"the position of {self._name} (item {position.count} differs when it is repeated)",
+                f"the position of {self.name} (item {position.count} differs when it is repeated)",
                 Check.DATA_POSITION,
             )
 
     def _require_match(self, *, is_proven: bool) -> None:
         if self._must_match and not is_proven:
             raise PositionError(
-                f"{self._name} does not yield the item again at which training had stopped. {_SEED_FIX}. If it has "
+                f"{self.name} does not yield the item again at which training had stopped. {_SEED_FIX}. If it has "
                 "one, remove the script's own resume, so that its data starts at the beginning"
             )
 
@@ -692,7 +738,7 @@ class Cursor:
             lengths, batches = list(saved.lengths), resumed.batches or [None]
             return _Replay(lengths, recorder, resumed.iterator, batches, [*rngs], offset, saved.start)
 
-        source = EpochSource(lambda: open_loader(loader), _list_methods(loader), on_batch=end_batch, on_skip=on_item)
+        source = EpochSource(current.reopen, _list_methods(loader), on_batch=end_batch, on_skip=on_item)
         if current.iterator is not None and not saved.lengths and _has_one_pass(loader):
             return build_replay(_continue_pass(current, current.iterator, recorder, source), 0)
         current.iterator = None  # This ends its workers, unless they are persistent.

@@ -62,6 +62,11 @@ class Holders:
         self.live, self._held, self._cursors, self._queues = {}, {}, {}, {}
         threads.resume_all()
 
+    @property
+    def cursors(self) -> list[Cursor]:
+        """The cursors of the iterators that `locate` has found."""
+        return list(self._cursors.values())
+
     def is_restored(self, value: object) -> bool:
         """Return whether a value is a part of a holder that each process creates by itself."""
         return id(value.loader) in self._held_loaders if type(value) is LoaderPass else id(value) in self._positioned
@@ -153,13 +158,17 @@ class Holders:
             elif streams.load_stream(text, iterator, target.streams.get(text, b""), checks):
                 items.count = position.count
                 continue
-            # The attributes of the script's own iterator are tracked, so it needs only its loaders.
-            if position.num_loaders or classify(iterator) is not Kind.OBJECT:
+            if needs_seek(iterator, has_loaders=position.num_loaders > 0):
                 seek_cursor(items, position)
         for text, saved in target.queues.items():
             if not isinstance(queue := _evaluate(text, frames), Queue):
                 raise PositionError(f"the queue {text} does not exist yet. Create it before the loop that reads it")
             threads.seek_queue(text, queue, saved, checks, on_item)
+
+
+def needs_seek(iterator: object, *, has_loaders: bool) -> bool:
+    """Return whether an iterator in a variable is advanced. The attributes of the script's own iterator are tracked."""
+    return has_loaders or classify(iterator) is not Kind.OBJECT
 
 
 def list_named_layers(frames: Sequence[FrameType], target: SourcePositions) -> list[Layer]:

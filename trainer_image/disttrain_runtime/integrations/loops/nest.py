@@ -98,12 +98,14 @@ class LoopNest:
             backward_passes: The number of backward passes of the call, or None if all precede the last update.
             is_first_update: Whether this is the first update since the last sync point.
         """
-        if backward_passes is not None:  # A loop over the optimizers begins after the backward pass.
+        if backward_passes is not None:  # A loop that was entered after the backward pass only updates.
             depth = max(i for i, each in enumerate(self.loops) if each.backward_passes < backward_passes)
         elif not is_first_update and self.step_loop in self.loops:
             return
         else:  # The backward pass may be in the optimizer's closure.
             depth = self.depth
+        while depth and (items := self.loops[depth].cursor) is not None and items.has_optimizers:
+            depth -= 1  # The updates of all optimizers make one step.
         self.set_step_loop(depth)
 
     def set_step_loop(self, depth: int) -> None:

@@ -23,6 +23,7 @@ from disttrain_runtime.integrations.loops.outputs import OutputFiles
 from disttrain_runtime.integrations.loops.pipelines import ShapeInference
 from disttrain_runtime.integrations.loops.position import LoopPosition
 from disttrain_runtime.integrations.loops.roots import LoopObjects
+from disttrain_runtime.integrations.loops.seek_time import describe_slow_seeks
 from disttrain_runtime.integrations.loops.variables import FrameVariables
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.recovery.rank_state import capture_rng
@@ -78,7 +79,7 @@ class LoopState:
         return is_known or any(each.iterator is value for each in self._nest.list_cursors())
 
     def read(self) -> None:
-        """Read the variables, find the iterators, and report each iterator whose position is not known."""
+        """Read the variables, find the iterators, and report each iterator whose position is lost or slow to reach."""
         frames = self._nest.list_frames()
         self.variables.read(frames)
         self.holders.locate(frames, self._nest.list_loop_cursors())
@@ -93,6 +94,8 @@ class LoopState:
             self.report_loss("the batches that itertools.cycle keeps", cursor.KEEP_FIX, Check.DATA_POSITION)
         if any(each.is_accumulating for each in self.objects.engines):
             self.report_loss("the gradients that DeepSpeed has accumulated", "End each iteration after its update")
+        for note in describe_slow_seeks(self._nest, self.holders.cursors):
+            self._session.status.add_note(note)
 
     def read_result(self) -> None:
         """Read the variables and find the iterators after the outermost loop has ended."""

@@ -28,6 +28,11 @@ def capture_stream(iterator: object) -> bytes:
     return b"" if stream is None else encode_state(stream.state_dict)
 
 
+def has_stream(iterator: object) -> bool:
+    """Return whether the state of a stream is the whole position of an iterator."""
+    return _find_stream(iterator) is not None
+
+
 def load_stream(name: str, iterator: Any, state: bytes, checks: RecoveryChecks) -> bool:
     """Load the result of `capture_stream` if possible, and return whether that was done.
 

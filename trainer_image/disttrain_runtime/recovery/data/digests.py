@@ -12,6 +12,7 @@ from typing import Any
 import torch
 import xxhash
 from torch import Tensor
+from torch.optim import Optimizer
 
 from disttrain_runtime.serialization.digests import digest_tensor, list_dense_parts
 from disttrain_runtime.serialization.host_copy import HostCopy
@@ -87,6 +88,8 @@ def _list_leaves(value: Any, depth: int) -> Iterator[Any]:
 
 
 def _list_items(value: Any) -> Iterator[tuple[Any, Any]]:
+    if issubclass(type(value), Optimizer):  # A loop may iterate over optimizers, whose contents are state and not data.
+        return iter([("class", type(value).__name__)])
     if isinstance(value, Mapping):
         return ((key, value[key]) for key in sorted(value, key=str))  # The order may come from a set.
     if isinstance(value, list | tuple):
