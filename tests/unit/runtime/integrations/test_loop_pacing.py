@@ -25,12 +25,12 @@ def test_frequent_saves_are_followed_later(cost, snapshot_at, checkpoint_at):
 
 
 @pytest.mark.parametrize(
-    ("steps", "seconds", "tops", "gap"),
+    ("steps", "seconds", "iterations", "gap"),
     [(8, 0.1, 4, 1), (1000, 10, 2, 1), (1000, 50, 500, 20), (1000, 2, 500, 64), (100, 200, 5000, 1)],
     ids=["first steps", "long epochs", "short epochs", "short steps", "long steps"],
 )
-def test_gap_between_sync_points(steps, seconds, tops, gap):
-    assert choose_gap(steps, seconds, tops, 0.01) == gap
+def test_gap_between_sync_points(steps, seconds, iterations, gap):
+    assert choose_gap(steps, seconds, iterations, 0.01) == gap
 
 
 def test_fixed_intervals_stay_sync_points():

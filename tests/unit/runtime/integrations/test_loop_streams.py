@@ -8,7 +8,7 @@ import pytest
 from torch.distributed.checkpoint.stateful import Stateful
 
 from disttrain_runtime.integrations.loops import cursor
-from disttrain_runtime.integrations.loops.holders import Holders
+from disttrain_runtime.integrations.loops.sources import BatchSources
 from disttrain_runtime.integrations.loops.streams import capture_stream, load_stream
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.tracking.adapters import has_own_state_dict
@@ -81,16 +81,16 @@ def delayed(stream, last=None):
 @pytest.mark.parametrize("generator", [with_next, with_for])
 def test_stream_continues_without_reading(generator, resumed_at, monkeypatch):
     monkeypatch.setattr(cursor, "named", {})
-    holders, frames = Holders({}), [sys._getframe()]
+    sources, frames = BatchSources({}), [sys._getframe()]
     batches = generator(Stream())
     for _ in range(5):
         next(cursor.rename(batches, "batches"))
-    holders.locate(frames, [])
-    position = holders.capture()
+    sources.locate(frames, [])
+    position = sources.capture()
     batches = generator(Stream(resumed_at))
     checks, read_again = Mock(RecoveryChecks), Mock()
 
-    holders.seek(frames, position, checks, read_again, Mock())
+    sources.seek(frames, position, checks, read_again, Mock())
 
     assert next(batches) == "batch 5"
     assert cursor.named["batches"].count == 5

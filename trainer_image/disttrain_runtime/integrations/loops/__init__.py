@@ -15,7 +15,7 @@ position is that of the open loops, and its state is what the variables of their
 - `variables`, `liveness`: reads and writes the variables that are still needed, in the frames of the open loops.
 - `cursor`: the position of an iterator, and of the data loaders behind it.
 - `seek_time`: names the iterators that make a recovery slower the longer training has run.
-- `holders`, `threads`: the iterators and queues in variables and objects, and the threads that fill those queues.
+- `sources`, `threads`: the iterators and queues in variables and objects, and the threads that fill those queues.
 - `layers`: what the generators between a loop and its loader share with the loop.
 - `fallback`: where the loops continue if their exact position is lost.
 - `initial_values`: undoes the script's own resume if that has gone beyond the position.

@@ -130,7 +130,7 @@ class LoopCall(LoopClient):
             self._restore_outputs(start)
             stack.enter_context(override_value(cursor, "is_training", True))
             stack.callback(self._gradients.close)
-            stack.callback(state.holders.clear)
+            stack.callback(state.sources.clear)
             stack.callback(state.inference.close)
             stack.enter_context(report_split_backward())
             stack.enter_context(self._loss.watch_scalers())

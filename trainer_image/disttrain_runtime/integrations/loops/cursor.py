@@ -194,7 +194,7 @@ def rename(iterator: Iterator[Any], text: str) -> Cursor:
         del named[name]
     other = named.get(text)
     if other is not None and other.has_loaders and type(other.iterator).__weakrefoffset__:
-        named[f"{text} {id(other)}"] = other  # Several holders of one class use the same name.
+        named[f"{text} {id(other)}"] = other  # Several owners of one class use the same name.
     named[text] = cursor
     return cursor
 

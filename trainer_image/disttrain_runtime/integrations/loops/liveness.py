@@ -25,7 +25,7 @@ class _Exits:
 
 
 def find_live_variables(tree: ast.Module) -> dict[int, Names]:
-    """Return for each line what may be read while it runs or afterward. For a loop's header, that is at its top."""
+    """Return for each line what may be read while it runs or afterward. For a loop's header, that is before each iteration."""
     lines: dict[int, Names] = {}
     for scope in ast.walk(tree):  # An inner function comes later, and replaces the lines of its definition.
         if isinstance(scope, ast.Module | _Function):
@@ -111,12 +111,14 @@ class _Analysis:
     def _visit_loop(self, node: ast.For | ast.AsyncFor | ast.While, after: Names, exits: _Exits) -> Names:
         header, target = (node.test, None) if isinstance(node, ast.While) else (node.iter, node.target)
         is_endless = isinstance(header, ast.Constant) and target is None and bool(header.value)
-        top = _list_reads(header, target) | (frozenset() if is_endless else self.visit_block(node.orelse, after, exits))
+        at_header = _list_reads(header, target) | (
+            frozenset() if is_endless else self.visit_block(node.orelse, after, exits)
+        )
         while True:
-            body = self.visit_block(node.body, top, replace(exits, on_break=after, on_continue=top))
-            if (new := top | (body - _list_targets(target))) == top:
-                return self._mark(node, top, node.body)
-            top = new
+            body = self.visit_block(node.body, at_header, replace(exits, on_break=after, on_continue=at_header))
+            if (new := at_header | (body - _list_targets(target))) == at_header:
+                return self._mark(node, at_header, node.body)
+            at_header = new
 
     def _visit_try(self, node: ast.stmt, after: Names, exits: _Exits) -> Names:
         parts = vars(node)

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 
 FOLLOW_SECONDS = 10.0
 COST_FACTOR = 20
-MAX_TOP_FRACTION = 0.005
-"""The fraction of the time that the records at the tops of outer loops should take."""
+MAX_RECORD_FRACTION = 0.005
+"""The fraction of the time that the records at the starts of outer loops should take."""
 MAX_GAP_SECONDS, MAX_GAP_STEPS = 1.0, 64
 """The limits on the distance between two sync points, by which a stop is delayed."""
 MIN_MEASURED_STEPS = 32
@@ -102,19 +102,19 @@ class SyncSchedule:
         return choose_gap(self.num_steps, now - self._first_step_at, self._num_iterations, self.record_seconds)
 
 
-def choose_gap(steps: int, seconds: float, tops: int, top_seconds: float) -> int:
-    """Return the steps between two sync points. Only an outer iteration that has one needs a record of its top.
+def choose_gap(steps: int, seconds: float, iterations: int, record_seconds: float) -> int:
+    """Return the steps between two sync points. Only an outer iteration that has one needs a record of its start.
 
     Args:
         steps: The steps so far.
         seconds: Their duration.
-        tops: How many iterations of outer loops have begun meanwhile.
-        top_seconds: The duration of one record.
+        iterations: How many iterations of outer loops have begun meanwhile.
+        record_seconds: The duration of one record.
     """
-    if steps < MIN_MEASURED_STEPS or tops * top_seconds <= MAX_TOP_FRACTION * seconds:
+    if steps < MIN_MEASURED_STEPS or iterations * record_seconds <= MAX_RECORD_FRACTION * seconds:
         return 1
-    gap = min(MAX_GAP_STEPS, int(min(top_seconds / MAX_TOP_FRACTION, MAX_GAP_SECONDS) * steps / seconds))
-    return max(gap, 1) if gap * tops > steps else 1
+    gap = min(MAX_GAP_STEPS, int(min(record_seconds / MAX_RECORD_FRACTION, MAX_GAP_SECONDS) * steps / seconds))
+    return max(gap, 1) if gap * iterations > steps else 1
 
 
 def find_next_multiple(step: int, intervals: Sequence[int]) -> int:

@@ -29,10 +29,10 @@ from disttrain_runtime.integrations.loops import fallback, initial_values
 from disttrain_runtime.integrations.loops.client import get_config
 from disttrain_runtime.integrations.loops.cursor import Cursor
 from disttrain_runtime.integrations.loops.entry import apply_hyperparameters
-from disttrain_runtime.integrations.loops.holders import list_named_layers
 from disttrain_runtime.integrations.loops.layers import keep_own_state, list_layers, needs_variables
 from disttrain_runtime.integrations.loops.nest import LoopNest, OpenLoop
 from disttrain_runtime.integrations.loops.position import CursorPosition, IterationStart, LoopPosition, OpenLoopPosition
+from disttrain_runtime.integrations.loops.sources import list_named_layers
 from disttrain_runtime.integrations.loops.state import LoopState
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.recovery.data.passes import has_unknown_workers
@@ -232,7 +232,7 @@ class Resume:
             self._nest.set_step_loop(self._nest.depth)
         for key in state.variables.find_other_functions(self._nest.list_frames(), target.functions):
             checks.add_not_restored(f"the function that the loop had assigned to {key}")
-        state.holders.seek(self._nest.list_frames(), target.sources, checks, self._seek, self._signal_progress)
+        state.sources.seek(self._nest.list_frames(), target.sources, checks, self._seek, self._signal_progress)
         state.impose_layouts(target.layouts or ())
         self.load()
         return target.is_inside
@@ -276,7 +276,7 @@ class Resume:
     # Loading
 
     def _prepare_load(self) -> None:
-        self._state.holders.prepare_load(
+        self._state.sources.prepare_load(
             self._nest.list_frames(), self._nest.list_loop_cursors(), self.position.sources
         )
 
@@ -304,7 +304,7 @@ class Resume:
         restore_rng(self.position.rng)
         if self._restart is not None:
             fallback.renew_privacy_noise()
-        state.holders.clear()
+        state.sources.clear()
         self._on_loaded()
 
     def _report_edit(self) -> None:

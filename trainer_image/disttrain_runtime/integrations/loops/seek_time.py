@@ -17,9 +17,9 @@ from collections.abc import Iterable, Iterator
 
 from disttrain_runtime.integrations.loops import streams
 from disttrain_runtime.integrations.loops.cursor import Cursor
-from disttrain_runtime.integrations.loops.holders import needs_seek
 from disttrain_runtime.integrations.loops.layers import list_layers
 from disttrain_runtime.integrations.loops.nest import LoopNest
+from disttrain_runtime.integrations.loops.sources import needs_seek
 
 MAX_SEEK_SECONDS = 10.0
 """Any iterator is named once its items have taken this long."""

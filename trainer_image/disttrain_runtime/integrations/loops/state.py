@@ -17,13 +17,13 @@ from contextlib import suppress
 
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry
 from disttrain_runtime.integrations.loops import cursor, initial_values
-from disttrain_runtime.integrations.loops.holders import Holders
 from disttrain_runtime.integrations.loops.nest import LoopNest
 from disttrain_runtime.integrations.loops.outputs import OutputFiles
 from disttrain_runtime.integrations.loops.pipelines import ShapeInference
 from disttrain_runtime.integrations.loops.position import LoopPosition
 from disttrain_runtime.integrations.loops.roots import LoopObjects
 from disttrain_runtime.integrations.loops.seek_time import describe_slow_seeks
+from disttrain_runtime.integrations.loops.sources import BatchSources
 from disttrain_runtime.integrations.loops.variables import FrameVariables
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.recovery.rank_state import capture_rng
@@ -39,7 +39,7 @@ class LoopState:
         outputs: The files of the set-up, if this is the first call of the process.
         clock: Describes the clock of this process.
         variables: The variables of the loops' frames.
-        holders: The iterators and queues that the loops' bodies read.
+        sources: The iterators and queues that the loops' bodies read.
         inference: The modes of the pipeline schedules.
         offset: See `LoopPosition.offset`.
     """
@@ -51,7 +51,7 @@ class LoopState:
         self.outputs = outputs
         self.clock = clock
         self.variables = FrameVariables(nest.outermost.assigned)
-        self.holders = Holders(objects.wrappers)
+        self.sources = BatchSources(objects.wrappers)
         self.inference = ShapeInference(objects.schedules)
         self.offset: int | None = None
         self._session = session
@@ -65,9 +65,9 @@ class LoopState:
         loop = self._nest.outermost
         with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
             self._initial_values = initial_values.record_values(loop.frame, self.objects)
-        holders, namespace = self.holders, self.variables.namespace
+        sources, namespace = self.sources, self.variables.namespace
         self._session.track_state(
-            self.objects.build_roots(loop.frame, namespace, self._is_positioned, lambda: holders.live, loop.assigned)
+            self.objects.build_roots(loop.frame, namespace, self._is_positioned, lambda: sources.live, loop.assigned)
         )
 
     def add_header_values(self, *values: object) -> None:
@@ -75,14 +75,14 @@ class LoopState:
         self._header_values |= {id(value): value for value in values}
 
     def _is_positioned(self, value: object) -> bool:
-        is_known = id(value) in self._header_values or self.holders.is_restored(value)
+        is_known = id(value) in self._header_values or self.sources.is_restored(value)
         return is_known or any(each.iterator is value for each in self._nest.list_cursors())
 
     def read(self) -> None:
         """Read the variables, find the iterators, and report each iterator whose position is lost or slow to reach."""
         frames = self._nest.list_frames()
         self.variables.read(frames)
-        self.holders.locate(frames, self._nest.list_loop_cursors())
+        self.sources.locate(frames, self._nest.list_loop_cursors())
         for name, iterator in self.variables.iterators.items():
             if not self._is_positioned(iterator):
                 self.report_loss(
@@ -94,19 +94,19 @@ class LoopState:
             self.report_loss("the batches that itertools.cycle keeps", cursor.KEEP_FIX, Check.DATA_POSITION)
         if any(each.is_accumulating for each in self.objects.engines):
             self.report_loss("the gradients that DeepSpeed has accumulated", "End each iteration after its update")
-        for note in describe_slow_seeks(self._nest, self.holders.cursors):
+        for note in describe_slow_seeks(self._nest, self.sources.cursors):
             self._session.status.add_note(note)
 
     def read_result(self) -> None:
         """Read the variables and find the iterators after the outermost loop has ended."""
         frames = [self._nest.outermost.frame]
         self.variables.read(frames)
-        self.holders.locate(frames, self._nest.list_loop_cursors())
+        self.sources.locate(frames, self._nest.list_loop_cursors())
 
     def clear(self) -> None:
         """Drop the references to the script's values, and let its threads go on."""
         self.variables.clear()
-        self.holders.clear()
+        self.sources.clear()
 
     def report_loss(self, lost: str, fix: str, *parts: Check) -> None:
         """Report state that a recovery would lose, and that an earlier recovery therefore has lost."""
@@ -135,7 +135,7 @@ class LoopState:
             rng=capture_rng(),
             is_inside=is_inside,
             is_result=is_result,
-            sources=self.holders.capture(),
+            sources=self.sources.capture(),
             functions=self.variables.functions,
             calls_per_step=calls_per_step,
             layouts=self._layouts,

@@ -1,4 +1,4 @@
-"""Moves a loader that is no `DataLoader` to its position by its `state_dict`, for `Holders`.
+"""Moves a loader that is no `DataLoader` to its position by its `state_dict`, for `BatchSources`.
 
 Such a stream keeps one iterator, and the program reads it through a generator that, for example, measures the time.
 If that generator has no position of its own, a new one simply continues wherever the stream is. Any other is run again.

@@ -1,7 +1,7 @@
-"""`Holders`: the iterators and queues from which a loop's body takes batches, and the objects that hold them.
+"""`BatchSources`: the iterators and queues from which a loop's body takes batches, and the objects that hold them.
 
 Each is named by an expression in the variables of the open frames, such as `source.batches`. A new process creates its
-own by running the code before the loop, and moves them to the position. Their holder cannot be replaced by a copy, so
+own by running the code before the loop, and moves them to the position. Their owner cannot be replaced by a copy, so
 the tracker writes its other attributes in place. These include a batch that it has read ahead.
 """
 
@@ -36,7 +36,7 @@ _Path = tuple[tuple[str, Any], ...]
 """The expression and the value of each object from a variable down to an iterator or a queue."""
 
 
-class Holders:
+class BatchSources:
     """The sources of batches of one training call, apart from the iterators in the headers of its loops.
 
     Args:
@@ -53,9 +53,9 @@ class Holders:
         self._cursors: dict[str, Cursor] = {}
         self._queues: dict[str, Queue[Any]] = {}
         self._positioned: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-        """The generators, queues and threads of the holders so far, by their ID."""
+        """The generators, queues and threads of the owners so far, by their ID."""
         self._held_loaders: set[int] = set()
-        """A holder replaces its pass in each epoch, so all passes over these loaders count as restored."""
+        """An owner replaces its pass in each epoch, so all passes over these loaders count as restored."""
 
     def clear(self) -> None:
         """Drop the references to the program's objects, and let its threads go on."""
@@ -68,7 +68,7 @@ class Holders:
         return list(self._cursors.values())
 
     def is_restored(self, value: object) -> bool:
-        """Return whether a value is a part of a holder that each process creates by itself."""
+        """Return whether a value is a part of an owner that each process creates by itself."""
         return id(value.loader) in self._held_loaders if type(value) is LoaderPass else id(value) in self._positioned
 
     def locate(self, frames: Sequence[FrameType], loops: Sequence[Cursor]) -> None:
@@ -172,7 +172,7 @@ def needs_seek(iterator: object, *, has_loaders: bool) -> bool:
 
 
 def list_named_layers(frames: Sequence[FrameType], target: SourcePositions) -> list[Layer]:
-    """Return the layers of this process's counterparts of the iterators in the result of `Holders.capture`."""
+    """Return the layers of this process's counterparts of the iterators in the result of `BatchSources.capture`."""
     return [layer for each in _evaluate_all(target.iterators, frames).values() for layer in list_layers(each)]
 
 
@@ -232,9 +232,9 @@ def _list_children(text: str, value: Any) -> list[tuple[str, Any]]:
 
 
 def _list_parts(path: _Path) -> dict[str, Any]:
-    """Return a source, its holders, and what they have that belongs to this process, such as a CUDA stream."""
+    """Return a source, its owners, and what they have that belongs to this process, such as a CUDA stream."""
     parts = dict(path)
-    for text, value in (child for holder in path[:-1] for child in _list_children(*holder)):
+    for text, value in (child for owner in path[:-1] for child in _list_children(*owner)):
         cls = type(value)
         may_have_batches = is_buffer(cls) or get_package(cls) == "concurrent"
         fills_queue = cls is LoaderPass and value.is_in_thread and isinstance(path[-1][1], Queue)
@@ -266,5 +266,5 @@ def _assign(text: str, frames: Sequence[FrameType], value: object) -> None:
     if frame is not None and name == text:
         write_frame(frame, {name: value})
     elif frame is not None:
-        with suppress(Exception):  # Its holder may not exist either.
+        with suppress(Exception):  # Its owner may not exist either.
             expressions.assign(text, frame.f_globals | read_frame(frame, [name]), value)
