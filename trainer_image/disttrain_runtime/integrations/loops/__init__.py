@@ -1,14 +1,22 @@
 """The client of `TrainingSession` for a program's own loops. See docs/design/0066-resumable-loops.md.
 
-The outermost loop that may train is one training call. Its sync point is the top of the step loop's iteration, its
-position is that of the open loops, and its state is what the variables of their frames refer to.
+```python
+optimizer = AdamW(model.parameters())
+for epoch in range(10):  # With `spec.recovery.resumeLoops`, a restarted script continues inside these loops.
+    for batch in loader:
+        compute_loss(model, batch).backward()
+        optimizer.step()
+```
+
+The outermost loop that may train is one training call. It has a sync point between two iterations of the step loop. Its
+position says how far each open loop is, and its state consists of the objects that their frames' variables refer to.
 
 - `client`: the session, and the weights in snapshots and checkpoints.
 - `call`: steps, sync points and checkpoints.
 - `nest`, `updates`: the open loops, and the backward passes and updates that make a step.
 - `state`, `position`, `files`: the state besides the weights, and the form in which it is saved.
 - `resume`: the way of a new process to a position.
-- `entry`: what the outermost loop starts with, which tells its executions apart.
+- `entry`: the settings with which the outermost loop starts, which tell its executions apart.
 - `roots`: finds the models, the optimizers and the other objects when the outermost loop starts.
 - `partition`, `pipelines`: which part of the model each rank holds, and the extra forward pass of a pipeline.
 - `engines`: the updates of DeepSpeed.
@@ -16,7 +24,7 @@ position is that of the open loops, and its state is what the variables of their
 - `cursor`: the position of an iterator, and of the data loaders behind it.
 - `seek_time`: names the iterators that make a recovery slower the longer training has run.
 - `sources`, `threads`: the iterators and queues in variables and objects, and the threads that fill those queues.
-- `layers`: what the generators between a loop and its loader share with the loop.
+- `layers`: the objects that the generators between a loop and its loader share with the loop.
 - `fallback`: where the loops continue if their exact position is lost.
 - `initial_values`: undoes the script's own resume if that has gone beyond the position.
 - `outputs`: gives the loop its files back after the set-up has cleared, numbered or dated their folder.
@@ -136,7 +144,7 @@ def _find_driver(loop: marks.Loop) -> LoopCall | None:
 
 
 def _wait_for_ranks(key: str, seconds: float, *, is_certain: bool) -> bool:
-    """Return whether all ranks enter a loop. Those that do get the same answer, even if only some are certain."""
+    """Return whether all ranks enter a loop. All that enter get the same answer, even if only some are certain."""
     if not dist.is_initialized() or dist.get_world_size() == 1:
         return True
     _arrivals[key] += 1

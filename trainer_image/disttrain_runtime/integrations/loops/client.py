@@ -1,4 +1,4 @@
-"""`LoopClient`: what the two ways to protect a script's own loop have in common.
+"""`LoopClient`: the common part of the two ways to protect a script's own loop.
 
 ```python
 model = DistributedDataParallel(Net())
@@ -9,7 +9,7 @@ for batch in loader:  # The runtime finds this loop, or the script puts it insid
 ```
 
 It saves and loads the weights of the models, and writes them to a checkpoint together with the position of the loop.
-A subclass says where a step ends, and what that position is.
+A subclass says where a step ends, and supplies that position.
 """
 
 from __future__ import annotations
@@ -77,6 +77,7 @@ class LoopClient(SessionClient):
         entry: The settings with which the loop starts.
         iteration: The value for `CallIdentity.iteration`.
         has_own_resume: Whether the script has loaded a checkpoint of its own, to which a recovery can fall back.
+            That last method of recovery, without the runtime's state, is called the plain resume.
     """
 
     def __init__(self, objects: LoopObjects, entry: LoopEntry, iteration: str, *, has_own_resume: bool) -> None:

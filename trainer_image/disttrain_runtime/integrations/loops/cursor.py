@@ -1,5 +1,12 @@
 """`Cursor`: the position of any iterator, to which the same iterator of another process can be advanced.
 
+```python
+for epoch in range(10):
+    # At batch 500, a recovery takes 500 items from `enumerate`, but the loader loads only the last two.
+    for index, batch in enumerate(tqdm(loader)):
+        train_step(batch)
+```
+
 The iterator is advanced by its own code, so `enumerate`, a progress bar or a framework's wrapper all get to the same
 state. That is fast, because the data loaders behind it do not load anything meanwhile. Each jumps to its recorded batch
 through its `DataRecorder`, which verifies it, and until then yields a placeholder.
@@ -55,7 +62,7 @@ from disttrain_runtime.torch_compat.data import (
 from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map
 
 _MAX_RECORDED_ITEMS = 16
-"""If a step takes more items without tensors from one iterator, they are tokens or rows and are only counted."""
+"""If a step takes more items without tensors from one iterator, they are tokens or samples and are only counted."""
 _WATCHED_PLACEHOLDERS = 16
 _STALE_PLACEHOLDERS = 2
 """How many may outlive a seek without being used, as in the tuple that `enumerate` reuses."""
@@ -76,7 +83,7 @@ named: dict[str, Cursor] = {}
 _active: list[Cursor] = []
 """The cursors that are inside `next`, innermost last."""
 _recorders: dict[int, DataRecorder] = {}
-"""The latest recorder of each loader that a cursor has used, which knows what earlier epochs have changed."""
+"""The latest recorder of each loader that a cursor has used, which knows the changes of earlier epochs."""
 _main_thread: int | None = None
 """The ID of the main thread, or None in a child process."""
 _opening: set[int] = set()
@@ -122,7 +129,7 @@ def _record_passes(cls: type[DataLoader[Any]]) -> None:
 
 
 def open_loader(loader: Any) -> Iterator[Any]:
-    """Return the real iterator of a loader, without what a subclass puts around it."""
+    """Return the real iterator of a loader, without the wrapper that a subclass may add."""
     _opening.add(id(loader))
     try:
         return _find_iterating_class(loader).__iter__(loader)
@@ -205,7 +212,7 @@ def _find_named(iterator: object) -> Cursor | None:
 
 @dataclass(slots=True)
 class _LoaderUse:
-    """The passes that one cursor has made over one loader, and what remains of them during a seek."""
+    """The passes that one cursor has made over one loader, and the passes that a seek has yet to replay."""
 
     get_current: Callable[[], Any]
     lengths: list[int] = field(default_factory=list)
@@ -384,7 +391,7 @@ class Cursor:
         self.has_batches = self.has_optimizers = self.has_advanced = self.starts_late = False
         self.seek_seconds = 0.0
         self._counters = _read_counters(iterator)
-        """The initial attributes of an iterator that only counts. Those that change are its position."""
+        """The initial attributes of an iterator that only counts. The attributes that change are its position."""
         self._digests: BatchDigests | None = None
         self._unrecorded: Any = None
         """The last item, if `count_next` has taken it during training."""
@@ -758,7 +765,7 @@ class Cursor:
 def _list_methods(loader: Any) -> list[Method]:
     """Return the methods that apply to the result of `open_loader`."""
     iterating = _find_iterating_class(loader)
-    # What a subclass puts around the iterator counts the placeholders, so it must not also load its count.
+    # A subclass's wrapper around the iterator counts the placeholders, so it must not also load its count.
     has_state = is_torchdata_loader(loader) or type(loader).__iter__ is iterating.__iter__
     return [Method.STATE] * has_state + [Method.SKIP] * is_standard_class(iterating) + [Method.READ]
 

@@ -1,4 +1,12 @@
-"""Follows the DeepSpeed engines of a loop."""
+"""Follows the DeepSpeed engines of a loop.
+
+```python
+engine, *_ = deepspeed.initialize(model=model, model_parameters=model.parameters(), config=config)
+for batch in loader:
+    engine.backward(engine(batch))
+    engine.step()  # This updates only at the end of an accumulation, and may call its optimizer several times.
+```
+"""
 
 from __future__ import annotations
 

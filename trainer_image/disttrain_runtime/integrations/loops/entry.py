@@ -1,4 +1,12 @@
-"""Describes what a loop starts with, which tells its executions apart, and applies the settings of a later run."""
+"""Describes the settings of a loop, which tell its executions apart, and applies the settings of a later run.
+
+```python
+for rate in (1e-3, 1e-4):
+    optimizer = AdamW(model.parameters(), rate)
+    for batch in loader:  # This loop runs twice, and the second execution must not load the state of the first.
+        train_step(batch)
+```
+"""
 
 from __future__ import annotations
 
@@ -102,7 +110,7 @@ def _describe_line(frame: FrameType) -> object:
 
 
 def list_values(frame: FrameType, objects: LoopObjects) -> Iterator[tuple[str, Any]]:
-    """Return what a loop can reach from its variables, with the members of configurations, by name."""
+    """Return the values that a loop can reach from its variables, with the members of configurations, by name."""
     return _walk(objects.variables | dict(list_outer_variables(frame)))
 
 
@@ -135,7 +143,7 @@ def _list_hyperparameters(optimizers: Sequence[Optimizer]) -> Iterator[tuple[str
 
 
 def _list_lengths(value: Any, depth: int = 4) -> object:
-    """Return the integers in a scheduler and in those that it consists of."""
+    """Return the integers in a scheduler and in the schedulers that it consists of."""
     items = list_items(vars(value) if isinstance(value, LRScheduler) else value) if depth else []
     return value if type(value) is int else {key: _list_lengths(item, depth - 1) for key, item in items}
 
@@ -147,7 +155,7 @@ def has_zero_rates(optimizers: Sequence[Optimizer]) -> bool:
 
 
 def _walk(inputs: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """Yield the values, and breadth first what containers, configurations and the script's own objects hold."""
+    """Yield the values, and breadth first the members of containers, configurations and the script's objects."""
     queue = deque((name, value, 0) for name, value in inputs.items())
     entered = set()
     for _ in range(_MAX_VALUES):

@@ -1,5 +1,12 @@
 """Reads and assigns to expressions such as `self.sources[0].batches`.
 
+```python
+def fit(self):
+    self.sources[0].batches = iter(loader)
+    for step in range(1000):
+        train_step(next(self.sources[0].batches))  # The position names this iterator by its expression.
+```
+
 They may come from a checkpoint, so they are not given to `eval`.
 """
 
@@ -11,7 +18,7 @@ from typing import Any
 
 
 def evaluate(text: str, variables: Mapping[str, Any]) -> Any:
-    """Return the value of a name with attributes and items. This raises whatever the objects raise."""
+    """Return the value of a name with attributes and items. Any error of the objects is passed on."""
     return _evaluate(ast.parse(text, mode="eval").body, variables)
 
 

@@ -1,5 +1,12 @@
 """Where the loops continue if their exact position is lost: at the start of the interrupted epoch, with all state.
 
+```python
+loader = DataLoader(data, sampler=DistributedSampler(data))  # On more ranks, batch 17 has other samples.
+for epoch in range(10):  # This loop keeps its count.
+    for batch in loader:  # This loop starts again.
+        train_step(batch)
+```
+
 `Resume` uses this after a `PositionError`, after an edit of the loops' structure, and on another number of ranks. The
 loops that count keep their count, and the data starts again. No batch is skipped or compared, so that cannot fail.
 """
@@ -33,11 +40,11 @@ class EpochRestart:
     """Where the state is loaded. The loops around that place continue their interrupted iterations.
 
     Attributes:
-        depth: How many loops are around the one at whose top the state is loaded.
+        depth: How many loops are around the loop before whose next iteration the state is loaded.
         count: How many items of that loop are done.
         number: Its lowest item that is not done, if its items count upward.
         is_complete: Whether all of its items are done, however many it has now.
-        offset: What to add to the counters in its header. See `advance_counters`.
+        offset: The number to add to the counters in its header. See `advance_counters`.
     """
 
     depth: int = 0
@@ -99,7 +106,7 @@ def advance_counters(items: Any, offset: int) -> Any:
 
 def has_own_resume(entry: LoopEntry, own_step: int) -> bool:
     """Return whether the script has loaded a save of this training, and not a file from which it always starts."""
-    if count_updates() or entry.is_later_call:  # The state may be that of a warm-up or of an earlier loop.
+    if count_updates() or entry.is_later_call:  # The state may come from a warm-up or from an earlier loop.
         return bool(RECORDER.loaded_step) and entry.has_optimizer_state
     if not entry.has_optimizer_state:  # It may have read only a table of its scores.
         return RECORDER.has_loaded_state
@@ -133,7 +140,7 @@ def hold_final_rates() -> Iterator[None]:
 
 
 def describe_resize(old: LoopEntry, new: LoopEntry) -> str:
-    """Say what another number of ranks does to the global batch and the schedule."""
+    """Describe the effect of another number of ranks on the global batch and the schedule."""
     change = f"the number of ranks has changed from {old.world_size} to {new.world_size}"
     before, after = old.batch_size * old.world_size, new.batch_size * new.world_size
     if before and before == after:

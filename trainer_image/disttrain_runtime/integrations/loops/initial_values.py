@@ -1,8 +1,17 @@
-"""Undoes what a script's own resume has done to its variables, so that its loop can return to an earlier step.
+"""Undoes the changes of a script's own resume to its variables, so that its loop can return to an earlier step.
 
-The tracked state has only what training had changed by that step. A later checkpoint of the script also sets the first
-epoch of its loop, and what has first changed since then, such as a scheduler at the end of an epoch. Each position
-therefore has the plain values with which its process entered the loop. Tensors are left to the tracker's checksums.
+```python
+first_epoch = 0
+if os.path.exists("last.pt"):
+    first_epoch = load_checkpoint("last.pt")  # This may be epoch 3, although the snapshot is inside epoch 2.
+for epoch in range(first_epoch, 10):
+    train_epoch(epoch)
+```
+
+The tracked state has only the values that training had changed by that step. A later checkpoint of the script also sets
+the first epoch of its loop, and the values that have first changed since then, such as a scheduler's at the end of an
+epoch. Each position therefore has the numbers with which its process entered the loop. Tensors are left to the
+tracker's checksums.
 """
 
 from __future__ import annotations
@@ -56,7 +65,7 @@ def restore_values(frame: FrameType, objects: LoopObjects, record: bytes) -> Cal
     """Put the result of `record_values` in place, before the loop's header is evaluated and its state is tracked.
 
     Returns:
-        A function that names what differs from the record, could not be put back, and has not been loaded since.
+        A function that names the values that differ from the record, and were neither put back nor loaded since.
     """
     recorded = json.loads(zlib.decompress(record))
     remaining: list[tuple[_Table, dict[str, Any], dict[str, Any]]] = []
@@ -104,7 +113,7 @@ def _describe(key: object, value: Any) -> Any:
         return hash_description([_describe("", item) for item in value])
     if (scalar := convert_to_scalar(value) if kind is Kind.VALUE else None) is None:
         return _OBJECT
-    if isinstance(scalar, str):  # A text may be a secret, and a path is usually that of the loaded checkpoint.
+    if isinstance(scalar, str):  # A text may be a secret, and a path usually names the loaded checkpoint.
         return _PATH if "/" in scalar else hash_description(scalar)
     clocks = time.time(), time.monotonic()  # noqa: TID251 - the script has read these clocks
     is_clock_reading = type(scalar) is float and round(scalar, 4) != scalar
@@ -135,7 +144,7 @@ def _list_tables(frame: FrameType, objects: LoopObjects) -> Iterator[_Table]:
 
 
 def _read_scope(scope: Scope) -> dict[str, Any]:
-    # A library's private flag may record what this process has done.
+    # A library's private flag may record an action of this process.
     return {
         name: value
         for name, value in scope.read().items()

@@ -1,7 +1,18 @@
 """Inspects the program's code between a loop and its data, such as a generator that logs the mean loss.
 
-A seek runs that code without the loop's body. It must find what the body has produced, in the very objects that it was
-given. What it changes by itself must instead begin where it began the first time, because the seek changes it again.
+```python
+def log_every(loader, meter):
+    for batch in loader:
+        yield batch
+        print(meter.total / meter.count)  # This fails unless the loop's body has filled the meter.
+
+for batch in log_every(loader, meter):
+    meter.add(train_step(batch))
+```
+
+Each generator or iterator object on that way is a layer. A seek runs the layers without the loop's body. They must find
+the body's results, in the very objects that they were given. The values that a layer changes by itself must instead
+begin where they began the first time, because the seek changes them again.
 """
 
 from __future__ import annotations
@@ -63,7 +74,7 @@ class Layer:
 
 
 def list_layers(iterator: object) -> list[Layer]:
-    """Return the layers of an iterator, outermost first. Those inside a generator exist after its first item."""
+    """Return the layers of an iterator, outermost first. A generator's inner layers exist after its first item."""
     layers = []
     found: list[Any] = [iterator]
     for value in found:
@@ -100,7 +111,7 @@ def needs_variables(layers: Sequence[Layer], num_loaders: int) -> bool:
 
 @contextmanager
 def keep_own_state(layers: Sequence[Layer]) -> Iterator[None]:
-    """Undo what the block does to the layers' random generators and to the variables that they assign to."""
+    """Undo the block's changes to the layers' random generators and to the variables that they assign to."""
     with ExitStack() as stack:
         for layer in layers:
             table = layer.frame.f_globals if layer.frame is not None else {}
@@ -134,7 +145,7 @@ def _assign(layer: Layer, table: dict[str, Any], target: str, value: object) -> 
 
 @functools.cache
 def _analyze(source: Any) -> tuple[frozenset[str], bool]:
-    """Return what a function or the methods of a class assign to, other than local variables, and `only_forwards`."""
+    """Return the targets that a function or a class assigns to, other than local variables, and `only_forwards`."""
     try:
         root = ast.parse(textwrap.dedent(inspect.getsource(source))).body[0]
     except (OSError, TypeError, SyntaxError):

@@ -1,5 +1,12 @@
 """Finds the variables that a function may still read, at each of its lines. Pure.
 
+```python
+for batch in loader:
+    loss = compute_loss(model, batch)  # `loss` and `batch` are assigned before they are read, so they are not live.
+    total += loss.item()  # `total` is live between two iterations.
+print(total)
+```
+
 Most variables of a training step, such as its activations, are assigned before they are read again, and are no state.
 This is the backward analysis of Aho et al., "Compilers", section 9.2.5, on statements instead of basic blocks.
 """
@@ -17,7 +24,7 @@ _NESTED_SCOPES = _Function | ast.Lambda | ast.ListComp | ast.SetComp | ast.DictC
 
 @dataclass(frozen=True, slots=True)
 class _Exits:
-    """What is live where `break`, `continue` and an exception lead."""
+    """The variables that are live where `break`, `continue` and an exception lead."""
 
     on_break: Names = frozenset()
     on_continue: Names = frozenset()
@@ -25,7 +32,7 @@ class _Exits:
 
 
 def find_live_variables(tree: ast.Module) -> dict[int, Names]:
-    """Return for each line what may be read while it runs or afterward. For a loop's header, that is before each iteration."""
+    """Return for each line the variables that may be read from then on. A loop's header runs in each iteration."""
     lines: dict[int, Names] = {}
     for scope in ast.walk(tree):  # An inner function comes later, and replaces the lines of its definition.
         if isinstance(scope, ast.Module | _Function):
@@ -68,7 +75,7 @@ class _Analysis:
         self._lines = lines
 
     def visit_block(self, block: Sequence[ast.stmt], after: Names, exits: _Exits) -> Names:
-        """Return what is live before a block, given what is live after it."""
+        """Return the variables that are live before a block, given the variables that are live after it."""
         for statement in reversed(block):
             after = self._visit(statement, after, exits) | exits.on_error
         return after

@@ -1,5 +1,13 @@
 """`StepLoss`: the loss of a loop's step, for a script that does not pass it to `log_metrics`.
 
+```python
+for batch in loader:
+    for part in batch.chunk(4):
+        scaler.scale(compute_loss(model, part) / 4).backward()  # The status shows the sum of the four quotients.
+    scaler.step(optimizer)
+    scaler.update()
+```
+
 It is the sum of the scalars from which the step's backward passes start, without the loss scale. A script that
 accumulates gradients divides each loss by their number, so that this sum is their mean. Nothing waits for the device.
 """

@@ -1,4 +1,13 @@
-"""`OutputFiles`: gives a resumed loop the files that it had written, whatever the set-up has done to their folder."""
+"""`OutputFiles`: gives a resumed loop the files that it had written, even if the set-up has changed their folder.
+
+```python
+shutil.rmtree("out", ignore_errors=True)  # A restart runs this again.
+os.makedirs("out")
+for epoch in range(10):
+    train_epoch(epoch)
+    torch.save(model.state_dict(), f"out/epoch-{epoch}.pt")
+```
+"""
 
 from __future__ import annotations
 
@@ -103,10 +112,10 @@ class OutputFiles:
         *,
         is_continued: bool,
     ) -> None:
-        """Undo what the set-up has done to the files of training, and record it for the next start. Collective.
+        """Undo the set-up's changes to the files of training, and record them for the next start. Collective.
 
         Args:
-            session: That of the loop.
+            session: The session of the loop.
             frame: The frame of the loop.
             variables: The values that the loop can reach, by name.
             position: An earlier result of `capture`, if there is one.
@@ -144,7 +153,7 @@ class OutputFiles:
         self._save_record(frame, written)
 
     def finish(self) -> None:
-        """Record that the loop has ended. What the script writes from now on may tell it to skip the loop."""
+        """Record that the loop has ended. The script's later files may tell it to skip the loop."""
         saved = self._start.record
         if not saved.is_finished:
             saved.is_finished = True
@@ -152,7 +161,7 @@ class OutputFiles:
             self._start.save()
 
     def _list_requests(self, frame: FrameType) -> dict[str, list[str]]:
-        """Return the folders that the program has asked for, without those of compilers, caches and trackers."""
+        """Return the folders that the program has asked for, except for compilers, caches and trackers."""
         packages = {str(each.f_globals.get("__name__")).partition(".")[0] for each, _ in walk_stack(frame)} - {"torch"}
         return {
             caller: paths

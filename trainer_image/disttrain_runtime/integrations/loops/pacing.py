@@ -1,4 +1,12 @@
-"""Limits what protection costs a script that saves very often, or whose outer loop has few steps. Pure."""
+"""Limits the cost of protection for a script that saves very often, or whose outer loop has few steps. Pure.
+
+```python
+for epoch in range(100_000):  # Recording the start of each epoch would take longer than its two steps.
+    for batch in (first, second):
+        train_step(batch)
+    torch.save(model.state_dict(), "last.pt")  # A snapshot and a checkpoint follow only some of these saves.
+```
+"""
 
 from __future__ import annotations
 
@@ -29,7 +37,7 @@ class SaveFollower:
         self.needs_snapshot = self.needs_checkpoint = True
 
     def note_snapshot(self, now: float, seconds: float) -> None:
-        """Record a snapshot that has just ended, whatever its reason."""
+        """Record a snapshot that has just ended, for any reason."""
         self.needs_snapshot = False
         self.next_snapshot = now + min(FOLLOW_SECONDS, COST_FACTOR * seconds)
 

@@ -1,7 +1,15 @@
 """Finds out whether the ranks of a loop hold different parts of its model, and describes each part for an export.
 
+```python
+torch.manual_seed(rank)
+model.expert = nn.Linear(512, 512)  # Each rank has its own values under the same name, so each must save them.
+optimizer = AdamW(model.parameters())
+for batch in loader:
+    train_step(batch)
+```
+
 A script does not declare that. Stages, `DTensor`s and DDP on a subgroup show it, and so do parameters whose shapes or
-initial values differ between the ranks, as those of experts or of hand-written tensor parallelism do.
+initial values differ between the ranks, as with experts or hand-written tensor parallelism.
 """
 
 from __future__ import annotations
@@ -34,7 +42,7 @@ _MODULE_WRAPPERS = ("DistributedDataParallel", "DataParallel", "Float16Module")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Partition:
-    """What the ranks agree on when they enter a loop.
+    """The division of the model, on which the ranks agree when they enter a loop.
 
     Attributes:
         model: The value for `CallIdentity.model`.
@@ -200,7 +208,7 @@ def describe_shard(objects: LoopObjects) -> bytes:
 
 
 def _add_buffers(objects: LoopObjects, ids: set[int]) -> set[int]:
-    """Return the IDs with those of the buffers of each layer that has one of these parameters."""
+    """Return these IDs of parameters, and the IDs of the buffers in the same layers."""
     layers = (layer for model in objects.models.values() for layer in model.modules())
     owners = (layer for layer in layers if not ids.isdisjoint(map(id, layer.parameters(recurse=False))))
     return ids | {id(buffer) for layer in owners for buffer in layer.buffers(recurse=False)}

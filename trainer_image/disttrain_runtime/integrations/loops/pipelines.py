@@ -1,5 +1,12 @@
 """`ShapeInference`: hides the extra forward pass with which a pipeline's schedule starts in a new process.
 
+```python
+schedule = Schedule1F1B(stage, n_microbatches=4, loss_fn=loss_fn)
+for inputs, targets in loader:
+    schedule.step(inputs, target=targets)  # The first call of a process also runs the model to infer its shapes.
+    optimizer.step()
+```
+
 torch puts back its own generator and the buffers after that pass, but not a counter or Python's generator. Only a pass
 that the interrupted process would have made too may have an effect, so a position has the mode of each schedule.
 """

@@ -238,9 +238,9 @@ class Resume:
         return target.is_inside
 
     def _repeat_start(self, current: OpenLoop, start: IterationStart) -> None:
-        """Give the code before the inner loop the state of its iteration. Whatever it changes is loaded again."""
+        """Give the code before the inner loop the state of its iteration. The load undoes its changes."""
         if start.is_late:
-            self._session.checks.add_unchecked(f"the state at the top of the loop in line {current.loop.line}")
+            self._session.checks.add_unchecked(f"the state at the start of the iteration in line {current.loop.line}")
         self._preview(start.counters or b"")
         change = ClockChange(start.clock, self._state.clock)
         write_frame(current.loop.frame, {name: change.convert(name, value) for name, value in start.numbers.items()})
@@ -295,7 +295,7 @@ class Resume:
         self._write_variables()
         state.variables.clear()
         if self._list_newer_values is not None and (names := self._list_newer_values()):
-            session.checks.add_unchecked(f"what the script's own resume has set ({summarize_names(names)})")
+            session.checks.add_unchecked(f"the values that the script's own resume has set ({summarize_names(names)})")
         self._list_newer_values = None
         if not self.is_finished:
             resume_saves(session.step)

@@ -1,6 +1,14 @@
 """Finds the models, the optimizers and the other training state of a loop, from the variables of its frame.
 
-The tracker stops at the wrappers of frameworks, so this search looks through them, and names what is behind them.
+```python
+def fit(self):
+    model, optimizer, loader = accelerator.prepare(self.model, self.optimizer, self.loader)
+    for batch in loader:  # The search starts from `self`, `model`, `optimizer` and `loader`.
+        accelerator.backward(model(batch).loss)
+        optimizer.step()
+```
+
+The tracker stops at the wrappers of frameworks, so this search looks through them, and names the objects behind them.
 """
 
 from __future__ import annotations
@@ -56,7 +64,7 @@ _MAX_DEPTH = 8
 
 @dataclass(slots=True)
 class LoopObjects:
-    """What a loop can reach, by paths that are the same in every process.
+    """The objects that a loop can reach, by paths that are the same in every process.
 
     Attributes:
         variables: The variables of its frame that it or later code may read.
@@ -141,7 +149,7 @@ class LoopObjects:
         return [value for value in self.wrappers.values() if isinstance(value, DistributedDataParallel)]
 
     def needs_all_ranks(self, world_size: int) -> bool:
-        """Return whether all ranks must enter the loop. Those outside a subgroup may only evaluate or generate data."""
+        """Return whether all ranks must enter the loop. A rank outside a subgroup may only evaluate or make data."""
         parameters: list[Any] = self.parameters
         sizes = [wrapper.process_group.size() for wrapper in self.ddp_wrappers]
         sizes += [parameter.device_mesh.size() for parameter in parameters if is_dtensor(parameter)]
@@ -179,7 +187,7 @@ class LoopObjects:
             get_optimizers=lambda: self.optimizers,
             get_partitions=lambda model: zero.list_partitions() if (zero := self.find_zero(model)) else None,
             excluded={
-                # A model keeps its saved name, which may be that of its wrapper now.
+                # A model keeps its saved name, which may be the name of its wrapper now.
                 f"the wrapper of {path}" if path in self.models else path: value
                 for path, value in self.wrappers.items()
                 if not isinstance(value, Sampler)
@@ -400,7 +408,7 @@ def _list_module_variables(code: types.CodeType, variables: Mapping[str, Any]) -
 def _as_function(frame: FrameType) -> types.FunctionType:
     """Return a function with the frame's code, through which the global variables that it uses are found."""
     code = frame.f_code
-    if code.co_name == "<module>":  # Of the functions that it defines, only those in live variables count.
+    if code.co_name == "<module>":  # Of the functions that it defines, only the ones in live variables count.
         code = code.replace(co_consts=tuple(None if isinstance(c, types.CodeType) else c for c in code.co_consts))
     return types.FunctionType(code, frame.f_globals, closure=tuple(types.CellType() for _ in code.co_freevars))
 

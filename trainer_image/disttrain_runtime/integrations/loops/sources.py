@@ -1,8 +1,20 @@
-"""`BatchSources`: the iterators and queues from which a loop's body takes batches, and the objects that hold them.
+"""`BatchSources`: the iterators and queues from which a loop's body takes batches, and the objects that own them.
 
-Each is named by an expression in the variables of the open frames, such as `source.batches`. A new process creates its
-own by running the code before the loop, and moves them to the position. Their owner cannot be replaced by a copy, so
-the tracker writes its other attributes in place. These include a batch that it has read ahead.
+```python
+class Prefetcher:  # An instance is the owner of its iterator.
+    def __init__(self, loader):
+        self.batches = iter(loader)
+        self.ahead = next(self.batches)
+
+source = Prefetcher(loader)
+for step in range(1000):
+    train_step(source.take())
+```
+
+Each source is named by an expression in the variables of the open frames, such as `source.batches`. Its owners are the
+objects along that expression. A new process creates its own sources by running the code before the loop, and moves them
+to the position. An owner cannot be replaced by a copy, so the tracker writes its other attributes in place. These
+include a batch that it has read ahead.
 """
 
 from __future__ import annotations
@@ -115,7 +127,7 @@ class BatchSources:
                 self._positioned[id(value)] = value
 
     def capture(self) -> SourcePositions:
-        """Return the position of what `locate` has found."""
+        """Return the position of the sources that `locate` has found."""
         paths = {id(loader): path for path, loader in self._loaders.items()}
         iterators = {text: each.iterator for text, each in self._cursors.items()}
         return SourcePositions(
@@ -232,7 +244,7 @@ def _list_children(text: str, value: Any) -> list[tuple[str, Any]]:
 
 
 def _list_parts(path: _Path) -> dict[str, Any]:
-    """Return a source, its owners, and what they have that belongs to this process, such as a CUDA stream."""
+    """Return a source, its owners, and their members that belong to this process, such as a CUDA stream."""
     parts = dict(path)
     for text, value in (child for owner in path[:-1] for child in _list_children(*owner)):
         cls = type(value)

@@ -1,5 +1,15 @@
 """Moves a loader that is no `DataLoader` to its position by its `state_dict`, for `BatchSources`.
 
+```python
+def read_batches(stream):
+    for batch in stream:  # The stream has `state_dict` and `load_state_dict`.
+        yield batch
+
+batches = read_batches(stream)
+for step in range(1000):
+    train_step(next(batches))
+```
+
 Such a stream keeps one iterator, and the program reads it through a generator that, for example, measures the time.
 If that generator has no position of its own, a new one simply continues wherever the stream is. Any other is run again.
 """

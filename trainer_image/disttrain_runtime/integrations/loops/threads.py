@@ -1,8 +1,15 @@
 """Follows the batches that a thread of the program takes from a loader and passes on through a `queue.Queue`.
 
+```python
+batches = queue.Queue(maxsize=4)
+threading.Thread(target=lambda: [batches.put(batch) for batch in loader], daemon=True).start()
+for step in range(len(loader)):
+    train_step(batches.get())
+```
+
 The thread is ahead by an unknown number of batches, so its position is the number of items that the main thread has
 taken from the queue. A new process takes as many. Meanwhile the thread gets placeholders, up to a recorded position of
-its loaders that is shortly before those items.
+its loaders that is shortly before the last of these items.
 """
 
 from __future__ import annotations
@@ -235,7 +242,7 @@ class Feed:
         )
 
     def begin_seek(self, position: FeedPosition, checks: RecoveryChecks, on_item: Callable[[], None]) -> None:
-        """Let the thread run as far as it had at `capture`, without loading what was consumed long before."""
+        """Let the thread run as far as it had at `capture`, without loading the batches from long before."""
         if position.calls is None:
             return
         producer, mark = self.producer, position.mark

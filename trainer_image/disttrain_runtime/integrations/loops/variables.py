@@ -1,4 +1,13 @@
-"""`FrameVariables`: gives the tracker the variables of the open loops' frames, and writes them back after a load."""
+"""`FrameVariables`: gives the tracker the variables of the open loops' frames, and writes them back after a load.
+
+```python
+def train_epoch(loader):
+    total = 0.0
+    for batch in loader:
+        total += train_step(batch)  # This local variable is saved as "train_epoch.total".
+    return total
+```
+"""
 
 from __future__ import annotations
 
@@ -26,7 +35,7 @@ def list_live_names(frame: FrameType) -> Names:
 
 
 def list_frames(outermost: FrameType, loop_frames: Collection[FrameType]) -> list[FrameType]:
-    """Return the program's frames from `outermost` down to the caller, without those of libraries that have no loop."""
+    """Return the program's frames from `outermost` down to the caller, except in libraries that have no loop."""
     files = {frame.f_code.co_filename for frame in loop_frames}
     frames = []
     frame: FrameType | None = sys._getframe(1)
@@ -106,7 +115,7 @@ class FrameVariables:
         vars(self.namespace).clear()
 
     def write(self, frames: Sequence[FrameType]) -> None:
-        """Assign what has been loaded into `namespace` to the variables of these frames."""
+        """Assign the values that have been loaded into `namespace` to the variables of these frames."""
         items = vars(self.namespace).items()
         for prefix, frame in _name_frames(frames):
             write_frame(frame, {key.removeprefix(prefix): value for key, value in items if key.startswith(prefix)})
