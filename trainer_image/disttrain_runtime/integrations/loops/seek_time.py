@@ -29,23 +29,25 @@ def describe_slow_seeks(nest: LoopNest, named: Iterable[Cursor]) -> Iterator[str
     """Yield a note for each such iterator, among the cursors of the open loops and of the script's calls of `next`."""
     for each in nest.loops:
         # An inner loop starts again in each epoch, and an outer loop has few items.
-        is_lasting = each is nest.step_loop and each is nest.loops[0]
-        if each.cursor is not None and (note := _describe_seek(each.cursor, is_lasting=is_lasting)):
+        spans_training = each is nest.step_loop and each is nest.loops[0]
+        if each.cursor is not None and (note := _describe_seek(each.cursor, spans_training=spans_training)):
             yield note
     for items in named:
         is_moved = needs_seek(items.iterator, has_loaders=items.has_loaders) and not streams.has_stream(items.iterator)
-        if items.has_advanced and is_moved and (note := _describe_seek(items, is_lasting=True)):
+        if items.has_advanced and is_moved and (note := _describe_seek(items, spans_training=True)):
             yield note
 
 
-def _describe_seek(items: Cursor, *, is_lasting: bool) -> str:
+def _describe_seek(items: Cursor, *, spans_training: bool) -> str:
     effect = "so it takes longer the further training is"
     if items.reads_stream_again:
         return (
             f"a recovery reads the stream of {items.name} again from its start, {effect}. Give the dataset "
             "state_dict() and load_state_dict()"
         )
-    is_computed = is_lasting and not (items.has_loaders or items.counts_upward) and bool(list_layers(items.iterator))
+    is_computed = (
+        spans_training and not (items.has_loaders or items.counts_upward) and bool(list_layers(items.iterator))
+    )
     # The time at a queue is spent waiting for a loader, which a seek skips.
     if is_computed or (items.seek_seconds > MAX_SEEK_SECONDS and items.feed is None):
         return (
