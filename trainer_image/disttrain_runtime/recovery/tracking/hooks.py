@@ -16,7 +16,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from disttrain_runtime.recovery.tracking.graph import is_script_function
-from disttrain_runtime.recovery.tracking.kinds import FRAMEWORKS, OWN_PACKAGES, SERVICES
+from disttrain_runtime.recovery.tracking.kinds import FRAMEWORKS, SERVICES
+from disttrain_runtime.system.user_code import OWN_PACKAGES
 from disttrain_runtime.torch_compat import modules, optimizers
 from disttrain_runtime.torch_compat.tensors import list_gradient_hooks
 
