@@ -96,6 +96,11 @@ class Feature(str, Enum):
         "Notices whether a restarted script loads weights.",
         "The status may not know whether a restarted script has started over",
     )  # fmt: skip
+    UNPROTECTED_WARNING = (
+        "unprotected-warning", "the warning about unprotected training",
+        "Counts the backward passes outside any protected loop.",
+        "The status does not say that a failure may start training over",
+    )  # fmt: skip
     NAN_DETECTION = (
         "nan-detection", "NaN detection",
         "Checks a script's weights now and then, before each save, and at the end.",

@@ -353,6 +353,8 @@ class Instrumentation:
     """The number of workers, if no other number can load the program's checkpoints, as with DeepSpeed ZeRO."""
     not_recoverable: tuple[str, ...] | None = None
     """What a recovery would not restore, each with its fix, or None until the ranks have tested their state."""
+    is_unprotected: bool = False
+    """Whether the program has trained outside any protected loop since the last such loop began."""
 
 
 def merge_not_recoverable(reported: Iterable[Instrumentation]) -> tuple[str, ...] | None:

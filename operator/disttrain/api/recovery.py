@@ -131,7 +131,7 @@ class Recovery(ApiModel):
         description="If true, the job fails with the reason InexactRecovery when a recovery or a resume does not "
         "restore some state, or as soon as a test shows that it would not. By default it continues, and the condition "
         "RecoveryExact or Recoverable is False. State that could not be checked, for which RecoveryExact is Unknown, "
-        "never fails the job. Existing pods keep their value.",
+        "never fails the job, and neither does a program without protection. Existing pods keep their value.",
     )
     spares: bool | None = Field(
         None,

@@ -148,7 +148,8 @@ class Job:
     def is_recoverable(self) -> bool | None:
         """Whether a test has shown that a recovery would restore all state, or None if there was no test.
 
-        If not, the message of the Recoverable condition names what would be lost, and the fix.
+        It is also False if the program trains outside any protected loop. The message of the Recoverable condition
+        names what would be lost, and the fix.
         """
         tested = self.condition("Recoverable")
         return None if tested is None or tested.status == "Unknown" else tested.status == "True"

@@ -14,6 +14,8 @@ MAX_MESSAGE_LENGTH = 4096
 
 RESTART_REASONS = frozenset({"Restarting", "GracefulRestart"})
 """The reasons of Running from a failure until the ranks have started again."""
+_PROBLEM_REASONS = frozenset({"ForkServerUnavailable", "MayHaveStartedOver"})
+"""These reasons are problems although their condition is not False."""
 _ORDINARY_WAITS = frozenset(
     {"Queued", "WaitingForWorkers", "WaitingForVolume", "Preparing", "Stopped", "Suspended", "Finished"}
 )
@@ -101,7 +103,7 @@ def is_problem(kind: str, status: str, reason: str) -> bool:
         case ConditionType.SUSPENDED:
             return False
         case _:
-            return (status == "False" and reason not in _ORDINARY_WAITS) or reason == "ForkServerUnavailable"
+            return (status == "False" and reason not in _ORDINARY_WAITS) or reason in _PROBLEM_REASONS
 
 
 def find(conditions: Conditions, kind: ConditionType) -> Condition | None:

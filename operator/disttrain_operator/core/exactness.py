@@ -11,12 +11,17 @@ from datetime import datetime
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import REGISTER_STATE_FIX, RecoveryReport, Restore, merge_findings
-from disttrain_operator.core import finish, group, node_health, program, progress
+from disttrain_operator.core import finish, group, node_health, program, progress, recoverable
 from disttrain_operator.core.conditions import ConditionType, remove_condition
 from disttrain_operator.core.model import CheckResults, NodeFailure, ObservedJob, Status
 from disttrain_operator.core.status import CHECKS_PENDING, NO_REPEATED_STEPS, STEPS_CLOSE, set_job_condition
 
 SCRIPT_STATE = "the state that the program loaded with its own code"
+UNKNOWN_START = "the step from which the unprotected training continued"
+_MAY_HAVE_STARTED_OVER = (
+    "training may have started from the beginning, because the program was restarted outside any protected loop and "
+    "the step from which it continued is unknown. Its log may show whether it has loaded its own checkpoint"
+)
 _ONLY_CLOSE = (
     "That is within the tolerance, but noise in the backward passes does not explain it. Either other kernels are not "
     "deterministic, or some state was lost. To find out, run `disttrain verify` with deterministic algorithms"
@@ -36,6 +41,8 @@ def update_exactness(snapshot: ObservedJob, status: Status, now: datetime) -> St
     kind = ConditionType.RECOVERY_EXACT
     had_difference = bool(status.checks.difference)
     status = replace(status, checks=_merge_reports(snapshot, status))
+    if _interrupts_unprotected_part(snapshot, status):
+        status = replace(status, checks=_add_unchecked(status.checks, UNKNOWN_START))
     if status.checks.difference and not (had_difference or status.checks.not_restored):
         status = _suspect_left_node(snapshot, status, now)
     report = progress.find_recovery_report(snapshot)
@@ -43,6 +50,12 @@ def update_exactness(snapshot: ObservedJob, status: Status, now: datetime) -> St
     if (outcome := _describe_checks(status, is_comparing=is_comparing)) is None:
         return replace(status, conditions=remove_condition(status.conditions, kind))
     return set_job_condition(snapshot, status, kind, *outcome, now)
+
+
+def _interrupts_unprotected_part(snapshot: ObservedJob, status: Status) -> bool:
+    """Return whether this plan restarts training that follows a protected call. Only that call reports a restore."""
+    is_restart = status.incarnation > snapshot.job.status.incarnation
+    return is_restart and recoverable.is_unprotected(status) and program.has_state_source(snapshot.job.spec, status)
 
 
 def _suspect_left_node(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
@@ -121,7 +134,7 @@ def _apply_restore(checks: CheckResults, restore: Restore, *, is_managed: bool) 
     if restore.source == "none":
         return checks
     if not is_managed and restore.source in ("script", progress.UNKNOWN_SOURCE):
-        return _add_unchecked(checks, SCRIPT_STATE)
+        return _add_unchecked(checks, SCRIPT_STATE if restore.source == "script" else UNKNOWN_START)
     if restore.step == 0 and restore.source != progress.UNKNOWN_SOURCE:  # The ranks report no checks for step 0.
         return _add_unchecked(checks, _describe_state(0))
     return replace(checks, pending_step=restore.step)
@@ -146,11 +159,14 @@ def _describe_checks(status: Status, *, is_comparing: bool) -> tuple[bool | None
         return False, "StepsDiffer", f"{checks.difference}{causes}. {advice}"
     if checks.not_restored:
         return False, "StateNotRestored", "; ".join(filter(None, [message, _describe_repeated_steps(checks)]))
+    is_restarted = status.incarnation > max(checks.incarnation, 1) and progress.has_run(status)
+    has_no_step_count = status.progress is None and recoverable.is_unprotected(status)
+    if UNKNOWN_START in checks.unchecked or (is_restarted and has_no_step_count):
+        return None, "MayHaveStartedOver", _MAY_HAVE_STARTED_OVER
     if checks.unchecked:
         return None, "StateNotChecked", "; ".join(filter(None, [message, _describe_repeated_steps(checks)]))
     if checks.doubt:
         return None, STEPS_CLOSE, f"{checks.doubt}. {_ONLY_CLOSE}"
-    is_restarted = status.incarnation > max(checks.incarnation, 1) and progress.has_run(status)
     if is_restarted or checks.pending_step is not None:
         reason = "StateNotChecked" if finish.is_finished(status) else CHECKS_PENDING
         return None, reason, "the program has not reported any check of its state since it was last started"

@@ -165,7 +165,7 @@ def _list_pods(snapshot: ObservedJob, finding: Finding) -> list[Pod]:
 
 def _would_lose_state(snapshot: ObservedJob) -> bool:
     recoverable = find(snapshot.job.status.conditions, ConditionType.RECOVERABLE)
-    return recoverable is not None and recoverable.status == "False"
+    return recoverable is not None and recoverable.reason == "StateNotCarried"
 
 
 # Hangs

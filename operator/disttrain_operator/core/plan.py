@@ -374,6 +374,7 @@ def _update_derived_fields(snapshot: ObservedJob, status: Status, now: datetime)
     if not is_untouched:
         status = faults.close_ended_faults(snapshot, status, now)
         status = queueing.update_queue_warning(snapshot, status, now)
+        status = recoverable.update_recoverable(snapshot, status, now)
         status = exactness.update_exactness(snapshot, status, now)
         status = recoverable.update_recoverable(snapshot, status, now)
     status = update_summary(snapshot, status, now)

@@ -31,8 +31,9 @@ def merge_instrumentation(status: Status, reports: Iterable[Report], start: Rest
     sizes = (attached.fixed_workers for attached in (*reported, known) if attached is not None)
     if all(attached.integration == "Script" for attached in reported) and _trains_own_loop(start, status):
         known = None
-    # The Recoverable condition keeps the result of the test.
-    return replace(_select_mode(known, reported), fixed_workers=next(filter(None, sizes), None), not_recoverable=None)
+    # The Recoverable condition keeps these two.
+    selected = replace(_select_mode(known, reported), not_recoverable=None, is_unprotected=False)
+    return replace(selected, fixed_workers=next(filter(None, sizes), None))
 
 
 def _trains_own_loop(start: Restore | None, status: Status) -> bool:

@@ -2,8 +2,8 @@
 
 `plan` calls `update_recoverable` after every decision, so a result that arrives with a failure is recorded too. The
 condition is the only record of the latest result. It stays as it is while no rank has a result, as during a restart,
-after a restart of the operator and after the end of the job. A program that the runtime cannot restore gets
-Unknown at its first step, with the option that protects it, because it may still resume with its own code.
+after a restart of the operator and after the end of the job. A program that trains without protection gets
+False with the reason NotProtected. That is only information, because the program may still resume with its own code.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import replace
 from datetime import datetime
 
 from disttrain_contract.env import InstrumentationLevel
-from disttrain_contract.messages import merge_not_recoverable
+from disttrain_contract.messages import Instrumentation, merge_not_recoverable
 from disttrain_operator.core import program
 from disttrain_operator.core.conditions import ConditionType, find, remove_condition
 from disttrain_operator.core.members import list_current_reports
@@ -20,17 +20,21 @@ from disttrain_operator.core.model import ObservedJob, Status
 from disttrain_operator.core.status import STATE_NOT_CARRIED, set_job_condition
 
 NOT_PROTECTED = "NotProtected"
+_CONSEQUENCE = (
+    "a failure starts training over unless the program resumes by itself. Its own checkpoints still work as they do "
+    "under torchrun"
+)
 
 
 def update_recoverable(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
     """Return the status with the condition that follows from the reports of the current incarnation."""
     kind = ConditionType.RECOVERABLE
-    losses = merge_not_recoverable(filter(None, (r.instrumentation for r in list_current_reports(snapshot))))
-    if not losses and (fix := _suggest_protection(snapshot, status)):
-        message = f"a failure starts training over, unless the program saves and loads its own checkpoints. {fix}"
-        return set_job_condition(snapshot, status, kind, None, NOT_PROTECTED, message, now)
-    known = find(status.conditions, kind)
-    if known is not None and known.reason == NOT_PROTECTED and program.has_state_source(snapshot.job.spec, status):
+    reported = [report.instrumentation for report in list_current_reports(snapshot) if report.instrumentation]
+    losses = merge_not_recoverable(reported)
+    if not losses and (message := _describe_missing_protection(snapshot, status, reported)):
+        return set_job_condition(snapshot, status, kind, False, NOT_PROTECTED, message, now)
+    has_session = any(attached.integration != "Script" for attached in reported)
+    if is_unprotected(status) and has_session:
         status = replace(status, conditions=remove_condition(status.conditions, kind))
     if losses is None:
         return status
@@ -45,13 +49,22 @@ def update_recoverable(snapshot: ObservedJob, status: Status, now: datetime) -> 
     return set_job_condition(snapshot, status, kind, True, "StateTested", message, now)
 
 
-def _suggest_protection(snapshot: ObservedJob, status: Status) -> str:
-    """Return the option that protects a program that trains without protection, or else an empty string."""
+def is_unprotected(status: Status) -> bool:
+    """Return whether the runtime kept no state of the program's latest training."""
+    known = find(status.conditions, ConditionType.RECOVERABLE)
+    return known is not None and known.reason == NOT_PROTECTED
+
+
+def _describe_missing_protection(snapshot: ObservedJob, status: Status, reported: list[Instrumentation]) -> str:
+    """Return why the program trains without protection and how to protect it, or else an empty string."""
     job, attached = snapshot.job, status.instrumentation
-    if status.progress is None or attached is None or program.has_state_source(job.spec, status):
-        return ""
-    if attached.integration != "Script":
-        return "" if job.spec.has_storage else "To protect it, set spec.checkpoint.volume or spec.checkpoint.remote"
-    # With `resumeLoops`, the ranks say why they have not resumed the loop.
-    can_help = job.run.instrumentation == InstrumentationLevel.FULL and not job.run.resume_loops
-    return "To protect it, use --resume-loops or spec.recovery.resumeLoops" if can_help else ""
+    if any(each.is_unprotected for each in reported):
+        fix = "put its loop inside disttrain_runtime.protect()"
+        if job.run.instrumentation == InstrumentationLevel.FULL and not job.run.resume_loops:
+            fix += ", or use --resume-loops (spec.recovery.resumeLoops)"
+        return f"the program trains outside any protected loop, so {_CONSEQUENCE}. To protect it, {fix}"
+    has_session = attached is not None and attached.integration != "Script" and status.progress is not None
+    if has_session and not job.spec.has_storage and not program.has_state_source(job.spec, status):
+        fix = "set spec.checkpoint.volume or spec.checkpoint.remote"
+        return f"the job has neither snapshots nor storage, so {_CONSEQUENCE}. To protect it, {fix}"
+    return ""

@@ -172,7 +172,7 @@ _LAYOUTS: Layouts = {
         **dict.fromkeys(("straggler", "unchanged_since", "parameters_changed", "evaluated", "snapshot"), None),
         **dict.fromkeys(("is_balanced", "verified_step"), None),
     },
-    Instrumentation: {"not_recoverable": None},
+    Instrumentation: {"not_recoverable": None, "is_unprotected": None},
     Training: {"script": _MAY_BE_EMPTY, "key": _MAY_BE_EMPTY},
     EarlyTermination: {"message": _MAY_BE_EMPTY},
     Checkpoint: {

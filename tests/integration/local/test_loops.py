@@ -163,15 +163,29 @@ def test_loop_saves_on_sigterm_and_is_not_repeated(tmp_path):
     assert [step for step, _ in run.curves.logged["total"]][-1] == 24
 
 
+OWN_OPTIMIZER = """
+import os, signal, torch
+weight = torch.nn.Parameter(torch.ones(1))
+
+def update(step):
+    if (step, os.environ["DISTTRAIN_INCARNATION"]) == (19, "1"):
+        os.kill(os.getpid(), signal.SIGKILL)
+    weight.data -= 0.1 * torch.autograd.grad(weight.square().sum(), weight)[0]
+
+list(map(update, range(30)))
+"""
+
+
 @more
 def test_loop_that_is_not_found_is_named_early(tmp_path):
-    text = "import torch\np = torch.ones(1, requires_grad=True)\no = torch.optim.SGD([p])\n[o.step() for _ in range(9)]"
-    with LocalRun(
-        tmp_path, ["python", write_script(tmp_path, text)], workers=1, recovery={"resumeLoops": True}, snapshot_steps=1
-    ) as run:
+    command, recovery = ["python", write_script(tmp_path, OWN_OPTIMIZER)], {"resumeLoops": True, "requireExact": True}
+    with LocalRun(tmp_path, command, workers=1, recovery=recovery, snapshot_steps=1) as run:
         status = run.wait()["status"]
-    assert status["state"] == "Succeeded"
-    assert "an optimizer steps outside the loops that were found" in status["instrumentation"]["message"]
+    assert status["state"] == "Succeeded" and "progress" not in status and not run.condition("Degraded")
+    assert run.condition("Recoverable")["status"] == "False"
+    assert "disttrain_runtime.protect()" in run.condition("Recoverable")["message"]
+    assert run.condition("RecoveryExact")["reason"] == "MayHaveStartedOver"
+    assert "training may have started from the beginning" in run.log
 
 
 ENGINE = """

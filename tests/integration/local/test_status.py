@@ -54,7 +54,7 @@ def test_script_that_starts_over_is_not_called_recovered(tmp_path: Path) -> None
     last = status["recovery"]["last"]
     assert (last["source"], last["recoverSeconds"] > 0) == ("none", True) and last["lostSteps"] in (34, 35)
     assert find_warning(job, "Restart")["reason"] == "StartedOver"
-    assert list_warnings(run) == ["Signal", "StartedOver"]
+    assert list_warnings(run) == ["NotProtected", "Signal", "StartedOver"]
     assert "started over from step 0" in run.log and "recovered" not in run.log.lower()
 
 
@@ -75,7 +75,7 @@ def test_only_the_interrupted_script_can_start_over(tmp_path: Path, options: lis
     line = f"{shlex.join(first)} && {shlex.join(with_fault('kill', 1, 35, 'ddp_loop.py', *options))}"
     with LocalRun(tmp_path, ["sh", "-c", line], env={"STEP_SECONDS": "0.03"}, snapshot_steps=1, **ONE_POD) as run:
         last = run.wait()["status"]["recovery"]["last"]
-    assert (last["source"], list_warnings(run)[1:]) == ("script" if options else "none", warnings)
+    assert (last["source"], list_warnings(run)[2:]) == ("script" if options else "none", warnings)
 
 
 @pytest.mark.more

@@ -23,8 +23,10 @@ from support.snapshots import NOW, make_job, make_pod, make_report, run_plan, ru
 LOSS = f"the optimizer state of model.{'layer.' * 40}weight would be lost. Keep only tensors in the optimizer"
 
 
-def build_job(losses: tuple[str, ...] | None, **fields: Any) -> Job:
-    attached = Instrumentation(integration="Trainer", recovery=RecoveryMode.MEMORY, not_recoverable=losses)
+def build_job(losses: tuple[str, ...] | None, *, is_unprotected: bool = False, **fields: Any) -> Job:
+    attached = Instrumentation(
+        integration="Trainer", recovery=RecoveryMode.MEMORY, not_recoverable=losses, is_unprotected=is_unprotected
+    )
     pod = make_pod(0, make_report(instrumentation=attached, **fields))
     status = run_plan(make_job(workers=1, status=running(), runs_task=False), pod).status
     return Job({"metadata": {"name": "mnist"}, "spec": {"command": ["train"]}, "status": to_wire(status)})
@@ -54,6 +56,11 @@ def test_succeeded_job_shows_result(losses: tuple[str, ...] | None, is_recoverab
     assert text.count(LOSS) == text.count("--require-exact") == (2 if losses else 0)
     notices = describe_job(JobEntry(id="", job=job, location=""), [], NOW)["notices"]
     assert [(n["level"], n["reason"]) for n in notices] == ([("warning", "StateNotCarried")] if losses else [])
+
+
+def test_unprotected_job_gets_no_advice_to_require_exactness() -> None:
+    text = render_summaries(build_job(None, is_unprotected=True, state=AgentState.FINISHED))
+    assert text.count("disttrain_runtime.protect()") == 2 and "--require-exact" not in text
 
 
 def test_required_exactness_explains_failure() -> None:

@@ -26,8 +26,8 @@ from disttrain_runtime import instrumentation
 PLAN = VerificationPlan(steps=20)
 
 
-def make_job(**conditions: str) -> Job:
-    common = {"reason": "Reason", "message": "message", "lastTransitionTime": "2030-01-01T00:00:00Z"}
+def make_job(reason: str = "Reason", **conditions: str) -> Job:
+    common = {"reason": reason, "message": "message", "lastTransitionTime": "2030-01-01T00:00:00Z"}
     return Job({"status": {"conditions": [{"type": k, "status": v, **common} for k, v in conditions.items()]}})
 
 
@@ -148,6 +148,10 @@ def test_run_without_fault_is_inconclusive():
 )
 def test_status_prevents_pass(conditions, verdict):
     assert verify(job=make_job(**conditions)).verdict == verdict
+
+
+def test_script_that_resumes_by_itself_can_pass():
+    assert verify(job=make_job("NotProtected", Succeeded="True", Recoverable="False")).verdict == "Identical"
 
 
 @pytest.mark.parametrize(

@@ -208,6 +208,8 @@ def build_report(
     attached = [body for _, body in sorted(rank_reports.instrumentation.items())]
     # With `requireExact`, any rank may report unrecoverable state and fail before the first one has said so.
     not_recoverable = merge_not_recoverable(attached)
+    is_unprotected = any(body.is_unprotected for body in attached)
+    merged = replace(attached[0], not_recoverable=not_recoverable, is_unprotected=is_unprotected) if attached else None
     return Report(
         incarnation=agent.incarnation,
         state=state,
@@ -223,7 +225,7 @@ def build_report(
         finding=rank_reports.finding,
         stall=stall if state is AgentState.RUNNING else None,
         waiting=waiting if state is AgentState.RUNNING else None,
-        instrumentation=replace(attached[0], not_recoverable=not_recoverable) if attached else None,
+        instrumentation=merged,
         terminating=agent.stop_reason is StopReason.STOP,
         holds_sigterm=agent.hold_until is not None,
     )

@@ -5,6 +5,7 @@ runs the script. Nothing else happens until the program imports one of the modul
 
 - `launch`: launchers hand their ranks to the agent, and processes report their process group.
 - `observer`, `steps`, `weights`, `resume`, `activity`: step count, NaN weights, the resumed step and signs of life.
+- `unprotected`: reports training that no session protects.
 - `loops`: training loops report their iterations, if the job asks for that.
 - `zero`: a job with DeepSpeed ZeRO keeps its size.
 - `atomic_save`, `saves`: saves that a kill cannot tear, and that a restart does not destroy.
@@ -58,6 +59,7 @@ class Attachment(NamedTuple):
 _LIGHTNING = "disttrain_runtime.integrations.lightning"
 ATTACHMENTS = (
     Attachment(Feature.STEP_COUNTING, "torch", f"{__name__}.observer"),
+    Attachment(Feature.UNPROTECTED_WARNING, "torch", f"{__name__}.unprotected"),
     Attachment(Feature.SAVE_PROTECTION, "torch", f"{__name__}.atomic_save", part="by torch.save and safetensors"),
     Attachment(Feature.SAVE_PROTECTION, "torch", f"{__name__}.saves.repair"),
     Attachment(Feature.FILE_ROLLBACK, "torch", f"{__name__}.rollback.calls", True),

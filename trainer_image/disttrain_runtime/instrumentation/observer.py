@@ -28,7 +28,7 @@ from disttrain_contract.messages import PROGRESS_SECONDS, Finding, Progress
 from disttrain_contract.stall import Phase
 from disttrain_contract.step_times import MIN_STEPS
 from disttrain_runtime.errors import FAILED
-from disttrain_runtime.instrumentation import activity, records, weights
+from disttrain_runtime.instrumentation import activity, records, unprotected, weights
 from disttrain_runtime.instrumentation.exits import exit_rank, print_message
 from disttrain_runtime.instrumentation.resume import ResumeEvidence, StepRecords, infer_restore
 from disttrain_runtime.instrumentation.saves import repair
@@ -169,6 +169,7 @@ class ScriptObserver:
             self._time_step(first)
             if self._reported is None:  # The first step marks the end of a recovery.
                 self.report_progress()
+            unprotected.count_step()
             self._heartbeat.announce_step(self._counted_step)
         if not self.connection.is_taken_over:  # The check waits for the device, as only a session's review may.
             self._check_periodically()

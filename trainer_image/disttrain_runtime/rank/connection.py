@@ -13,6 +13,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from typing import TYPE_CHECKING
@@ -36,6 +37,7 @@ class Connection(ABC):
     Attributes:
         instrumentation: The instrumentation that was last announced.
         is_taken_over: Whether an integration reports the steps, so that the optimizer hooks stay quiet.
+        session_count: How often an integration has taken over.
         is_repeating_call: Whether the current `train()` or `fit()` call had finished in an earlier incarnation.
         on_review: Called in each review of a session, with whether it has found weights that are not finite.
     """
@@ -44,6 +46,7 @@ class Connection(ABC):
         self.heartbeat = heartbeat
         self.reporter = reporter
         self.is_taken_over = False
+        self.session_count = 0
         self.is_repeating_call = False
         self.instrumentation = SCRIPT
         self.on_review: Callable[[bool], None] = lambda _: None
@@ -58,6 +61,10 @@ class Connection(ABC):
 
         Until `release`, the caller sends `Restore` and `Progress`, and passes each completed step to `heartbeat.enter`.
         """
+        global _is_unprotected
+        if not self.is_taken_over:
+            self.session_count += 1
+            _is_unprotected = False
         self.is_taken_over = True
         self.announce(instrumentation)
 
@@ -74,10 +81,7 @@ class Connection(ABC):
 
     def _send_instrumentation(self) -> None:
         if not _is_child_of_rank:
-            message = "; ".join(filter(None, [self.instrumentation.message, *features.describe_features_off()]))
-            self.reporter.report_instrumentation(
-                replace(self.instrumentation, message=message, fixed_workers=_fixed_workers)
-            )
+            self.reporter.report_instrumentation(_add_process_facts(self.instrumentation))
 
 
 class TaskConnection(Connection):
@@ -123,6 +127,7 @@ _lock = threading.RLock()
 _connection: AgentConnection | None = None
 _is_child_of_rank = False
 _fixed_workers: int | None = None
+_is_unprotected = False
 
 
 def connect() -> AgentConnection | None:
@@ -149,6 +154,46 @@ def report_fixed_workers(workers: int) -> None:
     _fixed_workers = workers
     if _connection is not None:
         _connection.announce(_connection.instrumentation)
+
+
+def report_unprotected() -> None:
+    """Tell the agent that this process trains outside any session, unless another process is the rank.
+
+    This does not make the process the rank, because it may only prepare the training of a process that it starts.
+    """
+    global _is_unprotected
+    with _lock:
+        if _connection is None and (_is_child_of_rank or not _is_rank_vacant(os.environ.get(env.HEARTBEAT_FILE, ""))):
+            return
+        _is_unprotected = True
+        if _connection is not None:
+            _connection.announce(_connection.instrumentation)
+            return
+        with suppress(OSError):
+            inherited = find_inherited_socket(os.environ)
+            fd = os.open(os.environ.get(env.REPORT_PIPE, ""), os.O_WRONLY) if inherited is None else os.dup(inherited)
+            Reporter(fd, time.monotonic).report_instrumentation(_add_process_facts(SCRIPT))
+            os.close(fd)
+
+
+def _add_process_facts(instrumentation: Instrumentation) -> Instrumentation:
+    message = "; ".join(filter(None, [instrumentation.message, *features.describe_features_off()]))
+    return replace(instrumentation, message=message, fixed_workers=_fixed_workers, is_unprotected=_is_unprotected)
+
+
+def _is_rank_vacant(path: str) -> bool:
+    """Return whether the heartbeat file exists and has no lock. In the rank, this would release the lock."""
+    try:
+        fd = os.open(path, os.O_RDWR)
+    except OSError:
+        return False
+    try:
+        os.lockf(fd, os.F_TEST, 0)
+    except OSError:
+        return False
+    finally:
+        os.close(fd)
+    return True
 
 
 def _open_connection(environment: Mapping[str, str]) -> AgentConnection | None:

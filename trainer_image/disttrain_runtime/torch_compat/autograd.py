@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from disttrain_runtime.system.patching import Feature, Patch, Scope
-from disttrain_runtime.torch_compat.compiler import disable_dynamo
+from disttrain_runtime.system.patching import Feature, Patch, Replacement, Scope
+from disttrain_runtime.torch_compat.compiler import disable_dynamo, skip_compilation
 
 get_input_metadata = attrgetter("_input_metadata")
 get_saved_other = attrgetter("_saved_other")
@@ -25,7 +25,9 @@ BackwardListener = Callable[[object], None]
 """Gets the first argument of `torch.autograd.backward`, in the thread that calls it."""
 
 _listeners: list[BackwardListener] = []
-
+_RUN_BACKWARD = Patch(
+    "torch.autograd:_engine_run_backward", feature=Feature.UNPROTECTED_WARNING, scope=Scope.PROCESS, is_optional=True
+)
 _BACKWARD = Patch("torch.autograd:backward", feature=Feature.RECOVERY, scope=Scope.PROCESS)
 
 
@@ -68,6 +70,33 @@ def _wrap_backward() -> None:
         original(tensors, *args, **kwargs)
 
     _BACKWARD.replace(lambda _: backward)
+
+
+def watch_engine(listener: Callable[[Sequence[object]], object], when_imported: Callable[..., object]) -> Replacement:
+    """Call a function after each pass of `backward` or `grad`, also in a program that has imported these by name.
+
+    Args:
+        listener: Gets the `inputs` of the pass, which are empty if it computes the gradients of all leaves.
+        when_imported: See `rank.import_hooks`. The compiler takes seconds to import, so that is left to the program.
+    """
+    notify = listener
+
+    def build(original: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(original)
+        def run_backward(*args: Any, **kwargs: Any) -> Any:
+            result = original(*args, **kwargs)
+            notify(args[4] if len(args) > 4 else kwargs.get("inputs", ()))
+            return result
+
+        def hide_from_compiler(_: object) -> None:
+            nonlocal notify
+            skip_compilation(run_backward)
+            notify = disable_dynamo(listener)
+
+        when_imported("torch._dynamo", hide_from_compiler)
+        return run_backward
+
+    return _RUN_BACKWARD.replace(build)
 
 
 def list_accumulators(tensors: object) -> list[Any]:

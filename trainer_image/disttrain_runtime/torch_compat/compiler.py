@@ -15,6 +15,11 @@ def disable_dynamo(function: F) -> F:
     return cast(F, torch._disable_dynamo(function))  # type: ignore[attr-defined]
 
 
+def is_tracing() -> bool:
+    """Return whether this thread computes with fake tensors, as the compiler does to trace a backward pass."""
+    return torch._C._get_dispatch_mode(torch._C._TorchDispatchModeKey.FAKE) is not None
+
+
 def skip_compilation(function: Callable[..., Any]) -> None:
     """Never compile the function's own frame. Unlike `disable_dynamo`, this costs nothing per call."""
     from torch._dynamo.eval_frame import skip_code

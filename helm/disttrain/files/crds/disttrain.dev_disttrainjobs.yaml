@@ -1686,7 +1686,7 @@ spec:
                     description: If true, the job fails with the reason InexactRecovery when a recovery or a resume does not
                       restore some state, or as soon as a test shows that it would not. By default it continues, and the condition
                       RecoveryExact or Recoverable is False. State that could not be checked, for which RecoveryExact is Unknown,
-                      never fails the job. Existing pods keep their value.
+                      never fails the job, and neither does a program without protection. Existing pods keep their value.
                   spares:
                     type: boolean
                     description: Whether each pod builds the Task for its next ranks in advance, if there is memory for them

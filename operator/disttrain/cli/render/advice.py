@@ -83,7 +83,7 @@ def _script_advice(job: Job) -> Iterator[str]:
             "a recovery did not restore all state, so the result may differ from an undisturbed run; to fail such a "
             f"job, use --require-exact or spec.recovery.requireExact ({EXACTNESS_GUIDE})"
         )
-    elif job.is_recoverable is False:
+    elif (tested := job.condition("Recoverable")) is not None and tested.reason == "StateNotCarried":
         yield (
             "a recovery would lose state; to fail such a job as soon as that is known, use --require-exact or "
             f"spec.recovery.requireExact ({EXACTNESS_GUIDE})"

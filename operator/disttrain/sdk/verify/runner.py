@@ -103,7 +103,7 @@ class Verification:
         untested: The features that the run gave no occasion to test.
         recovery_exact: The final status of the RecoveryExact condition.
         recovery_message: Its message.
-        recoverable: The same for the Recoverable condition.
+        recoverable: The same for the Recoverable condition, unless its reason is NotProtected.
     """
 
     ranks: int
@@ -160,6 +160,8 @@ def verify_program(
         )
     faults = run.select(RecordKind.FAULT)
     exact, tested = run.job.condition("RecoveryExact"), run.job.condition("Recoverable")
+    if tested is not None and tested.reason == "NotProtected":  # The faults have tested the program's own resume.
+        tested = None
     return Verification(
         ranks=len(run.ranks),
         steps=len(run.steps),

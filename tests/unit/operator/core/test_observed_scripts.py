@@ -74,6 +74,38 @@ def test_unknown_resume_step_is_absent() -> None:
     decision = job.plan(24, script(0, 2, step=1, restore=Restore(step=0, source="unknown")), script(1, 2))
     assert (job.recovery.recover_seconds, job.recovery.source, job.recovery.lost_steps) == (4.0, None, None)
     assert decision.status.state == "Running" and not decision.status.warnings
+    assert list_warnings(job) == ["CodeError", "MayHaveStartedOver"]
+
+
+@pytest.mark.parametrize(
+    ("attached", "fields"),
+    [(SCRIPT, {}), (Instrumentation(integration="Trainer", recovery=RecoveryMode.MEMORY), {"step": 30})],
+    ids=["without steps", "after a protected call"],
+)
+def test_unprotected_program_may_have_started_over(attached: Instrumentation, fields: dict[str, Any]) -> None:
+    def pod(index: int, incarnation: int, state: AgentState = AgentState.RUNNING) -> Pod:
+        unprotected = replace(attached, is_unprotected=True)
+        return make_pod(index, make_report(incarnation, state, instrumentation=unprotected, **fields))
+
+    job = CommandJob()
+    job.plan(10, pod(0, 1), pod(1, 1))
+    assert list_warnings(job) == ["NotProtected"]
+    job.plan(20, pod(0, 1), crashed(1))
+    job.plan(21, pod(0, 2), pod(1, 2))
+    decision = job.plan(30, pod(0, 2, AgentState.FINISHED), pod(1, 2, AgentState.FINISHED))
+    exact = condition(decision, ConditionType.RECOVERY_EXACT)
+    assert (job.status.state, exact.status, exact.reason) == ("Succeeded", "Unknown", "MayHaveStartedOver")
+    assert "may have started from the beginning" in exact.message and not job.status.warnings
+    assert sorted(list_warnings(job)) == ["CodeError", "MayHaveStartedOver", "NotProtected"]
+
+
+def test_known_resume_of_unprotected_script_causes_no_doubt() -> None:
+    unprotected, job = replace(SCRIPT, is_unprotected=True), CommandJob()
+    first = make_pod(0, make_report(instrumentation=unprotected, step=30, restore=FRESH))
+    job.plan(10, first, script(1))
+    job.plan(20, first, crashed(1))
+    job.plan(24, script(0, 2, step=31, restore=Restore(step=30, source="script")), script(1, 2))
+    assert list_warnings(job) == ["NotProtected", "CodeError"] and not job.status.warnings
 
 
 def test_program_without_steps_has_no_recovery_time() -> None:

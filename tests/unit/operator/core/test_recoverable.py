@@ -32,6 +32,8 @@ from support.snapshots import NOW, condition, later, make_job, make_pod, make_re
 KIND = ConditionType.RECOVERABLE
 LOCK = "the optimizer state 'handle' would be lost. Keep only tensors in the optimizer"
 FILE = "model.log would be lost. Pass it to ignore_state()"
+SCRIPT = Instrumentation(integration="Script", recovery=RecoveryMode.RESTART)
+UNPROTECTED = replace(SCRIPT, is_unprotected=True)
 
 
 def attach(losses: tuple[str, ...] | None, mode: RecoveryMode = RecoveryMode.MEMORY) -> Instrumentation:
@@ -61,15 +63,45 @@ def test_untested_job_has_no_condition() -> None:
     assert find(plan_job(running(), report(None)).status.conditions, KIND) is None
 
 
-@pytest.mark.parametrize(("integration", "option"), [("Script", "--resume-loops"), ("Loop", "spec.checkpoint.volume")])
-def test_first_step_without_protection_names_the_option(integration: str, option: str) -> None:
-    attached = Instrumentation(integration=integration, recovery=RecoveryMode.RESTART)
+def test_session_without_a_place_for_its_state_names_storage() -> None:
+    attached = Instrumentation(integration="Loop", recovery=RecoveryMode.RESTART)
     starting = plan_job(running(), make_pod(0, make_report(instrumentation=attached)), claim=None)
     assert find(starting.status.conditions, KIND) is None
     decision = plan_job(running(), make_pod(0, make_report(instrumentation=attached, step=1)), claim=None)
-    assert condition(decision, KIND).status == "Unknown"
-    assert [option in event.message for event in decision.events if event.reason == "NotProtected"] == [True]
+    assert condition(decision, KIND).status == "False"
+    assert ["spec.checkpoint.volume" in e.message for e in decision.events if e.reason == "NotProtected"] == [True]
     assert find(plan_job(store(decision), report(None)).status.conditions, KIND) is None
+
+
+def test_warm_up_step_has_no_condition() -> None:
+    pod = make_pod(0, make_report(instrumentation=SCRIPT, step=1))
+    assert find(plan_job(running(), pod).status.conditions, KIND) is None
+
+
+@pytest.mark.parametrize("resume_loops", [False, True])
+def test_unprotected_training_names_the_call(resume_loops: bool) -> None:
+    job = make_job(workers=1, status=running(), runs_task=False)
+    job = replace(job, run=replace(job.run, resume_loops=resume_loops))
+    decision = run_plan(job, make_pod(0, decode_report(encode(make_report(instrumentation=UNPROTECTED)))))
+    found = condition(decision, KIND)
+    assert (found.status, found.reason) == ("False", "NotProtected")
+    assert "disttrain_runtime.protect()" in found.message and "own checkpoints still work" in found.message
+    assert ("--resume-loops" in found.message) is not resume_loops
+    assert [event.reason for event in decision.events if event.warning] == ["NotProtected"]
+    assert decision.status.state == "Running" and find(decision.status.conditions, ConditionType.DEGRADED) is None
+
+
+def test_condition_follows_the_latest_training() -> None:
+    status, results = running(), []
+    for attached in (UNPROTECTED, SCRIPT, attach(None), attach(()), replace(attach(()), is_unprotected=True)):
+        status = store(plan_job(status, make_pod(0, make_report(instrumentation=attached))))
+        results.append((found := find(status.conditions, KIND)) and found.reason)
+    assert results == ["NotProtected", "NotProtected", None, "StateTested", "NotProtected"]
+
+
+def test_agent_reports_any_unprotected_rank() -> None:
+    reports = RankReports().with_message(0, SCRIPT).with_message(1, UNPROTECTED)
+    assert build_report(AgentSnapshot(), reports, 2, 0.0).instrumentation == UNPROTECTED
 
 
 def test_passed_test_is_true() -> None:

@@ -32,6 +32,7 @@ from torch import Tensor
 from typing_extensions import override
 
 from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.instrumentation.unprotected import ignore_training
 from disttrain_runtime.integrations.lightning import files, resume, shards, snapshot, support
 from disttrain_runtime.integrations.lightning.data import DataTracker
 from disttrain_runtime.integrations.lightning.resume import ResumePoint
@@ -127,15 +128,18 @@ def run_fit(
 ) -> Any:
     """Call `run`, which is Lightning's `Trainer._run`, in a session if that is possible."""
     identity = None
+    is_tuning = False
     with guard(Feature.LIGHTNING):
-        if not support.is_tuner_call(trainer) and connect_for_training(trainer.world_size) is not None:
+        is_tuning = support.is_tuner_call(trainer)
+        if not is_tuning and connect_for_training(trainer.world_size) is not None:
             if reason := support.find_unsupported_feature(package, trainer, model):
                 switch_off(Feature.LIGHTNING, reason)
             else:
                 initial = InitialObjects(package, trainer)
                 identity = support.identify_call(trainer, model)
     if identity is None:
-        return run(ckpt_path, **options)
+        with ignore_training() if is_tuning else nullcontext():
+            return run(ckpt_path, **options)
     trainer.strategy.setup_environment()  # This creates the process group, which the session needs first.
     call = TrainingCall(
         identity=identity,

@@ -59,8 +59,6 @@ from disttrain_runtime.torch_compat.autograd import add_backward_listener
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.groups import get_default_store
 
-_STEPS_WITHOUT_LOOP = 3
-"""After this many optimizer calls outside a protected loop, they are no longer taken for a warm-up."""
 _ARRIVAL_SECONDS = 30
 """How long a rank waits for the others at a loop that may be its own."""
 _PARALLEL_ARRIVAL_SECONDS = 120
@@ -69,7 +67,6 @@ _PARALLEL_ARRIVAL_SECONDS = 120
 _call: weakref.ref[LoopCall] | None = None
 """The latest call. Its outermost loop owns it, so that the script can free the model afterward."""
 _pid = 0
-_unprotected_steps = 0
 _refused: set[str] = set()
 _arrivals: Counter[str] = Counter()
 
@@ -167,19 +164,10 @@ def _record_failure(call: LoopCall) -> Iterator[None]:
 
 
 def _before_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
-    global _unprotected_steps
     if (call := _get_call()) is not None:
         with _record_failure(call):
             if call.is_own(optimizer):
                 call.begin_update(optimizer)
-    elif (connection := get_connection()) is not None and not connection.is_taken_over and not _refused:
-        _unprotected_steps += 1
-        if _unprotected_steps == _STEPS_WITHOUT_LOOP:
-            switch_off(
-                Feature.LOOPS,
-                "an optimizer steps outside the loops that were found, so a failure restarts the script. Put its loop "
-                "inside disttrain_runtime.protect()",
-            )
 
 
 def _after_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
