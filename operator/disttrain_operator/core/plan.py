@@ -376,7 +376,6 @@ def _update_derived_fields(snapshot: ObservedJob, status: Status, now: datetime)
         status = queueing.update_queue_warning(snapshot, status, now)
         status = recoverable.update_recoverable(snapshot, status, now)
         status = exactness.update_exactness(snapshot, status, now)
-        status = recoverable.update_recoverable(snapshot, status, now)
     status = update_summary(snapshot, status, now)
     if status.incarnation != job.status.incarnation:
         status = replace(status, finished=())

@@ -182,7 +182,6 @@ def test_only_lost_state_sets_degraded() -> None:
     finished = plan_job(store(decision), report((LOCK,), state=AgentState.FINISHED)).status
     assert finished.state == "Succeeded" and find(finished.conditions, ConditionType.DEGRADED) is None
 
-    script = Instrumentation(integration="Script", recovery=RecoveryMode.RESTART)
-    unprotected = plan_job(running(), make_pod(0, make_report(step=3, instrumentation=script)))
+    unprotected = plan_job(running(), make_pod(0, make_report(step=3, instrumentation=UNPROTECTED)))
     assert condition(unprotected, KIND).reason == "NotProtected"
     assert find(unprotected.status.conditions, ConditionType.DEGRADED) is None

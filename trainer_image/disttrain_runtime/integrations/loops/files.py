@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 POSITION_FILE = "disttrain_position_{}"
 _BYTES = "<bytes>"
-_WRITERS = {"loops": "with resumeLoops or resumable()", "protect": "with disttrain_runtime.protect()"}
+_WRITERS = {"loops": "with resumeLoops (--resume-loops)", "protect": "with disttrain_runtime.protect()"}
 """How a script is protected that saves each kind of position."""
 
 
