@@ -120,7 +120,7 @@ class BestMetric:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SnapshotReport:
-    """The last complete snapshot, and what snapshots cost. Exactly one of the intervals is set."""
+    """The last complete snapshot, and the cost of snapshots. Exactly one of the intervals is set."""
 
     step: int
     every_steps: int | None = None
@@ -286,7 +286,7 @@ class Restore:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoveryReport:
-    """What all ranks have verified after a restore.
+    """The results of all ranks' checks after a restore.
 
     Rank zero sends it when every rank has made a step or has found none left to make, and again with later results.
     """
@@ -294,11 +294,11 @@ class RecoveryReport:
     step: int
     """The step that was restored."""
     checked: tuple[str, ...] = ()
-    """What equals the state before the failure on every rank, such as "optimizer state"."""
+    """The state that equals the state before the failure on every rank, such as "optimizer state"."""
     not_restored: tuple[str, ...] = ()
-    """What differs from an undisturbed run."""
+    """The state that differs from an undisturbed run."""
     unchecked: tuple[str, ...] = ()
-    """What could not be compared."""
+    """The state that could not be compared."""
     is_comparing: bool = False
     """Whether a report on the repeated steps will follow."""
     repeated_steps: int = 0
@@ -358,14 +358,17 @@ class Instrumentation:
 
 
 def merge_not_recoverable(reported: Iterable[Instrumentation]) -> tuple[str, ...] | None:
-    """Join what the ranks would lose, without duplicates and within the limits. Return None if none has tested it."""
+    """Join the ranks' lists of unrecoverable state, without duplicates and within the limits.
+
+    Return None if none has tested it.
+    """
     tested = [attached.not_recoverable for attached in reported if attached.not_recoverable is not None]
     return tuple(dict.fromkeys(text[:MAX_LOSS] for texts in tested for text in texts))[:MAX_LOSSES] if tested else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """Damage that the ranks have found in their training state. The planner decides what follows from it."""
+    """Damage that the ranks have found in their training state. The planner decides the response."""
 
     failure_class: FailureClass
     """NON_FINITE or DIVERGENCE."""
@@ -423,7 +426,7 @@ class LaunchState:
     is_waiting: bool = False
     """The last completed launcher returns once `Assignment.finished_launches` has reached `completed`."""
     must_rerun: bool = False
-    """Without a snapshot, the command has to start again from the top, and not only its ranks."""
+    """Without a snapshot, the command has to start again from the beginning, and not only its ranks."""
     processes: int = 1
     """The number of ranks in the pod, which a launcher may have chosen."""
     is_joining: bool = False
@@ -434,7 +437,7 @@ class LaunchState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Preparation:
-    """What an agent is doing to put the job's source and packages on the volume, or to get its caches from there."""
+    """An agent's work to put the job's source and packages on the volume, or to get its caches from there."""
 
     activity: str = ""
     """Empty while it waits for another pod to do the work."""
@@ -473,7 +476,7 @@ class Activity:
 
 
 class TransferAction(StrEnum):
-    """What an agent does to save the snapshot of a pod that is replaced."""
+    """An agent's action to save the snapshot of a pod that is replaced."""
 
     OFFER = "Offer"
     """The old pod lets the job's other pods copy its memory."""
@@ -871,7 +874,7 @@ def _shrink_report(report: Report) -> Iterator[Report]:
         report = replace(report, pause=None)
         yield report
     if (attached := report.instrumentation) is not None and attached.not_recoverable:
-        # The operator keeps what it has heard before, whereas a part of the list would replace that.
+        # The operator keeps the earlier report, whereas a part of the list would replace that.
         report = replace(report, instrumentation=replace(attached, not_recoverable=None))
         yield report
     reduced = report

@@ -158,7 +158,7 @@ class Job:
     def is_recovery_exact(self) -> bool | None:
         """Whether all recoveries and resumes have passed their checks, or None if that is unknown or there were none.
 
-        `status.recovery.checks` lists what was checked, what was not restored and what could not be checked.
+        `status.recovery.checks` lists the state that was checked, was not restored or could not be checked.
         """
         exact = self.condition("RecoveryExact")
         return None if exact is None or exact.status == "Unknown" else exact.status == "True"
