@@ -70,7 +70,11 @@ OVERLAYS = {
     "axolotl": ("axolotl==0.19.*",),
     # Later versions require Python 3.12.
     "megatron": ("megatron-core==0.16.*",),
+    "trainers": ("keras==3.16.*", "fastai==2.8.*", "pytorch-ignite==0.5.*"),
+    "composer": ("mosaicml==0.32.*",),
 }
+_OVERRIDES = {"composer": ("torchvision", "numpy", "websockets>=15")}
+"""The packages whose upper bounds an overlay ignores, as well as the bound on torch. Composer's are too low for ours."""
 _SOURCE_EDITS = {
     # Megatron Core requires CUDA. Only device names change, and its tracker forks the CPU's generator instead.
     "megatron": {
@@ -132,6 +136,8 @@ def update_overlay_lock(name: str) -> None:
             option, torch = "--excludes", "torch"
         else:
             option, torch = "--constraints", next(pin for pin in locked if pin.startswith("torch=="))
+        if name in _OVERRIDES:
+            option, torch = "--overrides", "\n".join([torch, *_OVERRIDES[name]])
         Path(folder, "torch.txt").write_text(torch)
         command = [_UV, "pip", "compile", "--quiet", "-", "--python", sys.executable, option, "torch.txt",
                    "--generate-hashes", "--no-header", "--no-annotate", "-o", output.name]  # fmt: skip
