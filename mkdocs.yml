@@ -58,6 +58,7 @@ nav:
           - Hugging Face Trainer: guides/transformers.md
           - Lightning: guides/lightning.md
           - Your own loop: guides/own-loops.md
+          - Any other trainer: guides/protect.md
           - Any other script: guides/scripts.md
           - Tasks: guides/task.md
           - FSDP and DeepSpeed: guides/sharded-models.md

@@ -30,6 +30,7 @@ BENCHMARKS = {
     "first-run": Benchmark("first_run", "The first `make demo` and `make test`, against version 0.3.0"),
     "data-position": Benchmark("data_position", "Loaded batches of a recovery late in an epoch"),
     "snapshots": Benchmark("snapshots", "Time and memory of snapshots, against torchrun"),
+    "protect": Benchmark("protect", "Recovery of four libraries with `protect`, and its cost for a step"),
     "lost-snapshots": Benchmark("snapshots.lost", "Complete snapshots that random stops, kills and lost pods destroy"),
     "trainer-recovery": Benchmark("scripts.recovery trainer", "Recovery of a Trainer script, against torchrun"),
     "lightning-recovery": Benchmark("scripts.recovery lightning", "The same for Lightning"),

@@ -74,7 +74,7 @@ OVERLAYS = {
     "composer": ("mosaicml==0.32.*",),
 }
 _OVERRIDES = {"composer": ("torchvision", "numpy", "websockets>=15")}
-"""The packages whose upper bounds an overlay ignores, as well as the bound on torch. Composer's are too low for ours."""
+"""The packages besides torch whose upper bounds an overlay ignores. Composer's bounds exclude our versions."""
 _SOURCE_EDITS = {
     # Megatron Core requires CUDA. Only device names change, and its tracker forks the CPU's generator instead.
     "megatron": {

@@ -1,4 +1,7 @@
-"""`loop_step_time`: the mean step of an unchanged loop without faults, including its snapshots, against torchrun."""
+"""The mean step of a loop without faults, including its snapshots, against torchrun.
+
+`loop_step_time` is for the unchanged loop with `--resume-loops`, and `api_step_time` for that loop inside `protect`.
+"""
 
 from __future__ import annotations
 
@@ -33,11 +36,11 @@ _TIMEOUT_SECONDS = 900
 _POLL_SECONDS = 0.5
 
 
-def _run_job(folder: Path, program: Sequence[str]) -> Sample:
+def _run_job(folder: Path, options: Sequence[str], program: Sequence[str]) -> Sample:
     """Run the program with the default settings, and return the last snapshot that the status has shown."""
     snapshot = {}
     deadline = time.monotonic() + _TIMEOUT_SECONDS
-    cli = ["--workers=2", "--resume-loops", "--", "python", *program]
+    cli = ["--workers=2", *options, "--", "python", *program]
     with redirect_stdout(None), LocalRun(folder, env=_ENV, cli=cli, snapshot_steps=None) as run:
         while run.exit_code is None and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
@@ -47,7 +50,7 @@ def _run_job(folder: Path, program: Sequence[str]) -> Sample:
     return snapshot
 
 
-def measure(arm: str, folder: Path, steps: int) -> Sample:
+def measure(arm: str, folder: Path, steps: int, *, uses_protect: bool) -> Sample:
     """Run the loop once on two ranks."""
     folder.mkdir()
     shutil.copy(SCRIPT, folder)
@@ -55,7 +58,11 @@ def measure(arm: str, folder: Path, steps: int) -> Sample:
     program = [SCRIPT.name, str(steps), str(log)]
     sample: Sample = {"arm": arm}
     if arm == OURS:
-        sample["snapshot"] = _run_job(folder, program)
+        sample["snapshot"] = (
+            _run_job(folder, [], [*program, "protect"])
+            if uses_protect
+            else _run_job(folder, ["--resume-loops"], program)
+        )
     else:
         command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", *program]
         # A rank sometimes aborts while its interpreter shuts down, so the log decides whether the run counts.
@@ -67,13 +74,13 @@ def measure(arm: str, folder: Path, steps: int) -> Sample:
     return sample | {"mean_ms": statistics.mean(times), "median_ms": statistics.median(times), "digest": digest}
 
 
-def compare_steps(pairs: int, steps: int, *, is_full_run: bool) -> None:
+def compare_steps(pairs: int, steps: int, *, is_full_run: bool, uses_protect: bool = False) -> None:
     """Measure and publish the median of the pairs' ratios."""
     samples = []
     with create_work_directory() as directory:
         for pair in range(pairs):
             for arm in order_pair(pair):
-                samples.append(measure(arm, directory / f"{arm}-{pair}", steps))
+                samples.append(measure(arm, directory / f"{arm}-{pair}", steps, uses_protect=uses_protect))
                 print(f"pair {pair}: {samples[-1]}", flush=True)
                 if samples[-1]["digest"] != samples[0]["digest"]:
                     raise SystemExit(f"The runs in {directory} have ended with different weights or losses.")
@@ -88,9 +95,9 @@ def compare_steps(pairs: int, steps: int, *, is_full_run: bool) -> None:
         baseline=f"{statistics.median(groups[BASELINE]):.1f} ms (torchrun)",
         n=pairs,
         note=f"Geometric mean {mean:.3f}, 95 % interval {low:.3f} to {high:.3f}.",
-        command="make bench NAME=snapshots OPTIONS=loop",
+        command="make bench NAME=protect OPTIONS=step" if uses_protect else "make bench NAME=snapshots OPTIONS=loop",
     )
     rows = [[arm, *(f"{f(means):.1f}" for f in (statistics.median, min, max))] for arm, means in groups.items()]
     columns = ("system", "mean step p50 (ms)", "fastest run", "slowest run")
     report = Report(columns=columns, rows=rows, groups=groups, label="mean step in milliseconds")
-    publish("loop_step_time", samples, report, result, is_full_run=is_full_run)
+    publish("api_step_time" if uses_protect else "loop_step_time", samples, report, result, is_full_run=is_full_run)

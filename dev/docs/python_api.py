@@ -25,8 +25,10 @@ RUNTIME_INTRODUCTION = """\
 
 Training code imports `Task` and the functions below from `disttrain_runtime`,
 and `Counted` and `TaskEvent` from `disttrain_runtime.task`. Every worker pod has this package. See the guides for
-[your own loop](../guides/own-loops.md) and for [tasks](../guides/task.md)."""
+[`protect`](../guides/protect.md), for [your own loop](../guides/own-loops.md) and for [tasks](../guides/task.md)."""
 RUNTIME_NAMES = (
+    "protect",
+    "LoopSession",
     "log_metrics",
     "Task",
     "task.Counted",

@@ -194,6 +194,12 @@ class Feature(str, Enum):
         "A failure restarts the script, which has only its own checkpoints",
         Switch.ENTRY,
     )  # fmt: skip
+    PROTECT = (
+        "protect", "protect()",
+        "Follows and restores the position of the loader that a script has passed to `protect`.",
+        "A failure restarts the script, which has only its own checkpoints",
+        Switch.ENTRY,
+    )  # fmt: skip
     RENDEZVOUS = (
         "rendezvous", "the runtime's rendezvous",
         "Lets the runtime abandon a process group that is still connecting.",

@@ -1,5 +1,6 @@
 """The part of disttrain that runs in the training pods.
 
+`protect` lets any training loop continue exactly where it has stopped.
 `Task` describes a model and its data, and leaves the loop and the parallelism to disttrain.
 
 Each name is imported on first use, because the agent shares this package and must start without torch.
@@ -14,19 +15,24 @@ from disttrain_runtime.bundle.packages import add_fallback_packages
 
 if TYPE_CHECKING:
     from disttrain_runtime.instrumentation.loops.marks import log_metrics
+    from disttrain_runtime.integrations.protect import LoopSession, protect
     from disttrain_runtime.recovery.tracking.adapters import ignore_state, register_state
     from disttrain_runtime.strategies.extra_state import load_extra_state
     from disttrain_runtime.task import Task
 
 __all__ = [
+    "LoopSession",
     "Task",
     "ignore_state",
     "load_extra_state",
     "log_metrics",
+    "protect",
     "register_state",
 ]
 _MODULES = {
+    "LoopSession": "integrations.protect",
     "Task": "task",
+    "protect": "integrations.protect",
     "ignore_state": "recovery.tracking.adapters",
     "load_extra_state": "strategies.extra_state",
     "log_metrics": "instrumentation.loops.marks",

@@ -57,6 +57,7 @@ class Attachment(NamedTuple):
 
 
 _LIGHTNING = "disttrain_runtime.integrations.lightning"
+_PROTECT = "disttrain_runtime.integrations.protect"
 ATTACHMENTS = (
     Attachment(Feature.STEP_COUNTING, "torch", f"{__name__}.observer"),
     Attachment(Feature.UNPROTECTED_WARNING, "torch", f"{__name__}.unprotected"),
@@ -70,6 +71,7 @@ ATTACHMENTS = (
     Attachment(Feature.TRAINER, "transformers.trainer", "disttrain_runtime.integrations.transformers", True),
     Attachment(Feature.LIGHTNING, "lightning.pytorch", _LIGHTNING, True),
     Attachment(Feature.LIGHTNING, "pytorch_lightning", _LIGHTNING, True),
+    Attachment(Feature.PROTECT, _PROTECT, "disttrain_runtime.recovery.script_group", True),
 )
 
 _LOOPS = Attachment(Feature.LOOPS, "torch", "disttrain_runtime.integrations.loops", True)

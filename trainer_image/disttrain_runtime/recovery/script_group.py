@@ -45,6 +45,11 @@ def has_replaced_frozen_weights() -> bool:
     return _has_replaced_frozen
 
 
+def has_watched_set_up() -> bool:
+    """Return whether `install` preceded the process group, so that `has_replaced_frozen_weights` is reliable."""
+    return _has_group
+
+
 @contextmanager
 def _watch_frozen_weights(module: torch.nn.Module) -> Iterator[None]:
     global _has_replaced_frozen

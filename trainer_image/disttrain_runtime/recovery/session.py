@@ -386,6 +386,10 @@ class TrainingSession:
         self._reviewer.record_start(self._points.client, self.step)
         self._note_changed_settings(self._snapshots.changed_settings)
 
+    def restore_again(self) -> None:
+        """Undo what has changed since `restore`, before the first step. The session does not communicate for this."""
+        self._restorer.restore()
+
     def pack_counters(self) -> bytes:
         """Return the smallest of the tracked values as they are now, for `preview`. This may wait for the device."""
         return self._state.carried.pack_counters()
@@ -441,7 +445,14 @@ class TrainingSession:
         """
         self._reviewer.check_skipped_updates(self._points.client, self.step)
 
-    def sync(self, *, script_saves: bool = False, is_last: bool = False, needs_snapshot: bool = False) -> None:
+    def sync(
+        self,
+        *,
+        script_saves: bool = False,
+        is_last: bool = False,
+        needs_snapshot: bool = False,
+        postpones: bool = False,
+    ) -> None:
         """Pass a point at which training could resume. Take a snapshot, save, report or stop there if that is due.
 
         Collective, but at most points it waits for neither a peer nor the device.
@@ -450,6 +461,7 @@ class TrainingSession:
             script_saves: Whether `save_with_script` follows for this step, and takes the place of a periodic save.
             is_last: Whether training ends here, so that the result is saved next.
             needs_snapshot: Whether something follows after which the steps so far should not be repeated.
+            postpones: Whether a snapshot, a checkpoint or a stop should wait for the next point. One rank may ask so.
 
         Raises:
             TrainingStopped: See `stop`.
@@ -457,7 +469,12 @@ class TrainingSession:
         """
         # The work for snapshots and checkpoints differs between the ranks, so it must not count as computing.
         TIMER.run(
-            Part.WAIT, self._points.run, script_saves=script_saves, is_last=is_last, needs_snapshot=needs_snapshot
+            Part.WAIT,
+            self._points.run,
+            script_saves=script_saves,
+            is_last=is_last,
+            needs_snapshot=needs_snapshot,
+            postpones=postpones,
         )
 
     def request_save(self, *, is_snapshot_enough: bool = False) -> None:

@@ -78,6 +78,8 @@ class Request(IntFlag):
     """It writes them from the last snapshot, which must not change."""
     BUSY = auto()
     """A checkpoint that was asked for must wait for a later step."""
+    POSTPONE = auto()
+    """The rank cannot resume well at this sync point, so a snapshot, a checkpoint or a stop waits for the next one."""
 
 
 _NOTHING = Request(0)
@@ -120,6 +122,8 @@ class SyncPoints:
         self._stop_seconds = compute_stop_seconds(run.grace_seconds)
         self._has_volume = checkpoints.is_enabled and not run.checkpoint.is_remote_only
         self._requests = _NOTHING
+        self._postponed: Request | None = None
+        """The fixed requests of the last sync point, if it has postponed them."""
         self._is_snapshot_lent = self._is_commit_requested = self._is_save_put_off = self._is_script_save_slow = False
         self._snapshot_put_off_at: float | None = None
         self._synced_at = runtime.clock()
@@ -177,7 +181,7 @@ class SyncPoints:
         """Ask for a barrier at one of the next sync points. Any thread may call this."""
         self._barriers.request()
 
-    def run(self, *, script_saves: bool, is_last: bool, needs_snapshot: bool = False) -> None:
+    def run(self, *, script_saves: bool, is_last: bool, needs_snapshot: bool = False, postpones: bool = False) -> None:
         """Pass a sync point. See `TrainingSession.sync`."""
         runtime = self._runtime
         self.count += 1
@@ -186,15 +190,16 @@ class SyncPoints:
             self.request_barrier()
         has_barrier = self._barriers.advance()
         must_report = self._reports.advance()
-        fixed = Request.REVIEW if self.count in FIRST_REVIEWS or is_last else _NOTHING
-        if self._synced_step < runtime.config.identity.damaged_step <= self.step:  # This shows whether it is healed.
-            fixed |= Request.REVIEW
+        fixed = self._plan_review(is_last=is_last)
         if needs_snapshot and self._group.all_reduce_max([self._saver.is_reading])[0]:
             self._saver.wait_for_files()
         needs_snapshot |= script_saves and self._is_script_save_slow  # A drain could not wait for the end of that save.
         if needs_snapshot or self._has_passed(self._snapshot_steps) or (is_last and self._snapshots.latest is not None):
             fixed |= Request.SNAPSHOT
-        if has_barrier or fixed or self._has_passed(self._save_steps):
+        if has_barrier or fixed or self._has_passed(self._save_steps) or self._postponed is not None:
+            if postpones and self._postponed is None:  # Only once, or ranks that take turns would never stop.
+                self._requests |= Request.POSTPONE
+            fixed, self._postponed = fixed | (self._postponed or _NOTHING), None
             self._run_barrier(fixed, script_saves=script_saves, is_last=is_last, needs_snapshot=needs_snapshot)
         self._reviewer.repeats.read_outcomes()
         if must_report:
@@ -208,6 +213,11 @@ class SyncPoints:
         if not is_last:
             self._plan_next(self._synced_at + step_seconds, script_saves=script_saves)
         runtime.heartbeat.enter(Phase.BETWEEN_STEPS)
+
+    def _plan_review(self, *, is_last: bool) -> Request:
+        # The step at which the state was damaged before shows whether it is healed.
+        has_passed_damage = self._synced_step < self._runtime.config.identity.damaged_step <= self.step
+        return Request.REVIEW if self.count in FIRST_REVIEWS or is_last or has_passed_damage else _NOTHING
 
     def _has_passed(self, interval: int) -> bool:
         return bool(interval) and self.step // interval > self._synced_step // interval
@@ -265,6 +275,9 @@ class SyncPoints:
             self._saver.commit_shards()
         if self.count == 1:
             self._complete_start()
+        if Request.POSTPONE in agreed:
+            self._postpone(fixed, agreed)
+            return
         if must_stop and not is_last:  # Completing is better than stopping.
             self.stop()
         if must_stop:
@@ -284,6 +297,12 @@ class SyncPoints:
             self._review()
         if self._has_outdated_snapshot and not is_last:
             self.save(SaveReason.PERIODIC)
+
+    def _postpone(self, fixed: Request, agreed: Request) -> None:
+        self._postponed = fixed & Request.SNAPSHOT
+        self._requests |= agreed & (Request.SNAPSHOT | Request.SAVE)
+        if Request.REVIEW in agreed and self.count > 1:
+            self._review()
 
     def _put_off(self, agreed: Request) -> None:
         """Remember the requests that must wait for the checkpoint that is being written."""

@@ -233,18 +233,9 @@ class LoopCall(LoopClient):
 
     def log_metrics(self, values: Mapping[str, Any]) -> None:
         """Report scalars of the current step."""
-        if self._resume is not None:
-            return
-        status = self._session.status
-        step = self._session.step + (self._updates.part is StepPart.COMPUTING and self._updates.has_new_gradients)
-
-        def report(numbers: dict[str, float]) -> None:
-            status.log_metrics(step, numbers)
-            status.update_metrics({name: value for name, value in numbers.items() if name != "loss"})
-
-        if "loss" in values:
-            status.progress.add_loss(values["loss"], 1, step)
-        status.progress.read_later(values, report)
+        if self._resume is None:
+            is_in_step = self._updates.part is StepPart.COMPUTING and self._updates.has_new_gradients
+            self._report_metrics(self._session.step + is_in_step, values)
 
     # Iterations
 

@@ -14,11 +14,10 @@ A subclass says where a step ends, and supplies that position.
 
 from __future__ import annotations
 
-import json
 import time
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -87,7 +86,6 @@ class LoopClient(SessionClient):
         partition = self._partition = find_partition(group, objects, entry.weights)
         objects.has_own_part = partition.is_sharded
         self._entry = replace(entry, can_resize=objects.can_resize, partition=partition.digest)
-        self._encoded_entry = json.dumps(asdict(self._entry)).encode()
         identity = CallIdentity(
             framework=INTEGRATION,
             model=partition.model,
@@ -131,7 +129,6 @@ class LoopClient(SessionClient):
         self._has_diverged = not (review.are_replicas_equal or self._partition.is_replicated)
         if self._has_diverged and self._entry.can_resize:
             self._entry = replace(self._entry, can_resize=False)
-            self._encoded_entry = json.dumps(asdict(self._entry)).encode()
             report_fixed_workers(self._session.group.world_size // self._session.group.local_world_size)
 
     @override
@@ -202,7 +199,18 @@ class LoopClient(SessionClient):
     def _shard(self) -> int | None:
         return self._session.group.rank if self._objects.is_sharded or self._has_diverged else None
 
-    def _sync(self) -> None:
+    def _report_metrics(self, step: int, values: Mapping[str, Any]) -> None:
+        status = self._session.status
+
+        def report(numbers: dict[str, float]) -> None:
+            status.log_metrics(step, numbers)
+            status.update_metrics({name: value for name, value in numbers.items() if name != "loss"})
+
+        if "loss" in values:
+            status.progress.add_loss(values["loss"], 1, step)
+        status.progress.read_later(values, report)
+
+    def _sync(self, *, postpones: bool = False) -> None:
         """Pass a sync point of the session, and let a snapshot and a checkpoint follow the script's own saves."""
         follower = self._follower
         began = time.monotonic()
@@ -214,7 +222,7 @@ class LoopClient(SessionClient):
         if follower.pop_snapshot(began):
             self._session.request_save(is_snapshot_enough=True)
         self._has_captured = self._has_saved = False
-        self._session.sync()
+        self._session.sync(postpones=postpones)
         now = time.monotonic()
         if self._has_captured:
             follower.note_snapshot(now, now - began)

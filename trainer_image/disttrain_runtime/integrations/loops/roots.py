@@ -19,7 +19,7 @@ import types
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from types import FrameType, SimpleNamespace
 from typing import Any
 
@@ -177,6 +177,11 @@ class LoopObjects:
             objects["self"] = self.variables["self"]
         objects[frame.f_code.co_name.replace("<module>", "__main__")] = SimpleNamespace(**variables)
         objects["the loop's function"] = _as_function(frame)
+        return replace(self.add_roots(objects), is_restored=is_restored, get_live=get_live)
+
+    def add_roots(self, given: Mapping[str, object]) -> StateRoots:
+        """Return the roots, which are the given objects and the objects that the search has found."""
+        objects = dict(given)
         objects |= self.others | {"the counters of the wrappers": _Counters(self.wrappers)}
         objects["the persistent workers"] = _follow_workers(self.wrappers)
         objects |= {f"the loss of {path}": pipelining.get_loss_function(x) for path, x in self.schedules.items()}
@@ -193,8 +198,6 @@ class LoopObjects:
                 if not isinstance(value, Sampler)
             },
             is_sharded=self.is_sharded,
-            is_restored=is_restored,
-            get_live=get_live,
             finds_optimizers=True,
         )
 
@@ -202,8 +205,16 @@ class LoopObjects:
 def find_objects(frame: FrameType) -> LoopObjects:
     """Search from a frame that is about to start a loop."""
     variables = read_frame(frame, list_live_names(frame))
-    found = LoopObjects({name: value for name, value in variables.items() if not isinstance(value, types.ModuleType)})
-    starts = found.variables | dict(list_outer_variables(frame))
+    variables = {name: value for name, value in variables.items() if not isinstance(value, types.ModuleType)}
+    found = search_objects(variables, variables | dict(list_outer_variables(frame)))
+    if found.optimizers and _uses_join(frame.f_code.co_filename):
+        found.obstacle = "the ranks may make different numbers of steps under DDP's join()"
+    return found
+
+
+def search_objects(variables: dict[str, Any], starts: Mapping[str, Any]) -> LoopObjects:
+    """Search from some objects, given the value for `LoopObjects.variables`."""
+    found = LoopObjects(variables)
     modules = {}
     for path, value in _walk(starts):
         kind = type(value)
@@ -229,8 +240,6 @@ def find_objects(frame: FrameType) -> LoopObjects:
     _remove_torchscript_aliases(found)
     if any(each.engine.module not in found.models.values() for each in found.engines):
         found.obstacle = "the module of the DeepSpeed engine contains a wrapper or is part of another model"
-    if found.optimizers and _uses_join(frame.f_code.co_filename):
-        found.obstacle = "the ranks may make different numbers of steps under DDP's join()"
     return found
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import io
 import operator
 import types
@@ -50,14 +51,23 @@ def register_state(**objects: object) -> None:
         UsageError: An object cannot be restored in place.
     """
     for name, value in objects.items():
-        is_stateful = hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
-        is_unreadable = classify(value) in (Kind.VALUE, Kind.ITERATOR, Kind.RESOURCE) or is_native_object(value)
-        if is_unreadable and not is_stateful:
-            raise UsageError(
-                f"register_state() cannot restore {name} in place, because its type is {type(value).__name__}. Keep a "
-                "number in a dict, and wrap anything else in an object with state_dict() and load_state_dict()"
-            )
-        _registered[name] = StateDict(value) if is_stateful and not isinstance(value, nn.Module) else value
+        check_restorable("register_state()", name, value)
+        _registered[name] = StateDict(value) if has_state_methods(value) and not isinstance(value, nn.Module) else value
+
+
+def has_state_methods(value: object) -> bool:
+    """Return whether an object has `state_dict` and `load_state_dict`, and does not just forward them to its model."""
+    return all(inspect.getattr_static(value, name, None) is not None for name in ("state_dict", "load_state_dict"))
+
+
+def check_restorable(caller: str, name: str, value: object) -> None:
+    """Raise `UsageError`, with the name of the calling function, unless a recovery can put an object's state back."""
+    is_unreadable = classify(value) in (Kind.VALUE, Kind.ITERATOR, Kind.RESOURCE) or is_native_object(value)
+    if is_unreadable and not (has_state_methods(value) or isinstance(value, nn.Module)):
+        raise UsageError(
+            f"{caller} cannot restore {name} in place, because its type is {type(value).__name__}. Keep a number in a "
+            "dict, and wrap anything else in an object with state_dict() and load_state_dict()"
+        )
 
 
 def ignore_state(*objects: object) -> None:
