@@ -209,9 +209,9 @@ class Reconciler:
             timed = await memory.sandboxes.update(timed, job.namespace, self.read_pod_events, now)
         if self.read_evictions is not None:
             timed = await memory.preemptions.update(job, timed, self.read_evictions, now)
-        snapshot = self._build_snapshot(job, timed, children, memory)
-        snapshot = replace(snapshot, queue=queue)
-        decision = await self._plan(snapshot, now)
+        observed = self._build_observed_job(job, timed, children, memory)
+        observed = replace(observed, queue=queue)
+        decision = await self._plan(observed, now)
         memory.speed_window = pacing.update_speed_window(memory.speed_window, decision.status, now)
         memory.steps_per_second = pacing.steps_per_second(memory.speed_window, decision.status, now)
 
@@ -234,7 +234,7 @@ class Reconciler:
             if await self._execute(job, decision, children, memory, now, pods_only=pods_only):
                 return REQUEUE_NOW
         finally:  # A refused action must not keep the quota from being given back.
-            await self._sync_workloads(snapshot, now)
+            await self._sync_workloads(observed, now)
         owned_check = memory.owned.next_check if memory.owned is not None else None
         requeue_at = earliest(
             decision.requeue_at,
@@ -295,12 +295,12 @@ class Reconciler:
         if self.workloads is not None:
             self.workloads.forget(key)
 
-    async def _sync_workloads(self, snapshot: ObservedJob, now: datetime) -> None:
-        if self.workloads is None or snapshot.queue is None:
+    async def _sync_workloads(self, observed: ObservedJob, now: datetime) -> None:
+        if self.workloads is None or observed.queue is None:
             return
         self._require_leadership()
-        if (error := await self.workloads.apply(snapshot.job, list_changes(snapshot), now)) is not None:
-            await self.recorder.record_warning(snapshot.job, "ActionRefused", error, now)
+        if (error := await self.workloads.apply(observed.job, list_changes(observed), now)) is not None:
+            await self.recorder.record_warning(observed.job, "ActionRefused", error, now)
 
     def _get_memory(self, key: Key, job: Job) -> JobMemory:
         memory = self._memory.setdefault(key, JobMemory())
@@ -308,17 +308,17 @@ class Reconciler:
             memory.owned = self.owned.start_record(job)
         return memory
 
-    async def _plan(self, snapshot: ObservedJob, now: datetime) -> Plan:
+    async def _plan(self, observed: ObservedJob, now: datetime) -> Plan:
         """Plan a job, after reading its runtime and the autoscalers' events if they are needed."""
-        release_at = snapshot.job.status.gang.release_at
-        is_overdue = (release_at is not None and release_at <= now) or avoidance.has_overdue_member(snapshot, now)
-        if self.read_scale_ups is not None and (is_overdue or replacement.needs_scale_ups(snapshot, now)):
-            snapshot = replace(snapshot, scale_ups=await self.read_scale_ups(snapshot.job.namespace))
-        ref = snapshot.job.spec.runtime
-        if ref is None or not runtime.is_needed(snapshot):
-            return plan(snapshot, now)
-        observed = await runtimes.read_runtime(self.api, snapshot.job.namespace, ref)
-        decision = plan(replace(snapshot, runtime=observed), now)
+        release_at = observed.job.status.gang.release_at
+        is_overdue = (release_at is not None and release_at <= now) or avoidance.has_overdue_member(observed, now)
+        if self.read_scale_ups is not None and (is_overdue or replacement.needs_scale_ups(observed, now)):
+            observed = replace(observed, scale_ups=await self.read_scale_ups(observed.job.namespace))
+        ref = observed.job.spec.runtime
+        if ref is None or not runtime.is_needed(observed):
+            return plan(observed, now)
+        current = await runtimes.read_runtime(self.api, observed.job.namespace, ref)
+        decision = plan(replace(observed, runtime=current), now)
         return replace(decision, requeue_at=earliest(decision.requeue_at, now + runtimes.RETRY))
 
     def _require_leadership(self) -> None:
@@ -348,7 +348,7 @@ class Reconciler:
             return None
         return await self.lookups.get_children(job, now)
 
-    def _build_snapshot(
+    def _build_observed_job(
         self, job: Job, pods: Sequence[Pod], children: Children | None, memory: JobMemory
     ) -> ObservedJob:
         return ObservedJob(

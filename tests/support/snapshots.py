@@ -148,7 +148,7 @@ def make_checkpoint(step: int, incarnation: int = 1, size: int = 0) -> Checkpoin
 
 
 def run_plan(job: Job, *pods: Pod, now: datetime = NOW, **fields: Any) -> Plan:
-    """Plan for a job with these pods. Keyword arguments set other fields of the snapshot."""
+    """Plan for a job with these pods. Keyword arguments set other fields of the `ObservedJob`."""
     fields.setdefault("service_exists", True)
     fields.setdefault("pod_refusal", parse_refusal(fields.get("pod_create_error") or ""))
     return plan(ObservedJob(job=job, pods=pods, **fields), now)

@@ -28,11 +28,11 @@ class Rejection:
     """Whether the cause is outside the job, so that the job starts once it is fixed."""
 
 
-def find_rejection(snapshot: ObservedJob) -> Rejection | None:
+def find_rejection(observed: ObservedJob) -> Rejection | None:
     """Return the first problem that prevents the job from starting, or None."""
-    job = snapshot.job
-    claim = snapshot.claim
-    requested = snapshot.job.spec.claim
+    job = observed.job
+    claim = observed.claim
+    requested = observed.job.spec.claim
     if job.invalid is not None:
         return Rejection("InvalidSpec", job.invalid, retryable=False)
     if requested is None:
@@ -89,10 +89,10 @@ def describe_placement(job: Job) -> str | None:
     return f"spec.template.spec.affinity must keep all pods on one node, {cause}"
 
 
-def check_claim_size(snapshot: ObservedJob, checkpoint: Checkpoint | None) -> str | None:
+def check_claim_size(observed: ObservedJob, checkpoint: Checkpoint | None) -> str | None:
     """Return a warning if the claim is too small for `spec.checkpoint.keep` checkpoints of this size plus a new one."""
-    claim = snapshot.claim
-    keep = snapshot.job.spec.keep
+    claim = observed.claim
+    keep = observed.job.spec.keep
     if checkpoint is None or claim is None or claim.capacity_bytes is None or not checkpoint.bytes:
         return None
     required = checkpoint.bytes * (keep + 1)

@@ -36,29 +36,29 @@ _NOT_CONFIRMED = (
 )
 
 
-def update_exactness(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
+def update_exactness(observed: ObservedJob, status: Status, now: datetime) -> Status:
     """Return the status with the reported checks and the condition that follows from them."""
     kind = ConditionType.RECOVERY_EXACT
     had_difference = bool(status.checks.difference)
-    status = replace(status, checks=_merge_reports(snapshot, status))
-    if _interrupts_unprotected_part(snapshot, status):
+    status = replace(status, checks=_merge_reports(observed, status))
+    if _interrupts_unprotected_part(observed, status):
         status = replace(status, checks=_add_unchecked(status.checks, UNKNOWN_START))
     if status.checks.difference and not (had_difference or status.checks.not_restored):
-        status = _suspect_left_node(snapshot, status, now)
-    report = progress.find_recovery_report(snapshot)
+        status = _suspect_left_node(observed, status, now)
+    report = progress.find_recovery_report(observed)
     is_comparing = report is not None and report.is_comparing and not finish.is_finished(status)
     if (outcome := _describe_checks(status, is_comparing=is_comparing)) is None:
         return replace(status, conditions=remove_condition(status.conditions, kind))
-    return set_job_condition(snapshot, status, kind, *outcome, now)
+    return set_job_condition(observed, status, kind, *outcome, now)
 
 
-def _interrupts_unprotected_part(snapshot: ObservedJob, status: Status) -> bool:
+def _interrupts_unprotected_part(observed: ObservedJob, status: Status) -> bool:
     """Return whether this plan restarts training that follows a protected call. Only that call reports a restore."""
-    is_restart = status.incarnation > snapshot.job.status.incarnation
-    return is_restart and recoverable.is_unprotected(status) and program.has_state_source(snapshot.job.spec, status)
+    is_restart = status.incarnation > observed.job.status.incarnation
+    return is_restart and recoverable.is_unprotected(status) and program.has_state_source(observed.job.spec, status)
 
 
-def _suspect_left_node(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
+def _suspect_left_node(observed: ObservedJob, status: Status, now: datetime) -> Status:
     """Record that the differing steps have first run on another node, if the recovery has moved a rank.
 
     The step may differ on any rank, because all of them share the gradients of the moved one.
@@ -66,8 +66,8 @@ def _suspect_left_node(snapshot: ObservedJob, status: Status, now: datetime) -> 
     last = status.last_recovery
     if last is None or last.node is None:
         return status
-    pod = group.find_pod_of_rank(snapshot, last.rank) if last.rank is not None else None
-    nodes = {each.node for each in ([pod] if pod is not None else group.member_pods(snapshot).values())}
+    pod = group.find_pod_of_rank(observed, last.rank) if last.rank is not None else None
+    nodes = {each.node for each in ([pod] if pod is not None else group.member_pods(observed).values())}
     if not nodes or last.node in nodes:
         return status
     move = f"A worker had left node {last.node}"
@@ -79,11 +79,11 @@ def _suspect_left_node(snapshot: ObservedJob, status: Status, now: datetime) -> 
     return replace(status, checks=replace(status.checks, move=move), node_failures=failures)
 
 
-def _merge_reports(snapshot: ObservedJob, status: Status) -> CheckResults:
+def _merge_reports(observed: ObservedJob, status: Status) -> CheckResults:
     checks = status.checks
-    incarnation = snapshot.job.status.incarnation
-    restore = progress.find_restore(snapshot)
-    report = progress.find_recovery_report(snapshot)
+    incarnation = observed.job.status.incarnation
+    restore = progress.find_restore(observed)
+    report = progress.find_recovery_report(observed)
     if checks.incarnation < incarnation and _has_kept_unchecked_steps(status, restore):
         checks = _add_unchecked(checks, _describe_state(checks.pending_step or 0))
     is_first_start = incarnation == 1 and restore is not None and restore.step == 0
@@ -96,7 +96,7 @@ def _merge_reports(snapshot: ObservedJob, status: Status) -> CheckResults:
         checks = _apply_report(checks, report)
     # If the steps differ, the report belongs to an earlier `train()` or `fit()` call of the script.
     if restore is not None and (report is None or report.step != restore.step):
-        checks = _apply_restore(checks, restore, is_managed=program.is_managed(snapshot.job.spec, status))
+        checks = _apply_restore(checks, restore, is_managed=program.is_managed(observed.job.spec, status))
     return checks
 
 

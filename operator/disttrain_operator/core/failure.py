@@ -127,15 +127,15 @@ class MemberFailure:
         return self.failure_class is FailureClass.SIGNAL and self.exit_code in (_SIGKILL_EXIT_CODE, _SIGTERM_EXIT_CODE)
 
 
-def find_failures(snapshot: ObservedJob) -> tuple[MemberFailure, ...]:
+def find_failures(observed: ObservedJob) -> tuple[MemberFailure, ...]:
     """Return the failures of members in the current incarnation that the status has not recorded yet."""
-    job = snapshot.job
-    pods = all_member_pods(snapshot)
+    job = observed.job
+    pods = all_member_pods(observed)
     failures = [_detect_pod_failure(pod, job) for pod in pods if pod.uid not in job.status.replacing]
-    if _is_group_running(snapshot):
+    if _is_group_running(observed):
         present = {pod.index for pod in pods} | set(job.status.finished)
         failures += [_from_missing_pod(index, job) for index in member_indices(job) if index not in present]
-    failures += find_lost_members(snapshot, _get_silence_timeout(snapshot))
+    failures += find_lost_members(observed, _get_silence_timeout(observed))
     return tuple(f for f in failures if f is not None)
 
 
@@ -164,32 +164,32 @@ def select_action(job: Job, cause: MemberFailure) -> RuleAction:
     return RuleAction.IGNORE if cause.failure_class in NEVER_CHARGED else RuleAction.RESTART_GROUP
 
 
-def _is_group_running(snapshot: ObservedJob) -> bool:
-    return is_true(snapshot.job.status.conditions, ConditionType.RUNNING)
+def _is_group_running(observed: ObservedJob) -> bool:
+    return is_true(observed.job.status.conditions, ConditionType.RUNNING)
 
 
 # Silent members
 
 
-def find_lost_members(snapshot: ObservedJob, timeout: float = SILENCE_TIMEOUT_SECONDS) -> tuple[MemberFailure, ...]:
+def find_lost_members(observed: ObservedJob, timeout: float = SILENCE_TIMEOUT_SECONDS) -> tuple[MemberFailure, ...]:
     """Return a failure for each member that has been silent for `timeout` seconds.
 
     Disconnected members on the same node are included. Their last heartbeats differ by up to two seconds, and a group
     that formed in between would fail again at once.
     """
-    members = group.member_pods(snapshot).values()
+    members = group.member_pods(observed).values()
     silent = [pod for pod in members if _is_silent(pod, timeout)]
     uids = {pod.uid for pod in silent}
     nodes = {pod.node for pod in silent if pod.node is not None}
     return tuple(_from_silent_pod(p) for p in members if p.uid in uids or (p.node in nodes and _is_silent(p, 0.0)))
 
 
-def next_silence_timeout(snapshot: ObservedJob, now: datetime) -> datetime | None:
+def next_silence_timeout(observed: ObservedJob, now: datetime) -> datetime | None:
     """Return when the next disconnected member will count as lost."""
-    timeout = _get_silence_timeout(snapshot)
+    timeout = _get_silence_timeout(observed)
     if timeout == math.inf:
         return None
-    agents = (pod.agent for pod in group.member_pods(snapshot).values() if pod.exit is None)
+    agents = (pod.agent for pod in group.member_pods(observed).values() if pod.exit is None)
     remaining = (_extend_timeout(a, timeout) - a.silent_seconds for a in agents if a is not None and not a.connected)
     soonest = min((seconds for seconds in remaining if seconds > 0), default=None)
     return now + timedelta(seconds=soonest) if soonest is not None else None
@@ -207,18 +207,18 @@ def _extend_timeout(agent: AgentView, seconds: float) -> float:
     return max(seconds, COMMAND_SILENCE_TIMEOUT_SECONDS) if agent.report.preparation is not None else seconds
 
 
-def _get_silence_timeout(snapshot: ObservedJob) -> float:
+def _get_silence_timeout(observed: ObservedJob) -> float:
     """Return how many seconds a member may be silent while no rank has failed.
 
     Training does not need the connection to the operator, so silence matters only if all connected members are waiting
     for a peer. If no member is connected, the operator itself is probably partitioned.
     """
-    if not _is_group_running(snapshot):
+    if not _is_group_running(observed):
         return SILENCE_TIMEOUT_SECONDS  # No rank is running that could notice the loss.
-    incarnation = snapshot.job.status.incarnation
+    incarnation = observed.job.status.incarnation
     reports = [
         pod.report
-        for pod in group.member_pods(snapshot).values()
+        for pod in group.member_pods(observed).values()
         if pod.agent is not None
         and pod.agent.connected
         and not pod.deleting
@@ -233,52 +233,52 @@ def _get_silence_timeout(snapshot: ObservedJob) -> float:
 # Members that are worth waiting for before a restart
 
 
-def find_suspects(snapshot: ObservedJob) -> tuple[Pod, ...]:
+def find_suspects(observed: ObservedJob) -> tuple[Pod, ...]:
     """Return the members that are disconnected or shutting down but have not exited yet."""
-    terminating = {pod.uid for pod in graceful_stop.find_terminating_members(snapshot)}
+    terminating = {pod.uid for pod in graceful_stop.find_terminating_members(observed)}
     return tuple(
         p
-        for p in group.member_pods(snapshot).values()
+        for p in group.member_pods(observed).values()
         if p.exit is None and (p.deleting or p.uid in terminating or p.agent is None or not p.agent.connected)
     )
 
 
-def find_replaceable_terminating_members(snapshot: ObservedJob) -> tuple[MemberFailure, ...]:
+def find_replaceable_terminating_members(observed: ObservedJob) -> tuple[MemberFailure, ...]:
     """Return failures for the terminating members if the group need not wait until their pods have exited.
 
     That is the case if their ranks have stopped, other members have the snapshot, and the group can continue at once,
     smaller or with a standby.
     """
-    job = snapshot.job
-    alive = [pod for pod in group.member_pods(snapshot).values() if pod.exit is None]
+    job = observed.job
+    alive = [pod for pod in group.member_pods(observed).values() if pod.exit is None]
     leaving = [pod for pod in alive if pod.deleting]
     if not leaving or not all(group.has_state(pod, job.status.incarnation, AgentState.STOPPED) for pod in leaving):
         return ()
     ready = [pod for pod in alive if group.is_ready(pod)]
     can_shrink = job.spec.min_workers is not None and len(ready) >= job.spec.min_workers
-    if not (any(map(memory.has_snapshot, ready)) and (can_shrink or group.ready_standbys(snapshot))):
+    if not (any(map(memory.has_snapshot, ready)) and (can_shrink or group.ready_standbys(observed))):
         return ()
     return tuple(_from_dead_pod(pod, job) for pod in leaving)
 
 
-def find_last_saving_members(snapshot: ObservedJob) -> tuple[Pod, ...]:
+def find_last_saving_members(observed: ObservedJob) -> tuple[Pod, ...]:
     """Return the live members if all of them are terminating and still run their ranks.
 
     Their checkpoint is the only copy of the latest steps, and a new incarnation would fence it. The grace period bounds
     the wait.
     """
-    pods = (pod for pod in group.member_pods(snapshot).values() if pod.exit is None and pod.lost is None)
+    pods = (pod for pod in group.member_pods(observed).values() if pod.exit is None and pod.lost is None)
     alive = tuple(pod for pod in pods if pod.agent is not None and pod.agent.connected)
-    return alive if all(pod.deleting and group.is_active(pod, snapshot.job.status.incarnation) for pod in alive) else ()
+    return alive if all(pod.deleting and group.is_active(pod, observed.job.status.incarnation) for pod in alive) else ()
 
 
-def find_stopped_members(snapshot: ObservedJob) -> tuple[Pod, ...]:
+def find_stopped_members(observed: ObservedJob) -> tuple[Pod, ...]:
     """Return the members that received SIGTERM for an unknown reason.
 
     When the kubelet evicts a pod, it reports the container's exit first and the eviction later.
     """
-    pods = (pod for pod in all_member_pods(snapshot) if pod.lost is None and not pod.deleting)
-    return tuple(pod for pod in pods if _was_stopped(pod, snapshot.job.status.incarnation))
+    pods = (pod for pod in all_member_pods(observed) if pod.lost is None and not pod.deleting)
+    return tuple(pod for pod in pods if _was_stopped(pod, observed.job.status.incarnation))
 
 
 def _was_stopped(pod: Pod, incarnation: int) -> bool:
@@ -287,19 +287,19 @@ def _was_stopped(pod: Pod, incarnation: int) -> bool:
     return group.has_state(pod, incarnation, AgentState.STOPPED)
 
 
-def find_unexplained_kill(snapshot: ObservedJob, cause: MemberFailure) -> tuple[Pod, ...]:
+def find_unexplained_kill(observed: ObservedJob, cause: MemberFailure) -> tuple[Pod, ...]:
     """Return the pod of `cause` if its container was killed with SIGKILL and its phase is not final yet.
 
     The kubelet reports an eviction or a node shutdown only together with the final phase.
     """
     killed = cause.rank is None and cause.failure_class is FailureClass.SIGNAL and cause.exit_code == _SIGKILL_EXIT_CODE
-    return tuple(p for p in all_member_pods(snapshot) if killed and p.uid == cause.pod_uid and p.outlives_trainer)
+    return tuple(p for p in all_member_pods(observed) if killed and p.uid == cause.pod_uid and p.outlives_trainer)
 
 
-def find_running_members(snapshot: ObservedJob) -> tuple[Pod, ...]:
+def find_running_members(observed: ObservedJob) -> tuple[Pod, ...]:
     """Return the members whose latest report still shows running ranks."""
-    incarnation = snapshot.job.status.incarnation
-    return tuple(pod for pod in group.member_pods(snapshot).values() if group.is_active(pod, incarnation))
+    incarnation = observed.job.status.incarnation
+    return tuple(pod for pod in group.member_pods(observed).values() if group.is_active(pod, incarnation))
 
 
 # Classification

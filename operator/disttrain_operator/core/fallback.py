@@ -39,19 +39,19 @@ _FRAMEWORKS = ("Trainer", "Lightning", "Loop")
 _OUTAGES = ("RemoteUnreachable", "RemoteSlow")
 
 
-def find_pending_method(snapshot: ObservedJob, status: Status) -> RecoveryMode | None:
+def find_pending_method(observed: ObservedJob, status: Status) -> RecoveryMode | None:
     """Return the method of the current incarnation, unless it has led to a new step or there is nothing to recover.
 
     Args:
-        snapshot: The observed state.
+        observed: The observed state.
         status: The status with the latest reports applied.
     """
     last = status.last_recovery
     is_recovering = last is not None and last.recover_seconds is None
     if status.snapshot_use is None and not is_recovering:
         return None
-    report = _get_first_report(snapshot)
-    if snapshot.job.status.finished or (report is not None and _has_new_step(report, status)):
+    report = _get_first_report(observed)
+    if observed.job.status.finished or (report is not None and _has_new_step(report, status)):
         return None
     if not is_recovering and report is None and is_true(status.conditions, ConditionType.RUNNING):
         return None  # It is unknown whether the group has made a step since its resize.
@@ -74,9 +74,9 @@ def choose_next_snapshot_use(status: Status, method: RecoveryMode) -> SnapshotUs
     return SnapshotUse.RETRIED if is_first_attempt else SnapshotUse.REJECTED
 
 
-def find_failed_method(snapshot: ObservedJob, status: Status, cause: MemberFailure) -> RecoveryMode | None:
+def find_failed_method(observed: ObservedJob, status: Status, cause: MemberFailure) -> RecoveryMode | None:
     """Return the method that may have caused a failure, or None if it is a failure of its own, such as a lost pod."""
-    method = find_pending_method(snapshot, status)
+    method = find_pending_method(observed, status)
     last = status.last_recovery
     if cause.failure_class is FailureClass.RECOVERY:
         if method is not RecoveryMode.CHECKPOINT or last is None:
@@ -85,11 +85,11 @@ def find_failed_method(snapshot: ObservedJob, status: Status, cause: MemberFailu
         has_attempts = status.incarnation - last.incarnation < MAX_ATTEMPTS
         return method if has_attempts and last.failure_class is not FailureClass.RECOVERY else None
     if method is RecoveryMode.CHECKPOINT and cause.failure_class is FailureClass.CODE:
-        report = _get_first_report(snapshot)
+        report = _get_first_report(observed)
         if report is not None and report.restore is not None and report.restore.is_stored_snapshot:
             return RecoveryMode.MEMORY  # It gets two attempts as well, and the checkpoints are not at fault.
-        return method if _has_loaded_additions(status) and not snapshot.job.run.require_exact else None
-    if _precedes_second_load(snapshot, status, cause.step):
+        return method if _has_loaded_additions(status) and not observed.job.run.require_exact else None
+    if _precedes_second_load(observed, status, cause.step):
         return None
     is_crash = cause.failure_class is FailureClass.SIGNAL and not cause.is_external_kill
     return method if method is RecoveryMode.MEMORY and (is_crash or cause.failure_class in _METHOD_ERRORS) else None
@@ -118,12 +118,12 @@ def would_lose_loop_state(status: Status, method: RecoveryMode) -> bool:
     return is_rejected and status.checkpoint is None
 
 
-def _precedes_second_load(snapshot: ObservedJob, status: Status, step: int | None) -> bool:
+def _precedes_second_load(observed: ObservedJob, status: Status, step: int | None) -> bool:
     """Return whether the second attempt is still in the program's set-up, whose problems are not the snapshot's.
 
     A rank has a step as soon as it has found the snapshot, which is before rank zero reports the restore.
     """
-    report = _get_first_report(snapshot)
+    report = _get_first_report(observed)
     return status.snapshot_use is SnapshotUse.RETRIED and not step and (report is None or report.restore is None)
 
 
@@ -135,51 +135,51 @@ def _has_loaded_additions(status: Status) -> bool:
     return status.instrumentation is not None and status.instrumentation.integration in _FRAMEWORKS
 
 
-def describe_obstacle(snapshot: ObservedJob, status: Status, now: datetime) -> str | None:
+def describe_obstacle(observed: ObservedJob, status: Status, now: datetime) -> str | None:
     """Return why the pending method will not lead to a step although no rank has failed, or None if it still may."""
-    method = find_pending_method(snapshot, status)
+    method = find_pending_method(observed, status)
     if method is not RecoveryMode.MEMORY:
         return None
-    report = _get_first_report(snapshot)
-    pods = group.member_pods(snapshot).values()
+    report = _get_first_report(observed)
+    pods = group.member_pods(observed).values()
     if report is None and is_true(status.conditions, ConditionType.RUNNING):
         return None  # The operator has restarted, and does not know yet how far the ranks are.
     is_restored = report is not None and report.restore is not None
-    stall = hangs.find_stall(snapshot)
-    if _precedes_second_load(snapshot, status, stall.stall.step if stall is not None else None):
+    stall = hangs.find_stall(observed)
+    if _precedes_second_load(observed, status, stall.stall.step if stall is not None else None):
         return None
     may_be_pause = stall is not None and stall.stall.is_outside_collectives and _has_paused_before(status)
     if stall is not None and stall.is_deadlock and not may_be_pause:
         return stall.message
     if stall is not None and _has_paused_before(status):
         return None  # The program has also paused without a recovery, so `findings` decides.
-    timeout = compute_timeout(snapshot)
-    if is_waiting_for_pause(snapshot, status):
+    timeout = compute_timeout(observed)
+    if is_waiting_for_pause(observed, status):
         timeout *= BUSY_FACTOR
     elif is_restored and not all(pod.report is not None and pod.report.is_idle for pod in pods):
         # The next method would repeat that work, and lose steps. A task's agents find its hangs by themselves.
-        if status.snapshot_use is not SnapshotUse.EXPECTED or snapshot.job.spec.runs_task:
+        if status.snapshot_use is not SnapshotUse.EXPECTED or observed.job.spec.runs_task:
             return None
         timeout *= BUSY_FACTOR
-    awaits_bucket = not is_restored and _has_outage(snapshot, status)  # The next method would wait for it too.
-    if awaits_bucket or (deadline := find_deadline(snapshot, status, timeout, now)) is None or deadline > now:
+    awaits_bucket = not is_restored and _has_outage(observed, status)  # The next method would wait for it too.
+    if awaits_bucket or (deadline := find_deadline(observed, status, timeout, now)) is None or deadline > now:
         return None
     problem = "the ranks made no new step" if is_restored else "the state was not restored"
     return f"{problem} within {timeout.total_seconds():.0f} s (spec.recovery.timeoutSeconds)"
 
 
-def is_waiting_for_pause(snapshot: ObservedJob, status: Status) -> bool:
+def is_waiting_for_pause(observed: ObservedJob, status: Status) -> bool:
     """Return whether the last attempt with a snapshot gets more time, because the program may pause by itself."""
     if (
         status.snapshot_use is not SnapshotUse.RETRIED
-        or snapshot.job.spec.recovery_timeout
+        or observed.job.spec.recovery_timeout
         or _has_paused_before(status)
     ):
         return False
-    report, stall = _get_first_report(snapshot), hangs.find_stall(snapshot)
+    report, stall = _get_first_report(observed), hangs.find_stall(observed)
     if report is None or report.restore is None or stall is None or stall.is_deadlock or stall.stall.busy:
         return False
-    return find_pending_method(snapshot, status) is RecoveryMode.MEMORY
+    return find_pending_method(observed, status) is RecoveryMode.MEMORY
 
 
 def _has_paused_before(status: Status) -> bool:
@@ -187,47 +187,47 @@ def _has_paused_before(status: Status) -> bool:
     return is_allowed or any(each.failure_class is FailureClass.HANG for each in status.occurrences)
 
 
-def next_timeout_check(snapshot: ObservedJob, status: Status, now: datetime) -> datetime | None:
+def next_timeout_check(observed: ObservedJob, status: Status, now: datetime) -> datetime | None:
     """Return when the pending method may time out."""
-    if find_pending_method(snapshot, status) is not RecoveryMode.MEMORY:
+    if find_pending_method(observed, status) is not RecoveryMode.MEMORY:
         return None
-    deadline = find_deadline(snapshot, status, compute_timeout(snapshot), now)
+    deadline = find_deadline(observed, status, compute_timeout(observed), now)
     return deadline if deadline is None or deadline > now else now + timedelta(seconds=HEARTBEAT_SECONDS)
 
 
-def find_deadline(snapshot: ObservedJob, status: Status, timeout: timedelta, now: datetime) -> datetime | None:
+def find_deadline(observed: ObservedJob, status: Status, timeout: timedelta, now: datetime) -> datetime | None:
     """Return when a running group has used up `timeout`, without the time in which data was moving."""
     # Scripts often let the first pod download before all others. The sum of all would hide a stall in a large job.
-    longest = sorted(group.list_transfer_seconds(snapshot))[-2:]
+    longest = sorted(group.list_transfer_seconds(observed))[-2:]
     timeout += timedelta(seconds=min(max(0, sum(longest)), _MAX_TRANSFER_SECONDS))
     running = find(status.conditions, ConditionType.RUNNING)
     if running is None or running.status != "True":
         return None
     start = running.since
-    if snapshot.job.spec.is_remote_only:  # An outage may have begun or ended.
+    if observed.job.spec.is_remote_only:  # An outage may have begun or ended.
         problem = find_warning(status, WarningType.REMOTE_COPY)
         start = max(start, problem.since if problem else status.remote_recovery_time or start)
     return timing.wait_end(start, timeout, now)
 
 
-def _has_outage(snapshot: ObservedJob, status: Status) -> bool:
+def _has_outage(observed: ObservedJob, status: Status) -> bool:
     """Return whether the bucket of a job without a volume is unavailable, or its return is not recorded yet."""
-    sources = (find_bucket_problem(snapshot), find_warning(status, WarningType.REMOTE_COPY))
-    return snapshot.job.spec.is_remote_only and any(s is not None and s.reason in _OUTAGES for s in sources)
+    sources = (find_bucket_problem(observed), find_warning(status, WarningType.REMOTE_COPY))
+    return observed.job.spec.is_remote_only and any(s is not None and s.reason in _OUTAGES for s in sources)
 
 
-def compute_timeout(snapshot: ObservedJob) -> timedelta:
+def compute_timeout(observed: ObservedJob) -> timedelta:
     """Return how long a new group may take to make a step."""
-    job = snapshot.job
+    job = observed.job
     default = BASE_TIMEOUT_SECONDS + STARTUP_FACTOR * (job.status.startup_seconds or 0.0)
     return job.spec.recovery_timeout or timedelta(seconds=default)
 
 
-def _get_first_report(snapshot: ObservedJob) -> Report | None:
+def _get_first_report(observed: ObservedJob) -> Report | None:
     """Return the current report of rank zero's pod, which is the only one that has the restore and the progress."""
-    pod = group.member_pods(snapshot).get(0)
+    pod = group.member_pods(observed).get(0)
     report = pod.report if pod is not None else None
-    return report if report is not None and report.incarnation == snapshot.job.status.incarnation else None
+    return report if report is not None and report.incarnation == observed.job.status.incarnation else None
 
 
 def _has_new_step(report: Report, status: Status) -> bool:

@@ -65,16 +65,16 @@ _TRACEBACK_FRAME = re.compile(r'^ *File ".*", line \d+.*$', re.MULTILINE)
 # Occurrences
 
 
-def build_occurrence(snapshot: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> Occurrence:
+def build_occurrence(observed: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> Occurrence:
     """Describe a failure in the terms of `escalation`. `status` has the latest reports, but not the failure."""
-    pods, is_ambiguous = _find_suspects(snapshot, cause)
-    members = member_indices(snapshot.job)
+    pods, is_ambiguous = _find_suspects(observed, cause)
+    members = member_indices(observed.job)
     # A file that is missing from the start is the user's mistake.
     is_file_error = cause.failure_class is FailureClass.CODE and "[Errno" in cause.message and status.progress
     return Occurrence(
         incarnation=status.incarnation,
         failure_class=cause.failure_class,
-        symptom=cause.symptom or _classify_error(snapshot, status, cause, now),
+        symptom=cause.symptom or _classify_error(observed, status, cause, now),
         signature=compute_signature(cause),
         step=cause.step,
         suspects=tuple(Suspect(members.index(pod.index), pod.uid, pod.node) for pod in pods[:MAX_SUSPECTS]),
@@ -95,24 +95,24 @@ def compute_signature(cause: MemberFailure) -> str:
     return hashlib.sha256(f"{cause.failure_class} {detail}".encode(errors="replace")).hexdigest()[:12]
 
 
-def _classify_error(snapshot: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> Symptom:
+def _classify_error(observed: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> Symptom:
     if cause.failure_class is FailureClass.HARDWARE:
         return Symptom.HARDWARE
     is_vague = cause.failure_class is FailureClass.CODE and cause.is_inconclusive
     if cause.failure_class not in _DETERMINISTIC_CLASSES or (is_vague and cause.step is None and not cause.traceback):
         return Symptom.ERROR
-    return Symptom.ERROR if has_progressed(snapshot, status, cause, now) else Symptom.EXCEPTION
+    return Symptom.ERROR if has_progressed(observed, status, cause, now) else Symptom.EXCEPTION
 
 
-def _find_suspects(snapshot: ObservedJob, cause: MemberFailure) -> tuple[list[Pod], bool]:
+def _find_suspects(observed: ObservedJob, cause: MemberFailure) -> tuple[list[Pod], bool]:
     """Return the members in which the fault may have begun, and whether only one of them is the cause."""
-    pods = {pod.uid: pod for pod in sorted(all_member_pods(snapshot), key=lambda pod: pod.index)}
+    pods = {pod.uid: pod for pod in sorted(all_member_pods(observed), key=lambda pod: pod.index)}
     if cause.suspects is not None:
         return [pods[uid] for uid in cause.suspects], cause.is_ambiguous
     if cause.pod_uid not in pods or cause.has_peer_ended or cause.is_volume_full or cause.is_before_trainer:
         return [], False
     signature = compute_signature(cause)
-    others = (f.pod_uid for f in failure.find_failures(snapshot) if f.pod_uid and compute_signature(f) == signature)
+    others = (f.pod_uid for f in failure.find_failures(observed) if f.pod_uid and compute_signature(f) == signature)
     if cause.is_own:
         return [pods[uid] for uid in dict.fromkeys((cause.pod_uid, *others))], False
     if cause.failure_class not in escalation.LINK_CLASSES:
@@ -127,24 +127,24 @@ def list_history(status: Status, failure_class: FailureClass) -> tuple[Occurrenc
     return tuple(each for each in status.occurrences if each.failure_class not in _SEPARATE_CLASSES)
 
 
-def has_progressed(snapshot: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> bool:
+def has_progressed(observed: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> bool:
     """Return whether training has advanced since the last failure. The same damage may be noticed at a later step."""
     if cause.failure_class in _SEPARATE_CLASSES and list_history(status, cause.failure_class):
         return False
-    return budget.has_progressed(snapshot.job.spec, status, now, cause.step)
+    return budget.has_progressed(observed.job.spec, status, now, cause.step)
 
 
 # Experiments
 
 
 def choose_response(
-    snapshot: ObservedJob, status: Status, cause: MemberFailure, now: datetime
+    observed: ObservedJob, status: Status, cause: MemberFailure, now: datetime
 ) -> tuple[Occurrence, Experiment | Conclusion]:
     """Return the occurrence for a failure, and the decision of `escalation`."""
-    current = build_occurrence(snapshot, status, cause, now)
+    current = build_occurrence(observed, status, cause, now)
     nodes = {suspect.node for suspect in current.suspects}
-    is_trusted = node_health.ALL_NODES in snapshot.trusted_nodes or nodes <= snapshot.trusted_nodes
-    has_other_nodes = None not in nodes and not snapshot.is_local and len(snapshot.node_sizes) != 1
+    is_trusted = node_health.ALL_NODES in observed.trusted_nodes or nodes <= observed.trusted_nodes
+    has_other_nodes = None not in nodes and not observed.is_local and len(observed.node_sizes) != 1
     suspected = [
         f.node
         for f in status.node_failures
@@ -155,7 +155,7 @@ def choose_response(
     choice = escalation.choose_response(
         history,
         current,
-        can_leave_node=has_other_nodes and snapshot.job.spec.avoid_unhealthy_nodes and not is_trusted,
+        can_leave_node=has_other_nodes and observed.job.spec.avoid_unhealthy_nodes and not is_trusted,
         suspicions=len(suspected) if is_only_suspect and not current.is_ambiguous else 0,
     )
     is_untested = current.failure_class is FailureClass.STORAGE and find_obstacle(status, cause.failure_class)
@@ -166,7 +166,7 @@ def choose_response(
 
 
 def start_experiment(
-    snapshot: ObservedJob,
+    observed: ObservedJob,
     status: Status,
     cause: MemberFailure,
     current: Occurrence,
@@ -181,7 +181,7 @@ def start_experiment(
     nodes = _list_nodes_to_leave(experiment.response, experiment.targets)
     for node in nodes:
         status = add_node_failure(status, NodeFailure(node, cause.failure_class, now, Evidence.LEFT), now)
-    pods = [pod for pod in list_target_pods(snapshot, experiment) if not (pod.exit or pod.lost or pod.deleting)]
+    pods = [pod for pod in list_target_pods(observed, experiment) if not (pod.exit or pod.lost or pod.deleting)]
     if not pods:
         return status
     request = Replacement(
@@ -190,19 +190,19 @@ def start_experiment(
         reason=cause.message[:MAX_CAUSE_LENGTH],
         requested_at=now,
         excluded_nodes=nodes,
-        is_working=_are_pods_working(snapshot, status, current, experiment),
+        is_working=_are_pods_working(observed, status, current, experiment),
         rank=cause.rank if current.symptom is Symptom.SLOWNESS else None,
     )
     return replace(status, replacement=request)
 
 
-def _are_pods_working(snapshot: ObservedJob, status: Status, current: Occurrence, experiment: Experiment) -> bool:
+def _are_pods_working(observed: ObservedJob, status: Status, current: Occurrence, experiment: Experiment) -> bool:
     """Return the value of `Replacement.is_working`. `status` already has the occurrence."""
     kind = current.failure_class
     is_first = len(list_history(status, kind)) == 1
     if kind is FailureClass.NON_FINITE and experiment.response is Response.LEAVE_NODE and not is_first:
         # These jobs can never start a pod beside the old one, and staying would give a useless model.
-        spec = admission.apply_claim_access_modes(snapshot.job, snapshot.claim).spec
+        spec = admission.apply_claim_access_modes(observed.job, observed.claim).spec
         return spec.claim is None or (spec.queue is None and "ReadWriteMany" in spec.claim.access_modes)
     is_precaution = is_first and current.symptom in (Symptom.ERROR, Symptom.PAUSE)
     return is_precaution or kind in (*_SEPARATE_CLASSES, FailureClass.OUTAGE)
@@ -218,18 +218,18 @@ def record_failed_move(status: Status, current: Occurrence) -> Status:
     return replace(status, last_recovery=replace(last, obstacle="no other node had room")) if has_returned else status
 
 
-def list_target_pods(snapshot: ObservedJob, experiment: Experiment) -> list[Pod]:
+def list_target_pods(observed: ObservedJob, experiment: Experiment) -> list[Pod]:
     """Return the members that an experiment replaces. All pods on a node leave it together."""
     if experiment.response is Response.RESTART_RANKS:
         return []
     ranks = {target.group_rank for target in experiment.targets}
     nodes = _list_nodes_to_leave(experiment.response, experiment.targets)
-    return [pod for rank, pod in group.member_pods(snapshot).items() if not ranks or rank in ranks or pod.node in nodes]
+    return [pod for rank, pod in group.member_pods(observed).items() if not ranks or rank in ranks or pod.node in nodes]
 
 
-def describe_experiment(snapshot: ObservedJob, experiment: Experiment) -> str:
+def describe_experiment(observed: ObservedJob, experiment: Experiment) -> str:
     """Return the action for the pods as a clause that begins with "; ", or an empty string."""
-    if not (pods := list_target_pods(snapshot, experiment)):
+    if not (pods := list_target_pods(observed, experiment)):
         return ""
     subject = f"pod {pods[0].name} is" if len(pods) == 1 else f"{len(pods)} pods are"
     if nodes := _list_nodes_to_leave(experiment.response, experiment.targets):
@@ -277,11 +277,11 @@ def _list_recoveries(status: Status) -> list[Recovery]:
 # Verdicts
 
 
-def close_ended_faults(snapshot: ObservedJob, status: Status, now: datetime, step: int | None = None) -> Status:
+def close_ended_faults(observed: ObservedJob, status: Status, now: datetime, step: int | None = None) -> Status:
     """Record the verdict on each fault that training has passed, and drop its history.
 
     Args:
-        snapshot: The observed state.
+        observed: The observed state.
         status: The status with the latest reports applied.
         now: The current time.
         step: The step of a new failure, which can be ahead of the last report.
@@ -290,34 +290,34 @@ def close_ended_faults(snapshot: ObservedJob, status: Status, now: datetime, ste
         # The job gets new pods, and the user may repair the program or make room on other nodes.
         kept = tuple(each for each in status.tolerances if each.failure_class is not FailureClass.NON_FINITE)
         return replace(_cancel_experiment(status, FailureClass.STRAGGLER), occurrences=(), tolerances=kept)
-    if _is_move_called_off(snapshot, status):
+    if _is_move_called_off(observed, status):
         status = _cancel_experiment(status, FailureClass.STRAGGLER)
     if status.occurrences:
         for failure_class in (FailureClass.CODE, *_SEPARATE_CLASSES):
             history = list_history(status, failure_class)
-            if history and _has_ended(snapshot, status, history[-1], now, step):
-                status = drop_history(_judge(snapshot, status, history, now), failure_class)
+            if history and _has_ended(observed, status, history[-1], now, step):
+                status = drop_history(_judge(observed, status, history, now), failure_class)
     return status
 
 
-def _is_move_called_off(snapshot: ObservedJob, status: Status) -> bool:
+def _is_move_called_off(observed: ObservedJob, status: Status) -> bool:
     """Return whether a straggler still has its pod, although the request to replace it is gone."""
     uids = {target.uid for each in list_history(status, FailureClass.STRAGGLER) for target in each.targets}
     if not uids or (status.replacement is not None and status.replacement.failure_class is FailureClass.STRAGGLER):
         return False
-    return any(pod.uid in uids and not pod.deleting and pod.uid not in status.replacing for pod in snapshot.pods)
+    return any(pod.uid in uids and not pod.deleting and pod.uid not in status.replacing for pod in observed.pods)
 
 
-def _has_ended(snapshot: ObservedJob, status: Status, last: Occurrence, now: datetime, step: int | None) -> bool:
-    spec, recovery = snapshot.job.spec, status.last_recovery
-    if recovery is None or max(last.incarnation, recovery.incarnation) >= snapshot.job.status.incarnation:
+def _has_ended(observed: ObservedJob, status: Status, last: Occurrence, now: datetime, step: int | None) -> bool:
+    spec, recovery = observed.job.spec, status.last_recovery
+    if recovery is None or max(last.incarnation, recovery.incarnation) >= observed.job.status.incarnation:
         return False
-    reported, start = progress.find_progress(snapshot), progress.find_restore(snapshot)
+    reported, start = progress.find_progress(observed), progress.find_restore(observed)
     if last.symptom is Symptom.SLOWNESS:
-        return status.replacement is None and reported is not None and _has_regained_speed(snapshot, last, reported)
+        return status.replacement is None and reported is not None and _has_regained_speed(observed, last, reported)
     if start is not None and program.precedes_training(start, status):
         return False
-    findings = [report.finding for report in list_current_reports(snapshot) if report.finding is not None]
+    findings = [report.finding for report in list_current_reports(observed) if report.finding is not None]
     if last.failure_class in _SEPARATE_CLASSES and findings:
         return min(findings[0].verified_step, findings[0].step - 1) >= (last.step or 1)
     if is_true(status.conditions, ConditionType.SUCCEEDED):
@@ -334,20 +334,20 @@ def _has_ended(snapshot: ObservedJob, status: Status, last: Occurrence, now: dat
     return not is_behind and budget.has_progressed(spec, status, now, step)
 
 
-def _has_regained_speed(snapshot: ObservedJob, last: Occurrence, reported: Progress) -> bool:
+def _has_regained_speed(observed: ObservedJob, last: Occurrence, reported: Progress) -> bool:
     """Return whether the moved worker is no longer slow. Another one may be."""
     if (straggler := reported.straggler) is None:
         return reported.is_balanced
-    members = group.member_pods(snapshot)
+    members = group.member_pods(observed)
     moved = [members.get(target.group_rank) for target in last.targets]
     times = {each.rank: each.busy_seconds for each in reported.step_times if each.rank is not None}
-    own = [seconds for rank, seconds in times.items() if group.find_pod_of_rank(snapshot, rank) in moved]
+    own = [seconds for rank, seconds in times.items() if group.find_pod_of_rank(observed, rank) in moved]
     normal_seconds = times.get(straggler.rank, 0.0) / max(straggler.factor, 1.0)
     # A large job reports only its slowest ranks, so the others are at most as slow as the last of them.
     return max(own, default=min(times.values(), default=0.0)) < (1 + LENIENT * MIN_EXCESS) * normal_seconds
 
 
-def _judge(snapshot: ObservedJob, status: Status, history: Sequence[Occurrence], now: datetime) -> Status:
+def _judge(observed: ObservedJob, status: Status, history: Sequence[Occurrence], now: datetime) -> Status:
     """Attribute a fault that has ended to the change that the last response has made."""
     last = history[-1]
     recovery = next((each for each in _list_recoveries(status) if each.incarnation == last.incarnation), None)
@@ -356,7 +356,7 @@ def _judge(snapshot: ObservedJob, status: Status, history: Sequence[Occurrence],
     if last.symptom is Symptom.LONG_PAUSE:  # New pods have ended it, so it was not the program's after all.
         allowed = [each for each in status.tolerances if each.failure_class is FailureClass.HANG]
         status = replace(status, tolerances=tuple(each for each in status.tolerances if each not in allowed[-1:]))
-    pods = group.member_pods(snapshot).values()
+    pods = group.member_pods(observed).values()
     in_use = {pod.node for pod in pods}
     left = set(_list_nodes_to_leave(last.response, last.targets)) - in_use
     has_new_pods = last.response is not Response.RESTART_RANKS and not (recovery and recovery.obstacle)

@@ -39,9 +39,9 @@ NAN_DETECTION_STEPS = 2
 MAX_TOLERANCES = 32
 
 
-def find_failure(snapshot: ObservedJob, now: datetime) -> MemberFailure | None:
+def find_failure(observed: ObservedJob, now: datetime) -> MemberFailure | None:
     """Return damaged state or a hang, if the job acts on it."""
-    return _find_damage(snapshot) or _find_hang(snapshot, now)
+    return _find_damage(observed) or _find_hang(observed, now)
 
 
 def tolerate(status: Status, cause: MemberFailure, now: datetime, factor: float | None = None) -> Plan:
@@ -61,16 +61,16 @@ def tolerate(status: Status, cause: MemberFailure, now: datetime, factor: float 
     return Plan(status=status, events=(Event("Tolerated", message, warning=True),), requeue_at=now, reason=message)
 
 
-def explain_inaction(snapshot: ObservedJob, status: Status, failure_class: FailureClass) -> str:
+def explain_inaction(observed: ObservedJob, status: Status, failure_class: FailureClass) -> str:
     """Return why the job only warns of a finding, as a clause that begins with "; ", or an empty string."""
     location, why = None, None
     if failure_class is FailureClass.HANG:
-        location = hang.pause_location if (hang := hangs.find_hang(snapshot)) is not None else None
-        if hang is not None and not _can_restart(snapshot, hang):
+        location = hang.pause_location if (hang := hangs.find_hang(observed)) is not None else None
+        if hang is not None and not _can_restart(observed, hang):
             why = "there is no snapshot to return to, so the ranks are not restarted unless spec.recovery.rules says so"
-    elif status.find_tolerance(failure_class, HARMLESS_LOCATION) and (finding := find_damage(snapshot)) is not None:
+    elif status.find_tolerance(failure_class, HARMLESS_LOCATION) and (finding := find_damage(observed)) is not None:
         location = HARMLESS_LOCATION if finding.may_be_harmless else None
-    elif failure_class is FailureClass.STRAGGLER and (obstacle := _describe_move_obstacle(snapshot)):
+    elif failure_class is FailureClass.STRAGGLER and (obstacle := _describe_move_obstacle(observed)):
         why = f"the worker is not moved, because {obstacle}"
     if (tolerance := status.find_tolerance(failure_class, location)) is not None:
         why = tolerance.message
@@ -80,10 +80,10 @@ def explain_inaction(snapshot: ObservedJob, status: Status, failure_class: Failu
 # Damaged state
 
 
-def find_damage(snapshot: ObservedJob) -> Finding | None:
+def find_damage(observed: ObservedJob) -> Finding | None:
     """Return the earliest finding of this incarnation, preferring one for which the ranks wait, and then NaN."""
-    incarnation = snapshot.job.status.incarnation
-    reports = (pod.report for pod in group.member_pods(snapshot).values())
+    incarnation = observed.job.status.incarnation
+    reports = (pod.report for pod in group.member_pods(observed).values())
     return min(
         (r.finding for r in reports if r is not None and r.incarnation == incarnation and r.finding is not None),
         key=lambda f: (not f.is_waiting, f.failure_class is not FailureClass.NON_FINITE, f.step),
@@ -91,18 +91,18 @@ def find_damage(snapshot: ObservedJob) -> Finding | None:
     )
 
 
-def describe_damage(snapshot: ObservedJob, status: Status, finding: Finding) -> str:
+def describe_damage(observed: ObservedJob, status: Status, finding: Finding) -> str:
     """Return the message of the warning about a finding."""
-    pods = [] if finding.is_ambiguous else _list_pods(snapshot, finding)
+    pods = [] if finding.is_ambiguous else _list_pods(observed, finding)
     origin = f"rank {finding.ranks[0]} on {pods[0].describe()}: " if pods else ""
-    return f"{origin}{finding.message}{explain_inaction(snapshot, status, finding.failure_class)}"
+    return f"{origin}{finding.message}{explain_inaction(observed, status, finding.failure_class)}"
 
 
-def release_ranks(snapshot: ObservedJob) -> Iterator[Assign]:
+def release_ranks(observed: ObservedJob) -> Iterator[Assign]:
     """Let the ranks continue if they wait for the decision on a finding that the job does not act on."""
-    if (finding := find_damage(snapshot)) is None or not finding.is_waiting or _find_damage(snapshot) is not None:
+    if (finding := find_damage(observed)) is None or not finding.is_waiting or _find_damage(observed) is not None:
         return
-    job = snapshot.job
+    job = observed.job
     own = () if finding.may_be_harmless else (finding.failure_class,)
     tolerated = tuple(dict.fromkeys((*group.list_tolerated(job), *own)))
     notice = Assignment(
@@ -111,24 +111,24 @@ def release_ranks(snapshot: ObservedJob) -> Iterator[Assign]:
         tolerated=tolerated,
         tolerates_harmless=finding.may_be_harmless,
     )
-    for group_rank, pod in group.member_pods(snapshot).items():
+    for group_rank, pod in group.member_pods(observed).items():
         if group.is_active(pod, notice.incarnation):
             yield Assign(pod.uid, replace(notice, group_rank=group_rank))
 
 
-def _find_damage(snapshot: ObservedJob) -> MemberFailure | None:
-    finding = find_damage(snapshot)
-    if finding is None or finding.failure_class in group.list_tolerated(snapshot.job):
+def _find_damage(observed: ObservedJob) -> MemberFailure | None:
+    finding = find_damage(observed)
+    if finding is None or finding.failure_class in group.list_tolerated(observed.job):
         return None
-    if finding.may_be_harmless and group.tolerates_harmless(snapshot.job):
+    if finding.may_be_harmless and group.tolerates_harmless(observed.job):
         return None
-    has_rule = snapshot.job.spec.has_rule_for(finding.failure_class)
+    has_rule = observed.job.spec.has_rule_for(finding.failure_class)
     # A script that lets all replicas differ is healthy, and a restart that loses state would change its result.
     may_be_intended = finding.failure_class is FailureClass.DIVERGENCE and not finding.ranks
-    if not has_rule and (not finding.is_waiting or (may_be_intended and _would_lose_state(snapshot))):
+    if not has_rule and (not finding.is_waiting or (may_be_intended and _would_lose_state(observed))):
         return None
-    members = list(group.member_pods(snapshot).values())
-    pods = _list_pods(snapshot, finding)
+    members = list(group.member_pods(observed).values())
+    pods = _list_pods(observed, finding)
     places = {pod.node or pod.uid for pod in pods}
     is_located = bool(pods) and (not finding.is_ambiguous or len(pods) == 1)
     if len(places) > MAX_SUSPECT_NODES:
@@ -137,7 +137,7 @@ def _find_damage(snapshot: ObservedJob) -> MemberFailure | None:
     if not pods and is_fault and len({pod.node for pod in members}) == 1 and members[0].node:
         pods = members  # Whichever rank is the cause, it is on this node.
     cause = MemberFailure.from_pod((pods or members)[0], finding.failure_class, finding.message)
-    speed = snapshot.steps_per_second
+    speed = observed.steps_per_second
     return replace(
         cause if is_located else replace(cause, pod="", node=None),
         rank=finding.ranks[0] if is_located and not finding.is_ambiguous else None,
@@ -158,31 +158,31 @@ def _count_damaged_steps(finding: Finding) -> int:
     return min(unchecked, NAN_DETECTION_STEPS) if shows_in_loss else unchecked
 
 
-def _list_pods(snapshot: ObservedJob, finding: Finding) -> list[Pod]:
-    pods = (group.find_pod_of_rank(snapshot, rank) for rank in finding.ranks)
+def _list_pods(observed: ObservedJob, finding: Finding) -> list[Pod]:
+    pods = (group.find_pod_of_rank(observed, rank) for rank in finding.ranks)
     return list({pod.uid: pod for pod in pods if pod is not None}.values())
 
 
-def _would_lose_state(snapshot: ObservedJob) -> bool:
-    recoverable = find(snapshot.job.status.conditions, ConditionType.RECOVERABLE)
+def _would_lose_state(observed: ObservedJob) -> bool:
+    recoverable = find(observed.job.status.conditions, ConditionType.RECOVERABLE)
     return recoverable is not None and recoverable.reason == "StateNotCarried"
 
 
 # Hangs
 
 
-def _find_hang(snapshot: ObservedJob, now: datetime) -> MemberFailure | None:
-    spec = snapshot.job.spec
-    hang = hangs.find_hang(snapshot)
-    if hang is None or spec.only_warns_of(FailureClass.HANG) or not _can_restart(snapshot, hang):
+def _find_hang(observed: ObservedJob, now: datetime) -> MemberFailure | None:
+    spec = observed.job.spec
+    hang = hangs.find_hang(observed)
+    if hang is None or spec.only_warns_of(FailureClass.HANG) or not _can_restart(observed, hang):
         return None
-    if hang.pause_location is None or _is_timeout_enforced(snapshot):
+    if hang.pause_location is None or _is_timeout_enforced(observed):
         return hang
-    if fallback.is_waiting_for_pause(snapshot, progress.apply_reports(snapshot, now)):
+    if fallback.is_waiting_for_pause(observed, progress.apply_reports(observed, now)):
         return None
-    if snapshot.job.status.find_tolerance(FailureClass.HANG, hang.pause_location) is None:
+    if observed.job.status.find_tolerance(FailureClass.HANG, hang.pause_location) is None:
         return replace(hang, symptom=Symptom.PAUSE)
-    deadline = compute_pause_deadline(snapshot.job.status)
+    deadline = compute_pause_deadline(observed.job.status)
     return replace(hang, symptom=Symptom.LONG_PAUSE) if deadline is not None and deadline <= now else None
 
 
@@ -193,34 +193,34 @@ def compute_pause_deadline(status: Status) -> datetime | None:
     return stuck.since + LONG_PAUSE if stuck is not None and is_open else None
 
 
-def _is_timeout_enforced(snapshot: ObservedJob) -> bool:
-    return snapshot.job.spec.recovers_from_hangs or snapshot.job.spec.has_rule_for(FailureClass.HANG)
+def _is_timeout_enforced(observed: ObservedJob) -> bool:
+    return observed.job.spec.recovers_from_hangs or observed.job.spec.has_rule_for(FailureClass.HANG)
 
 
-def _can_restart(snapshot: ObservedJob, hang: MemberFailure) -> bool:
+def _can_restart(observed: ObservedJob, hang: MemberFailure) -> bool:
     """Return whether the user has asked for a restart, or it would lose only the steps since a snapshot."""
-    job = snapshot.job
+    job = observed.job
     is_stopped = hang.stall is not None and hang.stall.stopped  # Like a killed rank, it will not continue by itself.
-    if job.spec.runs_task or is_stopped or _is_timeout_enforced(snapshot):
+    if job.spec.runs_task or is_stopped or _is_timeout_enforced(observed):
         return True
-    if not job.status.finished and any(map(memory.has_snapshot, group.member_pods(snapshot).values())):
+    if not job.status.finished and any(map(memory.has_snapshot, group.member_pods(observed).values())):
         return True
-    is_restarting = not program.has_resumed(job.spec, job.status) and progress.find_progress(snapshot) is None
+    is_restarting = not program.has_resumed(job.spec, job.status) and progress.find_progress(observed) is None
     return is_restarting and hang.pause_location is None
 
 
 # Stragglers
 
 
-def respond_to_straggler(snapshot: ObservedJob, now: datetime) -> Plan | MemberFailure | None:
+def respond_to_straggler(observed: ObservedJob, now: datetime) -> Plan | MemberFailure | None:
     """Request, cancel or judge the move of a straggler. Return a failure if a rule fails the job instead."""
-    job, kind = snapshot.job, FailureClass.STRAGGLER
-    reported = progress.find_progress(snapshot)
+    job, kind = observed.job, FailureClass.STRAGGLER
+    reported = progress.find_progress(observed)
     if reported is None or job.status.finished:
         return None
     straggler = reported.straggler
     if (request := job.status.replacement) is not None:
-        staying = {pod.uid for pod in group.member_pods(snapshot).values() if not pod.deleting}
+        staying = {pod.uid for pod in group.member_pods(observed).values() if not pod.deleting}
         has_begun = not staying.issuperset(request.pods)
         if request.failure_class is not kind or has_begun or not (reported.is_balanced or job.spec.only_warns_of(kind)):
             return None
@@ -228,7 +228,7 @@ def respond_to_straggler(snapshot: ObservedJob, now: datetime) -> Plan | MemberF
     if straggler is None or not straggler.is_persistent or job.spec.only_warns_of(kind):
         return None
     tolerance = job.status.find_tolerance(kind)
-    pod = group.find_pod_of_rank(snapshot, straggler.rank)
+    pod = group.find_pod_of_rank(observed, straggler.rank)
     if pod is None or (tolerance is not None and straggler.factor <= SLOWER_FACTOR * (tolerance.factor or 0.0)):
         return None
     message = f"rank {straggler.rank} on {pod.describe()} is {straggler.factor:g} times as slow as the others"
@@ -236,22 +236,22 @@ def respond_to_straggler(snapshot: ObservedJob, now: datetime) -> Plan | MemberF
     cause = replace(cause, rank=straggler.rank, step=reported.step, symptom=Symptom.SLOWNESS)
     if job.spec.fails_on(kind):
         return cause
-    status = faults.close_ended_faults(snapshot, progress.apply_reports(snapshot, now), now)
-    current, response = faults.choose_response(snapshot, status, cause, now)
+    status = faults.close_ended_faults(observed, progress.apply_reports(observed, now), now)
+    current, response = faults.choose_response(observed, status, cause, now)
     if response is Conclusion.TOLERATE:
         return tolerate(status, cause, now, straggler.factor)
-    if not isinstance(response, Experiment) or _describe_move_obstacle(snapshot):
+    if not isinstance(response, Experiment) or _describe_move_obstacle(observed):
         return None
-    status = faults.start_experiment(snapshot, status, cause, current, response, now)
-    return Plan(status=status, requeue_at=now, reason=message + faults.describe_experiment(snapshot, response))
+    status = faults.start_experiment(observed, status, cause, current, response, now)
+    return Plan(status=status, requeue_at=now, reason=message + faults.describe_experiment(observed, response))
 
 
-def _describe_move_obstacle(snapshot: ObservedJob) -> str | None:
-    job = snapshot.job
+def _describe_move_obstacle(observed: ObservedJob) -> str | None:
+    job = observed.job
     if not program.is_managed(job.spec, job.status):
         return "the program would go back to its own checkpoint, or start over"
-    if _would_lose_state(snapshot):
+    if _would_lose_state(observed):
         return f"that could change the result; see the condition {ConditionType.RECOVERABLE}"
     if not job.spec.avoid_unhealthy_nodes:
         return "spec.recovery.avoidUnhealthyNodes is false"
-    return relocation.describe_obstacle(snapshot)
+    return relocation.describe_obstacle(observed)

@@ -57,16 +57,16 @@ def may_join_pod_group(pods: Iterable[Pod], scheduler: GangScheduler) -> bool:
     return all(pod.gang == scheduler for pod in pods if _is_alive(pod))
 
 
-def update_timeout(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
+def update_timeout(observed: ObservedJob, status: Status, now: datetime) -> Status:
     """Start the timeout when the job becomes partial, and cancel it when it no longer is."""
     if is_true(status.conditions, ConditionType.RUNNING):
         return replace(status, gang=GangStatus())
-    job = snapshot.job
+    job = observed.job
     release_at = status.gang.release_at
-    timeout = _select_timeout(snapshot, status)
-    if not timeout or job.spec.queue is not None or not _is_partial(snapshot):
+    timeout = _select_timeout(observed, status)
+    if not timeout or job.spec.queue is not None or not _is_partial(observed):
         release_at = None
-    elif release_at is None or release_at > now + timing.CLOCK_SKEW_FACTOR * timeout or expects_node(snapshot, now):
+    elif release_at is None or release_at > now + timing.CLOCK_SKEW_FACTOR * timeout or expects_node(observed, now):
         release_at = now + timeout * (1 + TIMEOUT_JITTER * _compute_jitter(job, "timeout"))
     startup_deadline = None if progress.has_run(status) else timing.startup_deadline(job)
     deadline = timing.earliest(startup_deadline, timing.active_deadline(job))
@@ -84,42 +84,42 @@ def compute_drain_deadline(status: Status, policy: GangPolicy) -> datetime | Non
     return since + policy.recovery_timeout
 
 
-def release_pods(snapshot: ObservedJob, status: Status, now: datetime) -> Plan:
+def release_pods(observed: ObservedJob, status: Status, now: datetime) -> Plan:
     """Record that the job gives up its pods, and when it tries again."""
-    job = snapshot.job
+    job = observed.job
     releases = status.gang.releases + 1
     delay = _compute_backoff(job)
     ready = find(status.conditions, ConditionType.WORKERS_READY)
-    cause = snapshot.pod_create_error or (ready.message if ready is not None else "unknown")
+    cause = observed.pod_create_error or (ready.message if ready is not None else "unknown")
     message = (
         f"the job could not get the {format_count(count_required_pods(job), 'pod')} that it needs, so it releases "
         f"those that it has and tries again after {round(delay.total_seconds())} s (attempt {releases + 1}): {cause}"
     )
     status = replace(status, gang=GangStatus(releases=releases), restart_after=now + delay)
-    return waiting.wait(snapshot, status, PODS_RELEASED, message, now)
+    return waiting.wait(observed, status, PODS_RELEASED, message, now)
 
 
-def _select_timeout(snapshot: ObservedJob, status: Status) -> timedelta:
-    policy = snapshot.gang
+def _select_timeout(observed: ObservedJob, status: Status) -> timedelta:
+    policy = observed.gang
     if not group.is_reforming(status):
         return policy.timeout
     # KAI gives a lost pod's room to the next job, and would itself end a partial group after a minute. We turn that
     # off only for the sake of the snapshots, which do not matter if the volume has the latest step.
     is_saved = status.checkpoint and status.progress and status.checkpoint.step >= status.progress.step
-    if policy.scheduler is GangScheduler.KAI and policy.timeout and is_saved and snapshot.job.spec.claim is not None:
+    if policy.scheduler is GangScheduler.KAI and policy.timeout and is_saved and observed.job.spec.claim is not None:
         return min(policy.timeout, policy.recovery_timeout)
     return policy.recovery_timeout
 
 
-def _is_partial(snapshot: ObservedJob) -> bool:
+def _is_partial(observed: ObservedJob) -> bool:
     """Return whether the job holds quota or nodes, and too few of its pods can be created and scheduled.
 
     Pods that all exist and have no node hold nothing that a job which could start is waiting for.
     """
-    job = snapshot.job
-    desired = frozenset(group.desired_indices(snapshot))
-    pods = [p for p in snapshot.pods if _is_alive(p) and p.index in desired and p.uid not in job.status.replacing]
-    refused = len(group.missing_indices(snapshot)) if snapshot.pod_create_error is not None else 0
+    job = observed.job
+    desired = frozenset(group.desired_indices(observed))
+    pods = [p for p in observed.pods if _is_alive(p) and p.index in desired and p.uid not in job.status.replacing]
+    refused = len(group.missing_indices(observed)) if observed.pod_create_error is not None else 0
     spare = len(desired) - count_required_pods(job)
     if refused > spare:
         return bool(pods)
@@ -127,9 +127,9 @@ def _is_partial(snapshot: ObservedJob) -> bool:
     return refused + unscheduled > spare and any(pod.node is not None for pod in pods)
 
 
-def expects_node(snapshot: ObservedJob, now: datetime) -> bool:
+def expects_node(observed: ObservedJob, now: datetime) -> bool:
     """Return whether an autoscaler is adding a node for one of the pods."""
-    announced = (snapshot.scale_ups.get(pod.uid) for pod in snapshot.pods if _is_alive(pod) and pod.node is None)
+    announced = (observed.scale_ups.get(pod.uid) for pod in observed.pods if _is_alive(pod) and pod.node is None)
     return any(at is not None and now < at + SCALE_UP_TIME for at in announced)
 
 

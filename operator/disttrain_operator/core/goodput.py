@@ -30,21 +30,21 @@ from disttrain_operator.core.warnings import find_warning
 _UNSCHEDULED_REASONS = frozenset({"Unschedulable", "SchedulingGated", "WaitingForScheduler"})
 
 
-def update_ledger(snapshot: ObservedJob, status: Status, now: datetime) -> GoodputLedger:
+def update_ledger(observed: ObservedJob, status: Status, now: datetime) -> GoodputLedger:
     """Return the ledger for the job's next status."""
-    job = snapshot.job
+    job = observed.job
     ledger = _move_detection(status.goodput, job.status.last_recovery, status.last_recovery)
     if program.reports_steps(job.spec, status) and not program.reports_steps(job.spec, job.status):
         ledger = record_startup(ledger, is_restart=job.status.last_recovery is not None)
-    ledger = _catch_up(snapshot, status, ledger, now)
+    ledger = _catch_up(observed, status, ledger, now)
     bucket = select_bucket(job.spec, replace(status, goodput=ledger))
-    if (interruption := _find_interruption(snapshot, status, ledger, bucket, now)) is not None and ledger.since:
+    if (interruption := _find_interruption(observed, status, ledger, bucket, now)) is not None and ledger.since:
         ledger = switch_bucket(ledger, interruption[0], min(max(interruption[1], ledger.since), now))
     ledger = switch_bucket(record_checkpoint_stall(ledger, job.status.checkpoint, status.checkpoint, now), bucket, now)
     before = job.status.progress
     if bucket is not None and status.progress is not None and (before is None or before.step != status.progress.step):
         ledger = _record_straggler(ledger, status, status.progress.step - before.step if before else 0, now)
-        ledger = replace(ledger, last_step_at=step_times.find_last_step(snapshot, now) or now)
+        ledger = replace(ledger, last_step_at=step_times.find_last_step(observed, now) or now)
     return ledger
 
 
@@ -59,13 +59,13 @@ def _record_straggler(ledger: GoodputLedger, status: Status, steps: int, now: da
     return replace(ledger, since=ledger.since + timedelta(seconds=lost)).add(TimeBucket.STALLED, lost)
 
 
-def _catch_up(snapshot: ObservedJob, status: Status, ledger: GoodputLedger, now: datetime) -> GoodputLedger:
+def _catch_up(observed: ObservedJob, status: Status, ledger: GoodputLedger, now: datetime) -> GoodputLedger:
     """Apply the changes of bucket that the agents report and that the operator has missed."""
     if ledger.current in (TimeBucket.STARTING, TimeBucket.RECOVERING, TimeBucket.RECOMPUTING):
-        for bucket, time in _list_first_steps(snapshot, status, now):
+        for bucket, time in _list_first_steps(observed, status, now):
             if time is not None and ledger.since is not None and ledger.since < time < now - step_times.REPORT_DELAY:
                 ledger = switch_bucket(ledger, bucket, time)
-    for start, end in step_times.list_ended_stalls(snapshot, now):
+    for start, end in step_times.list_ended_stalls(observed, now):
         if (current := ledger.current) is None or ledger.since is None or end - ledger.since < step_times.REPORT_DELAY:
             continue  # It is counted already.
         if current in step_times.TRAINING_BUCKETS:
@@ -76,14 +76,14 @@ def _catch_up(snapshot: ObservedJob, status: Status, ledger: GoodputLedger, now:
 
 
 def _list_first_steps(
-    snapshot: ObservedJob, status: Status, now: datetime
+    observed: ObservedJob, status: Status, now: datetime
 ) -> Iterator[tuple[TimeBucket, datetime | None]]:
     """Yield when the current incarnation began to repeat lost steps, and when it began to make new ones."""
-    if not program.reports_steps(snapshot.job.spec, status):
-        yield TimeBucket.PRODUCTIVE, step_times.find_start(snapshot, now)
+    if not program.reports_steps(observed.job.spec, status):
+        yield TimeBucket.PRODUCTIVE, step_times.find_start(observed, now)
         return
-    before = snapshot.job.status
-    restore = progress.find_restore(snapshot)
+    before = observed.job.status
+    restore = progress.find_restore(observed)
     if restore is not None and program.precedes_training(restore, before):
         return
     last = before.last_recovery
@@ -92,25 +92,25 @@ def _list_first_steps(
     if restore is None or restore.source == progress.UNKNOWN_SOURCE or program.begins_next_training(restore, before):
         reached = 0
     elif reached > restore.step:
-        yield TimeBucket.RECOMPUTING, step_times.find_step(snapshot, 0, now)
-    yield TimeBucket.PRODUCTIVE, step_times.find_step(snapshot, reached + 1, now)
+        yield TimeBucket.RECOMPUTING, step_times.find_step(observed, 0, now)
+    yield TimeBucket.PRODUCTIVE, step_times.find_step(observed, reached + 1, now)
 
 
 def _find_interruption(
-    snapshot: ObservedJob, status: Status, ledger: GoodputLedger, bucket: TimeBucket | None, now: datetime
+    observed: ObservedJob, status: Status, ledger: GoodputLedger, bucket: TimeBucket | None, now: datetime
 ) -> tuple[TimeBucket, datetime] | None:
     """Return the bucket and the start of a standstill that ends the open bucket before `now`."""
-    if bucket is TimeBucket.STALLED and (hang := hangs.find_stall(snapshot)) is not None:
-        return bucket, step_times.find_stall_start(snapshot, now) or now - timedelta(seconds=hang.stall.seconds)
-    before, last = snapshot.job.status.last_recovery, status.last_recovery
+    if bucket is TimeBucket.STALLED and (hang := hangs.find_stall(observed)) is not None:
+        return bucket, step_times.find_stall_start(observed, now) or now - timedelta(seconds=hang.stall.seconds)
+    before, last = observed.job.status.last_recovery, status.last_recovery
     is_new = last is not None and (before is None or before.incarnation != last.incarnation)
     start = last.failed_at if last is not None and is_new else None
     if ledger.current in step_times.TRAINING_BUCKETS and bucket not in step_times.TRAINING_BUCKETS:
         if is_true(status.conditions, ConditionType.SUCCEEDED):
-            start = step_times.find_exit(snapshot, now)
-        elif is_new or failure.find_failures(snapshot):  # A suspension or a deadline takes precedence over a failure.
-            start = timing.earliest(start, step_times.find_standstill(snapshot, now))
-            if start is not None and (last_step := step_times.find_last_step(snapshot, now)) is not None:
+            start = step_times.find_exit(observed, now)
+        elif is_new or failure.find_failures(observed):  # A suspension or a deadline takes precedence over a failure.
+            start = timing.earliest(start, step_times.find_standstill(observed, now))
+            if start is not None and (last_step := step_times.find_last_step(observed, now)) is not None:
                 # A pod may have been silent for long while its ranks trained.
                 start = last_step if last_step - start > step_times.REPORT_DELAY else start
     return (TimeBucket.DETECTING, start) if start is not None and start < now else None

@@ -25,60 +25,60 @@ from disttrain_operator.core.model import HARMLESS_LOCATION, Job, ObservedJob, P
 # Worker indices
 
 
-def desired_indices(snapshot: ObservedJob) -> tuple[int, ...]:
+def desired_indices(observed: ObservedJob) -> tuple[int, ...]:
     """Return the worker indices that should have a pod: the members' indices, then the lowest free ones."""
-    spec = snapshot.job.spec
-    members = member_indices(snapshot.job)
-    extra = max(0, spec.workers + spec.standby - len(members)) + _count_targets(snapshot)
-    return (*members, *islice(free_indices(snapshot), extra))
+    spec = observed.job.spec
+    members = member_indices(observed.job)
+    extra = max(0, spec.workers + spec.standby - len(members)) + _count_targets(observed)
+    return (*members, *islice(free_indices(observed), extra))
 
 
-def list_target_indices(snapshot: ObservedJob) -> tuple[int, ...]:
+def list_target_indices(observed: ObservedJob) -> tuple[int, ...]:
     """Return the worker indices of the pods that are added to take the places of members that leave."""
-    return desired_indices(snapshot)[-targets:] if (targets := _count_targets(snapshot)) else ()
+    return desired_indices(observed)[-targets:] if (targets := _count_targets(observed)) else ()
 
 
-def _count_targets(snapshot: ObservedJob) -> int:
-    if old := find_members_to_replace(snapshot):
-        return 0 if relocation.describe_obstacle_to_successors(snapshot) else len(old)
-    return int(_needs_move_target(snapshot))
+def _count_targets(observed: ObservedJob) -> int:
+    if old := find_members_to_replace(observed):
+        return 0 if relocation.describe_obstacle_to_successors(observed) else len(old)
+    return int(_needs_move_target(observed))
 
 
-def _needs_move_target(snapshot: ObservedJob) -> bool:
+def _needs_move_target(observed: ObservedJob) -> bool:
     """Return whether the job gets one more pod, to which a member of a running group can move."""
-    job = snapshot.job
+    job = observed.job
     if job.spec.queue is not None or job.status.finished:
         return False
     if len(member_indices(job)) > job.spec.workers:
         return False  # The group shrinks first.
     # The pod is still needed if the member has gone before the operator saw it terminate.
-    is_missing = len(all_member_pods(snapshot)) < len(member_indices(job))
+    is_missing = len(all_member_pods(observed)) < len(member_indices(job))
     has_left = is_missing and is_true(job.status.conditions, ConditionType.RUNNING)
-    is_evicted = not job.spec.standby and find_evicted_member(snapshot) is not None
+    is_evicted = not job.spec.standby and find_evicted_member(observed) is not None
     return (
-        bool(has_left or is_evicted or find_leaving_members(snapshot))
-        and relocation.describe_obstacle(snapshot) is None
+        bool(has_left or is_evicted or find_leaving_members(observed))
+        and relocation.describe_obstacle(observed) is None
     )
 
 
-def free_indices(snapshot: ObservedJob) -> Iterator[int]:
+def free_indices(observed: ObservedJob) -> Iterator[int]:
     """Return the worker indices that are available for pods outside the group, in ascending order and without end."""
-    used = blocked_indices(snapshot).union(member_indices(snapshot.job))
+    used = blocked_indices(observed).union(member_indices(observed.job))
     return (index for index in count() if index not in used)
 
 
-def blocked_indices(snapshot: ObservedJob) -> frozenset[int]:
+def blocked_indices(observed: ObservedJob) -> frozenset[int]:
     """Return the worker indices whose pod name is blocked by a finalizer.
 
     Such a name may never become free: Kueue removes its finalizer only when a replacement pod exists.
     """
-    return frozenset(pod.index for pod in snapshot.pods if is_blocked_by_finalizer(pod))
+    return frozenset(pod.index for pod in observed.pods if is_blocked_by_finalizer(pod))
 
 
-def missing_indices(snapshot: ObservedJob) -> list[int]:
+def missing_indices(observed: ObservedJob) -> list[int]:
     """Return the worker indices that should have a pod but have none, members first."""
-    present = {pod.index for pod in snapshot.pods} | set(snapshot.job.status.finished)
-    return [index for index in desired_indices(snapshot) if index not in present]
+    present = {pod.index for pod in observed.pods} | set(observed.job.status.finished)
+    return [index for index in desired_indices(observed) if index not in present]
 
 
 def count_vacancies(job: Job) -> int:
@@ -101,70 +101,70 @@ def processes_per_worker(members: dict[int, Pod]) -> int:
 # Pods
 
 
-def member_pods(snapshot: ObservedJob) -> dict[int, Pod]:
+def member_pods(observed: ObservedJob) -> dict[int, Pod]:
     """Return the members' pods, keyed and ordered by group rank, except pods that are being replaced."""
-    job = snapshot.job
+    job = observed.job
     replacing = frozenset(job.status.replacing)
     group_ranks = {index: group_rank for group_rank, index in enumerate(member_indices(job))}
-    pods = (pod for pod in all_member_pods(snapshot) if pod.uid not in replacing and not is_outdated(pod, job))
+    pods = (pod for pod in all_member_pods(observed) if pod.uid not in replacing and not is_outdated(pod, job))
     return {group_ranks[pod.index]: pod for pod in sorted(pods, key=lambda pod: group_ranks[pod.index])}
 
 
-def standby_pods(snapshot: ObservedJob) -> list[Pod]:
+def standby_pods(observed: ObservedJob) -> list[Pod]:
     """Return the desired pods outside the group, ordered by worker index, except pods that are being replaced."""
-    replacing = frozenset(snapshot.job.status.replacing)
-    indices = frozenset(desired_indices(snapshot)) - frozenset(member_indices(snapshot.job))
-    pods = (pod for pod in snapshot.pods if not pod.foreign and pod.index in indices and pod.uid not in replacing)
+    replacing = frozenset(observed.job.status.replacing)
+    indices = frozenset(desired_indices(observed)) - frozenset(member_indices(observed.job))
+    pods = (pod for pod in observed.pods if not pod.foreign and pod.index in indices and pod.uid not in replacing)
     return sorted(pods, key=lambda pod: pod.index)
 
 
-def ready_standbys(snapshot: ObservedJob) -> list[Pod]:
+def ready_standbys(observed: ObservedJob) -> list[Pod]:
     """Return the standbys that can join the group now."""
-    return [pod for pod in standby_pods(snapshot) if is_ready(pod)]
+    return [pod for pod in standby_pods(observed) if is_ready(pod)]
 
 
-def find_leaving_members(snapshot: ObservedJob) -> list[Pod]:
+def find_leaving_members(observed: ObservedJob) -> list[Pod]:
     """Return the members that must leave their nodes."""
-    pods = member_pods(snapshot).values() if snapshot.unhealthy_nodes or snapshot.job.status.replacement else ()
-    return [pod for pod in pods if relocation.describe_reason_to_leave(snapshot, pod)]
+    pods = member_pods(observed).values() if observed.unhealthy_nodes or observed.job.status.replacement else ()
+    return [pod for pod in pods if relocation.describe_reason_to_leave(observed, pod)]
 
 
-def find_members_to_replace(snapshot: ObservedJob) -> list[Pod]:
+def find_members_to_replace(observed: ObservedJob) -> list[Pod]:
     """Return the members whose replacement the group waits for."""
-    if (request := relocation.get_blocking_request(snapshot.job.status)) is None:
+    if (request := relocation.get_blocking_request(observed.job.status)) is None:
         return []
     uids = frozenset(request.pods)
-    return [pod for pod in member_pods(snapshot).values() if pod.uid in uids]
+    return [pod for pod in member_pods(observed).values() if pod.uid in uids]
 
 
-def find_evicted_member(snapshot: ObservedJob) -> Pod | None:
+def find_evicted_member(observed: ObservedJob) -> Pod | None:
     """Return the member that is being evicted from a running group, if all others stay and the runtime saves them."""
-    job = snapshot.job
-    if not any(pod.deleting for pod in snapshot.pods) or not is_true(job.status.conditions, ConditionType.RUNNING):
+    job = observed.job
+    if not any(pod.deleting for pod in observed.pods) or not is_true(job.status.conditions, ConditionType.RUNNING):
         return None
-    members = member_pods(snapshot).values()
+    members = member_pods(observed).values()
     deleted = [pod for pod in members if pod.deleting]
     if len(deleted) != 1 or len(members) == 1 or not program.is_managed(job.spec, job.status):
         return None
-    return deleted[0] if deleted[0].disrupted or deleted[0].node in snapshot.unhealthy_nodes else None
+    return deleted[0] if deleted[0].disrupted or deleted[0].node in observed.unhealthy_nodes else None
 
 
-def find_starting_targets(snapshot: ObservedJob) -> list[Pod]:
+def find_starting_targets(observed: ObservedJob) -> list[Pod]:
     """Return the pods that were added for a move, if they have a healthy node and are starting normally."""
-    targets = list_target_indices(snapshot)
-    pods = (pod for pod in standby_pods(snapshot) if pod.index in targets and pod.node and not is_ready(pod))
-    return [pod for pod in pods if may_take_over(snapshot, pod)]
+    targets = list_target_indices(observed)
+    pods = (pod for pod in standby_pods(observed) if pod.index in targets and pod.node and not is_ready(pod))
+    return [pod for pod in pods if may_take_over(observed, pod)]
 
 
-def may_take_over(snapshot: ObservedJob, pod: Pod) -> bool:
+def may_take_over(observed: ObservedJob, pod: Pod) -> bool:
     """Return whether nothing is known that keeps a standby from starting and replacing a member that leaves."""
-    is_misplaced = pod.node in relocation.find_nodes_to_leave(snapshot)
+    is_misplaced = pod.node in relocation.find_nodes_to_leave(observed)
     return not (pod.waiting or pod.deleting or pod.exit or pod.lost or is_misplaced)
 
 
-def find_pod_of_rank(snapshot: ObservedJob, rank: int) -> Pod | None:
+def find_pod_of_rank(observed: ObservedJob, rank: int) -> Pod | None:
     """Return the member that runs a global rank, or None if it is not present."""
-    members = member_pods(snapshot)
+    members = member_pods(observed)
     if 0 not in members:
         return None
     launch = report.launch if (report := members[0].report) is not None else None
@@ -276,9 +276,9 @@ def is_reforming(status: Status) -> bool:
     return status.first_run is not None and (is_restarting or is_planned_restart(status))
 
 
-def describe_process_mismatch(snapshot: ObservedJob) -> str | None:
+def describe_process_mismatch(observed: ObservedJob) -> str | None:
     """Return a message if the ready members have different numbers of ranks and so cannot form a group."""
-    counts = {p.name: p.report.processes for p in member_pods(snapshot).values() if p.report and is_ready(p)}
+    counts = {p.name: p.report.processes for p in member_pods(observed).values() if p.report and is_ready(p)}
     if len(set(counts.values())) <= 1:
         return None
     details = ", ".join(f"{name} has {processes}" for name, processes in sorted(counts.items()))
@@ -288,13 +288,13 @@ def describe_process_mismatch(snapshot: ObservedJob) -> str | None:
     )
 
 
-def build_membership(snapshot: ObservedJob, completed_launches: int = 0) -> Membership | None:
+def build_membership(observed: ObservedJob, completed_launches: int = 0) -> Membership | None:
     """Return the group's size and rendezvous address, or None until all members are ready.
 
     The result depends only on the job and its pods, so a restarted operator computes the same one.
     """
-    job = snapshot.job
-    members = member_pods(snapshot)
+    job = observed.job
+    members = member_pods(observed)
     if len(members) < len(member_indices(job)):
         return None
     if not all(is_ready(pod) or is_finished(pod, job.status.incarnation) for pod in members.values()):
@@ -332,20 +332,20 @@ def _find_damaged_step(status: Status) -> int:
 # Actions
 
 
-def reconcile_pods(snapshot: ObservedJob, now: datetime) -> Iterator[CreatePod | DeletePod]:
+def reconcile_pods(observed: ObservedJob, now: datetime) -> Iterator[CreatePod | DeletePod]:
     """Delete pods that are being replaced or are surplus, and create the missing ones.
 
     A replacement reuses the name of its predecessor, so it is created only after that pod is gone. During a back-off no
     pod is created, because one that fails at start would be charged at once. Failed pods stay until the back-off ends,
     so that their logs can be read.
     """
-    job = snapshot.job
-    desired = frozenset(desired_indices(snapshot))
+    job = observed.job
+    desired = frozenset(desired_indices(observed))
     backing_off = timing.is_backing_off(job.status, now)
-    targets = dict(zip_longest(list_target_indices(snapshot), find_members_to_replace(snapshot)))
-    nodes_to_leave = relocation.find_nodes_to_leave(snapshot)
-    stopping = {pod.uid for pod in _find_stopping_surplus(snapshot)}
-    for pod in snapshot.pods:
+    targets = dict(zip_longest(list_target_indices(observed), find_members_to_replace(observed)))
+    nodes_to_leave = relocation.find_nodes_to_leave(observed)
+    stopping = {pod.uid for pod in _find_stopping_surplus(observed)}
+    for pod in observed.pods:
         if pod.foreign or pod.uid in stopping or (pod.deleting and not is_unreachable(pod)):
             continue
         if backing_off and pod.is_dead and pod.lost is None:
@@ -355,11 +355,11 @@ def reconcile_pods(snapshot: ObservedJob, now: datetime) -> Iterator[CreatePod |
         is_surplus = pod.index not in desired or is_misplaced or excludes_healthy
         if pod.uid in job.status.replacing or is_surplus or is_outdated(pod, job):
             yield DeletePod(pod.name, pod.uid, force=is_unreachable(pod) or pod.exit is not None)
-    if backing_off or _is_leaving_shared_node(snapshot):
+    if backing_off or _is_leaving_shared_node(observed):
         return
     members = frozenset(member_indices(job))
-    missing = missing_indices(snapshot)
-    avoid = node_health.find_nodes_to_avoid(snapshot, now) if missing else ()
+    missing = missing_indices(observed)
+    avoid = node_health.find_nodes_to_avoid(observed, now) if missing else ()
     for index in missing:
         if index in members or not timing.is_standby_backing_off(job.status, now):
             action = CreatePod(index, job.status.incarnation, avoid)
@@ -376,25 +376,25 @@ def _place_target(action: CreatePod, old: Pod | None, nodes_to_leave: frozenset[
     return replace(action, preferred=old.node)
 
 
-def _find_stopping_surplus(snapshot: ObservedJob) -> list[Pod]:
+def _find_stopping_surplus(observed: ObservedJob) -> list[Pod]:
     """Return the pods that a resize removes, while their ranks run. The last snapshot may outlast a grace period."""
-    status = snapshot.job.status
+    status = observed.job.status
     running = find(status.conditions, ConditionType.RUNNING)
     if running is None or running.reason not in ("Resized", "WorkerReplaced"):
         return []
-    desired = frozenset(desired_indices(snapshot))
-    pods = (pod for pod in snapshot.pods if not pod.foreign and pod.lost is None and is_ready(pod))
+    desired = frozenset(desired_indices(observed))
+    pods = (pod for pod in observed.pods if not pod.foreign and pod.lost is None and is_ready(pod))
     removed = (pod for pod in pods if pod.index not in desired or pod.uid in status.replacing)
     return [pod for pod in removed if pod.report is not None and pod.report.state is AgentState.RUNNING]
 
 
-def _is_leaving_shared_node(snapshot: ObservedJob) -> bool:
+def _is_leaving_shared_node(observed: ObservedJob) -> bool:
     """Return whether only old pods are left on the volume's node, to which their affinity would draw the new ones."""
-    job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
+    job = admission.apply_claim_access_modes(observed.job, observed.claim)
     last = job.status.last_recovery
     if last is None or last.recover_seconds is not None or not admission.is_kept_on_one_node(job):
         return False
-    uids = {pod.uid for pod in snapshot.pods if not pod.foreign and not is_blocked_by_finalizer(pod)}
+    uids = {pod.uid for pod in observed.pods if not pod.foreign and not is_blocked_by_finalizer(pod)}
     return bool(uids) and uids.issubset(job.status.replacing)
 
 
@@ -413,38 +413,38 @@ def tolerates_harmless(job: Job) -> bool:
     return job.status.find_tolerance(kind, HARMLESS_LOCATION) is not None and not job.spec.has_rule_for(kind)
 
 
-def assign_agents(snapshot: ObservedJob, membership: Membership | None) -> Iterator[Assign]:
+def assign_agents(observed: ObservedJob, membership: Membership | None) -> Iterator[Assign]:
     """Assign the current incarnation to each connected agent that is not yet running it or standing by for it.
 
     Args:
-        snapshot: The observed state.
+        observed: The observed state.
         membership: The group that the members should join, or None if they should wait.
     """
-    job = snapshot.job
+    job = observed.job
     wait = Assignment(job_uid=job.uid, incarnation=job.status.incarnation, planned=is_planned_restart(job.status))
     start = replace(wait, tolerated=list_tolerated(job), tolerates_harmless=tolerates_harmless(job))
-    for group_rank, pod in member_pods(snapshot).items():
+    for group_rank, pod in member_pods(observed).items():
         if is_ready(pod) and not is_active(pod, wait.incarnation):
             yield Assign(pod.uid, replace(start, group_rank=group_rank, membership=membership))
-    for pod in (*ready_standbys(snapshot), *_find_stopping_surplus(snapshot)):
+    for pod in (*ready_standbys(observed), *_find_stopping_surplus(observed)):
         has_copy = pod.report is not None and pod.report.transfer is not None
         if has_copy or not has_state(pod, wait.incarnation, AgentState.IDLE):
             yield Assign(pod.uid, wait)
 
 
-def list_transfer_seconds(snapshot: ObservedJob) -> list[int]:
+def list_transfer_seconds(observed: ObservedJob) -> list[int]:
     """Return each member's `Report.transfer_seconds` in the current incarnation."""
-    reports = (pod.report for pod in member_pods(snapshot).values())
-    return [r.transfer_seconds for r in reports if r is not None and r.incarnation == snapshot.job.status.incarnation]
+    reports = (pod.report for pod in member_pods(observed).values())
+    return [r.transfer_seconds for r in reports if r is not None and r.incarnation == observed.job.status.incarnation]
 
 
-def announce_transfers(snapshot: ObservedJob) -> Iterator[Assign]:
+def announce_transfers(observed: ObservedJob) -> Iterator[Assign]:
     """Tell the agents of waiting ranks that other pods make progress in sending or saving state."""
-    if not (minutes := sum(seconds // 60 for seconds in list_transfer_seconds(snapshot))):
+    if not (minutes := sum(seconds // 60 for seconds in list_transfer_seconds(observed))):
         return
-    job = snapshot.job
+    job = observed.job
     notice = Assignment(job_uid=job.uid, incarnation=job.status.incarnation, transfer_minutes=minutes)
-    for group_rank, pod in member_pods(snapshot).items():
+    for group_rank, pod in member_pods(observed).items():
         is_waiting = pod.report is not None and (pod.report.waiting or pod.report.is_idle)
         if is_waiting and is_ready(pod) and is_active(pod, notice.incarnation):
             yield Assign(pod.uid, replace(notice, group_rank=group_rank))

@@ -66,17 +66,17 @@ class GroupStall:
         )
 
 
-def find_stall(snapshot: ObservedJob) -> GroupStall | None:
+def find_stall(observed: ObservedJob) -> GroupStall | None:
     """Return the stall of the group if all running members have stalled, or if one has that waits for nobody."""
-    incarnation = snapshot.job.status.incarnation
-    pods = [pod for _, pod in sorted(group.member_pods(snapshot).items()) if not group.is_finished(pod, incarnation)]
+    incarnation = observed.job.status.incarnation
+    pods = [pod for _, pod in sorted(group.member_pods(observed).items()) if not group.is_finished(pod, incarnation)]
     entries = [(pod, stall) for pod in pods if (stall := _get_stall(pod, incarnation)) is not None]
-    if not entries or any(r.finding is not None and r.finding.is_waiting for r in list_current_reports(snapshot)):
+    if not entries or any(r.finding is not None and r.finding.is_waiting for r in list_current_reports(observed)):
         return None
     stalls = [stall for _, stall in entries]
     pod, worst = _select_cause(entries)
     is_complete = len(entries) == len(pods)
-    is_hung = _is_hung(snapshot, entries, worst, is_complete=is_complete)
+    is_hung = _is_hung(observed, entries, worst, is_complete=is_complete)
     if not is_hung and not any(stall.observed or stall.severity is Severity.WARNING for stall in stalls):
         return None  # The limits of a task are so short that a stall alone means little.
     if not is_hung and not is_complete and (worst.is_waiting or worst.busy):
@@ -85,13 +85,13 @@ def find_stall(snapshot: ObservedJob) -> GroupStall | None:
     return GroupStall(pod, worst, is_hung, is_deadlock, describe_absence(worst, stalls))
 
 
-def find_hang(snapshot: ObservedJob) -> MemberFailure | None:
+def find_hang(observed: ObservedJob) -> MemberFailure | None:
     """Return the hang of the group as a failure of the rank that is most likely its cause."""
-    if (hang := find_stall(snapshot)) is None or not hang.is_hung:
+    if (hang := find_stall(observed)) is None or not hang.is_hung:
         return None
     stall, message = hang.stall, hang.message
     if not stall.observed:
-        message += f"; the stacks of all ranks are in {_describe_stack_location(snapshot)}"
+        message += f"; the stacks of all ranks are in {_describe_stack_location(observed)}"
         message += "" if stall.message else HANG_TIMEOUT_HINT
     may_end = not stall.is_waiting or stall.is_outside_collectives
     return replace(
@@ -101,10 +101,10 @@ def find_hang(snapshot: ObservedJob) -> MemberFailure | None:
     )
 
 
-def explain_timeout(snapshot: ObservedJob, cause: MemberFailure) -> MemberFailure:
+def explain_timeout(observed: ObservedJob, cause: MemberFailure) -> MemberFailure:
     """Add the wait that a timeout has ended to the failure's age, and blame the rank that was absent, if any."""
-    status = snapshot.job.status
-    pods = [pod for _, pod in sorted(group.member_pods(snapshot).items())]
+    status = observed.job.status
+    pods = [pod for _, pod in sorted(group.member_pods(observed).items())]
     reports = [(pod, pod.report) for pod in pods if pod.report and pod.report.incarnation == status.incarnation]
     own = next((report for pod, report in reports if pod.uid == cause.pod_uid), None)
     if own is None or own.failure is None or own.pause is None:
@@ -143,7 +143,7 @@ def _select_cause(entries: Sequence[tuple[Pod, Stall]]) -> tuple[Pod, Stall]:
     return min(hung or entries, key=lambda entry: blame_key(entry[1]))
 
 
-def _is_hung(snapshot: ObservedJob, entries: Sequence[tuple[Pod, Stall]], worst: Stall, *, is_complete: bool) -> bool:
+def _is_hung(observed: ObservedJob, entries: Sequence[tuple[Pod, Stall]], worst: Stall, *, is_complete: bool) -> bool:
     # The ranks of a disconnected agent may have continued since its report.
     stalls = [stall for pod, stall in entries if pod.agent is not None and pod.agent.connected]
     if any(stall.severity is Severity.HUNG for stall in stalls):
@@ -151,9 +151,9 @@ def _is_hung(snapshot: ObservedJob, entries: Sequence[tuple[Pod, Stall]], worst:
     if not is_complete or len(stalls) < len(entries) or any(s.busy or s.severity is Severity.WARNING for s in stalls):
         return False
     if any(stall.observed for stall in stalls):
-        return worst.phase is not Phase.STARTING or find_bucket_problem(snapshot) is None
-    is_running = is_true(snapshot.job.status.conditions, ConditionType.RUNNING)
-    return is_running and len(stalls) == len(member_indices(snapshot.job)) and is_deadlocked(stalls)
+        return worst.phase is not Phase.STARTING or find_bucket_problem(observed) is None
+    is_running = is_true(observed.job.status.conditions, ConditionType.RUNNING)
+    return is_running and len(stalls) == len(member_indices(observed.job)) and is_deadlocked(stalls)
 
 
 def _measure_stall(pod: Pod, stall: Stall) -> float:
@@ -175,12 +175,12 @@ def _build_failure(pod: Pod, stall: Stall, message: str) -> MemberFailure:
     )
 
 
-def _describe_stack_location(snapshot: ObservedJob) -> str:
+def _describe_stack_location(observed: ObservedJob) -> str:
     """Return where the agents write the stacks of their ranks when the group is stopped."""
-    job = snapshot.job
+    job = observed.job
     if not job.spec.has_storage:
         return "the logs of their pods"
-    if snapshot.is_local:
+    if observed.is_local:
         return f"{paths.stacks_file(PurePosixPath(), job.status.incarnation, '*')} in the output directory"
     pattern = paths.stacks_file(paths.job_dir(paths.CHECKPOINT_MOUNT, job.name), job.status.incarnation, "*")
     return f"{pattern} and the logs of their pods"

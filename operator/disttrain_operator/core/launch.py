@@ -13,23 +13,23 @@ from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.model import ObservedJob, Pod, SnapshotUse
 
 
-def count_completed_launches(snapshot: ObservedJob) -> int:
+def count_completed_launches(observed: ObservedJob) -> int:
     """Return how many launchers precede the one whose ranks form the next group.
 
     New pods skip ahead to the launcher whose snapshot is expected. Otherwise all commands start again from the
     beginning, unless they are all inside the same launcher.
     """
-    states = [_get_state(pod) for pod in group.member_pods(snapshot).values()]
+    states = [_get_state(pod) for pod in group.member_pods(observed).values()]
     counts = {state.completed if state.is_active else 0 for state in states}
-    if snapshot.job.status.snapshot_use is SnapshotUse.EXPECTED:
+    if observed.job.status.snapshot_use is SnapshotUse.EXPECTED:
         return max(counts, default=0)
     return counts.pop() if len(counts) == 1 and not any(state.must_rerun for state in states) else 0
 
 
-def release_launchers(snapshot: ObservedJob) -> Iterator[Assign]:
+def release_launchers(observed: ObservedJob) -> Iterator[Assign]:
     """Let launchers return once their ranks have finished in all pods, so that the next command finds their output."""
-    job = snapshot.job
-    members = group.member_pods(snapshot)
+    job = observed.job
+    members = group.member_pods(observed)
     incarnation = job.status.incarnation
     running = {rank: pod for rank, pod in members.items() if not group.is_finished(pod, incarnation)}
     if not all(group.is_active(pod, incarnation) for pod in running.values()):
@@ -44,10 +44,10 @@ def release_launchers(snapshot: ObservedJob) -> Iterator[Assign]:
             yield Assign(pod.uid, release)
 
 
-def describe_incomplete_group(snapshot: ObservedJob) -> str | None:
+def describe_incomplete_group(observed: ObservedJob) -> str | None:
     """Return a message if a rank waits for the group while another has ended without joining it."""
-    status = snapshot.job.status
-    members = group.member_pods(snapshot).values()
+    status = observed.job.status
+    members = group.member_pods(observed).values()
     current = [pod for pod in members if pod.report is not None and pod.report.incarnation == status.incarnation]
     waiting = next((p for p in current if _get_state(p).is_joining and group.is_active(p, status.incarnation)), None)
     if waiting is None:

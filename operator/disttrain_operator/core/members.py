@@ -16,26 +16,26 @@ def member_indices(job: Job) -> tuple[int, ...]:
     return job.status.members or default_members(job)
 
 
-def all_member_pods(snapshot: ObservedJob) -> tuple[Pod, ...]:
+def all_member_pods(observed: ObservedJob) -> tuple[Pod, ...]:
     """Return the job's pods that have a member's worker index, in any state."""
-    members = frozenset(member_indices(snapshot.job))
-    return tuple(pod for pod in snapshot.pods if not pod.foreign and pod.index in members)
+    members = frozenset(member_indices(observed.job))
+    return tuple(pod for pod in observed.pods if not pod.foreign and pod.index in members)
 
 
-def list_current_reports(snapshot: ObservedJob) -> tuple[Report, ...]:
+def list_current_reports(observed: ObservedJob) -> tuple[Report, ...]:
     """Return the members' reports for the current incarnation, ordered by group rank."""
-    group_ranks = {index: group_rank for group_rank, index in enumerate(member_indices(snapshot.job))}
-    reports = (pod.report for pod in sorted(all_member_pods(snapshot), key=lambda pod: group_ranks[pod.index]))
-    return tuple(r for r in reports if r is not None and r.incarnation == snapshot.job.status.incarnation)
+    group_ranks = {index: group_rank for group_rank, index in enumerate(member_indices(observed.job))}
+    reports = (pod.report for pod in sorted(all_member_pods(observed), key=lambda pod: group_ranks[pod.index]))
+    return tuple(r for r in reports if r is not None and r.incarnation == observed.job.status.incarnation)
 
 
-def find_remote_copy(snapshot: ObservedJob) -> RemoteCopy | None:
+def find_remote_copy(observed: ObservedJob) -> RemoteCopy | None:
     """Return the result of the current incarnation's latest upload. A problem of any member takes precedence."""
-    copies = (r.remote_copy for r in list_current_reports(snapshot) if r.remote_copy is not None)
+    copies = (r.remote_copy for r in list_current_reports(observed) if r.remote_copy is not None)
     return min(copies, key=lambda copy: not copy.reason, default=None)
 
 
-def find_bucket_problem(snapshot: ObservedJob) -> RemoteCopy | None:
+def find_bucket_problem(observed: ObservedJob) -> RemoteCopy | None:
     """Return the problem that a member of a job without a volume has with the bucket, if any."""
-    copy = find_remote_copy(snapshot) if snapshot.job.spec.is_remote_only else None
+    copy = find_remote_copy(observed) if observed.job.spec.is_remote_only else None
     return copy if copy is not None and copy.reason else None

@@ -25,28 +25,28 @@ def takes_snapshots(pod: Pod) -> bool:
 
 
 def choose_snapshot_use(
-    snapshot: ObservedJob, status: Status, members: tuple[int, ...], pods_to_replace: tuple[str, ...] = ()
+    observed: ObservedJob, status: Status, members: tuple[int, ...], pods_to_replace: tuple[str, ...] = ()
 ) -> SnapshotUse | None:
     """Return EXPECTED if a group of `members` should be able to continue from a snapshot, unless it is rejected."""
-    if is_rejection_pending(snapshot):
+    if is_rejection_pending(observed):
         return SnapshotUse.REJECTED
-    job = snapshot.job
+    job = observed.job
     attached = status.instrumentation
     if attached is None or not program.takes_snapshots(attached) or group.drops_memory(replace(job, status=status)):
         return None
     if (job.spec.resize_needs_checkpoint or not attached.can_resize) and len(members) != len(member_indices(job)):
         return None
-    pods = (p for p in group.member_pods(snapshot).values() if p.index in members and p.uid not in pods_to_replace)
+    pods = (p for p in group.member_pods(observed).values() if p.index in members and p.uid not in pods_to_replace)
     return SnapshotUse.EXPECTED if any(map(_may_have_snapshot, pods)) else None
 
 
-def is_rejection_pending(snapshot: ObservedJob) -> bool:
+def is_rejection_pending(observed: ObservedJob) -> bool:
     """Return whether the pods may still hold a rejected snapshot, which they drop only when their ranks start."""
-    status = snapshot.job.status
+    status = observed.job.status
     if status.snapshot_use is not SnapshotUse.REJECTED or not group.is_reforming(status):
         return False
     # The ranks may have trained while no operator was watching.
-    reports = (pod.report for pod in snapshot.pods if pod.report is not None and pod.report.has_snapshot)
+    reports = (pod.report for pod in observed.pods if pod.report is not None and pod.report.has_snapshot)
     return not any(r.incarnation == status.incarnation and r.state is not AgentState.IDLE for r in reports)
 
 

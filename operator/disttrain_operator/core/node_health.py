@@ -169,36 +169,36 @@ def _weigh_failures(failures: Iterable[NodeFailure], now: datetime) -> dict[str,
 # One job
 
 
-def list_departures(snapshot: ObservedJob, now: datetime) -> list[NodeFailure]:
+def list_departures(observed: ObservedJob, now: datetime) -> list[NodeFailure]:
     """Return the failures for which the job has left a working node within `HALF_LIFE`, newest first."""
     return [
         f
-        for f in reversed(snapshot.job.status.node_failures)
+        for f in reversed(observed.job.status.node_failures)
         if f.evidence is not Evidence.SUSPECTED
         and f.failure_class is not FailureClass.NODE
         and now - f.at < HALF_LIFE
-        and _is_current(f, snapshot.node_history, now)
-        and snapshot.trusted_nodes.isdisjoint((ALL_NODES, f.node))
+        and _is_current(f, observed.node_history, now)
+        and observed.trusted_nodes.isdisjoint((ALL_NODES, f.node))
     ]
 
 
-def find_nodes_to_avoid(snapshot: ObservedJob, now: datetime) -> tuple[str, ...]:
+def find_nodes_to_avoid(observed: ObservedJob, now: datetime) -> tuple[str, ...]:
     """Return the names of the nodes that the job's new pods should avoid, worst first."""
-    if not snapshot.job.spec.avoid_unhealthy_nodes:
+    if not observed.job.spec.avoid_unhealthy_nodes:
         return ()
-    left = (f.node for f in list_departures(snapshot, now))
-    scored = (score.node for score in _list_avoided_scores(snapshot, snapshot.job.status, now))
+    left = (f.node for f in list_departures(observed, now))
+    scored = (score.node for score in _list_avoided_scores(observed, observed.job.status, now))
     # Nodes are named only where necessary, because some autoscalers add no node for a pod that names any.
-    unhealthy = sorted(node for node, problem in snapshot.unhealthy_nodes.items() if not problem.blocks_scheduling)
+    unhealthy = sorted(node for node, problem in observed.unhealthy_nodes.items() if not problem.blocks_scheduling)
     return tuple(dict.fromkeys((*left, *scored, *unhealthy)))[:MAX_AVOIDED]
 
 
-def list_events(snapshot: ObservedJob, status: Status, now: datetime) -> Iterator[Event]:
+def list_events(observed: ObservedJob, status: Status, now: datetime) -> Iterator[Event]:
     """Yield an event for each node that the new status makes other jobs avoid."""
-    if status.node_failures == snapshot.job.status.node_failures:
+    if status.node_failures == observed.job.status.node_failures:
         return
-    known = {score.node for score in _list_avoided_scores(snapshot, snapshot.job.status, now)}
-    for score in _list_avoided_scores(snapshot, status, now):
+    known = {score.node for score in _list_avoided_scores(observed, observed.job.status, now)}
+    for score in _list_avoided_scores(observed, status, now):
         classes = ", ".join(sorted({f.failure_class for f in status.node_failures if f.node == score.node}))
         if classes and score.node not in known:
             known.add(score.node)
@@ -208,8 +208,8 @@ def list_events(snapshot: ObservedJob, status: Status, now: datetime) -> Iterato
             yield Event("NodeAvoided", f"node {score.node} has had failures ({classes}): {effect}", warning=True)
 
 
-def _list_avoided_scores(snapshot: ObservedJob, status: Status, now: datetime) -> list[NodeScore]:
-    namespace = snapshot.job.namespace
-    history = add_records(snapshot.node_history, list_records(namespace, status), now)
-    scores = score_nodes(history, now, snapshot.trusted_nodes)
+def _list_avoided_scores(observed: ObservedJob, status: Status, now: datetime) -> list[NodeScore]:
+    namespace = observed.job.namespace
+    history = add_records(observed.node_history, list_records(namespace, status), now)
+    scores = score_nodes(history, now, observed.trusted_nodes)
     return [score for score in scores if score.is_avoided and score.namespace in (namespace, ALL_NAMESPACES)]

@@ -31,38 +31,38 @@ UNKNOWN_SOURCE = "unknown"
 """A script has loaded something, but its step cannot be told."""
 
 
-def apply_reports(snapshot: ObservedJob, now: datetime) -> Status:
+def apply_reports(observed: ObservedJob, now: datetime) -> Status:
     """Return the job's status updated from the observed pods and their reports. Conditions are not changed."""
-    job = snapshot.job
-    status = snapshot.job.status
-    reports = list_current_reports(snapshot)
+    job = observed.job
+    status = observed.job.status
+    reports = list_current_reports(observed)
     restores = tuple(r.restore for r in reports if r.restore is not None and r.restore.source != UNKNOWN_SOURCE)
     restore = restores[0] if restores else None
-    reported = add_observed_times(snapshot, find_progress(snapshot))
-    start = find_restore(snapshot)
-    finished = _list_finished_members(snapshot)
+    reported = add_observed_times(observed, find_progress(observed))
+    start = find_restore(observed)
+    finished = _list_finished_members(observed)
     status = replace(
         status,
         observed_generation=job.generation,
         finished=finished,
-        workers=_count_workers(snapshot),
+        workers=_count_workers(observed),
         progress=_merge_progress(status.progress, reported and replace(reported, snapshot=None)),
         instrumentation=program.merge_instrumentation(status, reports, start),
         source=status.source or next((report.source for report in reports if report.source is not None), None),
-        checkpoint=_find_newest_checkpoint(snapshot),
+        checkpoint=_find_newest_checkpoint(observed),
     )
     status = replace(status, snapshot=_find_newest_snapshot(status, restore, reported))
-    status = replace(status, is_uploaded=_is_uploaded(snapshot, status.checkpoint))
+    status = replace(status, is_uploaded=_is_uploaded(observed, status.checkpoint))
     status = replace(status, inherited_step=_get_inherited_step(status, restores))
     status = replace(status, inherited_path=_get_inherited_path(status, restores))
-    status = _track_startup(snapshot, status, now)
+    status = _track_startup(observed, status, now)
     if start is None or not program.precedes_training(start, status):
         status = _track_resize(status, restore, reported)
-        status = replace(status, last_recovery=_track_recovery(snapshot, status, restore, reported, now))
+        status = replace(status, last_recovery=_track_recovery(observed, status, restore, reported, now))
         if start is not None and reported is not None:  # Until then, `status.progress` describes the previous one.
             spike_step = None if program.begins_next_training(start, status) else status.first_spike_step
             status = replace(status, training=start.training, first_spike_step=spike_step)
-    status = _advance_to_checkpoint(snapshot, status, start)
+    status = _advance_to_checkpoint(observed, status, start)
     return replace(status, charges=budget.refill(job.spec, status, now))
 
 
@@ -72,57 +72,57 @@ def has_run(status: Status) -> bool:
     return status.first_run is not None or bool(has_trained)
 
 
-def has_new_checkpoint(snapshot: ObservedJob, status: Status) -> bool:
+def has_new_checkpoint(observed: ObservedJob, status: Status) -> bool:
     """Return whether `status` has a newer commit than the job's stored status."""
-    old = snapshot.job.status.checkpoint
+    old = observed.job.status.checkpoint
     new = status.checkpoint
     return new is not None and (old is None or _get_commit_order(new) > _get_commit_order(old))
 
 
-def find_progress(snapshot: ObservedJob) -> Progress | None:
+def find_progress(observed: ObservedJob) -> Progress | None:
     """Return the progress as the current incarnation last reported it, without earlier values merged in."""
-    return next((r.progress for r in list_current_reports(snapshot) if r.progress is not None), None)
+    return next((r.progress for r in list_current_reports(observed) if r.progress is not None), None)
 
 
-def find_restore(snapshot: ObservedJob) -> Restore | None:
+def find_restore(observed: ObservedJob) -> Restore | None:
     """Return the state from which the current incarnation started, if it has been reported."""
-    return next((r.restore for r in list_current_reports(snapshot) if r.restore is not None), None)
+    return next((r.restore for r in list_current_reports(observed) if r.restore is not None), None)
 
 
-def find_recovery_report(snapshot: ObservedJob) -> RecoveryReport | None:
+def find_recovery_report(observed: ObservedJob) -> RecoveryReport | None:
     """Return the recovery checks of the current incarnation, if its ranks have reported them."""
-    return next((r.recovery for r in list_current_reports(snapshot) if r.recovery is not None), None)
+    return next((r.recovery for r in list_current_reports(observed) if r.recovery is not None), None)
 
 
-def has_all_reports(snapshot: ObservedJob) -> bool:
+def has_all_reports(observed: ObservedJob) -> bool:
     """Return whether every member that has not finished has reported in the current incarnation."""
-    status = snapshot.job.status
-    pods = group.member_pods(snapshot).values()
+    status = observed.job.status
+    pods = group.member_pods(observed).values()
     reported = {pod.index for pod in pods if pod.report is not None and pod.report.incarnation == status.incarnation}
-    return reported.union(status.finished).issuperset(member_indices(snapshot.job))
+    return reported.union(status.finished).issuperset(member_indices(observed.job))
 
 
-def find_checkpoint_problem(snapshot: ObservedJob) -> CheckpointProblem | None:
+def find_checkpoint_problem(observed: ObservedJob) -> CheckpointProblem | None:
     """Return the error if the current incarnation has failed to save since its last commit."""
-    return next((r.checkpoint_problem for r in list_current_reports(snapshot) if r.checkpoint_problem), None)
+    return next((r.checkpoint_problem for r in list_current_reports(observed) if r.checkpoint_problem), None)
 
 
-def _list_finished_members(snapshot: ObservedJob) -> tuple[int, ...]:
+def _list_finished_members(observed: ObservedJob) -> tuple[int, ...]:
     """Include members that finished earlier, because their pods may be removed while others are still running."""
-    status = snapshot.job.status
-    observed = {pod.index for pod in group.member_pods(snapshot).values() if group.is_finished(pod, status.incarnation)}
-    return tuple(index for index in member_indices(snapshot.job) if index in observed or index in status.finished)
+    status = observed.job.status
+    finished = {pod.index for pod in group.member_pods(observed).values() if group.is_finished(pod, status.incarnation)}
+    return tuple(index for index in member_indices(observed.job) if index in finished or index in status.finished)
 
 
-def _count_workers(snapshot: ObservedJob) -> WorkerCounts:
-    job = snapshot.job
-    pods = group.member_pods(snapshot).values()
+def _count_workers(observed: ObservedJob) -> WorkerCounts:
+    job = observed.job
+    pods = group.member_pods(observed).values()
     incarnation = job.status.incarnation
     return WorkerCounts(
         desired=0 if job.spec.suspend else job.spec.workers,
         ready=sum(group.is_ready(pod) and not group.is_finished(pod, incarnation) for pod in pods),
         active=sum(group.is_active(pod, incarnation) for pod in pods),
-        standby=max(0, len(group.ready_standbys(snapshot)) - group.count_vacancies(job)) if job.spec.standby else None,
+        standby=max(0, len(group.ready_standbys(observed)) - group.count_vacancies(job)) if job.spec.standby else None,
     )
 
 
@@ -137,7 +137,7 @@ def _merge_progress(old: Progress | None, new: Progress | None) -> Progress | No
     return replace(new, metrics=metrics, best=new.best or old.best, step_times=new.step_times or old.step_times)
 
 
-def _advance_to_checkpoint(snapshot: ObservedJob, status: Status, start: Restore | None) -> Status:
+def _advance_to_checkpoint(observed: ObservedJob, status: Status, start: Restore | None) -> Status:
     """Raise the step to the last commit of the same training, which is reported sooner than the progress."""
     saved, known = status.checkpoint, status.progress
     if saved is None or known is None or saved.step <= known.step:
@@ -145,8 +145,8 @@ def _advance_to_checkpoint(snapshot: ObservedJob, status: Status, start: Restore
     if saved.incarnation == status.incarnation:
         is_same_training = start is not None and start.call == program.get_call(saved)
     else:  # The previous ranks have saved as they stopped.
-        is_same_training = start is None and find_progress(snapshot) is None and has_new_checkpoint(snapshot, status)
-        is_same_training &= program.get_call(saved) == program.get_call(snapshot.job.status.checkpoint or saved)
+        is_same_training = start is None and find_progress(observed) is None and has_new_checkpoint(observed, status)
+        is_same_training &= program.get_call(saved) == program.get_call(observed.job.status.checkpoint or saved)
     return replace(status, progress=replace(known, step=saved.step)) if is_same_training else status
 
 
@@ -159,20 +159,20 @@ def _find_newest_snapshot(status: Status, restore: Restore | None, reported: Pro
     return status.snapshot if restore is None or restore.source == "memory" else None
 
 
-def _find_newest_checkpoint(snapshot: ObservedJob) -> Checkpoint | None:
+def _find_newest_checkpoint(observed: ObservedJob) -> Checkpoint | None:
     """Return the newest commit of any incarnation. Each commit passed the fence when it was made."""
-    reported = (pod.report.checkpoint for pod in snapshot.pods if not pod.foreign and pod.report is not None)
-    commits = (c for c in (*reported, snapshot.job.status.checkpoint) if c is not None)
+    reported = (pod.report.checkpoint for pod in observed.pods if not pod.foreign and pod.report is not None)
+    commits = (c for c in (*reported, observed.job.status.checkpoint) if c is not None)
     return max(commits, key=_get_commit_order, default=None)
 
 
-def _is_uploaded(snapshot: ObservedJob, checkpoint: Checkpoint | None) -> bool | None:
-    old = snapshot.job.status
-    if checkpoint is None or not snapshot.job.spec.is_remote_only:
+def _is_uploaded(observed: ObservedJob, checkpoint: Checkpoint | None) -> bool | None:
+    old = observed.job.status
+    if checkpoint is None or not observed.job.spec.is_remote_only:
         return None
     if old.is_uploaded and old.checkpoint is not None and old.checkpoint.digest == checkpoint.digest:
         return True
-    reports = (pod.report for pod in snapshot.pods if not pod.foreign and pod.report is not None)
+    reports = (pod.report for pod in observed.pods if not pod.foreign and pod.report is not None)
     digests = (
         r.remote_copy.digest if r.remote_copy and not r.remote_copy.reason else r.uploaded_digest for r in reports
     )
@@ -207,9 +207,9 @@ def _get_inherited_path(status: Status, restores: tuple[Restore, ...]) -> str | 
     return next((r.inherited_path for r in restores if r.source in _STORAGE_SOURCES), status.inherited_path) or None
 
 
-def _track_startup(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
+def _track_startup(observed: ObservedJob, status: Status, now: datetime) -> Status:
     """Record how long the program took to reach the first step of the job."""
-    job = snapshot.job
+    job = observed.job
     running = find(status.conditions, ConditionType.RUNNING)
     is_first_step = job.status.progress is None and status.progress is not None
     if not is_first_step or running is None or running.status != "True":
@@ -232,7 +232,7 @@ def _track_resize(status: Status, restore: Restore | None, reported: Progress | 
 
 
 def _track_recovery(
-    snapshot: ObservedJob, status: Status, restore: Restore | None, reported: Progress | None, now: datetime
+    observed: ObservedJob, status: Status, restore: Restore | None, reported: Progress | None, now: datetime
 ) -> Recovery | None:
     """Complete the last recovery with the restored state and, once training has resumed, its duration.
 
@@ -240,23 +240,23 @@ def _track_recovery(
     failure. A value that the program does not report stays unknown.
     """
     last = status.last_recovery
-    spec = snapshot.job.spec
+    spec = observed.job.spec
     if last is None or last.incarnation >= status.incarnation or last.recover_seconds is not None:
         return last
     if last.restored_step is None and restore is not None:
-        last = _apply_survivors_step(snapshot, _credit_unobserved_steps(snapshot.job.status, last, restore), restore)
+        last = _apply_survivors_step(observed, _credit_unobserved_steps(observed.job.status, last, restore), restore)
         last = _apply_method(status, _apply_restore(spec, status, last, restore), restore)
     if program.is_managed(spec, status):
         is_in_next_call = reported is not None and reported.step < (last.restored_step or 0)
         has_resumed = _has_passed(reported, last.step or 0) or is_in_next_call
         # A loop reports no total, and may have failed in its last step.
-        has_resumed |= reported is not None and len(status.finished) == len(member_indices(snapshot.job))
+        has_resumed |= reported is not None and len(status.finished) == len(member_indices(observed.job))
     else:
         has_resumed = reported is not None
     if has_resumed:
         last = replace(last, method=last.method or RecoveryMode.RESTART.value)
         step = (last.step or 0) + 1 if program.is_managed(spec, status) else 0
-        resumed_at = step_times.find_step(snapshot, step, now) or now
+        resumed_at = step_times.find_step(observed, step, now) or now
         last = replace(
             last, recover_seconds=round(max(0.0, (resumed_at - _find_fault_start(status, last)).total_seconds()), 3)
         )
@@ -274,18 +274,18 @@ def _find_fault_start(status: Status, last: Recovery) -> datetime:
     return start
 
 
-def find_previous_step(snapshot: ObservedJob) -> int:
+def find_previous_step(observed: ObservedJob) -> int:
     """Return the last step that the remaining pods completed before this incarnation, or 0 if none knows it."""
-    return max((report.previous_step for report in list_current_reports(snapshot)), default=0)
+    return max((report.previous_step for report in list_current_reports(observed)), default=0)
 
 
-def _apply_survivors_step(snapshot: ObservedJob, last: Recovery, restore: Restore) -> Recovery:
+def _apply_survivors_step(observed: ObservedJob, last: Recovery, restore: Restore) -> Recovery:
     """Replace a step from an old report with the one at which the ranks of the remaining pods have ended."""
-    reached = find_previous_step(snapshot)
+    reached = find_previous_step(observed)
     is_old = last.step_is_lower_bound or (last.step is not None and last.step < restore.step)
     if not is_old or reached < max(restore.step, last.step or 0, 1):
         return last
-    has_started_since = snapshot.job.status.incarnation > last.incarnation + 1
+    has_started_since = observed.job.status.incarnation > last.incarnation + 1
     return replace(last, step=reached, step_is_lower_bound=has_started_since)
 
 

@@ -26,13 +26,13 @@ _CONSEQUENCE = (
 )
 
 
-def update_recoverable(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
+def update_recoverable(observed: ObservedJob, status: Status, now: datetime) -> Status:
     """Return the status with the condition that follows from the reports of the current incarnation."""
     kind = ConditionType.RECOVERABLE
-    reported = [report.instrumentation for report in list_current_reports(snapshot) if report.instrumentation]
+    reported = [report.instrumentation for report in list_current_reports(observed) if report.instrumentation]
     losses = merge_not_recoverable(reported)
-    if not losses and (message := _describe_missing_protection(snapshot, status, reported)):
-        return set_job_condition(snapshot, status, kind, False, NOT_PROTECTED, message, now)
+    if not losses and (message := _describe_missing_protection(observed, status, reported)):
+        return set_job_condition(observed, status, kind, False, NOT_PROTECTED, message, now)
     has_session = any(attached.integration != "Script" for attached in reported)
     if is_unprotected(status) and has_session:
         status = replace(status, conditions=remove_condition(status.conditions, kind))
@@ -42,11 +42,11 @@ def update_recoverable(snapshot: ObservedJob, status: Status, now: datetime) -> 
         # The count comes first, because the CLI recognizes a repeated message by its beginning.
         count = f" for {len(losses)} reasons" if len(losses) > 1 else ""
         message = f"a recovery would be incomplete{count}: {'; '.join(losses)}"
-        return set_job_condition(snapshot, status, kind, False, STATE_NOT_CARRIED, message, now)
-    if not program.has_state_source(snapshot.job.spec, status):  # The test has passed, but the job would start over.
+        return set_job_condition(observed, status, kind, False, STATE_NOT_CARRIED, message, now)
+    if not program.has_state_source(observed.job.spec, status):  # The test has passed, but the job would start over.
         return replace(status, conditions=remove_condition(status.conditions, kind))
     message = "the training state that was found has passed a test of saving and loading"
-    return set_job_condition(snapshot, status, kind, True, "StateTested", message, now)
+    return set_job_condition(observed, status, kind, True, "StateTested", message, now)
 
 
 def is_unprotected(status: Status) -> bool:
@@ -55,9 +55,9 @@ def is_unprotected(status: Status) -> bool:
     return known is not None and known.reason == NOT_PROTECTED
 
 
-def _describe_missing_protection(snapshot: ObservedJob, status: Status, reported: list[Instrumentation]) -> str:
+def _describe_missing_protection(observed: ObservedJob, status: Status, reported: list[Instrumentation]) -> str:
     """Return why the program trains without protection and how to protect it, or else an empty string."""
-    job, attached = snapshot.job, status.instrumentation
+    job, attached = observed.job, status.instrumentation
     if any(each.is_unprotected for each in reported):
         fix = "put its loop inside disttrain_runtime.protect()"
         if job.run.instrumentation == InstrumentationLevel.FULL and not job.run.resume_loops:

@@ -32,15 +32,15 @@ def get_blocking_request(status: Status) -> Replacement | None:
     return request if request is not None and request.failure_class is not FailureClass.STRAGGLER else None
 
 
-def find_nodes_to_leave(snapshot: ObservedJob) -> frozenset[str]:
+def find_nodes_to_leave(observed: ObservedJob) -> frozenset[str]:
     """Return the nodes on which a pod cannot take the place of a member that leaves."""
-    request = snapshot.job.status.replacement
-    return frozenset((*snapshot.unhealthy_nodes, *(request.excluded_nodes if request is not None else ())))
+    request = observed.job.status.replacement
+    return frozenset((*observed.unhealthy_nodes, *(request.excluded_nodes if request is not None else ())))
 
 
-def describe_obstacle_to_successors(snapshot: ObservedJob) -> str | None:
+def describe_obstacle_to_successors(observed: ObservedJob) -> str | None:
     """Return why no pod can be added beside the members that are replaced after a failure, or None if it may work."""
-    job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
+    job = admission.apply_claim_access_modes(observed.job, observed.claim)
     claim, request = job.spec.claim, job.status.replacement
     if claim is not None and "ReadWriteMany" not in claim.access_modes:
         if "ReadWriteOncePod" in claim.access_modes:
@@ -50,29 +50,29 @@ def describe_obstacle_to_successors(snapshot: ObservedJob) -> str | None:
     return "its quota in Kueue has no room for another pod (see spec.standby)" if job.spec.queue is not None else None
 
 
-def describe_reason_to_leave(snapshot: ObservedJob, pod: Pod) -> str | None:
+def describe_reason_to_leave(observed: ObservedJob, pod: Pod) -> str | None:
     """Return why a pod of a running group must leave its node, or None if it may stay."""
-    request = snapshot.job.status.replacement
+    request = observed.job.status.replacement
     if request is not None and request.failure_class is FailureClass.STRAGGLER and pod.uid in request.pods:
         return request.reason
-    return describe_node_problem(snapshot, pod)
+    return describe_node_problem(observed, pod)
 
 
-def describe_node_problem(snapshot: ObservedJob, pod: Pod) -> str | None:
+def describe_node_problem(observed: ObservedJob, pod: Pod) -> str | None:
     """Return the condition or taint for which a pod must leave its node, if there is one."""
-    problem = snapshot.unhealthy_nodes.get(pod.node or "")
-    if problem is None or not snapshot.job.spec.avoid_unhealthy_nodes:
+    problem = observed.unhealthy_nodes.get(pod.node or "")
+    if problem is None or not observed.job.spec.avoid_unhealthy_nodes:
         return None
     return f"node {pod.node} of pod {pod.name} has {problem.description}"
 
 
-def describe_obstacle(snapshot: ObservedJob) -> str | None:
+def describe_obstacle(observed: ObservedJob) -> str | None:
     """Return why the job's workers are not moved, or None if training can resume after a move."""
-    job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
+    job = admission.apply_claim_access_modes(observed.job, observed.claim)
     spec = job.spec
     if spec.claim is not None and "ReadWriteMany" not in spec.claim.access_modes:
         return f"claim {spec.claim.name} is not ReadWriteMany"
-    if find_bucket_problem(snapshot) is not None:
+    if find_bucket_problem(observed) is not None:
         return "its files cannot be uploaded to the bucket; see the RemoteCopy warning"
     if spec.queue is not None and not spec.standby:
         return "its quota in Kueue has no room for another pod. Set spec.standby"
@@ -81,21 +81,21 @@ def describe_obstacle(snapshot: ObservedJob) -> str | None:
         if spec.has_storage or any(recovery.source == "script" for recovery in recoveries):
             return None  # As after an eviction, the script resumes from its own checkpoint.
         return "the job has no spec.checkpoint.volume, so the script may start over. Delete the pod to move it anyway"
-    if _is_state_replicated(snapshot):
+    if _is_state_replicated(observed):
         return None
-    if not spec.has_storage or any(pod.report is not None and pod.report.checkpoint_problem for pod in snapshot.pods):
+    if not spec.has_storage or any(pod.report is not None and pod.report.checkpoint_problem for pod in observed.pods):
         return "its state cannot be saved" + ("" if spec.is_remote_only else " to spec.checkpoint.volume")
-    if spec.is_remote_only and not job.status.is_uploaded and find_remote_copy(snapshot) is None:
+    if spec.is_remote_only and not job.status.is_uploaded and find_remote_copy(observed) is None:
         return "no checkpoint has reached the bucket yet"  # The first upload may outlast the grace period.
     return None
 
 
-def compute_handover_seconds(snapshot: ObservedJob, status: Status, pod: Pod) -> int:
+def compute_handover_seconds(observed: ObservedJob, status: Status, pod: Pod) -> int:
     """Return how long an evicted worker can train and still finish its step and save. 0 if that is not known."""
-    spec = snapshot.job.spec
-    speed = (status.progress.steps_per_second if status.progress is not None else None) or snapshot.steps_per_second
+    spec = observed.job.spec
+    speed = (status.progress.steps_per_second if status.progress is not None else None) or observed.steps_per_second
     save_seconds = status.checkpoint.seconds if status.checkpoint is not None else 0.0
-    is_replicated = _is_state_replicated(snapshot)
+    is_replicated = _is_state_replicated(observed)
     is_measured = speed > 0 and save_seconds > 0 and not spec.is_remote_only  # Uploads are not timed.
     if spec.syncs_periodically or not (is_measured or is_replicated):
         return 0
@@ -120,7 +120,7 @@ def _has_frequent_snapshots(status: Status, steps_per_second: float) -> bool:
     return newest.every_seconds is not None and newest.every_seconds <= MAX_REPEATED_SECONDS
 
 
-def _is_state_replicated(snapshot: ObservedJob) -> bool:
+def _is_state_replicated(observed: ObservedJob) -> bool:
     """Return whether the other pods have all of a worker's state once the ranks have stopped."""
-    status = snapshot.job.status
+    status = observed.job.status
     return len(status.members) > 1 and program.takes_snapshots(status.instrumentation)

@@ -45,52 +45,52 @@ class Wait:
     transfers: Mapping[str, SnapshotTransfer] = field(default_factory=dict)
 
 
-def is_blocking_start(snapshot: ObservedJob) -> bool:
+def is_blocking_start(observed: ObservedJob) -> bool:
     """Return whether the group waits for a replacement, or for a replaced pod to begin its last upload."""
-    job = snapshot.job
-    replaced = (pod for pod in snapshot.pods if job.spec.is_remote_only and pod.uid in job.status.replacing)
+    job = observed.job
+    replaced = (pod for pod in observed.pods if job.spec.is_remote_only and pod.uid in job.status.replacing)
     alive = (pod for pod in replaced if pod.exit is None and not group.is_unreachable(pod))
     has_files = any(group.has_state(pod, job.status.incarnation, AgentState.IDLE) for pod in alive)
     return has_files or relocation.get_blocking_request(job.status) is not None
 
 
-def needs_scale_ups(snapshot: ObservedJob, now: datetime) -> bool:
+def needs_scale_ups(observed: ObservedJob, now: datetime) -> bool:
     """Return whether the next decision depends on `ObservedJob.scale_ups`."""
-    request = relocation.get_blocking_request(snapshot.job.status)
-    return request is not None and request.requested_at + ROOM_TIME <= now and any(map(_is_unscheduled, snapshot.pods))
+    request = relocation.get_blocking_request(observed.job.status)
+    return request is not None and request.requested_at + ROOM_TIME <= now and any(map(_is_unscheduled, observed.pods))
 
 
-def advance(snapshot: ObservedJob, status: Status, now: datetime) -> Plan | Wait:
+def advance(observed: ObservedJob, status: Status, now: datetime) -> Plan | Wait:
     """Return the plan that ends the replacement or one of its rounds, or else the `Wait`."""
-    if (request := snapshot.job.status.replacement) is None:
+    if (request := observed.job.status.replacement) is None:
         return Wait()
-    if {pod.uid for pod in group.member_pods(snapshot).values()}.isdisjoint(request.pods):
+    if {pod.uid for pod in group.member_pods(observed).values()}.isdisjoint(request.pods):
         return Plan(status=replace(status, replacement=None), requeue_at=now, reason="the pods to replace are gone")
-    if not (old := group.find_members_to_replace(snapshot)):
+    if not (old := group.find_members_to_replace(observed)):
         return Wait()
-    job = admission.apply_claim_access_modes(snapshot.job, snapshot.claim)
+    job = admission.apply_claim_access_modes(observed.job, observed.claim)
     if request.excluded_nodes and admission.is_kept_on_one_node(job):
-        old = list(group.member_pods(snapshot).values())  # The volume can follow only all of them.
+        old = list(group.member_pods(observed).values())  # The volume can follow only all of them.
     start = max(request.requested_at, status.restart_after or request.requested_at)
-    offers = {pod.uid: _build_transfer(status, pod, TransferAction.OFFER) for pod in old if _has_state(snapshot, pod)}
+    offers = {pod.uid: _build_transfer(status, pod, TransferAction.OFFER) for pod in old if _has_state(observed, pod)}
     if timing.is_backing_off(status, now):
         return Wait(status.restart_after, offers)
     # The clock of the previous leader may have been ahead.
     limit = start + TOTAL_TIME if start <= now + TOTAL_TIME else now
-    successors = _pair_successors(snapshot, request, old)
-    if len(successors) < len(old) or any(_may_share_fault(snapshot, request, pod) for pod in successors.values()):
-        deadlines = (min(deadline, limit) for deadline in _list_start_deadlines(snapshot, start, now))
+    successors = _pair_successors(observed, request, old)
+    if len(successors) < len(old) or any(_may_share_fault(observed, request, pod) for pod in successors.values()):
+        deadlines = (min(deadline, limit) for deadline in _list_start_deadlines(observed, start, now))
         if until := timing.earliest(*(deadline for deadline in deadlines if deadline > now)):
             return Wait(until, offers)
-    return _Round(snapshot, status, request, old, successors, start, limit, now).decide()
+    return _Round(observed, status, request, old, successors, start, limit, now).decide()
 
 
-def assign_transfers(snapshot: ObservedJob, wait: Wait, actions: Iterable[Assign]) -> Iterator[Assign]:
+def assign_transfers(observed: ObservedJob, wait: Wait, actions: Iterable[Assign]) -> Iterator[Assign]:
     """Add the transfers to the assignments of `group.assign_agents`."""
-    job = snapshot.job
+    job = observed.job
     standing_by = Assignment(job_uid=job.uid, incarnation=job.status.incarnation)
     assignments = dict.fromkeys(wait.transfers, standing_by) | {a.pod_uid: a.assignment for a in actions}
-    ready = {pod.uid for pod in snapshot.pods if pod.uid in wait.transfers and group.is_ready(pod)}
+    ready = {pod.uid for pod in observed.pods if pod.uid in wait.transfers and group.is_ready(pod)}
     for uid, assignment in assignments.items():
         if uid not in wait.transfers:
             yield Assign(uid, assignment)
@@ -101,14 +101,14 @@ def assign_transfers(snapshot: ObservedJob, wait: Wait, actions: Iterable[Assign
 # Successors
 
 
-def _pair_successors(snapshot: ObservedJob, request: Replacement, old: Sequence[Pod]) -> dict[str, Pod]:
+def _pair_successors(observed: ObservedJob, request: Replacement, old: Sequence[Pod]) -> dict[str, Pod]:
     """Return a ready pod for as many of the old pods as possible, by the old pod's UID."""
-    compatible = frozenset(membership.list_compatible_standbys(snapshot, group.member_pods(snapshot).values()))
-    excluded = relocation.find_nodes_to_leave(snapshot)
-    ready = [pod for pod in group.ready_standbys(snapshot) if pod.index in compatible and pod.node not in excluded]
+    compatible = frozenset(membership.list_compatible_standbys(observed, group.member_pods(observed).values()))
+    excluded = relocation.find_nodes_to_leave(observed)
+    ready = [pod for pod in group.ready_standbys(observed) if pod.index in compatible and pod.node not in excluded]
     ready = [pod for pod in ready if pod.lost is None and not (pod.report and pod.report.is_volume_hanging)]
     # A pod that becomes ready later must not displace one that is copying.
-    ready.sort(key=lambda pod: (_may_share_fault(snapshot, request, pod), not (pod.report and pod.report.transfer)))
+    ready.sort(key=lambda pod: (_may_share_fault(observed, request, pod), not (pod.report and pod.report.transfer)))
     free = sorted(ready[: len(old)], key=lambda pod: pod.index)
     successors = {}
     for pod in old:
@@ -117,25 +117,25 @@ def _pair_successors(snapshot: ObservedJob, request: Replacement, old: Sequence[
     return successors | dict(zip([pod.uid for pod in old if pod.uid not in successors], free, strict=False))
 
 
-def _may_share_fault(snapshot: ObservedJob, request: Replacement, pod: Pod) -> bool:
+def _may_share_fault(observed: ObservedJob, request: Replacement, pod: Pod) -> bool:
     """Return whether a new pod is a better test than this standby. A storage driver's restart breaks all old mounts."""
-    return not request.excluded_nodes and pod.incarnation < snapshot.job.status.incarnation
+    return not request.excluded_nodes and pod.incarnation < observed.job.status.incarnation
 
 
-def _list_start_deadlines(snapshot: ObservedJob, start: datetime, now: datetime) -> Iterator[datetime]:
+def _list_start_deadlines(observed: ObservedJob, start: datetime, now: datetime) -> Iterator[datetime]:
     """Yield until when each pod outside the group that is not ready yet is awaited."""
-    pods = {pod.index: pod for pod in snapshot.pods}
-    is_refused = snapshot.pod_create_error is not None or timing.is_standby_backing_off(snapshot.job.status, now)
+    pods = {pod.index: pod for pod in observed.pods}
+    is_refused = observed.pod_create_error is not None or timing.is_standby_backing_off(observed.job.status, now)
     # Without added pods, as under Kueue, the standbys are the successors.
-    standbys = group.desired_indices(snapshot)[len(member_indices(snapshot.job)) :]
-    for index in group.list_target_indices(snapshot) or standbys:
+    standbys = group.desired_indices(observed)[len(member_indices(observed.job)) :]
+    for index in group.list_target_indices(observed) or standbys:
         pod = pods.get(index)
         if pod is None and is_refused:
-            yield start if snapshot.is_local else start + ROOM_TIME
-        elif pod is None or pod.deleting or pod.exit or pod.uid in snapshot.job.status.replacing:
+            yield start if observed.is_local else start + ROOM_TIME
+        elif pod is None or pod.deleting or pod.exit or pod.uid in observed.job.status.replacing:
             yield start + START_TIME
         elif _is_unscheduled(pod) or pod.foreign:
-            announced = snapshot.scale_ups.get(pod.uid)
+            announced = observed.scale_ups.get(pod.uid)
             yield announced + gang.SCALE_UP_TIME if announced else max(start, pod.created or start) + ROOM_TIME
         elif not group.is_ready(pod):
             yield max(start, pod.scheduled_at or start) + (ERROR_TIME if pod.waiting else START_TIME)
@@ -145,35 +145,35 @@ def _is_unscheduled(pod: Pod) -> bool:
     return pod.node is None and pod.ip is None
 
 
-def _describe_lack_of_room(snapshot: ObservedJob) -> str:
-    if (obstacle := relocation.describe_obstacle_to_successors(snapshot)) is not None:
+def _describe_lack_of_room(observed: ObservedJob) -> str:
+    if (obstacle := relocation.describe_obstacle_to_successors(observed)) is not None:
         return obstacle
-    pod = next((pod for pod in reversed(group.standby_pods(snapshot)) if not group.is_ready(pod)), None)
+    pod = next((pod for pod in reversed(group.standby_pods(observed)) if not group.is_ready(pod)), None)
     if pod is not None and pod.waiting is not None:
         return f"a new pod cannot start ({pod.waiting.message.rstrip('. ') or pod.waiting.reason})"
-    if snapshot.pod_create_error is not None:
-        return f"a new pod was refused ({snapshot.pod_create_error})"
+    if observed.pod_create_error is not None:
+        return f"a new pod was refused ({observed.pod_create_error})"
     return "no suitable pod has become ready"
 
 
 # The snapshot
 
 
-def _has_state(snapshot: ObservedJob, pod: Pod) -> bool:
-    return memory.has_snapshot(pod) and snapshot.job.status.snapshot_use is not SnapshotUse.REJECTED
+def _has_state(observed: ObservedJob, pod: Pod) -> bool:
+    return memory.has_snapshot(pod) and observed.job.status.snapshot_use is not SnapshotUse.REJECTED
 
 
 def _build_transfer(status: Status, old: Pod, action: TransferAction) -> SnapshotTransfer:
     return SnapshotTransfer(action=action, key=f"{status.incarnation}/{old.uid}", host=old.ip or "")
 
 
-def _have_buddies(snapshot: ObservedJob, lost: Collection[str]) -> bool:
+def _have_buddies(observed: ObservedJob, lost: Collection[str]) -> bool:
     """Return whether the snapshot stays as complete as it is without the memory of the pods with these UIDs."""
-    members = group.member_pods(snapshot)
+    members = group.member_pods(observed)
     builds = versions.index_by_build(members.values())
-    if lost and any(versions.get_build(pod) not in builds for pod in group.ready_standbys(snapshot)):
+    if lost and any(versions.get_build(pod) not in builds for pod in group.ready_standbys(observed)):
         return False  # A new pod would have another version, so `upgrade` would replace the buddies too.
-    size = len(member_indices(snapshot.job))
+    size = len(member_indices(observed.job))
     holders = {rank for rank, pod in members.items() if memory.has_snapshot(pod) and pod.uid not in lost}
     # The next pod holds the copy of a pod's own parts, and the previous pod may depend on this one.
     return all({(rank + 1) % size, (rank - 1) % size} <= holders for rank, pod in members.items() if pod.uid in lost)
@@ -189,7 +189,7 @@ class _Round:
         limit: When it ends at the latest.
     """
 
-    snapshot: ObservedJob
+    observed: ObservedJob
     status: Status
     request: Replacement
     old: Sequence[Pod]
@@ -202,15 +202,15 @@ class _Round:
 
     def decide(self) -> Plan | Wait:
         """Secure the snapshots of the pods that leave in this round, and then record the change."""
-        snapshot = self.snapshot
+        observed = self.observed
         has_next_round = len(self.successors) < len(self.old) <= MAX_ROUNDS * len(self.successors)
         if not (leaving := self._list_leaving_pods(has_next_round=has_next_round)):
-            return self._keep_pods(_describe_lack_of_room(snapshot))
+            return self._keep_pods(_describe_lack_of_room(observed))
         for pod in leaving:
             if pod.agent is None and pod.running_seconds is not None:  # The operator has restarted.
                 self._wait_until(self.now + 2 * REPLY_TIME - timedelta(seconds=pod.running_seconds))
-        uncopied = [pod for pod in leaving if _has_state(snapshot, pod) and not self._copy(pod)]
-        is_safe = _have_buddies(snapshot, {pod.uid for pod in uncopied})
+        uncopied = [pod for pod in leaving if _has_state(observed, pod) and not self._copy(pod)]
+        is_safe = _have_buddies(observed, {pod.uid for pod in uncopied})
         # Several pods may have all replicas of a shard between them.
         if not self._deadlines and (not is_safe or len(uncopied) > 1):
             is_safe |= all([self._store(pod) for pod in uncopied])
@@ -218,7 +218,7 @@ class _Round:
             return Wait(min(self._deadlines), self._transfers)
         if not is_safe and not self._is_last_resort():
             was_tried = any(pod.uid in self.successors for pod in uncopied)
-            cause = "a new pod could not copy the snapshot" if was_tried else _describe_lack_of_room(snapshot)
+            cause = "a new pod could not copy the snapshot" if was_tried else _describe_lack_of_room(observed)
             return self._keep_pods(f"{cause}, and neither another pod nor a volume has the newest state")
         return self._replace_pods(leaving, {pod.uid for pod in uncopied})
 
@@ -246,7 +246,7 @@ class _Round:
 
     def _store(self, pod: Pod) -> bool:
         """Have the pod store its snapshot on the volume, and return whether it has done so."""
-        if self.snapshot.job.spec.claim is None or (pod.report is not None and pod.report.is_volume_hanging):
+        if self.observed.job.spec.claim is None or (pod.report is not None and pod.report.is_volume_hanging):
             return False
         if self._request_offer(pod) is None:
             return self._wait_for_offer(pod)
@@ -281,16 +281,16 @@ class _Round:
         return self._conclude(replace(status, replacement=None), Event("PodsKept", message, warning=True))
 
     def _replace_pods(self, leaving: Sequence[Pod], uncopied: Collection[str]) -> Plan:
-        snapshot, status, request = self.snapshot, self.status, self.request
+        observed, status, request = self.observed, self.status, self.request
         indices = {pod.index: self.successors.get(pod.uid, pod).index for pod in leaving}
         remaining = tuple(pod.uid for pod in self.old if pod.index not in indices)
         # A standby on the node would bring the job back to it.
-        standbys = [pod for pod in group.standby_pods(snapshot) if pod.node in request.excluded_nodes]
-        holders = (pod for pod in group.member_pods(snapshot).values() if pod.uid not in uncopied)
+        standbys = [pod for pod in group.standby_pods(observed) if pod.node in request.excluded_nodes]
+        holders = (pod for pod in group.member_pods(observed).values() if pod.uid not in uncopied)
         keeps_use = status.snapshot_use is SnapshotUse.REJECTED or any(map(memory.has_snapshot, holders))
         status = replace(
             status,
-            members=tuple(indices.get(index, index) for index in member_indices(snapshot.job)),
+            members=tuple(indices.get(index, index) for index in member_indices(observed.job)),
             replacing=tuple(dict.fromkeys((*status.replacing, *(pod.uid for pod in (*leaving, *standbys))))),
             replacement=replace(request, pods=remaining, requested_at=self.now) if remaining else None,
             snapshot_use=status.snapshot_use if keeps_use else None,

@@ -66,33 +66,33 @@ MAX_FAILURE_AGE = timedelta(seconds=60)
 
 
 def restart_or_fail(
-    snapshot: ObservedJob, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime
+    observed: ObservedJob, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime
 ) -> Plan:
     """Record a failure and decide whether the job continues.
 
     Args:
-        snapshot: The observed state.
+        observed: The observed state.
         cause: The root cause.
         pods_to_replace: The UIDs of the members that cannot be reused.
         now: The current time.
     """
-    cause = _add_unobserved_time(snapshot, _explain_move(snapshot, cause), now)
-    status = progress.apply_reports(snapshot, now)
-    is_excused = volume_hang.may_have_caused(snapshot, cause)
-    method = None if is_excused else fallback.find_failed_method(snapshot, status, cause)
-    cause = _explain_early_exit(snapshot, status, cause) if method is None else cause
+    cause = _add_unobserved_time(observed, _explain_move(observed, cause), now)
+    status = progress.apply_reports(observed, now)
+    is_excused = volume_hang.may_have_caused(observed, cause)
+    method = None if is_excused else fallback.find_failed_method(observed, status, cause)
+    cause = _explain_early_exit(observed, status, cause) if method is None else cause
     if fallback.has_lost_position(status, cause, method):
-        return _give_up_position(snapshot, status, cause, pods_to_replace, now)
-    if method is not None and not _has_returned(snapshot, status, cause, now):
+        return _give_up_position(observed, status, cause, pods_to_replace, now)
+    if method is not None and not _has_returned(observed, status, cause, now):
         why = _describe_failure(cause)
         if method is RecoveryMode.CHECKPOINT and cause.failure_class is FailureClass.CODE:
             why = f"an exact recovery is given up, because the program failed with disttrain's additions in {why}"
-            return _use_plain_resume(fall_back(snapshot, method, why, pods_to_replace, now), SnapshotUse.REJECTED)
-        may_be_inexact = cause.failure_class is FailureClass.CODE and not snapshot.job.run.require_exact
+            return _use_plain_resume(fall_back(observed, method, why, pods_to_replace, now), SnapshotUse.REJECTED)
+        may_be_inexact = cause.failure_class is FailureClass.CODE and not observed.job.run.require_exact
         if may_be_inexact and fallback.would_lose_loop_state(status, method):
-            return _give_up_position(snapshot, status, cause, pods_to_replace, now)
-        return fall_back(snapshot, method, why, pods_to_replace, now)
-    plan = _decide(snapshot, cause, pods_to_replace, now)
+            return _give_up_position(observed, status, cause, pods_to_replace, now)
+        return fall_back(observed, method, why, pods_to_replace, now)
+    plan = _decide(observed, cause, pods_to_replace, now)
     has_restarted = plan.status.incarnation > status.incarnation
     if method is not None and has_restarted and plan.status.snapshot_use is SnapshotUse.EXPECTED:
         # The program is blamed only after it has also failed in new processes.
@@ -101,20 +101,20 @@ def restart_or_fail(
 
 
 def _give_up_position(
-    snapshot: ObservedJob, status: Status, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime
+    observed: ObservedJob, status: Status, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime
 ) -> Plan:
     """Restart with the same state but without its position, or fail the job if it requires an exact recovery."""
-    if snapshot.job.run.require_exact:
+    if observed.job.run.require_exact:
         message = f"{cause.message}. The job fails because spec.recovery.requireExact is set"
         return _decide(
-            snapshot, replace(cause, failure_class=FailureClass.INEXACT, message=message), pods_to_replace, now
+            observed, replace(cause, failure_class=FailureClass.INEXACT, message=message), pods_to_replace, now
         )
     why = f"the exact position is given up, because in {_describe_origin(cause)} {cause.message}"
-    method = fallback.find_pending_method(snapshot, status)
+    method = fallback.find_pending_method(observed, status)
     if method is not None and (last := status.last_recovery) is not None and last.recover_seconds is None:
-        return _use_plain_resume(fall_back(snapshot, method, why, pods_to_replace, now), status.snapshot_use)
+        return _use_plain_resume(fall_back(observed, method, why, pods_to_replace, now), status.snapshot_use)
     # No recovery is open in a job that was suspended, or that continues an earlier one.
-    plan = _decide(snapshot, cause, pods_to_replace, now)
+    plan = _decide(observed, cause, pods_to_replace, now)
     if plan.status.incarnation == status.incarnation or (last := plan.status.last_recovery) is None:
         return plan
     last = last.add_fallback(method or RecoveryMode.CHECKPOINT, why[:MAX_CAUSE_LENGTH])
@@ -129,38 +129,38 @@ def _use_plain_resume(plan: Plan, use: SnapshotUse | None) -> Plan:
     return replace(plan, status=replace(plan.status, last_recovery=last, snapshot_use=use))
 
 
-def _add_unobserved_time(snapshot: ObservedJob, cause: MemberFailure, now: datetime) -> MemberFailure:
+def _add_unobserved_time(observed: ObservedJob, cause: MemberFailure, now: datetime) -> MemberFailure:
     """Date a failure from the group's standstill if neither this operator process nor an agent has timed it."""
-    agent = next((pod.agent for pod in snapshot.pods if pod.uid == cause.pod_uid), None)
+    agent = next((pod.agent for pod in observed.pods if pod.uid == cause.pod_uid), None)
     is_timed = agent is not None and agent.report.failure is not None and cause.stall is None
-    if is_timed or (since := step_times.find_standstill(snapshot, now)) is None:
+    if is_timed or (since := step_times.find_standstill(observed, now)) is None:
         return cause
     seconds = (now - since).total_seconds()
-    is_observed = seconds <= step_times.count_observed_seconds(snapshot)
+    is_observed = seconds <= step_times.count_observed_seconds(observed)
     return cause if is_observed else replace(cause, unobserved_seconds=seconds)
 
 
-def _explain_move(snapshot: ObservedJob, cause: MemberFailure) -> MemberFailure:
+def _explain_move(observed: ObservedJob, cause: MemberFailure) -> MemberFailure:
     """Attribute a failure to the member that is leaving its node, however its ranks and their peers have ended."""
-    pod = next((pod for pod in group.find_leaving_members(snapshot) if pod.deleting), None)
+    pod = next((pod for pod in group.find_leaving_members(observed) if pod.deleting), None)
     if pod is None or not (cause.is_secondary or cause.pod_uid == pod.uid) or cause.node_at_fault:
         return cause
-    message = f"the worker was moved, because {relocation.describe_reason_to_leave(snapshot, pod)}"
+    message = f"the worker was moved, because {relocation.describe_reason_to_leave(observed, pod)}"
     moved = MemberFailure.from_pod(pod, FailureClass.NODE, message)
-    request = snapshot.job.status.replacement
+    request = observed.job.status.replacement
     if request is not None and request.failure_class is FailureClass.STRAGGLER and pod.uid in request.pods:
         moved = replace(moved, failure_class=FailureClass.STRAGGLER, rank=request.rank)
     return replace(moved, step=cause.step, is_step_exact=cause.is_step_exact)
 
 
-def _explain_early_exit(snapshot: ObservedJob, status: Status, cause: MemberFailure) -> MemberFailure:
+def _explain_early_exit(observed: ObservedJob, status: Status, cause: MemberFailure) -> MemberFailure:
     """Attribute a lost connection to the program if it has already ended on another rank."""
     if cause.failure_class is not FailureClass.NETWORK or cause.exit_code == ExitCode.STOPPED:
         return cause
-    failures = (report.failure for report in list_current_reports(snapshot) if report.failure is not None)
+    failures = (report.failure for report in list_current_reports(observed) if report.failure is not None)
     ended_ranks = [reported.ended_rank for reported in failures if reported.ended_rank is not None]
     if status.finished:
-        event = f"on {pod_name(snapshot.job.name, status.finished[0])} exited with code 0"
+        event = f"on {pod_name(observed.job.name, status.finished[0])} exited with code 0"
     elif ended_ranks:
         event = f"of rank {ended_ranks[0]} ended by itself"
     else:
@@ -169,11 +169,11 @@ def _explain_early_exit(snapshot: ObservedJob, status: Status, cause: MemberFail
     return replace(cause, failure_class=FailureClass.CODE, message=message, has_peer_ended=True)
 
 
-def _has_returned(snapshot: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> bool:
+def _has_returned(observed: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> bool:
     """Return whether the fault that started the recovery is still there, so that the recovery has not caused it."""
     history = faults.list_history(status, cause.failure_class)
     if cause.failure_class in LINK_CLASSES and any(o.failure_class in LINK_CLASSES for o in history):
-        return faults.choose_response(snapshot, status, cause, now)[1] is not Conclusion.RETRY
+        return faults.choose_response(observed, status, cause, now)[1] is not Conclusion.RETRY
     # A missing device or file gives the same error in the set-up as in a step, but on another line.
     incarnations = {each.incarnation for each in history}
     causes = {
@@ -184,10 +184,10 @@ def _has_returned(snapshot: ObservedJob, status: Status, cause: MemberFailure, n
 
 
 def fall_back(
-    snapshot: ObservedJob, method: RecoveryMode, why: str, pods_to_replace: tuple[str, ...], now: datetime
+    observed: ObservedJob, method: RecoveryMode, why: str, pods_to_replace: tuple[str, ...], now: datetime
 ) -> Plan:
     """Give up a method of recovery and restart all ranks. The failure that led here is already recorded and charged."""
-    status = progress.apply_reports(snapshot, now)
+    status = progress.apply_reports(observed, now)
     why = why[:MAX_CAUSE_LENGTH]
     use = fallback.choose_next_snapshot_use(status, method)
     if (last := status.last_recovery) is not None and last.recover_seconds is None:
@@ -196,7 +196,7 @@ def fall_back(
         status = replace(status, last_recovery=last.add_fallback(method, why))
     message = f"recovery with the method {method} did not complete: {why}"
     delay = status.restart_after - now if status.restart_after and timing.is_backing_off(status, now) else timedelta(0)
-    plan = _start_next_incarnation(snapshot, status, FailureClass.RECOVERY, message, pods_to_replace, delay, now)
+    plan = _start_next_incarnation(observed, status, FailureClass.RECOVERY, message, pods_to_replace, delay, now)
     return replace(plan, status=replace(plan.status, snapshot_use=use))
 
 
@@ -211,15 +211,15 @@ def _describe_failure(cause: MemberFailure) -> str:
     return cause.message if is_complete else f"{_describe_origin(cause)}: {cause.message}"
 
 
-def _decide(snapshot: ObservedJob, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime) -> Plan:
-    spec = snapshot.job.spec
-    status = faults.close_ended_faults(snapshot, progress.apply_reports(snapshot, now), now, cause.step)
-    action = failure.select_action(snapshot.job, cause)
-    if action is RuleAction.RESTART_GROUP and volume_hang.may_have_caused(snapshot, cause):
+def _decide(observed: ObservedJob, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime) -> Plan:
+    spec = observed.job.spec
+    status = faults.close_ended_faults(observed, progress.apply_reports(observed, now), now, cause.step)
+    action = failure.select_action(observed.job, cause)
+    if action is RuleAction.RESTART_GROUP and volume_hang.may_have_caused(observed, cause):
         action = RuleAction.IGNORE
-    progressed = faults.has_progressed(snapshot, status, cause, now)
+    progressed = faults.has_progressed(observed, status, cause, now)
     choice: Experiment | Conclusion | None
-    current, choice = faults.choose_response(snapshot, status, cause, now)
+    current, choice = faults.choose_response(observed, status, cause, now)
     status = faults.record_failed_move(status, current)
     is_hardware = current.symptom is Symptom.HARDWARE
     if (action is not RuleAction.RESTART_GROUP and not is_hardware) or cause.failure_class in NEVER_CHARGED:
@@ -233,26 +233,26 @@ def _decide(snapshot: ObservedJob, cause: MemberFailure, pods_to_replace: tuple[
     status = _record_failure(spec, status, cause, charged=charged, progressed=progressed, now=now)
     message = cause.message if cause.failure_class is FailureClass.RUN_CHANGED else _describe_failure(cause)
     if action is RuleAction.FAIL:
-        return finish.fail(snapshot, status, now, cause.failure_class, message)
+        return finish.fail(observed, status, now, cause.failure_class, message)
     if charged and (limit := _find_exceeded_limit(spec, status, cause, message)) is not None:
-        return finish.fail(snapshot, status, now, *limit)
+        return finish.fail(observed, status, now, *limit)
     if choice is Conclusion.FAIL:
         message = f"{_describe_repetition(status, cause)}; last: {message}"
-        return finish.fail(snapshot, faults.blame_program(status, cause.failure_class), now, "NoProgress", message)
+        return finish.fail(observed, faults.blame_program(status, cause.failure_class), now, "NoProgress", message)
 
     was_training = progressed or cause.failure_class is FailureClass.STRAGGLER
     delay = timing.restart_delay(status.without_progress, charged=charged, progressed=was_training)
     if choice is not None:
         experiment = choice if isinstance(choice, Experiment) else escalation.RESTART
-        status = faults.start_experiment(snapshot, status, cause, current, experiment, now)
-        message += faults.describe_experiment(snapshot, experiment)
+        status = faults.start_experiment(observed, status, cause, current, experiment, now)
+        message += faults.describe_experiment(observed, experiment)
         if is_free or (current.symptom is Symptom.EXCEPTION and experiment != escalation.RESTART):
             delay = timedelta(0)  # Waiting helps only with an error that may pass.
     status = _record_response(status, cause.failure_class)
     if status.restart_after is not None and timing.is_backing_off(status, now):
         delay = max(delay, status.restart_after - now)  # Losing a pod during a back-off must not shorten it.
     status = replace(status, recoveries=status.recoveries + 1)
-    return _start_next_incarnation(snapshot, status, cause.failure_class, message, pods_to_replace, delay, now)
+    return _start_next_incarnation(observed, status, cause.failure_class, message, pods_to_replace, delay, now)
 
 
 def _record_failure(
@@ -309,7 +309,7 @@ def _describe_repetition(status: Status, cause: MemberFailure) -> str:
 
 
 def _start_next_incarnation(
-    snapshot: ObservedJob,
+    observed: ObservedJob,
     status: Status,
     failure_class: FailureClass,
     message: str,
@@ -318,19 +318,19 @@ def _start_next_incarnation(
     now: datetime,
 ) -> Plan:
     incarnation = status.incarnation + 1
-    members = membership.choose_members(snapshot, pods_to_replace)
+    members = membership.choose_members(observed, pods_to_replace)
     when = f" in {int(delay.total_seconds())} s" if delay else ""
-    message += membership.describe_change(snapshot, members)
+    message += membership.describe_change(observed, members)
     # Only restarts after a failure have a number, which is the job's count of recoveries.
-    is_counted = status.recoveries > snapshot.job.status.recoveries
+    is_counted = status.recoveries > observed.job.status.recoveries
     message += f"; restart {status.recoveries} begins{when}" if is_counted else f"; all ranks start again{when}"
-    use = memory.choose_snapshot_use(snapshot, status, members, pods_to_replace)
+    use = memory.choose_snapshot_use(observed, status, members, pods_to_replace)
     if failure_class is FailureClass.RECOVERY:  # Without one in memory, the ranks may have loaded a stored snapshot.
         use = SnapshotUse.RETRIED if use is SnapshotUse.EXPECTED else SnapshotUse.REJECTED
     if failure_class is FailureClass.HARDWARE:
         status = replace(status, preflight=None)
-    reason = "GracefulRestart" if graceful_stop.is_restart_graceful(snapshot) else "Restarting"
-    status = set_job_condition(snapshot, status, ConditionType.RUNNING, False, reason, message, now)
+    reason = "GracefulRestart" if graceful_stop.is_restart_graceful(observed) else "Restarting"
+    status = set_job_condition(observed, status, ConditionType.RUNNING, False, reason, message, now)
     status = clear_warnings(replace(status, restore_reason=None, restore_message=None), WarningType.RESTART)
     if (request := status.replacement) is not None and set(request.pods) <= set(pods_to_replace):
         status = replace(status, replacement=None)
@@ -339,7 +339,7 @@ def _start_next_incarnation(
         incarnation=incarnation,
         members=members,
         snapshot_use=use,
-        replacing=membership.extend_replacing(snapshot, members, pods_to_replace),
+        replacing=membership.extend_replacing(observed, members, pods_to_replace),
         restart_after=now + delay if delay else None,
     )
     return Plan(status=status, events=(Event(failure_class, message, warning=True),), requeue_at=now, reason=message)

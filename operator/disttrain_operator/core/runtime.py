@@ -15,22 +15,22 @@ from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.model import ObservedJob, RuntimeProblem
 
 
-def is_needed(snapshot: ObservedJob) -> bool:
+def is_needed(observed: ObservedJob) -> bool:
     """Return whether `ObservedJob.runtime` must be read before the job is planned."""
-    job = snapshot.job
+    job = observed.job
     if job.spec.runtime is None or job.spec.suspend or finish.is_finished(job.status):
         return False
-    return job.status.runtime is None or (job.status.incarnation == 0 and bool(admission.find_rejection(snapshot)))
+    return job.status.runtime is None or (job.status.incarnation == 0 and bool(admission.find_rejection(observed)))
 
 
-def record_copy(snapshot: ObservedJob, now: datetime) -> Plan | None:
+def record_copy(observed: ObservedJob, now: datetime) -> Plan | None:
     """Record the observed runtime, or why there is none. Return None if the job's copy needs no change."""
-    observed = snapshot.runtime
-    status = snapshot.job.status
-    if observed is None or observed == status.runtime:
+    current = observed.runtime
+    status = observed.job.status
+    if current is None or current == status.runtime:
         return None
-    if isinstance(observed, RuntimeProblem):
-        status = replace(status, runtime=None, observed_generation=snapshot.job.generation)
-        reason = "RuntimeNotFound" if observed.is_missing else "RuntimeUnusable"
-        return waiting.wait(snapshot, status, reason, f"spec.runtimeRef: {observed.message}", now)
-    return Plan(status=replace(status, runtime=observed), requeue_at=now, reason=f"use {observed.ref.describe()}")
+    if isinstance(current, RuntimeProblem):
+        status = replace(status, runtime=None, observed_generation=observed.job.generation)
+        reason = "RuntimeNotFound" if current.is_missing else "RuntimeUnusable"
+        return waiting.wait(observed, status, reason, f"spec.runtimeRef: {current.message}", now)
+    return Plan(status=replace(status, runtime=current), requeue_at=now, reason=f"use {current.ref.describe()}")

@@ -13,9 +13,9 @@ from disttrain_operator.core import failure, group, timing
 from disttrain_operator.core.model import MAX_CAUSE_LENGTH, ObservedJob, Pod, StandbyFailures, Status
 
 
-def record_failures(snapshot: ObservedJob, status: Status, now: datetime) -> Status:
+def record_failures(observed: ObservedJob, status: Status, now: datetime) -> Status:
     """Add exited, lost and deleted standbys to `status.replacing`, and advance the standby back-off."""
-    failed = [p for p in group.standby_pods(snapshot) if p.exit is not None or p.lost is not None or p.deleting]
+    failed = [p for p in group.standby_pods(observed) if p.exit is not None or p.lost is not None or p.deleting]
     if not failed:
         return status
     recent = _get_recent_failures(status, now)
@@ -33,11 +33,11 @@ def describe_failures(status: Status, now: datetime) -> str | None:
     return f"an idle standby failed {times}, which does not affect the workers: {recent.cause}"
 
 
-def next_requeue(snapshot: ObservedJob, status: Status, now: datetime) -> datetime | None:
+def next_requeue(observed: ObservedJob, status: Status, now: datetime) -> datetime | None:
     """Return when a standby next needs to be deleted or created."""
-    if status.standby_failures is not snapshot.job.status.standby_failures:
+    if status.standby_failures is not observed.job.status.standby_failures:
         return now  # The failure has just been recorded, and the next reconcile acts on it.
-    is_waiting = timing.is_standby_backing_off(status, now) and group.missing_indices(snapshot)
+    is_waiting = timing.is_standby_backing_off(status, now) and group.missing_indices(observed)
     return timing.standby_retry_time(status) if is_waiting else None
 
 

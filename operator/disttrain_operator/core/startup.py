@@ -49,15 +49,15 @@ _REJECTIONS = frozenset(
 )
 
 
-def limit_wait(snapshot: ObservedJob, decision: Plan, now: datetime) -> Plan:
+def limit_wait(observed: ObservedJob, decision: Plan, now: datetime) -> Plan:
     """Return the decision, or another one if the job has waited too long for something that it may never get."""
-    job = snapshot.job
+    job = observed.job
     status = decision.status
     is_idle = job.deleting or job.spec.suspend or finish.is_finished(status) or status is job.status
     if is_idle or decision.requeue_at == now:
         return decision
     deadlines: list[datetime | None] = [decision.requeue_at]
-    lacks_reference = snapshot.pod_refusal is not None and snapshot.pod_refusal.reason is None
+    lacks_reference = observed.pod_refusal is not None and observed.pod_refusal.reason is None
     status = replace(status, lacks_reference=lacks_reference and not progress.has_run(status))
     if not progress.has_run(status) and (cause := _find_rejection(status)) is not None:
         if (before := _find_rejection(job.status)) is None or before.reason != cause.reason:
@@ -66,12 +66,12 @@ def limit_wait(snapshot: ObservedJob, decision: Plan, now: datetime) -> Plan:
         resumed = find(status.conditions, ConditionType.SUSPENDED)
         deadline = max(cause.since, (resumed or cause).since) + OUTAGE_LIMIT
         if deadline <= now:
-            return _fail(snapshot, status, f"{cause.reason}: {cause.message}", now)
+            return _fail(observed, status, f"{cause.reason}: {cause.message}", now)
         deadlines.append(deadline)
-    for pod, remaining, message in _list_blocked_members(snapshot):
+    for pod, remaining, message in _list_blocked_members(observed):
         if remaining is not None and remaining > timedelta(0):
             deadlines.append(now + remaining)
-        elif remaining is not None and (response := _respond(snapshot, status, pod, message, now)) is not None:
+        elif remaining is not None and (response := _respond(observed, status, pod, message, now)) is not None:
             return response
     return replace(decision, status=status, requeue_at=timing.earliest(*deadlines))
 
@@ -94,16 +94,16 @@ def _find_rejection(status: Status) -> Condition | None:
     return ready if is_refused else None
 
 
-def _list_blocked_members(snapshot: ObservedJob) -> Iterator[tuple[Pod, timedelta | None, str]]:
+def _list_blocked_members(observed: ObservedJob) -> Iterator[tuple[Pod, timedelta | None, str]]:
     """Yield each member that cannot start, its remaining time, and the cause. None means until its next attempt."""
-    for pod in group.member_pods(snapshot).values():
+    for pod in group.member_pods(observed).values():
         if pod.deleting or pod.exit is not None or pod.lost is not None:
             continue
         preparation = pod.report.preparation if pod.report is not None else None
         if preparation is not None and preparation.is_blocked:
             remaining = OUTAGE_LIMIT - timedelta(seconds=pod.running_seconds or 0.0)
             yield pod, remaining, f"pod {pod.name}: {preparation.activity}"
-        elif pod.waiting is not None and (limit := _find_limit(snapshot, pod.waiting)) is not None:
+        elif pod.waiting is not None and (limit := _find_limit(observed, pod.waiting)) is not None:
             reason, message = pod.waiting.reason, pod.waiting.message
             remaining = limit - timedelta(seconds=pod.waiting_seconds)
             is_timed = reason not in COUNTED_BY_ATTEMPT and not pod.lacks_sandbox
@@ -111,27 +111,27 @@ def _list_blocked_members(snapshot: ObservedJob) -> Iterator[tuple[Pod, timedelt
             yield pod, remaining if is_timed or is_due else None, f"pod {pod.name}: {reason}: {message}"
 
 
-def _find_limit(snapshot: ObservedJob, wait: PodWait) -> timedelta | None:
+def _find_limit(observed: ObservedJob, wait: PodWait) -> timedelta | None:
     if wait.reason in _PULL_REASONS and wait.is_image_refused:
         return MISTAKE_LIMIT
     if wait.reason == FAILED_MOUNT and wait.lacks_volume_source:
         return SECRET_LIMIT
     if missing := wait.missing_claim:
-        own = snapshot.job.spec.claim
+        own = observed.job.spec.claim
         return None if own is not None and own.name == missing else OUTAGE_LIMIT  # Its own may wait for quota.
     return _LIMITS.get(wait.reason)
 
 
-def _respond(snapshot: ObservedJob, status: Status, pod: Pod, message: str, now: datetime) -> Plan | None:
+def _respond(observed: ObservedJob, status: Status, pod: Pod, message: str, now: datetime) -> Plan | None:
     """Replace the pod if another node may help. Otherwise fail the job, or return None if it has run."""
     has_run = progress.has_run(status)
     recent = (f for f in status.node_failures if now - f.at < node_health.HALF_LIFE)
     tried = {f.node for f in recent if f.failure_class is FailureClass.IMAGE}
-    works_elsewhere = has_run or any(_has_started(p) for p in snapshot.pods if not p.foreign)
+    works_elsewhere = has_run or any(_has_started(p) for p in observed.pods if not p.foreign)
     if pod.node is None or _has_started(pod) or not works_elsewhere or pod.node in tried or len(tried) >= MAX_NODES:
-        return None if has_run else _fail(snapshot, status, message, now)
+        return None if has_run else _fail(observed, status, message, now)
     # The node's other pods go too, because one that is blocked there later would look like a failed replacement.
-    uids = (p.uid for p in group.member_pods(snapshot).values() if p.node == pod.node and not _has_started(p))
+    uids = (p.uid for p in group.member_pods(observed).values() if p.node == pod.node and not _has_started(p))
     failure = NodeFailure(pod.node, FailureClass.IMAGE, now, Evidence.LEFT)
     failures = node_health.record_failure(status.node_failures, failure, now)
     message = f"{message}; the pod is replaced, on another node than {pod.node} if there is one"
@@ -147,5 +147,5 @@ def _has_started(pod: Pod) -> bool:
     return pod.running_seconds is not None or pod.agent is not None
 
 
-def _fail(snapshot: ObservedJob, status: Status, message: str, now: datetime) -> Plan:
-    return finish.fail(snapshot, status, now, START_FAILED, f"the job cannot start: {message}")
+def _fail(observed: ObservedJob, status: Status, message: str, now: datetime) -> Plan:
+    return finish.fail(observed, status, now, START_FAILED, f"the job cannot start: {message}")

@@ -41,10 +41,10 @@ def _to_duration(seconds: float) -> timedelta:
     return timedelta(seconds=min(max(seconds, 0.0), _MAX_SECONDS))
 
 
-def _list_times(snapshot: ObservedJob, now: datetime) -> Iterator[_PodTimes]:
-    status = snapshot.job.status
+def _list_times(observed: ObservedJob, now: datetime) -> Iterator[_PodTimes]:
+    status = observed.job.status
     running = find(status.conditions, ConditionType.RUNNING)
-    for pod in all_member_pods(snapshot):
+    for pod in all_member_pods(observed):
         report = pod.report
         if report is None or report.incarnation != status.incarnation or report.activity is None:
             continue
@@ -57,19 +57,19 @@ def _list_times(snapshot: ObservedJob, now: datetime) -> Iterator[_PodTimes]:
         yield _PodTimes(pod, report, report.activity, started, now)
 
 
-def find_start(snapshot: ObservedJob, now: datetime) -> datetime | None:
+def find_start(observed: ObservedJob, now: datetime) -> datetime | None:
     """Return when the last member started its ranks."""
-    times = [pod.started for pod in _list_times(snapshot, now)]
-    return max(times) if len(times) == len(member_indices(snapshot.job)) else None
+    times = [pod.started for pod in _list_times(observed, now)]
+    return max(times) if len(times) == len(member_indices(observed.job)) else None
 
 
-def find_step(snapshot: ObservedJob, step: int, now: datetime) -> datetime | None:
+def find_step(observed: ObservedJob, step: int, now: datetime) -> datetime | None:
     """Return when the current training completed `step`, or its first step if that is a later one.
 
     The steps between the first and the last one are assumed to have taken equally long. The result is None if the step
     is still to come, or so recent that the operator has not missed it.
     """
-    pod = next((pod for pod in _list_times(snapshot, now) if pod.report.progress is not None), None)
+    pod = next((pod for pod in _list_times(observed, now) if pod.report.progress is not None), None)
     if pod is None or pod.report.progress is None or pod.report.progress.step < step:
         return None
     if (seconds := pod.activity.first_step) is None:
@@ -79,72 +79,72 @@ def find_step(snapshot: ObservedJob, step: int, now: datetime) -> datetime | Non
     if step > first:
         last = pod.get_time(pod.activity.last_step) if pod.activity.last_step is not None else now
         time += (last - time) * ((step - first) / (pod.report.progress.step - first))
-        status = snapshot.job.status
+        status = observed.job.status
         if status.progress is not None and status.progress.step < step:
             time = max(time, status.goodput.last_step_at or time)
     return time if now - time > REPORT_DELAY else None
 
 
-def find_last_step(snapshot: ObservedJob, now: datetime) -> datetime | None:
+def find_last_step(observed: ObservedJob, now: datetime) -> datetime | None:
     """Return when the group completed its latest step, if an agent knows it."""
-    pods = _list_witnesses(snapshot, now)
+    pods = _list_witnesses(observed, now)
     times = (pod.get_time(pod.activity.last_step) for pod in pods if pod.activity.last_step is not None)
     return max(times, default=None)
 
 
-def _list_witnesses(snapshot: ObservedJob, now: datetime) -> list[_PodTimes]:
+def _list_witnesses(observed: ObservedJob, now: datetime) -> list[_PodTimes]:
     """Prefer the agents that are connected, because the group may have trained on since the others' reports."""
-    pods = [pod for pod in _list_times(snapshot, now) if not group.is_finished(pod.pod, pod.report.incarnation)]
+    pods = [pod for pod in _list_times(observed, now) if not group.is_finished(pod.pod, pod.report.incarnation)]
     return [pod for pod in pods if pod.pod.agent is not None and pod.pod.agent.connected] or pods
 
 
-def find_standstill(snapshot: ObservedJob, now: datetime) -> datetime | None:
+def find_standstill(observed: ObservedJob, now: datetime) -> datetime | None:
     """Return since when a failed group has not trained: its last step, or else the first sign of the failure.
 
     If all pods have gone unobserved, the result is the last step that the status has recorded.
     """
-    if (last_step := find_last_step(snapshot, now)) is not None:
+    if (last_step := find_last_step(observed, now)) is not None:
         return last_step
     signs = []
-    for pod in _list_witnesses(snapshot, now):
+    for pod in _list_witnesses(observed, now):
         signs += [pod.get_time(stall.start) for stall in pod.activity.stalls if stall.end is None]
         if (failure := pod.report.failure) is not None:
             signs.append(pod.get_time(pod.activity.seconds - failure.seconds_ago))
         elif pod.pod.exit is not None and pod.pod.exit.report is not None:
             signs.append(pod.get_time(pod.activity.seconds))
-    ledger = snapshot.job.status.goodput
-    is_unobserved = ledger.current in TRAINING_BUCKETS and not count_observed_seconds(snapshot)
+    ledger = observed.job.status.goodput
+    is_unobserved = ledger.current in TRAINING_BUCKETS and not count_observed_seconds(observed)
     return min(signs, default=ledger.last_step_at if is_unobserved else None)
 
 
-def count_observed_seconds(snapshot: ObservedJob) -> float:
+def count_observed_seconds(observed: ObservedJob) -> float:
     """Return for how long this operator process has been getting reports from the group."""
-    pods = all_member_pods(snapshot)
-    if not pods and not snapshot.never_seen:
+    pods = all_member_pods(observed)
+    if not pods and not observed.never_seen:
         return _MAX_SECONDS
     agents = (pod.agent for pod in pods if pod.agent is not None)
-    return max((a.known_seconds for a in agents if a.report.incarnation == snapshot.job.status.incarnation), default=0)
+    return max((a.known_seconds for a in agents if a.report.incarnation == observed.job.status.incarnation), default=0)
 
 
-def find_exit(snapshot: ObservedJob, now: datetime) -> datetime | None:
+def find_exit(observed: ObservedJob, now: datetime) -> datetime | None:
     """Return when the last member of a group that has succeeded exited, unless that has only just happened."""
-    times = (pod.get_time(pod.activity.seconds) for pod in _list_times(snapshot, now))
+    times = (pod.get_time(pod.activity.seconds) for pod in _list_times(observed, now))
     time = max(times, default=now)
     return time if now - time > REPORT_DELAY else None
 
 
-def find_stall_start(snapshot: ObservedJob, now: datetime) -> datetime | None:
+def find_stall_start(observed: ObservedJob, now: datetime) -> datetime | None:
     """Return since when all members that report a stall have been stalled."""
-    pods = _list_witnesses(snapshot, now)
+    pods = _list_witnesses(observed, now)
     return max((pod.get_time(s.start) for pod in pods for s in pod.activity.stalls if s.end is None), default=None)
 
 
-def list_ended_stalls(snapshot: ObservedJob, now: datetime) -> list[tuple[datetime, datetime]]:
+def list_ended_stalls(observed: ObservedJob, now: datetime) -> list[tuple[datetime, datetime]]:
     """Return the start and the end of each recent period in which all members were stalled, oldest first."""
-    if not any(pod.report and pod.report.activity and pod.report.activity.stalls for pod in snapshot.pods):
+    if not any(pod.report and pod.report.activity and pod.report.activity.stalls for pod in observed.pods):
         return []
     common: list[tuple[datetime, datetime]] | None = None
-    for pod in _list_times(snapshot, now):
+    for pod in _list_times(observed, now):
         own = [(pod.get_time(s.start), pod.get_time(s.end)) for s in pod.activity.stalls if s.end is not None]
         overlaps = ((max(a[0], b[0]), min(a[1], b[1])) for a in (own if common is None else common) for b in own)
         common = sorted({(start, end) for start, end in overlaps if start < end})[-len(own) :]

@@ -21,14 +21,14 @@ FACTOR_TOLERANCE = 0.25
 """The relative change below which the warning keeps its factor, because the CLI prints every new message."""
 
 
-def describe_straggler(snapshot: ObservedJob, straggler: Straggler) -> str:
+def describe_straggler(observed: ObservedJob, straggler: Straggler) -> str:
     """Return the message of the warning."""
     factor = straggler.factor
-    known = find_warning(snapshot.job.status, WarningType.STRAGGLER)
+    known = find_warning(observed.job.status, WarningType.STRAGGLER)
     shown = re.search(r"takes (\d+\.?\d*) times", known.message if known is not None else "")
     if shown and abs(float(shown[1]) - factor) < FACTOR_TOLERANCE * factor:
         factor = float(shown[1])
-    pod = group.find_pod_of_rank(snapshot, straggler.rank)
+    pod = group.find_pod_of_rank(observed, straggler.rank)
     location = f" on {pod.describe()}" if pod is not None else ""
     return (
         f"rank {straggler.rank}{location} takes {factor:g} times as long for a step as its peers, which wait for it. "
@@ -36,12 +36,12 @@ def describe_straggler(snapshot: ObservedJob, straggler: Straggler) -> str:
     )
 
 
-def add_observed_times(snapshot: ObservedJob, reported: Progress | None) -> Progress | None:
+def add_observed_times(observed: ObservedJob, reported: Progress | None) -> Progress | None:
     """Return the progress of an observed script with the times of its ranks and its straggler."""
     if reported is None or reported.step_times:
         return reported
-    if not (ranks := [times for report in list_current_reports(snapshot) for times in report.rank_times]):
+    if not (ranks := [times for report in list_current_reports(observed) for times in report.rank_times]):
         return reported
-    is_known = find_warning(snapshot.job.status, WarningType.STRAGGLER) is not None
+    is_known = find_warning(observed.job.status, WarningType.STRAGGLER) is not None
     found = find_stragglers(ranks, LENIENT if is_known else 1.0)
     return replace(reported, step_times=select_shown(ranks), straggler=found[0] if found else None)

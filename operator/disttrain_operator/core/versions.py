@@ -22,11 +22,11 @@ def index_by_build(pods: Iterable[Pod]) -> dict[str, Pod]:
     return {get_build(pod): pod for pod in pods if group.is_ready(pod)}
 
 
-def describe_mismatch(snapshot: ObservedJob) -> str | None:
+def describe_mismatch(observed: ObservedJob) -> str | None:
     """Return a message if the members of a group that has yet to start have several builds."""
-    if is_true(snapshot.job.status.conditions, ConditionType.RUNNING):
+    if is_true(observed.job.status.conditions, ConditionType.RUNNING):
         return None
-    builds = index_by_build(group.member_pods(snapshot).values())
+    builds = index_by_build(group.member_pods(observed).values())
     if len(builds) <= 1:
         return None
     details = ", ".join(f"{pod.name} has {build}" for build, pod in builds.items())
@@ -36,15 +36,15 @@ def describe_mismatch(snapshot: ObservedJob) -> str | None:
     )
 
 
-def describe_obstacle(snapshot: ObservedJob, standby: Pod, builds: dict[str, Pod]) -> str | None:
+def describe_obstacle(observed: ObservedJob, standby: Pod, builds: dict[str, Pod]) -> str | None:
     """Return why a standby must not join members with these builds, which would have to be replaced for it."""
     if not builds or get_build(standby) in builds:
         return None
     problem = f"pod {standby.name} has another version of disttrain"
-    if group.has_only_memory(snapshot.job):
+    if group.has_only_memory(observed.job):
         return f"{problem}, and without a volume or a bucket the job would have to start over to use it"
     # Nodes may have different images of one name. An elastic group would then shrink and grow without end.
     has_same_name = any(pod.runtime_image == standby.runtime_image for pod in builds.values())
-    if has_same_name and snapshot.job.spec.min_workers is not None:
+    if has_same_name and observed.job.spec.min_workers is not None:
         return f"{problem} from an image of the same name. Suspend and resume the job to use it"
     return None

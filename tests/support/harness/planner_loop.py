@@ -110,8 +110,8 @@ class PlannerLoop:
             )
             for index, name in enumerate(self._names)
         )
-        snapshot = ObservedJob(job=self.job, pods=pods, service_exists=True)
-        decided = plan(snapshot, datetime.now(UTC))  # noqa: TID251
+        observed = ObservedJob(job=self.job, pods=pods, service_exists=True)
+        decided = plan(observed, datetime.now(UTC))  # noqa: TID251
         self.job = replace(self.job, status=decided.status)
         for action in decided.actions:
             if isinstance(action, Assign):

@@ -105,8 +105,8 @@ def test_worker_moves_if_bucket_works(runs_task: bool, copy: RemoteCopy | None, 
 def test_handover_needs_another_replica(workers: int, claim: ClaimSpec | None, hands_over: bool) -> None:
     status = running(checkpoint=SAVED, members=tuple(range(workers)), instrumentation=REPLICATED_TASK)
     job = make_job(workers=workers, status=status, claim=claim, is_remote_only=claim is None)
-    snapshot = ObservedJob(job=job, steps_per_second=10)
-    assert (relocation.compute_handover_seconds(snapshot, status, active(0, grace_seconds=30)) > 0) == hands_over
+    observed = ObservedJob(job=job, steps_per_second=10)
+    assert (relocation.compute_handover_seconds(observed, status, active(0, grace_seconds=30)) > 0) == hands_over
 
 
 def test_disk_eviction_names_ephemeral_storage() -> None:

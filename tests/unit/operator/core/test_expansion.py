@@ -19,5 +19,5 @@ from support.snapshots import make_checkpoint, make_job, running
 def test_new_size_in_gibibytes(checkpoint: int, limit: int, is_expandable: bool, size: int) -> None:
     status = replace(running(), checkpoint=replace(make_checkpoint(5), bytes=checkpoint << 30))
     claim = Claim(name="data", capacity_bytes=10 << 30, is_expandable=is_expandable)
-    snapshot = ObservedJob(job=make_job(status=status), claim=claim, max_claim_bytes=limit << 30)
-    assert expand_claim(snapshot) == ([ExpandClaim("data", size << 30)] if size else [])
+    observed = ObservedJob(job=make_job(status=status), claim=claim, max_claim_bytes=limit << 30)
+    assert expand_claim(observed) == ([ExpandClaim("data", size << 30)] if size else [])

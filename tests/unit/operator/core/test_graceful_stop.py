@@ -39,8 +39,8 @@ def make_terminating_pod(index: int, **fields: Any) -> Pod:
     return make_pod(index, make_report(1, terminating=True), **fields)
 
 
-def restart(job: Job, *pods: Pod, **snapshot: Any) -> Job:
-    status = run_plan(job, *pods, **snapshot).status
+def restart(job: Job, *pods: Pod, **observed: Any) -> Job:
+    status = run_plan(job, *pods, **observed).status
     assert status.incarnation == job.status.incarnation + 1
     return replace(job, status=status)
 

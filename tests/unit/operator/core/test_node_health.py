@@ -217,9 +217,9 @@ def test_job_and_administrator_can_disable_avoidance() -> None:
 
 def test_event_is_recorded_once_at_threshold() -> None:
     def list_messages(*earlier: NodeFailure) -> list[str]:
-        snapshot = ObservedJob(job=make_job(status=running()), node_history=record(*earlier))
+        observed = ObservedJob(job=make_job(status=running()), node_history=record(*earlier))
         status = running(node_failures=(replace(CRASH, at=later(1)),))
-        return [event.message for event in node_health.list_events(snapshot, status, NOW)]
+        return [event.message for event in node_health.list_events(observed, status, NOW)]
 
     assert list_messages() == list_messages(CRASH, CRASH) == []
     assert list_messages(CRASH) == [

@@ -185,8 +185,8 @@ def test_late_replacement_is_kept_if_it_has_a_node(node: str | None, members: tu
 def test_long_handover_needs_frequent_snapshots(interval: dict[str, int], is_long: bool) -> None:
     newest = SnapshotReport(step=4, pause_seconds=0.01, bytes=1, **interval) if interval else None
     status = running(members=(0, 1), instrumentation=REPLICATED_TASK, snapshot=newest)
-    snapshot = ObservedJob(job=make_job(workers=2, status=status, grace_seconds=120), steps_per_second=1.0)
-    seconds = relocation.compute_handover_seconds(snapshot, status, replace(EVICTED, grace_seconds=120))
+    observed = ObservedJob(job=make_job(workers=2, status=status, grace_seconds=120), steps_per_second=1.0)
+    seconds = relocation.compute_handover_seconds(observed, status, replace(EVICTED, grace_seconds=120))
     assert seconds == (83 if is_long else 16)
 
 
@@ -194,5 +194,5 @@ def test_long_handover_needs_frequent_snapshots(interval: dict[str, int], is_lon
 def test_handover_leaves_time_for_the_transfer(transfer_seconds: float, seconds: int) -> None:
     newest = SnapshotReport(step=4, pause_seconds=1, transfer_seconds=transfer_seconds, bytes=1, every_seconds=300)
     status = running(members=(0, 1), instrumentation=REPLICATED_TASK, snapshot=newest)
-    snapshot = ObservedJob(job=make_job(workers=2, status=status), steps_per_second=1.0)
-    assert relocation.compute_handover_seconds(snapshot, status, EVICTED) == seconds
+    observed = ObservedJob(job=make_job(workers=2, status=status), steps_per_second=1.0)
+    assert relocation.compute_handover_seconds(observed, status, EVICTED) == seconds

@@ -282,9 +282,9 @@ SPECS = {
 
 def run_round(sim: Sim, job: Job, lag: dict[str, Pod]) -> Job:
     """Run one reconcile, which may be interrupted at any point, and advance the simulation."""
-    snapshot = observe(sim, job, lag)
-    decision = plan(snapshot, sim.now)
-    check(snapshot, decision)
+    observed = observe(sim, job, lag)
+    decision = plan(observed, sim.now)
+    check(observed, decision)
     if (
         sim.random.random() >= sim.fault_rate
     ):  # Otherwise the operator crashes or gets a conflict before its status write.
@@ -398,9 +398,9 @@ def test_group_converges_after_faults_stop(seed: int, spec: dict[str, object]) -
 def test_node_scores_affect_only_placement(seed: int) -> None:
     sim, lag, job, steered = Sim(seed, 0.1, steps=10**9), {}, make_job(max_failures=1000, standby=1), 0
     for _ in range(100):
-        snapshot = observe(sim, job, lag)
+        observed = observe(sim, job, lag)
         lost = NodeRecord(job.namespace, NodeFailure("bad", FailureClass.NODE, sim.now, Evidence.CONFIRMED))
-        plain, marked = plan(snapshot, sim.now), plan(replace(snapshot, node_history=NodeHistory((lost,))), sim.now)
+        plain, marked = plan(observed, sim.now), plan(replace(observed, node_history=NodeHistory((lost,))), sim.now)
         created = [a for a in marked.actions if isinstance(a, CreatePod)]
         steered += len(created)
         assert all("bad" in a.avoid for a in created)
@@ -464,15 +464,15 @@ def maybe_rescale(sim: Sim, job: Job) -> Job:
     return replace(job, spec=replace(job.spec, workers=sim.random.randint(job.spec.min_workers, 4)))
 
 
-def check(snapshot: ObservedJob, decision: Plan) -> None:
-    old, new = snapshot.job.status, decision.status
+def check(observed: ObservedJob, decision: Plan) -> None:
+    old, new = observed.job.status, decision.status
     assert new.incarnation in (old.incarnation, old.incarnation + 1)
     assert new.attempts in (old.attempts, old.attempts + 1)
     if new.incarnation != old.incarnation:
         assert decision.actions == (), "a plan that changes the incarnation has no actions"
     elif new.members != old.members:
         assert old.replacement and not decision.actions, "members change only with the incarnation or a replacement"
-        assert not any(is_active(pod, old.incarnation) for pod in snapshot.pods), "the group has already formed"
+        assert not any(is_active(pod, old.incarnation) for pod in observed.pods), "the group has already formed"
     if finish.is_finished(new):
         return  # The failure that ends a job is recorded without a recovery.
     if new.attempts != old.attempts:
@@ -480,29 +480,29 @@ def check(snapshot: ObservedJob, decision: Plan) -> None:
         assert new.last_recovery.pod in {f"mnist-{i}" for i in old.members}
     if new.recoveries == old.recoveries:
         assert (new.last_recovery is None) == (old.last_recovery is None) and len(new.charges) <= len(old.charges)
-    check_members(snapshot, new)
+    check_members(observed, new)
     for action in decision.actions:
         if isinstance(action, CreatePod):
             assert action.incarnation == new.incarnation
         if isinstance(action, Assign) and (group := action.assignment.membership) is not None:
             group_rank = action.assignment.group_rank
-            assert group.workers == len(new.members) and action.pod_uid == pod_at(snapshot, new.members[group_rank]).uid
+            assert group.workers == len(new.members) and action.pod_uid == pod_at(observed, new.members[group_rank]).uid
 
 
-def check_members(snapshot: ObservedJob, new: Status) -> None:
+def check_members(observed: ObservedJob, new: Status) -> None:
     """Check the group's size, and that each new member is alive and connected."""
-    old, spec = snapshot.job.status, snapshot.job.spec
+    old, spec = observed.job.status, observed.job.spec
     assert len(set(new.members)) == len(new.members)
     if new.incarnation != old.incarnation:
         assert (spec.min_workers or spec.workers) <= len(new.members) <= spec.workers
     if old.members:
         for index in set(new.members) - set(old.members):
-            pod = pod_at(snapshot, index)
+            pod = pod_at(observed, index)
             assert pod.exit is None and not pod.deleting and pod.agent.connected and pod.uid not in new.replacing
 
 
-def pod_at(snapshot: ObservedJob, index: int) -> Pod:
-    return next(p for p in snapshot.pods if p.index == index)
+def pod_at(observed: ObservedJob, index: int) -> Pod:
+    return next(p for p in observed.pods if p.index == index)
 
 
 @pytest.mark.parametrize("seed", range(60))
@@ -517,12 +517,12 @@ def test_planner_is_deterministic_and_converges(seed: int) -> None:
         job = replace(job, status=decision.status)
         sim.execute(decision.actions)
         sim.advance()
-    snapshot = ObservedJob(job=job, pods=tuple(p.observe(sim) for p in sim.pods.values()), service_exists=sim.service)
-    assert plan(snapshot, sim.now) == plan(snapshot, sim.now)
+    observed = ObservedJob(job=job, pods=tuple(p.observe(sim) for p in sim.pods.values()), service_exists=sim.service)
+    assert plan(observed, sim.now) == plan(observed, sim.now)
     for _ in range(5):  # With unchanged pods, the status settles within a few reconciles.
-        decision = plan(snapshot, sim.now)
-        snapshot = replace(snapshot, job=replace(snapshot.job, status=decision.status))
-    assert plan(snapshot, sim.now).status == snapshot.job.status
+        decision = plan(observed, sim.now)
+        observed = replace(observed, job=replace(observed.job, status=decision.status))
+    assert plan(observed, sim.now).status == observed.job.status
 
 
 def test_always_failing_job_exhausts_budget() -> None:

@@ -191,8 +191,8 @@ def test_wait_for_quota_does_not_count_for_a_missing_service_account() -> None:
     missing = 'serviceaccount "train" not found'
     states = []
     for seconds, error in ((0, None), (0, "exceeded quota"), (3600, missing), (3890, missing), (3900, missing)):
-        snapshot = ObservedJob(job=job, pod_create_error=error, pod_refusal=parse_refusal(error or ""))
-        job = replace(job, status=plan(snapshot, later(seconds)).status)
+        observed = ObservedJob(job=job, pod_create_error=error, pod_refusal=parse_refusal(error or ""))
+        job = replace(job, status=plan(observed, later(seconds)).status)
         states.append(job.status.state)
     assert states[1:] == ["PodRefused", "PodRefused", "PodRefused", "Failed"]
 
