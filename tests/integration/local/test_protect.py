@@ -86,6 +86,7 @@ def test_mistakes_are_reported_before_a_failure(tmp_path: Path) -> None:
         recoverable = find_condition(run.wait(), "Recoverable")
     assert recoverable["status"] == "False"
     assert "the position of a DataLoader that protect() has not got" in recoverable["message"]
+    assert "the position of the loop would be lost" in recoverable["message"]
     assert "the gradients that remain from earlier steps" in recoverable["message"]
 
 

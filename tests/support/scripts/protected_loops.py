@@ -89,9 +89,9 @@ def inject(step):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def update(batch, step, optimizer):
+def update(batch, step, optimizer, penalty=0):
     model.zero_grad()
-    loss = (model(batch) - batch.sum(1, keepdim=True)).pow(2).mean()
+    loss = (model(batch) - batch.sum(1, keepdim=True)).pow(2).mean() + 0.01 * penalty
     inject(step)
     loss.backward()
     optimizer.step()
@@ -118,7 +118,7 @@ def train_epochs():
 
 
 def train_steps():
-    """A generator repeats the loader, and each step sets its rate and draws noise before it takes its batch."""
+    """A generator repeats the loader, and each step sets its rate and runs the network before it takes its batch."""
 
     def repeat():
         while True:
@@ -129,7 +129,8 @@ def train_steps():
         for step in range(session.step + 1, 10 * options.epochs + 1):
             optimizer.param_groups[0]["lr"] = 0.1 / step
             noise = torch.randn(8)
-            update(next(batches) + noise, step, optimizer)
+            penalty = network(noise).sum()
+            update(next(batches) + noise, step, optimizer, penalty)
             session.end_step()
     return session.step
 
@@ -155,7 +156,7 @@ def train_engine():
 
 
 def train_with_mistakes():
-    """It keeps its loader to itself, and ends a step in the middle of each accumulation."""
+    """It keeps its loader to itself, ignores the step, and ends a step in the middle of each accumulation."""
     with protect(model=model, optimizer=optimizer) as session:
         for index, batch in enumerate(loader):
             model(batch).mean().backward()

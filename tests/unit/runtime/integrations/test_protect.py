@@ -20,7 +20,7 @@ from disttrain_runtime import protect
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.errors import PositionError, UsageError
 from disttrain_runtime.integrations.loops.roots import LoopObjects
-from disttrain_runtime.integrations.protect.loader import LoaderPosition, TrainingLoader
+from disttrain_runtime.integrations.protect.loader import EpochPosition, TrainingLoader
 from disttrain_runtime.integrations.protect.usage import UsageCheck
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.rank.reporting import Reporter
@@ -72,6 +72,11 @@ def test_outside_a_job_it_only_counts() -> None:
     assert torch.equal(torch.get_rng_state(), state)
 
 
+def test_epoch_needs_a_loader() -> None:
+    with protect(model=nn.Linear(1, 1), loader=[1, 2]) as session, pytest.raises(UsageError, match="needs a loader"):
+        _ = session.epoch
+
+
 def test_session_is_used_only_inside_its_block() -> None:
     session = protect(model=nn.Linear(1, 1))
     with pytest.raises(UsageError, match="session.step was used before its block"):
@@ -95,7 +100,7 @@ class Listener:
 
     def __init__(self, followed: TrainingLoader) -> None:
         self.followed = followed
-        self.positions: dict[int, LoaderPosition] = {}
+        self.positions: dict[int, EpochPosition] = {}
         self.step = self.num_seeks = 0
 
     def end_step(self) -> None:
@@ -118,7 +123,7 @@ class Listener:
 
 
 @contextmanager
-def follow(loader: Any, position: LoaderPosition | None = None) -> Iterator[Listener]:
+def follow(loader: Any, position: EpochPosition | None = None) -> Iterator[Listener]:
     checks = RecoveryChecks(Reporter(None, time.monotonic), require_exact=False)
     listener = Listener(TrainingLoader(loader, checks, SoloGroup(0, 1, torch.device("cpu"))))
     if position is not None:
@@ -135,7 +140,7 @@ def train(listener: Listener, batches: Any) -> list[int]:
     return seen
 
 
-def record_epochs(create: Callable[[], Any] = create_loader) -> tuple[list[int], dict[int, LoaderPosition]]:
+def record_epochs(create: Callable[[], Any] = create_loader) -> tuple[list[int], dict[int, EpochPosition]]:
     loader = create()
     with follow(loader) as listener:
         return [item for _ in range(3) for item in train(listener, loader)], listener.positions
@@ -234,3 +239,23 @@ def test_reading_ahead_is_reported(ahead: int) -> None:
             listener.end_step()
             check.end_step()
     assert problems == ["the batches that the loop reads ahead"] * ahead
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+@pytest.mark.parametrize(
+    ("read", "expected"),
+    [
+        (lambda loader: next(iter(loader)) and iter(loader), []),
+        (lambda loader: list(loader) and iter(loader), ["the result of a pass over the loader before the first step"]),
+        (lambda loader: zip(loader, loader, strict=True), ["the position of a second iterator over the loader"]),
+    ],
+    ids=["peek", "early-pass", "two-passes"],
+)
+def test_further_passes_are_reported(read: Callable[[Any], Any], expected: list[str], is_resumed: bool) -> None:
+    loader, problems = create_loader(), []
+    with follow(loader, record_epochs()[1][13] if is_resumed else None) as listener:
+        batches = read(loader)
+        next(batches)
+        listener.end_step()
+        UsageCheck(LoopObjects({}), listener.followed, lambda lost, *_: problems.append(lost)).end_step()
+    assert problems == expected

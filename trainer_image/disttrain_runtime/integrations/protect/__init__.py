@@ -21,7 +21,7 @@ from torch import Tensor
 from disttrain_contract import env
 from disttrain_contract.compat import StrEnum
 from disttrain_runtime.errors import UsageError
-from disttrain_runtime.integrations.protect.arguments import check_arguments, check_loss
+from disttrain_runtime.integrations.protect.arguments import check_arguments, check_loss, is_loader
 from disttrain_runtime.integrations.protect.call import ProtectCall, open_call
 
 
@@ -66,6 +66,7 @@ class LoopSession(AbstractContextManager["LoopSession", bool]):
 
     def __init__(self, objects: dict[str, object]) -> None:
         self._objects = objects
+        self._has_loader = any(map(is_loader, objects.values()))
         self._phase = _Phase.CREATED
         self._call: ProtectCall | None = None
         self._step = self._epoch = 0
@@ -75,18 +76,20 @@ class LoopSession(AbstractContextManager["LoopSession", bool]):
     def step(self) -> int:
         """The number of completed steps, including the restored ones."""
         self._require_phase("session.step", _Phase.OPEN, _Phase.CLOSED)
+        self._note_position_read()
         return self._step
 
     @property
     def epoch(self) -> int:
         """The epoch at which the block must start, counted from 0. An epoch is a pass over the loader with steps."""
-        self._require_phase("session.epoch", _Phase.OPEN, _Phase.CLOSED)
+        self._require_loader("session.epoch")
+        self._note_position_read()
         return self._epoch
 
     @property
     def batch(self) -> int:
         """How many batches of that epoch were done before the recovery. This is 0 again once training has gone on."""
-        self._require_phase("session.batch", _Phase.OPEN, _Phase.CLOSED)
+        self._require_loader("session.batch")
         return self._call.done_batches if self._call is not None else 0
 
     @property
@@ -120,6 +123,18 @@ class LoopSession(AbstractContextManager["LoopSession", bool]):
     def _require_phase(self, name: str, *phases: _Phase) -> None:
         if self._phase not in phases:
             raise UsageError(f"{name} was used {self._phase} its block. Use it inside `with protect(...) as session:`")
+
+    def _require_loader(self, name: str) -> None:
+        self._require_phase(name, _Phase.OPEN, _Phase.CLOSED)
+        if not self._has_loader:
+            raise UsageError(
+                f"{name} needs a loader, but protect() got none. Pass a DataLoader, or start at session.step. A list "
+                "is no loader, and an iterable with its own state_dict() keeps its position itself"
+            )
+
+    def _note_position_read(self) -> None:
+        if self._call is not None:
+            self._call.usage.knows_position = True
 
     def __enter__(self) -> LoopSession:  # type: ignore[explicit-override]
         if self._phase is not _Phase.CREATED or os.getpid() in _open_sessions:

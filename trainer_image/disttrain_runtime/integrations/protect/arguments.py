@@ -9,6 +9,7 @@ from types import FrameType
 from typing import Any
 
 from torch import Tensor, nn
+from torch.amp import GradScaler
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset, Sampler
@@ -20,7 +21,7 @@ from disttrain_runtime.integrations.loops.roots import LoopObjects, search_objec
 from disttrain_runtime.integrations.loops.variables import list_live_names
 from disttrain_runtime.recovery.data.digests import digest_contents
 from disttrain_runtime.recovery.tracking.adapters import StateDict, check_restorable, has_state_methods
-from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type
+from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type, get_first_item
 
 
 def is_loader(value: object) -> bool:
@@ -84,7 +85,7 @@ def check_loss(loss: object) -> None:
 
 def _uses_state_dict(value: object) -> bool:
     """Return whether an object is saved through its methods. The runtime copies torch's own objects more exactly."""
-    return has_state_methods(value) and not isinstance(value, nn.Module | Optimizer | LRScheduler)
+    return has_state_methods(value) and not isinstance(value, nn.Module | Optimizer | LRScheduler | GradScaler)
 
 
 def _search(objects: Mapping[str, object]) -> LoopObjects:
@@ -118,6 +119,18 @@ def sort_arguments(objects: Mapping[str, object], caller: FrameType) -> tuple[Lo
     return found, roots, loader
 
 
+def may_hold_position(root: object) -> bool:
+    """Return whether the loop may take its position from one of the roots of `sort_arguments`."""
+    return not isinstance(get_first_item(root), nn.Module | Optimizer | LRScheduler | GradScaler)
+
+
+def keep_own_state(roots: Mapping[str, object]) -> None:
+    """Call no `load_state_dict` again, so that the settings which a trainer has applied since the first call stay."""
+    for root in roots.values():
+        if isinstance(root, _ChangedState):
+            root.is_final = True
+
+
 def list_owners(roots: Mapping[str, object]) -> dict[str, object]:
     """Return the objects that are saved through their methods, whose attributes are therefore left alone."""
     return {f"{name}.owner": value.owner for name, value in roots.items() if isinstance(value, StateDict)}
@@ -132,10 +145,10 @@ class _ChangedState(StateDict):
 
     def __init__(self, owner: Any) -> None:
         super().__init__(owner)
-        self._is_loaded = False
+        self._is_loaded = self.is_final = False
 
     @override
     def write(self, state: Any) -> None:
-        if not self._is_loaded or digest_contents(self.read()) != digest_contents(state):
+        if not self._is_loaded or (not self.is_final and digest_contents(self.read()) != digest_contents(state)):
             super().write(state)
         self._is_loaded = True

@@ -29,8 +29,13 @@ from disttrain_runtime.integrations.loops.entry import apply_hyperparameters, de
 from disttrain_runtime.integrations.loops.loss import StepLoss
 from disttrain_runtime.integrations.loops.pipelines import ShapeInference
 from disttrain_runtime.integrations.loops.roots import LoopObjects
-from disttrain_runtime.integrations.protect.arguments import list_owners, sort_arguments
-from disttrain_runtime.integrations.protect.loader import LoaderPosition, TrainingLoader
+from disttrain_runtime.integrations.protect.arguments import (
+    keep_own_state,
+    list_owners,
+    may_hold_position,
+    sort_arguments,
+)
+from disttrain_runtime.integrations.protect.loader import EpochPosition, TrainingLoader
 from disttrain_runtime.integrations.protect.usage import UsageCheck
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.connection import get_connection, report_fixed_workers
@@ -53,12 +58,12 @@ _CACHES = ("_eval_epoch_iterator",)
 """Attributes of a model that are no state. Keras keeps its validation iterator, and resets it before each use."""
 _KIND, _VERSION = "protect", 1
 _NO_STEPS = "all training would be lost, because no step has ended yet. Call session.end_step() after each update"
-_MAX_STEPS_WITHOUT_SYNC = 100
-"""After this many steps without a request for a batch inside a pass, the end of each step is a sync point."""
+_MAX_STEPS_WITHOUT_BATCH = 100
+"""How many further steps may train on one batch. After more, the end of each step is a sync point."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Position:
+class BlockPosition:
     """The position of a block, as snapshots and checkpoints hold it.
 
     Attributes:
@@ -73,7 +78,7 @@ class Position:
 
     rng: bytes
     rng_after_step: bytes
-    loader: LoaderPosition | None
+    loader: EpochPosition | None
     is_at_request: bool
     layouts: Sequence[ddp_compat.BucketLayout | None]
     schedules: Mapping[str, Any]
@@ -128,6 +133,7 @@ class ProtectCall(LoopClient):
     """Protects one block. The constructor, `open`, `end_step` and `close` are collectives.
 
     Attributes:
+        usage: Checks the first steps.
         start_epoch: The epoch of the restored position.
         is_finished: Whether the block had ended before the restart.
     """
@@ -142,12 +148,12 @@ class ProtectCall(LoopClient):
         group = self._session.group
         readers = group if is_dispatcher(loader) else SoloGroup(0, 1, objects.device)
         self._loader = None if loader is None else TrainingLoader(loader, self._session.checks, readers)
-        self._usage = UsageCheck(objects, self._loader, self._report)
+        self.usage = UsageCheck(objects, self._loader, self._report)
         self._inference = ShapeInference(objects.schedules)
         self._loss = StepLoss([each.engine for each in objects.engines])
         self._exit = ExitStack()
         self._stage = _Stage.BETWEEN_STEPS
-        self._restored: Position | None = None
+        self._restored: BlockPosition | None = None
         """The position from which this process continues, until its first step has ended."""
         self._layouts: Sequence[ddp_compat.BucketLayout | None] | None = None
         self._rng_after_step = b""
@@ -155,7 +161,7 @@ class ProtectCall(LoopClient):
         self._needs_request = True
         """Whether the sync points are at requests for a batch, if there is a loader."""
         self._failure: BaseException | None = None
-        self._start_step = self._synced_step = self.start_epoch = 0
+        self._start_step = self._synced_step = self._steps_without_batch = self.start_epoch = 0
         self.is_finished = False
 
     @property
@@ -187,11 +193,14 @@ class ProtectCall(LoopClient):
             )
             if (position := session.read_position()) is not None:
                 self._restore(
-                    start, files.build_position(Position, to_bytes(position["loops"]), kind=_KIND, version=_VERSION)
+                    start,
+                    files.build_position(BlockPosition, to_bytes(position["loops"]), kind=_KIND, version=_VERSION),
+                    given,
                 )
             self._start_step = self._synced_step = session.step
-            self._usage.start()
-            stack.callback(self._usage.stop)
+            self.usage.knows_position = any(map(may_hold_position, given.values()))
+            self.usage.start()
+            stack.callback(self.usage.stop)
             stack.callback(self._inference.close)
             stack.callback(add_backward_listener(self._begin_backward))
             stack.enter_context(_CREATE_DDP.apply(self._create_wrapper))
@@ -224,7 +233,9 @@ class ProtectCall(LoopClient):
                 self._session.checks.add_not_restored(lost, Check.STEP_COUNT)
             self._session.finish_steps()
             if self.step and not self.is_finished:
-                self._session.save(SaveReason.RESULT, is_exhausted=not has_zero_rates(self._objects.optimizers))
+                is_left_early = self._loader is not None and self._loader.is_left_early
+                has_ended = is_left_early or has_zero_rates(self._objects.optimizers)
+                self._session.save(SaveReason.RESULT, is_exhausted=not has_ended)
         return error is not None
 
     @contextmanager
@@ -259,19 +270,24 @@ class ProtectCall(LoopClient):
             self._session.status.enter_phase(Phase.SYNCHRONIZING)
         self._stage = _Stage.COMPUTING if self._stage is not _Stage.RESUMING else self._stage
         self._loss.add(tensors)
-        self._usage.add_backward(tensors)
-        if self._usage.pop_missing_steps():  # Without a step, there is no sync point at which the ranks would report.
+        self.usage.add_backward(tensors)
+        if self.usage.pop_missing_steps():  # Without a step, there is no sync point at which the ranks would report.
             self._session.status.set_not_recoverable((_NO_STEPS,))
 
     def end_step(self, loss: Tensor | float | None) -> None:
         """See `LoopSession.end_step`."""
         if self.is_finished:
+            self._session.status.add_note(
+                "a block of protect() that had finished before the restart has made another step. That step was "
+                "undone, and the rest of the block was skipped. Train only if session.is_finished is False"
+            )
             raise _AlreadyFinished
         session = self._session
         with self._record_failure():
+            has_batch = self._loader is not None and self._loader.latest is not None
             if self._loader is not None:
                 self._loader.end_step()
-            self._usage.end_step()
+            self.usage.end_step()
             self._read_layouts()
             session.end_step(session.step + 1)
             self._stage, self._restored = _Stage.BETWEEN_STEPS, None
@@ -280,25 +296,29 @@ class ProtectCall(LoopClient):
                 session.status.progress.add_loss(total, 1, session.step, LossSource.BACKWARD_PASS)
             elif loss is not None:
                 session.status.progress.add_loss(loss, 1, session.step)
-            if self._needs_sync_after_step():
+            if self._needs_sync_after_step(has_batch=has_batch):
                 self._run_sync_point(is_at_request=False)
                 self._begin_step()
             else:
                 self._rng_after_step = capture_rng()
             session.status.enter_phase(Phase.BETWEEN_STEPS)
 
-    def _needs_sync_after_step(self) -> bool:
-        if self._loader is None or (current := self._loader.current) is None:
+    def _needs_sync_after_step(self, *, has_batch: bool) -> bool:
+        """Return whether no request for a batch will be the sync point of this step."""
+        if self._loader is None or (current := self._loader.current) is None or not self._needs_request:
             return True
-        if current.is_over and current.num_steps == 1 and not current.first_index:  # Each step has a pass of its own.
-            return True
-        if self.step - self._synced_step < _MAX_STEPS_WITHOUT_SYNC and self._needs_request:
-            return False
-        self._needs_request = False
-        self._report(
-            "the batch that several steps share", "Request a batch from the loader in each step", Check.DATA_POSITION
-        )
-        return True
+        if current.is_over and has_batch:
+            return current.num_steps == 1 and not current.first_index  # Each step has a pass of its own.
+        self._steps_without_batch = 0 if has_batch else self._steps_without_batch + 1
+        # One step may follow an epoch, to apply the gradients of its last batches.
+        if self._steps_without_batch > (1 if current.is_over else _MAX_STEPS_WITHOUT_BATCH):
+            self._needs_request = False
+            self._report(
+                "the batches that the loop keeps for later steps",
+                "Take each step's batch from the loader, and do not store batches, as itertools.cycle does",
+                Check.DATA_POSITION,
+            )
+        return current.is_over or not self._needs_request
 
     def _read_layouts(self) -> None:
         if self._layouts is None:  # With two ranks, a sum does not depend on the order.
@@ -316,7 +336,7 @@ class ProtectCall(LoopClient):
 
     @override
     def _capture_position(self) -> bytes:
-        position = Position(
+        position = BlockPosition(
             rng=capture_rng(),
             rng_after_step=self._rng_after_step if self._is_at_request else b"",
             loader=None if self._loader is None else self._loader.capture(),
@@ -364,7 +384,7 @@ class ProtectCall(LoopClient):
 
     # Resuming
 
-    def _restore(self, start: Start, position: Position) -> None:
+    def _restore(self, start: Start, position: BlockPosition, given: Mapping[str, object]) -> None:
         session = self._session
         earlier = position.entry
         if is_from_memory(start) and not self._entry.may_continue(earlier):
@@ -383,8 +403,8 @@ class ProtectCall(LoopClient):
         self._impose_layouts(0)
         session.restore()
         self._inference.restore(position.schedules)
-        if self._apply_new_settings(earlier):  # Another load would undo the settings that the trainer applies itself.
-            position = replace(position, is_at_request=False)
+        if self._apply_new_settings(earlier):
+            keep_own_state(given)
         self._restored = position
         self._restore_loader(position)
         if not self.is_finished:
@@ -415,7 +435,7 @@ class ProtectCall(LoopClient):
             checks.add_unchecked(f"the effect of settings that have changed ({summarize_names(changed)})")
         return is_edited or bool(changed)
 
-    def _restore_loader(self, position: Position) -> None:
+    def _restore_loader(self, position: BlockPosition) -> None:
         saved, checks = position.loader, self._session.checks
         if saved is None or self._loader is None:
             if saved is not None or self._loader is not None:
@@ -437,8 +457,9 @@ class ProtectCall(LoopClient):
         if saved.batches:
             self._stage = _Stage.RESUMING
 
-    def _load_again(self, position: Position) -> None:
+    def _load_again(self, position: BlockPosition) -> None:
         # A single rank may look at a batch before it trains.
         with override_value(self, "_can_communicate", False):
             self._session.restore_again()
+        self._apply_new_settings(position.entry)
         restore_rng(position.rng)

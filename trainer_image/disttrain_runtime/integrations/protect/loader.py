@@ -31,12 +31,13 @@ from disttrain_runtime.system.patching import Feature, Patch, Scope
 
 T = TypeVar("T")
 
+_MAX_PEEKED_BATCHES = 2
 _ITERATE = Patch("torch.utils.data:DataLoader.__iter__", feature=Feature.PROTECT, scope=Scope.BLOCK)
 """It is applied to the class of the loader, which need not be torch's."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class LoaderPosition:
+class EpochPosition:
     """Where training is in its data.
 
     Attributes:
@@ -84,7 +85,7 @@ class PassState:
 
     recorder: DataRecorder
     length: int | None
-    target: LoaderPosition | None
+    target: EpochPosition | None
     first_index: int
     num_requests: int = 0
     num_steps: int = 0
@@ -110,6 +111,8 @@ class TrainingLoader:
         target: The position at which each new pass starts, until one of them is trained on.
         current: The last pass in which a step has ended.
         latest: The last pass from which a batch was taken since the previous step.
+        has_early_pass: Whether several batches of a pass were read, and not trained on, before the first step.
+        has_parallel_passes: Whether a step has taken batches from two passes that both go on.
         is_loading: Whether the loader's own code runs, which may iterate over further loaders.
     """
 
@@ -120,12 +123,14 @@ class TrainingLoader:
         self._thread = os.getpid(), threading.get_ident()
         self._num_epochs = 0
         self._max_requests = 1
-        self.target: LoaderPosition | None = None
+        self.target: EpochPosition | None = None
         self._used: PassState | None = None
         """The first pass whose batches this step has used. A later one may only show a sample."""
         self.current: PassState | None = None
         self.latest: PassState | None = None
-        self.is_loading = False
+        self._read: dict[PassState, None] = {}
+        """The passes from which a batch was taken since the previous step."""
+        self.is_loading = self.has_early_pass = self.has_parallel_passes = False
 
     @contextmanager
     def follow(self, listener: LoaderListener) -> Iterator[None]:
@@ -156,6 +161,11 @@ class TrainingLoader:
         finally:
             self.is_loading = False
 
+    def note_batch(self, state: PassState) -> None:
+        """Record that a pass has yielded a batch or a placeholder."""
+        state.num_requests += 1
+        self.latest, self._read[state] = state, None
+
     def note_use(self) -> None:
         """Record that training has used the latest batches, in a backward pass or a whole step."""
         if (latest := self.latest) is None or not latest.num_requests:
@@ -174,26 +184,36 @@ class TrainingLoader:
         """Record the end of a step."""
         self.note_use()
         used, self._used, self.latest = self._used, None, None
+        read, self._read = self._read, {}
+        self.has_parallel_passes |= sum(not (each.is_over or each.is_at_end) for each in read) > 1
+        if self.current is None:  # A library may look at a batch or two to learn their shape.
+            self.has_early_pass = any(each.num_requests > _MAX_PEEKED_BATCHES for each in read)
         if used is not None and used is not self.current:
             self._num_epochs += 1
             self.current, self._recorder = used, used.recorder
         if self.current is not None:
             self.current.num_steps += 1
 
-    def capture(self) -> LoaderPosition:
+    @property
+    def is_left_early(self) -> bool:
+        """Whether the last pass with a step is over, although it had further batches."""
+        current = self.current
+        return current is not None and current.is_over and current.recorder.batches < (current.length or 0)
+
+    def capture(self) -> EpochPosition:
         """Return the position. A pass that is over counts as an epoch that is done."""
         current = self.current
         if current is None:
-            return self.target or LoaderPosition(epoch=self._num_epochs, record=self._recorder.capture())
+            return self.target or EpochPosition(epoch=self._num_epochs, record=self._recorder.capture())
         is_over = current.is_over or (current.is_at_end and not current.is_requesting)
-        return LoaderPosition(
+        return EpochPosition(
             epoch=self._num_epochs - (not is_over),
             batches=0 if is_over else current.recorder.batches,
             record=current.recorder.capture(),
             max_requests=self._max_requests,
         )
 
-    def restore(self, position: LoaderPosition) -> None:
+    def restore(self, position: EpochPosition) -> None:
         """Let the next pass start at the result of `capture`."""
         self._num_epochs, self._max_requests = position.epoch, position.max_requests
         self._recorder.watch(self.loader)
@@ -231,8 +251,12 @@ class _Pass:
         self._placeholder: Any = None
         self._num_yielded = 0
         if state.target is None:
-            state.recorder.start_epoch(owner.loader)
-            self._iterator = owner.call_loader(iterate)
+            self._start()
+
+    def _start(self) -> None:
+        self._state.target, self._state.first_index = None, 0
+        self._state.recorder.start_epoch(self._owner.loader)
+        self._iterator = self._owner.call_loader(self._iterate)
 
     def __del__(self) -> None:
         self._state.is_over = True
@@ -258,7 +282,10 @@ class _Pass:
         finally:
             state.is_requesting = False
         self._num_yielded += 1
+        if self._iterator is None and owner.target is None:  # Another pass has continued the epoch.
+            self._start()
         if state.target is not None and self._needs_placeholder(state.target):
+            owner.note_batch(state)
             return self._placeholder
         if self._iterator is None:
             signal = self._listener.signal_progress
@@ -266,11 +293,10 @@ class _Pass:
             self._iterator = self._listener.restore_around(partial(owner.seek, state, source))
         batch = self._load(self._iterator)
         self._placeholder = batch if state.target is not None else None
-        state.num_requests += 1
-        owner.latest = state
+        owner.note_batch(state)
         return batch
 
-    def _needs_placeholder(self, target: LoaderPosition) -> bool:
+    def _needs_placeholder(self, target: EpochPosition) -> bool:
         """Return whether the trainer will discard the batch that it requests, because that batch is done."""
         state = self._state
         if self._num_yielded == target.max_requests + 1:

@@ -36,12 +36,16 @@ class UsageCheck:
         objects: The protected models.
         loader: The protected loader, if there is one.
         report: Takes the state that a recovery would lose, the fix, and the checks that this state belongs to.
+
+    Attributes:
+        knows_position: Whether the script has read its step or its epoch, or has passed an object that may hold them.
     """
 
     def __init__(self, objects: LoopObjects, loader: TrainingLoader | None, report: Callable[..., None]) -> None:
         self._objects = objects
         self._loader = loader
         self._report = report
+        self.knows_position = True
         self._hooks = ExitStack()
         self._other_passes: dict[weakref.ref[Any], int] = {}
         """The iterators of other loaders, each with the number of batches that it had yielded at the last step."""
@@ -112,6 +116,8 @@ class UsageCheck:
                 "the first step has trained none of the modules that protect() got. Pass the model that is trained. If "
                 "a library builds it, let the library do so before the block"
             )
+        if not self.knows_position:
+            self._report("the position of the loop", "Start it at session.step or session.epoch", Check.STEP_COUNT)
         if self._are_cleared and not any(self._are_cleared.values()):
             self._report(
                 "the gradients that remain from earlier steps",
@@ -139,6 +145,18 @@ class UsageCheck:
             raise UsageError(
                 "the first step has taken no batch from the loader that protect() got. Pass the loader that training "
                 "uses, and iterate over it inside the block and in the main thread"
+            )
+        if loader.has_early_pass:
+            self._report(
+                "the result of a pass over the loader before the first step",
+                "Make that pass before the block, because a resumed pass has only a part of the batches",
+                Check.DATA_POSITION,
+            )
+        if loader.has_parallel_passes:
+            self._report(
+                "the position of a second iterator over the loader",
+                "Pass one object whose __iter__ combines both iterators",
+                Check.DATA_POSITION,
             )
         self._counts.append((loader.current, loader.current.recorder.batches - loader.current.first_index))
         if len(self._counts) == WATCHED_STEPS and all(each is loader.current for each, _ in self._counts):
