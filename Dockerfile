@@ -43,7 +43,7 @@ RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
 FROM installer AS requirements
 COPY pyproject.toml uv.lock /tmp/project/
 RUN list() { name=$1; shift; uv export --quiet --project /tmp/project --frozen --no-emit-project --no-header "$@" -o "/tmp/$name.txt"; } \
- && list operator --extra operator \
+ && list operator --extra operator --prune safetensors --prune xxhash \
  && list trainer --extra worker --extra examples --prune torch \
  && list conda --only-group conda \
  && list constraints --extra dev --extra worker --no-hashes --prune torch \

@@ -13,6 +13,7 @@ export PYTEST_OPTIONS ?=
 NEWEST := torch transformers accelerate lightning peft torchdata
 PY := .venv/bin/python
 INSTALL_UV := install --quiet --disable-pip-version-check uv==0.13.15
+PRINT_SITE := import sysconfig; print(sysconfig.get_path("purelib"))
 PYTEST = $(PY) -m pytest -q -n $(JOBS) $(PYTEST_OPTIONS)
 STEP = @printf '\n==> [%s] %s\n' "$$(date +%H:%M:%S)"
 export OMP_NUM_THREADS ?= 1
@@ -142,6 +143,14 @@ other-venv: .venv/bin/uv
 	@ln -s ../../bin/uv .venv/other/bin/uv
 	@.venv/bin/uv export --quiet --frozen --no-hashes --all-extras --prune torch --output-file .venv/other/requirements.txt
 	@.venv/bin/uv pip install --quiet --python .venv/other --compile-bytecode --requirements .venv/other/requirements.txt '$(or $(TORCH),torch)'
+
+# The lowest versions that the extra `cli` allows. pytest, torch and the other libraries of the tests come from .venv.
+.PHONY: lowest-venv
+lowest-venv: .venv/bin/uv
+	@.venv/bin/uv venv --quiet --clear --python $(PY) .venv/other
+	@.venv/bin/uv pip install --quiet --python .venv/other --resolution lowest-direct --requirements pyproject.toml --extra cli
+	@.venv/bin/uv pip install --quiet --python .venv/other --no-deps --editable .
+	@$(PY) -c '$(PRINT_SITE)' > "$$(.venv/other/bin/python -c '$(PRINT_SITE)')/tests.pth"
 
 .PHONY: newest-venv
 newest-venv: other-venv

@@ -43,6 +43,7 @@ jobs:
           - torch-2.8
           - torch-2.14
           - torch-2.16
+          - lowest
           - server-1.37
           - cluster-1.37
           - newest

@@ -194,6 +194,22 @@ ALL_PARTS = {
         )
         for version, selections in _TORCH_SELECTIONS.items()
     },
+    "lowest": Part(
+        [
+            Selection(
+                find_files("unit/cli")
+                | find_files("unit/sdk")
+                | find_files("unit/local")
+                | find_files("unit/runtime/task_loop", "entrypoint")
+                | find_files("integration/cli"),
+                _FIRST_CASES,
+            ),
+            Selection(
+                find_files("integration/local", "run"), options=("-n0", "-k", "rerun_resumes_only_the_same_task")
+            ),
+        ],
+        stack=Stack("lowest", before=("lowest-venv",), venv=".venv/other"),
+    ),
     "server-1.37": Part(
         [
             _select_server(_SERVER, _FIRST_CASES),

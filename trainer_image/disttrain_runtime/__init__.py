@@ -49,9 +49,13 @@ _REMOVED = {
 add_fallback_packages()
 
 
-def __getattr__(name: str) -> Any:
+def _import_name(name: str) -> Any:
     if name in _REMOVED:  # A `from` import would replace the message of an AttributeError.
         raise ImportError(f"{__name__}.{name} has been removed. {_REMOVED[name]}")
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
+
+
+if not TYPE_CHECKING:  # Otherwise type checkers would accept any name.
+    __getattr__ = _import_name

@@ -1,4 +1,4 @@
-"""The CLI's entry point. It registers the commands and turns exceptions into short messages and exit codes."""
+"""Registers the commands and turns exceptions into short messages and exit codes."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from disttrain.cli import (
     verify,
 )
 from disttrain.cli import run as run_command
+from disttrain.cli.entry_point import report_missing_package
 from disttrain.cli.exits import CliExitCode
 
 if TYPE_CHECKING:
@@ -37,6 +38,10 @@ REMOVED_COMMANDS = {
     "drill": "use `disttrain verify` to test a program's recovery, or `kubectl delete pod` to disturb a running job",
 }
 """The replacement for each removed command."""
+_CLI_MODULES = frozenset(
+    {"aiohttp", "cel", "kubernetes", "pathspec", "prometheus_client", "pydantic", "rich", "websockets", "yaml"}
+)
+"""The commands import these parts of the extra `cli` late, and an environment may have typer for another reason."""
 
 app = typer.Typer(
     name="disttrain",
@@ -79,11 +84,6 @@ def root(version: bool = typer.Option(False, "--version", help="Print the versio
         raise typer.Exit
 
 
-def main() -> None:
-    """Run the console scripts `disttrain` and `kubectl-disttrain`."""
-    sys.exit(run(sys.argv[1:]))
-
-
 def run(args: list[str]) -> int:
     """Run one command and return its exit code."""
     for stream in (sys.stdout, sys.stderr):  # Do not fail on characters that the terminal's encoding lacks.
@@ -106,6 +106,8 @@ def run(args: list[str]) -> int:
     except Exception as problem:
         if os.environ.get(DEBUG):
             raise
+        if isinstance(problem, ModuleNotFoundError) and problem.name in _CLI_MODULES:
+            return report_missing_package(problem)
         return _report_error(problem)
 
 
@@ -158,4 +160,4 @@ def _print_error(*lines: str, hint: str) -> None:
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(run(sys.argv[1:]))

@@ -53,3 +53,9 @@ def test_explain_imports_no_heavy_modules() -> None:
         [sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd=Path(__file__).parents[3]
     )
     assert done.stdout.splitlines()[-1] == "[]"
+
+
+def test_late_import_names_missing_extra() -> None:
+    code = "import sys; sys.modules['pydantic'] = None; from disttrain.cli.entry_point import main; main()"
+    process = subprocess.run([sys.executable, "-c", code, "explain", "-f", "job.yaml"], capture_output=True, text=True)
+    assert process.returncode == 2 and "needs the extra `cli`, but pydantic is not installed" in process.stderr

@@ -37,7 +37,7 @@ def test_connection_flags(cli: Cli, command: str) -> None:
         (["submt"], "error: No such command 'submt'. Did you mean 'submit'?"),
         (["logs"], "error: Missing argument 'JOB'.\n  → disttrain logs --help"),
         (["submit"], "error: Missing option '--filename' / '-f'."),
-        (["list", "--nonsense"], "error: No such option: --nonsense"),
+        (["list", "--nonsense"], "error: No such option"),  # The rest depends on the version of click.
         (["list", "-o", "xml"], "error: Invalid value for '--output' / '-o'"),
         (["submit", "-f", "/absent"], "error: cannot read /absent: No such file or directory"),
         (["list", "--context", "nonsense"], "error: no usable kubeconfig"),
