@@ -26,7 +26,7 @@ OTHER_NAMES = {
     "_keys_to_ignore_on_save _peft_config _pp_plan _tp_plan _weight_conversions",
     "datasets, DeepSpeed, h5py and Opacus": "_indices _load_checkpoint _hl _current_grad_sample",
     "tensorboardX and Weights & Biases": "_closed _event_queue _worker _is_finished",
-    "TRL": "_last_loaded_step",
+    "Keras and TRL": "_eval_epoch_iterator _last_loaded_step",
     "the runtime": "_can_communicate _save_script_checkpoint",
     "suffixes": "_CACHE _CACHE_DIR _CACHE_HOME _like _per_second _preparation_time _runtime",
 }
