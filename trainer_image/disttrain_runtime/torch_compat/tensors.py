@@ -19,6 +19,8 @@ get_base: Callable[[Tensor], Tensor | None] = attrgetter("_base")
 get_shard: Callable[[Tensor], Tensor] = attrgetter("_local_tensor")
 """Returns the shard of a DTensor without involving autograd."""
 LOCAL_TENSOR = "_local_tensor"
+TENSOR_METHOD_MODULES = ("torch._C.", "torch._tensor.")
+"""The prefixes of the modules that define the methods of a tensor."""
 
 foreach_add_ = torch._foreach_add_
 foreach_mul_ = torch._foreach_mul_

@@ -19,9 +19,9 @@ from disttrain_runtime.recovery.tracking.graph import is_script_function
 from disttrain_runtime.recovery.tracking.kinds import FRAMEWORKS, SERVICES
 from disttrain_runtime.system.user_code import OWN_PACKAGES
 from disttrain_runtime.torch_compat import modules, optimizers
-from disttrain_runtime.torch_compat.tensors import list_gradient_hooks
+from disttrain_runtime.torch_compat.tensors import TENSOR_METHOD_MODULES, list_gradient_hooks
 
-_TORCH_FUNCTIONS = ("torch._C.", "torch._tensor.", "torch.nn.functional.", "torch.nn.utils.", "torch.ao.")
+_TORCH_FUNCTIONS = (*TENSOR_METHOD_MODULES, "torch.nn.functional.", "torch.nn.utils.", "torch.ao.")
 """The modules of torch, besides `torch` itself, whose hooks change a result."""
 _AUTOMATIC = FRAMEWORKS | OWN_PACKAGES | SERVICES | {"builtins"}
 """The packages that add their hooks in each process, whenever they first need them."""
