@@ -81,7 +81,7 @@ class Connection(ABC):
 
     def _send_instrumentation(self) -> None:
         if not _is_child_of_rank:
-            self.reporter.report_instrumentation(_add_process_facts(self.instrumentation))
+            self.reporter.report_instrumentation(_add_process_state(self.instrumentation))
 
 
 class TaskConnection(Connection):
@@ -172,11 +172,11 @@ def report_unprotected() -> None:
         with suppress(OSError):
             inherited = find_inherited_socket(os.environ)
             fd = os.open(os.environ.get(env.REPORT_PIPE, ""), os.O_WRONLY) if inherited is None else os.dup(inherited)
-            Reporter(fd, time.monotonic).report_instrumentation(_add_process_facts(SCRIPT))
+            Reporter(fd, time.monotonic).report_instrumentation(_add_process_state(SCRIPT))
             os.close(fd)
 
 
-def _add_process_facts(instrumentation: Instrumentation) -> Instrumentation:
+def _add_process_state(instrumentation: Instrumentation) -> Instrumentation:
     message = "; ".join(filter(None, [instrumentation.message, *features.describe_features_off()]))
     return replace(instrumentation, message=message, fixed_workers=_fixed_workers, is_unprotected=_is_unprotected)
 

@@ -154,7 +154,7 @@ def test_no_function_changes_with_all_features_off(tmp_path: Path) -> None:
     assert list_changes(tmp_path, ",".join(each for each in Feature if each.switch is not Switch.NONE)) == {}
 
 
-def test_status_says_what_is_lost(tmp_path: Path) -> None:
+def test_status_names_the_loss(tmp_path: Path) -> None:
     code = (
         "from disttrain_runtime.rank.features import describe_features_off; print(*describe_features_off(), sep='\\n')"
     )

@@ -200,6 +200,15 @@ def test_pass_without_steps_is_no_epoch() -> None:
     assert [(each.epoch, each.batches) for each in listener.positions.values()][-3:] == [(0, 8), (1, 1), (1, 2)]
 
 
+def test_evaluation_after_an_empty_rest_is_no_early_pass() -> None:
+    loader = create_loader()
+    with follow(loader, record_epochs()[1][16]) as listener:
+        assert train(listener, loader) == []
+        list(loader)
+        train(listener, loader)
+        assert not listener.followed.has_early_pass
+
+
 def test_dropped_iterator_is_freed() -> None:
     loader = create_loader()
     gc.disable()

@@ -55,10 +55,10 @@ def test_handlers_are_undone_in_any_order(library: Any, kind: str, scope: Scope)
     caller, before = library if kind == "module" else instance, dict(vars(owner))
     for order in itertools.permutations("abc"):
         patch = declare("library:greet", scope)
-        installed = {letter: patch.install(partial(append, letter), owner=owner) for letter in "abc"}
-        for letter in order:
+        installed = {label: patch.install(partial(append, label), owner=owner) for label in "abc"}
+        for label in order:
             assert caller.greet(name="-") == "-" + "".join(installed)
-            installed.pop(letter).undo()
+            installed.pop(label).undo()
         assert vars(owner) == before and vars(owner).get("greet") is before.get("greet")
 
 

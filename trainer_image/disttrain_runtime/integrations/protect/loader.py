@@ -234,7 +234,7 @@ class TrainingLoader:
         state.is_over = True
         if state.target is not None and state.recorder.batches == state.first_index:
             self._num_epochs += 1
-            self.target, self._recorder = None, state.recorder
+            self.target, self.current, self._recorder = None, state, state.recorder
 
 
 class _Pass:
