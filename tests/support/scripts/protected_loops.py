@@ -95,7 +95,7 @@ def update(batch, step, optimizer, penalty=0):
     inject(step)
     loss.backward()
     optimizer.step()
-    print(f"rank {RANK} has made step {step}", flush=True)
+    os.write(1, f"rank {RANK} has made step {step}\n".encode())
     return loss
 
 
@@ -196,6 +196,6 @@ if options.style == "fsdp":
 inject(steps + 1)
 weights = [getattr(parameter, "to_local", parameter.detach)().tolist() for parameter in model.parameters()]
 digest = hashlib.sha256(repr([weights, torch.rand(1)]).encode()).hexdigest()[:12]
-print(f"final rank={RANK} world={WORLD} step={steps} digest={digest}", flush=True)
+os.write(1, f"final rank={RANK} world={WORLD} step={steps} digest={digest}\n".encode())
 dist.barrier()
 dist.destroy_process_group()

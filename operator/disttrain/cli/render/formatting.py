@@ -14,7 +14,7 @@ NONE = "-"
 RECOVERY_TEXT = {
     "Memory": "all ranks restart after a failure, and load the newest snapshot from memory",
     "Checkpoint": "all ranks restart from the newest verified checkpoint after a failure",
-    "Restart": "all ranks restart after a failure, and the program resumes with its own code",
+    "Restart": "all ranks restart after a failure, and the program resumes with its own code, if it has any",
 }
 
 

@@ -9,6 +9,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -225,7 +226,7 @@ def test_dropped_iterator_is_freed() -> None:
 
 
 def test_step_that_trains_another_model_is_refused() -> None:
-    check = UsageCheck(LoopObjects({}, models={"model": nn.Linear(1, 1)}), None, pytest.fail)
+    check = UsageCheck(LoopObjects({}, models={"model": nn.Linear(1, 1)}), {}, None, pytest.fail)
     check.add_backward(nn.Linear(1, 1)(torch.ones(1)))
     with pytest.raises(UsageError, match="trained none of the modules"):
         check.end_step()
@@ -234,14 +235,14 @@ def test_step_that_trains_another_model_is_refused() -> None:
 def test_step_without_the_loader_is_refused() -> None:
     with follow(create_loader()) as listener, pytest.raises(UsageError, match="taken no batch"):
         listener.end_step()
-        UsageCheck(LoopObjects({}), listener.followed, pytest.fail).end_step()
+        UsageCheck(LoopObjects({}), {}, listener.followed, pytest.fail).end_step()
 
 
 @pytest.mark.parametrize("ahead", [0, 1])
 def test_reading_ahead_is_reported(ahead: int) -> None:
     loader, problems = create_loader(), []
     with follow(loader) as listener:
-        check = UsageCheck(LoopObjects({}), listener.followed, lambda lost, *_: problems.append(lost))
+        check = UsageCheck(LoopObjects({}), {}, listener.followed, lambda lost, *_: problems.append(lost))
         batches = iter(loader)
         for count in (2 + ahead, 2, 2):
             list(itertools.islice(batches, count))
@@ -266,5 +267,15 @@ def test_further_passes_are_reported(read: Callable[[Any], Any], expected: list[
         batches = read(loader)
         next(batches)
         listener.end_step()
-        UsageCheck(LoopObjects({}), listener.followed, lambda lost, *_: problems.append(lost)).end_step()
+        UsageCheck(LoopObjects({}), {}, listener.followed, lambda lost, *_: problems.append(lost)).end_step()
     assert problems == expected
+
+
+@pytest.mark.parametrize("is_passed", [True, False])
+def test_scheduler_that_was_left_out_is_reported(is_passed: bool) -> None:
+    optimizer, callbacks, problems = torch.optim.SGD(nn.Linear(1, 1).parameters()), [SimpleNamespace()], []
+    arguments = {"optimizer": optimizer} | ({"callbacks": callbacks} if is_passed else {})
+    check = UsageCheck(LoopObjects({}, [optimizer]), arguments, None, lambda lost, *_: problems.append(lost))
+    callbacks[0].scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    check.end_step()
+    assert problems == ([] if is_passed else ["the state of a StepLR that protect() has not got"])

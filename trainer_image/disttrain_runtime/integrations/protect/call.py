@@ -119,12 +119,12 @@ def open_call(objects: Mapping[str, object], caller: FrameType) -> ProtectCall |
     if world_size != assigned:
         raise UsageError(
             f"protect() was entered with {world_size} of the job's {assigned} ranks in the process group. Call "
-            "torch.distributed.init_process_group() before the block, or run the job with one rank"
+            "torch.distributed.init_process_group() before the block, or run the job with one rank (--workers 1)"
         )
     found, roots, loader = sort_arguments(objects, caller)
     if found.obstacle:
         raise UsageError(f"protect() cannot restore this model, because {found.obstacle}")
-    call = ProtectCall(found, loader, caller)
+    call = ProtectCall(found, {name: value for name, value in objects.items() if value is not loader}, loader, caller)
     call.open(roots)
     return call
 
@@ -138,7 +138,7 @@ class ProtectCall(LoopClient):
         is_finished: Whether the block had ended before the restart.
     """
 
-    def __init__(self, objects: LoopObjects, loader: Any, caller: FrameType) -> None:
+    def __init__(self, objects: LoopObjects, arguments: Mapping[str, object], loader: Any, caller: FrameType) -> None:
         iteration = find_iteration()
         key = f"{_KIND}:{caller.f_code.co_name}"
         source = hash_description(linecache.getlines(caller.f_code.co_filename))
@@ -148,7 +148,7 @@ class ProtectCall(LoopClient):
         group = self._session.group
         readers = group if is_dispatcher(loader) else SoloGroup(0, 1, objects.device)
         self._loader = None if loader is None else TrainingLoader(loader, self._session.checks, readers)
-        self.usage = UsageCheck(objects, self._loader, self._report)
+        self.usage = UsageCheck(objects, arguments, self._loader, self._report)
         self._inference = ShapeInference(objects.schedules)
         self._loss = StepLoss([each.engine for each in objects.engines])
         self._exit = ExitStack()

@@ -5,20 +5,23 @@ It watches the first steps of a process, so that the job reports a mistake long 
 
 from __future__ import annotations
 
+import gc
 import math
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
 from torch import Tensor
+from torch.optim.lr_scheduler import LRScheduler
 
 from disttrain_runtime.errors import UsageError
-from disttrain_runtime.integrations.loops.roots import LoopObjects
+from disttrain_runtime.integrations.loops.roots import LoopObjects, search_objects
 from disttrain_runtime.integrations.protect.loader import TrainingLoader
 from disttrain_runtime.rank.checks import Check
+from disttrain_runtime.recovery.tracking.adapters import get_ignored_state, get_registered_state
 from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.torch_compat.autograd import list_accumulators
 from disttrain_runtime.torch_compat.data import count_yielded
@@ -33,7 +36,8 @@ class UsageCheck:
     """The first steps of one call.
 
     Args:
-        objects: The protected models.
+        objects: The protected models and optimizers.
+        arguments: The arguments of `protect`, without the loader.
         loader: The protected loader, if there is one.
         report: Takes the state that a recovery would lose, the fix, and the checks that this state belongs to.
 
@@ -41,8 +45,15 @@ class UsageCheck:
         knows_position: Whether the script has read its step or its epoch, or has passed an object that may hold them.
     """
 
-    def __init__(self, objects: LoopObjects, loader: TrainingLoader | None, report: Callable[..., None]) -> None:
+    def __init__(
+        self,
+        objects: LoopObjects,
+        arguments: Mapping[str, object],
+        loader: TrainingLoader | None,
+        report: Callable[..., None],
+    ) -> None:
         self._objects = objects
+        self._arguments = arguments
         self._loader = loader
         self._report = report
         self.knows_position = True
@@ -70,7 +81,7 @@ class UsageCheck:
     def stop(self) -> None:
         """Remove the hooks."""
         self._hooks.close()
-        self._counts, self._num_steps = [], WATCHED_STEPS
+        self._arguments, self._counts, self._num_steps = {}, [], WATCHED_STEPS
 
     def _begin_pass(self, iterate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         own = self._loader
@@ -116,6 +127,8 @@ class UsageCheck:
                 "the first step has trained none of the modules that protect() got. Pass the model that is trained. If "
                 "a library builds it, let the library do so before the block"
             )
+        if self._num_steps == 1:
+            self._check_schedulers()
         if not self.knows_position:
             self._report("the position of the loop", "Start it at session.step or session.epoch", Check.STEP_COUNT)
         if self._are_cleared and not any(self._are_cleared.values()):
@@ -129,6 +142,21 @@ class UsageCheck:
             self._check_loader(self._loader)
         if self._num_steps == WATCHED_STEPS:
             self.stop()
+
+    def _check_schedulers(self) -> None:
+        """Report a scheduler that the arguments do not lead to. A library may have created it inside the block."""
+        if not self._objects.optimizers:
+            return
+        known = {**get_registered_state(), **self._arguments, "ignored": list(get_ignored_state())}
+        found = search_objects({}, known)
+        covered, optimizers = set(map(id, found.others.values())), set(map(id, self._objects.optimizers))
+        for each in gc.get_objects():
+            is_scheduler = issubclass(type(each), LRScheduler)
+            if is_scheduler and id(vars(each).get("optimizer")) in optimizers and id(each) not in covered:
+                self._report(
+                    f"the state of a {type(each).__name__} that protect() has not got",
+                    "Pass that scheduler to protect(), or the callback that creates it",
+                )
 
     def _check_other_passes(self) -> None:
         counts = {each: count_yielded(each()) for each in self._other_passes if each() is not None}
@@ -164,6 +192,6 @@ class UsageCheck:
             if first > second - first == third - second:
                 self._report(
                     "the batches that the loop reads ahead",
-                    "Pass the object that reads ahead to protect() as the loader",
+                    "Turn the trainer's prefetching off, or pass the iterable that reads ahead to protect() as the loader",
                     Check.DATA_POSITION,
                 )
