@@ -99,6 +99,7 @@ def try_program(program: Program, folder: Path) -> Result:
     launcher += ["--output=json", f"--output-dir={trial / 'job'}", "--", "python"]
     exit_code = run_program(program, trial, launcher, program.kill)
     conditions = {row["type"]: row for row in json.loads((trial / "stdout").read_text())["status"]["conditions"]}
+    recoverable = conditions.get("Recoverable", {})
     repeated = _count_steps(trial) - steps
     if exit_code:
         outcome = "Job failed"
@@ -115,7 +116,7 @@ def try_program(program: Program, folder: Path) -> Result:
         "repeated": repeated,
         "recoveryExact": exact.get("status"),
         "recoveryMessage": exact.get("message", "").replace(str(trial), "."),
-        "recoverable": conditions.get("Recoverable", {}).get("status"),
+        "recoverable": None if recoverable.get("reason") == "NotProtected" else recoverable.get("status"),
     }
 
 

@@ -74,7 +74,12 @@ class Job:
     @cached_property
     def status(self) -> DistTrainJobStatus:
         """The typed status, with control characters escaped and unknown fields omitted."""
-        return DistTrainJobStatus.model_validate(escape_strings(self.raw.get("status") or {}), extra="ignore")
+        status = self.raw.get("status") or {}
+        if "formatVersion" not in status:  # An earlier release has left out required fields of these two.
+            status = {name: value for name, value in status.items() if name != "source" or "digest" in value}
+            if "digest" not in (status.get("checkpoint") or {}).get("lastCommitted", {"digest": ""}):
+                del status["checkpoint"]
+        return DistTrainJobStatus.model_validate(escape_strings(status), extra="ignore")
 
     @property
     def has_status(self) -> bool:

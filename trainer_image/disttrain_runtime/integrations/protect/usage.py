@@ -192,6 +192,6 @@ class UsageCheck:
             if first > second - first == third - second:
                 self._report(
                     "the batches that the loop reads ahead",
-                    "Turn the trainer's prefetching off, or pass the iterable that reads ahead to protect() as the loader",
+                    "Turn the trainer's prefetching off, or give protect() the iterable that reads ahead as its loader",
                     Check.DATA_POSITION,
                 )
