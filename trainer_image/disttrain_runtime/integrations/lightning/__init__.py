@@ -21,6 +21,7 @@ from types import ModuleType
 from typing import Any
 
 from disttrain_contract import env
+from disttrain_runtime.instrumentation.unprotected import ignore_training
 from disttrain_runtime.integrations.lightning.files import make_saves_atomic
 from disttrain_runtime.integrations.lightning.fit import run_fit
 from disttrain_runtime.rank.features import is_enabled
@@ -48,7 +49,10 @@ def _attach(package: ModuleType) -> None:
 
     # By the time of `_run`, Lightning has attached the data and resolved names such as ckpt_path="last".
     def run(original: Handler, trainer: Any, model: Any, ckpt_path: Any = None, *args: Any, **options: Any) -> Any:
-        if trainer.state.fn != "fit" or args:
+        if trainer.state.fn != "fit":
+            with ignore_training():  # A test may compute gradients, as for the forces of a potential.
+                return original(trainer, model, ckpt_path, *args, **options)
+        if args:
             return original(trainer, model, ckpt_path, *args, **options)
         return run_fit(package, functools.partial(original, trainer, model), trainer, model, ckpt_path, options)
 
