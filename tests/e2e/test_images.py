@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import subprocess
 from pathlib import Path
@@ -58,7 +59,9 @@ def submit(cluster: Cluster, name: str, target: str, **spec: Any) -> Job:
     files = {path.name: path.read_text() for path in (SUPPORT / "scripts").glob("*.py")}
     files |= {"make_wheel.py": WHEEL, "small_task.py": TASK, "use_extra.py": "import extra; extra.main()"}
     if cluster.kubectl("get", "configmap", "code", check=False).returncode:
-        cluster.apply({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "code"}, "data": files})
+        code = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "code"}, "data": files}
+        # `kubectl apply` would copy the scripts into an annotation, which holds only 256 KiB.
+        cluster.kubectl("create", "-f", "-", text=json.dumps(code))
     cluster.apply(job(name, image=find_image(target), **CODE_VOLUME, **spec))
     return cluster.job(name)
 
