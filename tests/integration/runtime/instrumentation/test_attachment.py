@@ -132,7 +132,7 @@ def test_observe_leaves_out_frameworks_and_trackers(tmp_path: Path) -> None:
     full, observed = (
         set(run(code, tmp_path, {env.INSTRUMENTATION: "", "LEVEL": level})[0].split()) for level in ("Full", "Observe")
     )
-    assert full - observed == {"calls", "transformers", "lightning", "mlflow", "wandb", "tensorboard"}
+    assert full - observed == {"calls", "transformers", "lightning", "script_group", "mlflow", "wandb", "tensorboard"}
 
 
 def list_changes(folder: Path, disabled: str) -> dict[str, str]:
