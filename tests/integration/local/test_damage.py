@@ -71,6 +71,7 @@ def test_infinite_moment_is_healed(tmp_path):
 
 
 @pytest.mark.parametrize("from_memory", [True, *more(False)])
+@pytest.mark.more
 def test_only_real_nan_restarts_the_ranks(tmp_path, from_memory):
     """The script saves the NaN, and GradScaler then skips all further updates."""
     run = run_odd_loop(tmp_path, {"NAN_STEP": "25"}, fromMemory=from_memory)

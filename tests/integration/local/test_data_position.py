@@ -93,7 +93,7 @@ def test_failures_do_not_change_the_batches(tmp_path, arguments):
     "arguments",
     [
         "trainer generators --loader-workers 2 --persistent --plain --evaluate --evaluate-first",
-        "trainer table --loader-workers 1 --persistent --subclass",
+        *more("trainer table --loader-workers 1 --persistent --subclass"),
         "lightning generators --loader-workers 2 --persistent --plain --evaluate --evaluate-first",
         *more("trainer generators --loader-workers 2 --persistent --plain --evaluate"),
         *more("lightning generators --loader-workers 1 --persistent --plain --evaluate --reload 1"),
@@ -138,6 +138,7 @@ def test_workers_of_an_unfinished_evaluation_are_reported(tmp_path, loop):
     assert ("val_dataloaders[0]" in condition["message"]) == (loop == "lightning")
 
 
+@pytest.mark.more
 def test_stream_that_the_script_has_resumed_goes_to_the_snapshot(tmp_path):
     script = "resumed_stream.py"
     recovery = {"resumeLoops": True}

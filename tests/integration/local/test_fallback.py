@@ -176,6 +176,7 @@ def test_task_restarts_after_failed_checks(tmp_path: Path) -> None:
     assert re.fullmatch("Memory: .*weight.*; Memory: .*", last["fallback"])
 
 
+@pytest.mark.more
 def test_next_job_continues_from_the_snapshot_of_a_failed_one(tmp_path: Path) -> None:
     with start(tmp_path, {(1, 1, 7): "raise"}, recovery={"budget": {"failures": 0}}, **ONE_POD) as run:
         assert run.wait()["status"]["state"] == "Failed"

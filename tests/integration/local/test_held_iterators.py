@@ -47,6 +47,7 @@ def test_thread_skips_batches_in_each_recovery(tmp_path):
     assert 5 < run.log.count("start 5 loads a batch") < 20
 
 
+@pytest.mark.more
 def test_step_and_generators_in_another_file(tmp_path):
     script = SCRIPTS / "split_loop/main.py"
     recovery = {"resumeLoops": True}

@@ -63,6 +63,7 @@ def test_steps_since_the_snapshot_are_repeated(tmp_path):
     assert (recovery["source"], recovery["restoredStep"], recovery["lostSteps"]) == ("memory", 28, 2)
 
 
+@pytest.mark.more
 def test_default_snapshot_follows_the_scripts_checkpoint(tmp_path):
     run, status = run_variant(tmp_path, "epochs", "0:forward:12", workers=1, snapshot_steps=None, repeated_steps=0)
     assert list_restores(run) in (["memory 11"], ["memory 12"])

@@ -85,6 +85,7 @@ def test_require_exact_refuses_a_lost_position(tmp_path):
 
 
 @pytest.mark.parametrize("ranks", [2, *more(1)])
+@pytest.mark.more
 def test_fixed_typo_trains_nothing(tmp_path, ranks):
     assert submit(tmp_path, TYPO).status["state"] == "Failed"
     run = submit(tmp_path, ranks=ranks)

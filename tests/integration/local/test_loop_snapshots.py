@@ -54,12 +54,14 @@ def test_average_recovers_with_default_interval(tmp_path):
     assert_exact(run, "average", repeated_steps=count_repeated_steps(restored=step, completed=249))
 
 
+@pytest.mark.more
 def test_late_local_steps_survive_a_lost_pod(tmp_path):
     run = run_loop(tmp_path, "local_steps", "pod@19", 5, workers=2)
     assert list_restores(run) == [("memory", 15)]
     assert_exact(run, "local_steps", repeated_steps=3)
 
 
+@pytest.mark.more
 def test_single_rank_recovers_from_memory(tmp_path):
     run = run_loop(tmp_path, "local_steps", "kill@9", 5, workers=1, checkpoint=None)
     assert list_restores(run) == [("memory", 5)]
@@ -72,6 +74,7 @@ def test_error_on_all_ranks_and_deadlock_recover_from_memory(tmp_path):
     assert run.digests == reference_digests(SCRIPT, "local_steps")
 
 
+@pytest.mark.more
 def test_unseeded_frozen_layer_is_copied(tmp_path):
     run = run_loop(tmp_path, "frozen", "kill@9", 5, **ONE_POD)
     assert list_restores(run) == [("memory", 5)]
@@ -86,6 +89,7 @@ def test_unseeded_frozen_layer_of_one_rank_falls_back_once(tmp_path):
     assert_exact(run, "frozen", ranks=1, repeated_steps=2)
 
 
+@pytest.mark.more
 def test_short_epochs_recover_exactly(tmp_path):
     run = run_loop(tmp_path, "short_epochs", "kill@290", 91, seconds=0, **ONE_POD)
     assert list_restores(run) == [("memory", 273)]
@@ -149,6 +153,7 @@ def test_caught_error_of_sync_point_ends_the_rank(tmp_path):
     ("source", "use"),
     [("tensor", "method"), ("tensor", "next"), ("tensor", "for"), ("loader", "method"), ("loader", "for")],
 )
+@pytest.mark.more
 def test_own_iterator_in_a_local_variable(tmp_path, source, use):
     command = ["python", SCRIPTS / "own_iterator.py", source, use]
     with LocalRun(tmp_path, command, recovery={"resumeLoops": True}, snapshot_steps=5, workers=1) as run:

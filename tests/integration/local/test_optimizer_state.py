@@ -137,6 +137,7 @@ def test_lost_state_is_named_before_any_fault(tmp_path):
     assert "Keep only tensors" in condition["message"]
 
 
+@pytest.mark.more
 def test_lost_state_fails_at_once_with_require_exact(tmp_path):
     job, digests = run_job(tmp_path, TOY, "iterator", recovery={"requireExact": True}, snapshot_steps=1)
     assert (job["status"]["state"], job["status"]["incarnation"]) == ("Failed", 1)

@@ -41,10 +41,8 @@ def assert_exact(run, expected):
 @pytest.mark.parametrize(
     "case",
     [
-        "optimizer_in_backward",
-        "periodic_averaging",
         "library_state",
-        *more("pipeline_counter"),
+        *more("optimizer_in_backward", "periodic_averaging", "pipeline_counter"),
         *more("simulator", "prioritized_replay", "only_in_backward", "optimizer_with_a_method", "second_optimizer"),
     ],
 )

@@ -118,6 +118,7 @@ def test_other_trial_does_not_get_the_state_in_memory(tmp_path):
     assert "other callers or settings" in run.status["recovery"]["last"]["fallback"]
 
 
+@pytest.mark.more
 def test_local_steps_cause_no_restart(tmp_path):
     run = submit(tmp_path, "local-steps", everySteps=5)
     assert (run.status["incarnation"], run.digests) == (1, reference_digests(SCRIPT, "local-steps"))

@@ -130,6 +130,7 @@ def test_drain_leaves_out_checkpoint_that_is_known_to_be_slow(tmp_path):
 
 
 @pytest.mark.parametrize("volume", ["slow-all", *more("fast")])
+@pytest.mark.more
 def test_drain_on_a_slow_link(tmp_path, volume):
     """The link becomes slow after the snapshot of step 6, so only a checkpoint could keep the later steps."""
     spec = {"checkpoint": {"everySteps": 1000}, "recovery": {"resumeLoops": True}, "snapshot_steps": 6}
@@ -170,6 +171,7 @@ def count_parts(agent, step):
     return sum(label is not None and label.step == step and label.part >= 0 for label in labels)
 
 
+@pytest.mark.more
 def test_mapped_files_leave_snapshots_on(tmp_path):
     spec = {
         "checkpoint": {"everySteps": 1000},

@@ -136,6 +136,7 @@ def test_state_is_kept_after_save_only_model(tmp_path, source):
     assert {path.name for path in (run.job_dir / "out").iterdir()} == {"checkpoint-4", "checkpoint-24"}
 
 
+@pytest.mark.more
 def test_kill_while_weights_are_perturbed(tmp_path):
     _, status = run_recipe(tmp_path, "adversarial", "1:perturbed:12", snapshot_steps=5, repeated_steps=2)
     assert list_recoveries(status) == [("Memory", 10, 2)]
@@ -147,6 +148,7 @@ def test_weights_around_a_save_are_not_restored(tmp_path):
     assert list_recoveries(status) == [("Memory", 7, 2)]
 
 
+@pytest.mark.more
 def test_single_rank_recovers_with_default_interval(tmp_path):
     command = with_fault("kill", 0, 25, "hf_trainer.py", "--save-steps", "1000")
     with LocalRun(tmp_path, command, workers=1, snapshot_steps=None) as run:
