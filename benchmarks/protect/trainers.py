@@ -101,13 +101,20 @@ def measure_trainers() -> None:
             with redirect_stdout(None):
                 outcomes.append(run_example(library, directory / library))
             print(outcomes[-1], flush=True)
+    publish_outcomes(outcomes)
+
+
+def publish_outcomes(outcomes: list[Outcome]) -> None:
+    """Record the outcomes, and the lines that each example adds."""
     lines = {library: count_added_lines(library) for library in LIBRARIES}
     exact, total = sum(each.exact_faults for each in outcomes), 2 * len(outcomes)
     rows = [
         [each.library, str(lines[each.library]), f"{each.exact_faults} of 2", each.exact.partition(":")[0]]
         for each in outcomes
     ]
-    report = Report(columns=("library", "added lines", "exact recoveries", "RecoveryExact"), rows=rows)
+    columns = ("library", "added lines", "exact recoveries", "RecoveryExact")
+    groups = {library: [count] for library, count in lines.items()}
+    report = Report(columns=columns, rows=rows, groups=groups, label="added lines")
     note = "One job for each library, with a kill in its third epoch and a stop in its fifth."
     result = TargetResult(
         value=exact / total, target=">= 1", met=exact == total, ours=f"{exact} of {total} recoveries",
