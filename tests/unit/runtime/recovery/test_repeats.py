@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
@@ -85,6 +86,17 @@ def test_torn_row_is_ignored(history, tmp_path):
         history.write("first", outcome)
     (tmp_path / "history").write_bytes((tmp_path / "history").read_bytes()[:-1])
     assert history.read("first", 0) == outcomes[:2]
+
+
+def test_history_opens_its_file_once(tmp_path, monkeypatch):
+    history, outcomes = StepHistory(tmp_path / "history", 16), [StepOutcome(step, (1.0,)) for step in (1, 2, 3)]
+    monkeypatch.setattr(os, "open", opener := Mock(wraps=os.open))
+    monkeypatch.setattr(os, "close", closer := Mock(wraps=os.close))
+    for outcome in outcomes:
+        history.write("first", outcome)
+    assert history.read("first", 0) == outcomes
+    del history
+    assert (opener.call_count, closer.call_count) == (1, 1)
 
 
 def test_large_step_fits_a_row(history, recorder):

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import struct
+import weakref
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -37,6 +38,8 @@ class StepHistory:
     def __init__(self, path: Path, num_rows: int) -> None:
         self._path = path
         self.num_rows = num_rows
+        self._fd: int | None = None
+        """Stays open, because opening a file in each step passes through the runtime's own observers of files."""
 
     def _find_offset(self, step: int) -> int:
         return (1 + step % self.num_rows) * _ROW_BYTES  # The agent looks for a label at the start of its files.
@@ -48,11 +51,10 @@ class StepHistory:
 
     def _write_row(self, row: bytes, offset: int) -> None:
         with suppress(OSError):
-            fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666)
-            try:
-                os.pwrite(fd, row, offset)
-            finally:
-                os.close(fd)
+            if self._fd is None:
+                self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666)
+                weakref.finalize(self, os.close, self._fd).atexit = False
+            os.pwrite(self._fd, row, offset)
 
     def _read_rows(self) -> bytes:
         return self._path.read_bytes()
