@@ -624,7 +624,7 @@ class App:
         """Return the bytes of the snapshots and the spares, or None while a spare exits."""
         spares = self._supervisor.spares
         pids = [pid for spare in spares for pid in (spare.pid, *procfs.list_descendants(spare.pid))]
-        added = self._snapshot_memory.allocated_bytes + sum(procfs.read_resident_memory(pid).anonymous for pid in pids)
+        added = self._snapshot_memory.allocated_bytes + sum(map(procfs.read_anonymous_bytes, pids))
         return added if len(spares) == self._supervisor.spare_count else None
 
     def _estimate_peak(self) -> int | None:

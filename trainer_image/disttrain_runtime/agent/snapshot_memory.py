@@ -88,7 +88,7 @@ async def sample_anonymous_memory(list_processes: Callable[[], Sequence[RankProc
     while True:
         for process in list_processes():
             page = process.heartbeat_page
-            page.record_anonymous_bytes(procfs.read_resident_memory(page.pid or process.pid).anonymous)
+            page.record_anonymous_bytes(procfs.read_anonymous_bytes(page.pid or process.pid))
         await asyncio.sleep(SET_UP_POLL_SECONDS)
 
 

@@ -136,7 +136,7 @@ class SparePool:
         return describe_shortage(limits, self._peak, sum(memory.peak for memory in own.values()))
 
     def _record_peak(self, used: int) -> None:
-        in_spares = sum(procfs.read_resident_memory(spare.pid).anonymous for spare in self._supervisor.spares)
+        in_spares = sum(procfs.read_anonymous_bytes(spare.pid) for spare in self._supervisor.spares)
         self._peak = max(self._peak, used - in_spares)
 
     def _check_memory(self) -> None:

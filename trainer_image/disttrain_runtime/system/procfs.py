@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 _TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 # Indexes in the result of `read_stat_fields`.
 _STATE = 0
 _PARENT = 1
@@ -60,20 +61,20 @@ class ResidentMemory:
         return replace(self, peak=min(self.peak, self.total + max(0, anonymous_peak - self.anonymous)))
 
 
-def read_stat_fields(path: Path) -> list[str]:
+def read_stat_fields(path: Path | str) -> list[str]:
     """Return the fields of a `stat` file after the name, which may contain spaces, parentheses and invalid UTF-8.
 
     Raises:
         OSError: If the process no longer exists.
     """
-    return path.read_bytes().rpartition(b")")[2].decode().split()
+    return _read_line(path).rpartition(b")")[2].decode().split()
 
 
 def read_main_thread(pid: int) -> ThreadStatus | None:
     """Return the status of a process's main thread, or None if the process no longer exists."""
-    task = Path(f"/proc/{pid}/task/{pid}")
+    task = f"/proc/{pid}/task/{pid}"
     try:
-        fields = read_stat_fields(task / "stat")
+        fields = read_stat_fields(f"{task}/stat")
     except OSError:
         return None
     return ThreadStatus(
@@ -167,6 +168,15 @@ def read_resident_memory(pid: int) -> ResidentMemory:
     except (OSError, ValueError):
         return ResidentMemory(0, 0, 0)
     return ResidentMemory(*sizes)
+
+
+def read_anonymous_bytes(pid: int) -> int:
+    """Return `ResidentMemory.anonymous` from a file that is cheaper to read, or 0 if the process no longer exists."""
+    try:
+        _, resident, shared, *_ = _read_line(f"/proc/{pid}/statm").split()
+    except (OSError, ValueError):
+        return 0
+    return (int(resident) - int(shared)) * _PAGE_BYTES
 
 
 def list_process_group(group: int) -> list[int]:
@@ -289,8 +299,17 @@ def _list_children(pid: int) -> list[int]:
     return children
 
 
-def _read_starved_seconds(task: Path) -> float:
+def _read_line(path: Path | str) -> bytes:
+    """Return the contents of a file with one line. The agent polls these files, and pathlib would triple the cost."""
+    fd = os.open(path, os.O_RDONLY)
     try:
-        return int((task / "schedstat").read_text().split()[1]) / 1e9
+        return os.read(fd, 4096)
+    finally:
+        os.close(fd)
+
+
+def _read_starved_seconds(task: str) -> float:
+    try:
+        return int(_read_line(f"{task}/schedstat").split()[1]) / 1e9
     except (OSError, IndexError, ValueError):
         return 0.0

@@ -24,6 +24,8 @@ async def test_name_with_invalid_utf8(tmp_path: Path) -> None:
         await until(lambda: (thread := procfs.read_main_thread(pid)) and thread.state == "S")
         assert procfs.has_signal_handler(pid, signal.SIGTERM) and not procfs.has_signal_handler(pid, signal.SIGUSR1)
         assert procfs.read_tree_cpu_seconds([pid, os.getpid()])[pid] >= 0.0
+        assert procfs.read_anonymous_bytes(pid) == procfs.read_resident_memory(pid).anonymous > 0
     finally:
         process.kill()
         process.communicate()
+    assert procfs.read_anonymous_bytes(pid) == 0
