@@ -1,6 +1,8 @@
 """One audit hook (PEP 578) for all features of a rank.
 
-A hook cannot be removed, and each one is called for every event. Hashing a tensor raises one, so a step has thousands.
+A hook cannot be removed, and each one is called for every event. Each `id()` raises one, and so does hashing a
+tensor, so a step has thousands. Most of that cost is the interpreter's, and a hook in C that does nothing has it too.
+Add a handler therefore only when a feature needs it. Trainer and Lightning run without the hook.
 """
 
 from __future__ import annotations

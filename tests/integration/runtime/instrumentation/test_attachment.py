@@ -66,6 +66,25 @@ for key, (owner, value) in list_functions().items():
         print("declared" if id(value) in declared else "undeclared", f"{owner.__name__}.{key[1]}")
 """
 
+COUNTS_HOOKS = """
+import dataclasses, os, sys
+hooks = []
+sys.addaudithook(lambda event, _: event == "sys.addaudithook" and hooks.append(event))
+import torch
+from disttrain_runtime.rank.connection import SCRIPT, connect
+optimizer = torch.optim.SGD([torch.nn.Parameter(torch.ones(1))], lr=0.1)
+for integration in ("Trainer", "Lightning", "Loop", "Script"):
+    if os.fork() == 0:
+        if integration != "Script":
+            connect().take_over(dataclasses.replace(SCRIPT, integration=integration))
+        before = len(hooks)
+        for _ in range(3):
+            optimizer.step()
+        print(integration, before, len(hooks), flush=True)
+        os._exit(0)
+    os.wait()
+"""
+
 
 def run(code: str, folder: Path, variables: dict[str, str] | None = None, fds: tuple[int, ...] = ()) -> tuple[str, str]:
     runtime = Path(instrumentation.SITE_DIRECTORY).parents[2]
@@ -119,6 +138,20 @@ def test_only_one_process_is_rank_and_reports_features_off(tmp_path: Path) -> No
             first, second = (decode_rank_message(line)[1] for line in agent.recv(1 << 16).splitlines())
             assert first.message == "" and second.message.startswith("step timing is off: ZeroDivisionError")
     page.close()
+
+
+@pytest.mark.torch
+def test_audit_hook_is_only_for_own_saves(tmp_path: Path) -> None:
+    page = HeartbeatPage()
+    variables = {
+        env.HEARTBEAT_FILE: page.path,
+        env.REPORT_PIPE: os.devnull,
+        env.JOB_DIR: str(tmp_path),
+        env.RUN: '{"command": ["python"]}',
+    }
+    output, _ = run(COUNTS_HOOKS, tmp_path, variables)
+    page.close()
+    assert output.splitlines() == ["Trainer 0 0", "Lightning 0 0", "Loop 0 1", "Script 0 1"]
 
 
 def test_observe_leaves_out_frameworks_and_trackers(tmp_path: Path) -> None:
