@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +35,16 @@ def test_full_sharding_restarts_from_snapshots(tmp_path: Path) -> None:
     """An evaluation leaves the model gathered before each snapshot and each restore."""
     recoveries = recover(tmp_path, "1:1:7:rank 2:0:14:pod", "--gathered", snapshot_steps=4, repeated_steps=3 + 2)
     assert recoveries == [("Memory", "memory", 4, 3), ("Memory", "memory", 12, 2)]
+
+
+@pytest.mark.more
+def test_shards_of_restored_step_are_written_once(tmp_path: Path) -> None:
+    assert recover(tmp_path, "1:1:13:pod", snapshot_steps=7, repeated_steps=3) == [("Memory", "memory", 10, 3)]
+    (path,) = tmp_path.glob("job/checkpoints/*/step-00000010/manifest.json")
+    manifest = json.loads(path.read_bytes())
+    assert manifest["incarnation"] == 2
+    assert {f"optimizer_0/__{rank}_0.distcp" for rank in range(2)} <= {file["name"] for file in manifest["files"]}
+    assert (tmp_path / "job/writes.log").read_text().split() == ["checkpoint-10", "checkpoint-20"]
 
 
 @pytest.mark.more

@@ -45,6 +45,11 @@ def list_restored_steps(run: LocalRun) -> list[int]:
     return [int(restore.split()[1]) for restore in list_restores(run)]
 
 
+def list_written_steps(run: LocalRun) -> list[int]:
+    """Return the step of each checkpoint that the Trainer has written to the script's `output_dir`."""
+    return [int(step) for step in re.findall(r"the script writes checkpoint-(\d+)", run.log)]
+
+
 def count_repeats_from_log(*faults: int) -> Callable[[LocalRun], int]:
     """Return `repeated_steps` for faults after these steps, if timing decides which steps are restored."""
     return lambda run: sum(
@@ -104,6 +109,7 @@ def test_repeated_steps_are_logged_evaluated_and_saved_once(tmp_path, env):
         **ONE_POD,
     )
     assert list_restores(run) == ["memory 5", "memory 10", "memory 16", "checkpoint 20"]
+    assert list_written_steps(run) == [4, 8, 12, 16, 20, 24]
     assert {path.name for path in (run.job_dir / "out").iterdir()} == {"checkpoint-4", "checkpoint-24"}
     assert [step for step, _ in run.curves.logged["loss"]] == list(range(3, 25, 3))
 
@@ -112,8 +118,10 @@ def test_repeated_steps_are_logged_evaluated_and_saved_once(tmp_path, env):
 @pytest.mark.parametrize("env", [{}, {"OWN_LOOP": "1"}], ids=["epochs", "events"])
 def test_save_at_end_of_epoch_takes_snapshot(tmp_path, env):
     faults = "1:on_step_begin:9 0:on_prediction_step:14 0:on_save:21 1:on_save:42"
+    env = env | {"LOSES_FILE_AT": "21"}
     run, _ = run_recipe(tmp_path, "epochs", faults, env=env, snapshot_steps=5, repeated_steps=2 + 4, **ONE_POD)
     assert list_restores(run) == ["memory 7", "memory 10", "memory 21", "memory 42"]
+    assert list_written_steps(run) == [7, 14, 21, 21, 28, 35, 42]
 
 
 @pytest.mark.more

@@ -76,6 +76,14 @@ class Evaluation(TrainerCallback):
     on_train_begin = on_step_end
 
 
+class CountingTrainer(Trainer):
+    def save_model(self, output_dir=None, **kwargs):
+        if self.args.should_save and Path(output_dir).parent == Path(options.output_dir):
+            with Path(options.output_dir).with_name("writes.log").open("a") as log:
+                print(Path(output_dir).name, file=log)
+        super().save_model(output_dir, **kwargs)
+
+
 def load_in_parallel(whole):
     from transformers.distributed import DistributedConfig
 
@@ -109,7 +117,7 @@ rows = [{"input_ids": ids, "labels": ids} for ids in torch.randint(0, 64, (96, 1
 sizes = {"vocab_size": 64, "hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 4}
 model = CountingLlama(LlamaConfig(attention_dropout=0.1, **sizes))
 model = load_in_parallel(model) if options.tensor else model
-trainer = Trainer(model=model, args=arguments, train_dataset=rows, eval_dataset=rows[:8])
+trainer = CountingTrainer(model=model, args=arguments, train_dataset=rows, eval_dataset=rows[:8])
 if options.gathered:
     trainer.add_callback(Evaluation())
 trainer.train()

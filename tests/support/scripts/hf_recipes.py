@@ -5,7 +5,8 @@
 Every rank ends with `final rank=R world=W step=N digest=…`, which covers the weights and whatever else the recipe
 computes. FAULTS in the environment is a list such as `1:on_log:6 0+1:on_save:9:fold-1`. The ranks of each entry kill
 themselves once: at that callback event and step, and in the call with that output directory. With `pods` in place of
-the ranks, all pods are lost with their snapshots.
+the ranks, all pods are lost with their snapshots. A fault at the step LOSES_FILE_AT also deletes a file of that step's
+checkpoint.
 """
 
 import argparse
@@ -13,6 +14,7 @@ import hashlib
 import os
 import random
 import signal
+import subprocess
 import time
 from contextlib import suppress
 from functools import partial
@@ -54,6 +56,8 @@ class Faults(TrainerCallback):
                     dist.barrier()
             if ranks == "pods" or str(args.process_index) in ranks.split("+"):
                 marker.with_name(f"killed-{fault}").touch()
+                if step == os.environ.get("LOSES_FILE_AT"):  # A recovery would undo a deletion by this process.
+                    subprocess.run(["rm", f"{args.output_dir}/checkpoint-{step}/optimizer.pt"], check=True)
                 if ranks == "pods":
                     os.kill(int(os.environ["DISTTRAIN_HEARTBEAT_FILE"].split("/")[2]), signal.SIGKILL)
                 os.kill(os.getpid(), signal.SIGKILL)
@@ -111,6 +115,11 @@ class AnnealingTrainer(Trainer):
         self.batches += model.training
         loss = outputs["loss"] * (1 + 1 / (1 + self.batches) if model.training else 1)
         return (loss, outputs) if return_outputs else loss
+
+    def save_model(self, output_dir=None, **kwargs):
+        if self.args.should_save and Path(output_dir).parent == Path(self.args.output_dir):
+            print(f"the script writes {Path(output_dir).name}\n", end="", flush=True)
+        super().save_model(output_dir, **kwargs)
 
 
 class Stream(torch.utils.data.IterableDataset):

@@ -519,6 +519,10 @@ class CheckpointManager(ABC):
             self._report(self._describe_problem(step, error))
             return None
 
+    def backdate_draft(self, draft: Path, seconds: float) -> None:
+        """Count a result of `create_draft` as `seconds` older."""
+        self._drafts[draft] -= seconds
+
     def commit(
         self,
         draft: Path,

@@ -10,7 +10,8 @@ import math
 import random
 import struct
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -78,6 +79,16 @@ def restore_rng(data: bytes) -> None:
     torch.set_rng_state(from_bytes(cpu))
     if cuda and torch.cuda.is_available():
         torch.cuda.set_rng_state(from_bytes(cuda))
+
+
+@contextmanager
+def preserve_rng() -> Iterator[None]:
+    """Undo the block's use of the global generators."""
+    rng = capture_rng()
+    try:
+        yield
+    finally:
+        restore_rng(rng)
 
 
 def export_weights(model: nn.Module) -> dict[str, Tensor]:

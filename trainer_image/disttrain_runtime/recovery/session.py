@@ -501,6 +501,14 @@ class TrainingSession:
         """
         return self._points.save_with_script(source)
 
+    def count_earlier_write(self, draft: Draft, seconds: float) -> None:
+        """Add the time in which an earlier process has written a draft's files to the duration of that save.
+
+        The interval of the checkpoints and the plan of a stop depend on that duration.
+        """
+        if self.group.is_rank_zero:
+            self._checkpoints.backdate_draft(draft.path, seconds)
+
     def stop(self) -> NoReturn:
         """Take a snapshot, save and end the group, because a rank received SIGTERM. Collective.
 

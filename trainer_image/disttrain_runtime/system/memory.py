@@ -11,6 +11,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from disttrain_runtime.system.procfs import read_boot_id
+
 _UNLIMITED = 2**60
 """cgroup v1 represents "no limit" as a number close to 2**63."""
 _UNRECLAIMABLE = ("anon", "rss", "shmem")
@@ -99,9 +101,7 @@ class MemoryLimit:
 def read_memory_limits(group: MemoryCgroup) -> list[MemoryLimit]:
     """Return the limit of the cgroup if it has one, and the machine's memory. Unreadable ones are left out."""
     limits = []
-    machine = socket.gethostname()
-    with suppress(OSError):  # The pods of a node have different host names.
-        machine = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    machine = read_boot_id() or socket.gethostname()  # The pods of a node have different host names.
     if (size := group.limit_bytes()) is not None:
         key = f"{machine}/{group.limit.stat().st_ino}"
         limits.append(MemoryLimit(key, size, group.unreclaimable_bytes(), is_container=True))

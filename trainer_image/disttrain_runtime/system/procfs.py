@@ -313,3 +313,10 @@ def _read_starved_seconds(task: str) -> float:
         return int(_read_line(f"{task}/schedstat").split()[1]) / 1e9
     except (OSError, IndexError, ValueError):
         return 0.0
+
+
+def read_boot_id() -> str:
+    """Return the text that identifies this boot of the node, or an empty string if it cannot be read."""
+    with suppress(OSError):
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return ""

@@ -315,6 +315,15 @@ def test_cadence_counts_from_the_restored_step(tmp_path):
     assert not rank.is_due(11)
 
 
+def test_backdated_draft_counts_as_longer_save(tmp_path):
+    rank = start(tmp_path)
+    draft = rank.create_draft(1)
+    rank.backdate_draft(draft, 3600)
+    rank.commit(draft, 1)
+    assert rank.wait()
+    assert rank.save_seconds >= 3600
+
+
 @pytest.mark.parametrize(("is_default", "expected"), [(True, [1176, 1176, 445, 445]), (False, [80] * 4)])
 def test_default_interval_follows_failures_that_need_a_checkpoint(tmp_path, is_default, expected):
     write_history(tmp_path / "job", FailureHistory(job_uid="a", save_seconds=8))

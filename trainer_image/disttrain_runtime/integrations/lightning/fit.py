@@ -59,12 +59,11 @@ from disttrain_runtime.recovery.data.passes import OtherLoaders
 from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.recovery.load import convert_to_recovery_error
 from disttrain_runtime.recovery.rank_state import (
-    capture_rng,
     export_shard,
     export_weights,
     load_shard,
     load_weights,
-    restore_rng,
+    preserve_rng,
 )
 from disttrain_runtime.recovery.save import Draft
 from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
@@ -302,7 +301,7 @@ class FitCall(SessionClient):
         else:
             with (
                 draft.catch_collective_errors(),
-                _preserve_rng(),
+                preserve_rng(),
                 shards.keep_optimizers_empty(trainer) if self._is_parallel else nullcontext(),
             ):
                 type(trainer).save_checkpoint(trainer, path, False)
@@ -315,7 +314,7 @@ class FitCall(SessionClient):
         return export_shard(self._model) if self._is_parallel else export_weights(self._model)
 
     def _dump_checkpoint(self) -> dict[str, Any]:
-        with _preserve_rng():  # This runs hooks of the script at steps at which they would not run otherwise.
+        with preserve_rng():  # This runs hooks of the script at steps at which they would not run otherwise.
             checkpoint: dict[str, Any] = self._trainer._checkpoint_connector.dump_checkpoint(False)
         return checkpoint
 
@@ -629,15 +628,6 @@ class FitCall(SessionClient):
         self._files |= {os.fspath(filepath)}
         # A script cannot resume from weights alone, but the callback may now delete a file that the snapshot names.
         self._session.request_save(is_snapshot_enough=bool(weights_only))
-
-
-@contextmanager
-def _preserve_rng() -> Iterator[None]:
-    rng = capture_rng()
-    try:
-        yield
-    finally:
-        restore_rng(rng)
 
 
 def _load_on_cpu(patches: ExitStack, plugin: Any) -> None:

@@ -17,6 +17,7 @@ import json
 import math
 import shutil
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from copy import deepcopy
@@ -32,6 +33,7 @@ from transformers.trainer import OPTIMIZER_NAME, SCHEDULER_NAME
 from transformers.trainer_utils import get_last_checkpoint
 from typing_extensions import override
 
+from disttrain_contract.paths import CHECKPOINTS, step_dir_name
 from disttrain_contract.stall import Phase
 from disttrain_runtime.integrations.transformers import weights
 from disttrain_runtime.integrations.transformers.best_model import (
@@ -57,6 +59,7 @@ from disttrain_runtime.integrations.transformers.loop_state import (
     write_saved_loop,
 )
 from disttrain_runtime.integrations.transformers.roots import find_state_roots, follow_evaluation_loaders, is_custom
+from disttrain_runtime.integrations.transformers.saved_files import SavedFiles, are_files_intact, record_files
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.recovery.client import (
     Capture,
@@ -73,7 +76,7 @@ from disttrain_runtime.recovery.client import (
 )
 from disttrain_runtime.recovery.data.passes import OtherLoaders
 from disttrain_runtime.recovery.data.recorder import DataRecorder, find_length
-from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, restore_rng
+from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, preserve_rng, restore_rng
 from disttrain_runtime.recovery.save import Draft
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.serialization.digests import summarize_names
@@ -161,6 +164,8 @@ class TrainerCall(SessionClient):
         self._is_in_loop = False
         self._is_in_step = False
         self._is_script_saving = False
+        self._saved_files: SavedFiles | None = None
+        """The record of the script's save, from the end of its writes to the end of its snapshot."""
         self._has_stepped = False
         self._layout: BucketLayout | None = None
         self._live = LiveShard(trainer) if uses_fsdp2(trainer) else LiveState(trainer)
@@ -252,7 +257,7 @@ class TrainerCall(SessionClient):
         """Return the fields of a `SavedLoop`, and the live weights."""
         saved = SavedLoop(
             common=self._loop.describe(self._step_part),
-            local=from_bytes(self._loop.capture_local()),
+            local=from_bytes(self._loop.capture_local(self._saved_files)),
             layout=self._layout,
             trainer_state=encode_trainer_state(self._trainer.state, self._list_state_fields()),
             schedule=self._loop.get_schedule(),
@@ -260,7 +265,8 @@ class TrainerCall(SessionClient):
         return Capture(position=saved.to_position(), state=self._live.state_dict())
 
     def _list_state_fields(self) -> Sequence[str]:
-        return TRAINED_FIELDS
+        # Only a save updates the states of the callbacks, and only a save needs them to be JSON.
+        return (*TRAINED_FIELDS, "stateful_callbacks") if self._is_script_saving else TRAINED_FIELDS
 
     @property
     def _step_part(self) -> StepPart:
@@ -325,20 +331,44 @@ class TrainerCall(SessionClient):
         if saved.step_part is StepPart.CALLBACKS:
             log_save_evaluate()
         elif self._trainer.control.should_save:
-            self._complete_save()
+            self._complete_save(saved.saved_files)
 
-    def _complete_save(self) -> None:
+    def _complete_save(self, saved: SavedFiles | None) -> None:
         """Continue from state that was kept inside a save of the script, and so before the `on_save` callbacks.
 
-        The files are written again, because they may be lost with a pod, not committed, or changed by a callback.
+        The files are written again if they were lost with a pod or changed, as by a callback. In either case they are
+        committed, because the failure may have interrupted the commit or the upload. Collective.
         """
         trainer = self._trainer
         if self._has_code_around_save():
             self._session.checks.add_unchecked("what the subclass's _maybe_log_save_evaluate does around a save")
         if isinstance(self._start, FromSnapshot) or (self._has_save_callback() and not self._is_restored_result):
-            self._save_for_script(self._run_extra_save)
+            source = self._locate_script_checkpoint()
+            if self._can_keep_files(saved, source):
+                self._save_and_commit(source, partial(self._repeat_push, source), kept=saved)
+            else:
+                self._save_and_commit(source, self._run_extra_save)
             self._send_event("on_save")
         trainer.control.should_save = False
+
+    def _can_keep_files(self, saved: SavedFiles | None, source: Path) -> bool:
+        """Return whether all ranks find the script's checkpoint as its save has left it. Collective."""
+        group, directory = self._session.group, self._session.directory
+        is_moved = self._moves_small_files(source)
+        is_resized = get_saved_world_size(self._start) != group.world_size
+        # A commit finds the shards in other pods by the changes of the save, so it would omit unchanged ones.
+        if is_resized or (is_moved and self._is_sharded) or not self._can_use_script_checkpoints:
+            saved = None
+        verified = None
+        if group.is_rank_zero and directory.path is not None:
+            verified = directory.path / CHECKPOINTS / directory.find_call_name() / step_dir_name(self._start.step)
+        return are_files_intact(group, saved, source, verified, needs_commit=is_moved)
+
+    def _repeat_push(self, source: Path) -> None:
+        """Start the upload to the Hub again. It runs in a thread, so the failure may have interrupted it."""
+        if self._trainer.args.push_to_hub:
+            with preserve_rng():
+                self._trainer._push_from_checkpoint(str(source))
 
     def _has_code_around_save(self) -> bool:
         method = getattr(type(self._trainer), "_maybe_log_save_evaluate", None)
@@ -649,9 +679,16 @@ class TrainerCall(SessionClient):
         job_dir = self._session.directory.path
         return job_dir is not None and path.resolve().is_relative_to(job_dir.resolve())
 
+    def _moves_small_files(self, source: Path) -> bool:
+        """Return whether the pods send their small files in `source` to rank zero, after the snapshot of a save."""
+        return self._session.directory.transfer is not None and self._is_on_volume(source)
+
+    def _locate_script_checkpoint(self) -> Path:
+        return Path(self._trainer._get_output_dir(trial=None), f"checkpoint-{self._trainer.state.global_step}")
+
     def _save_for_script(self, original: Method, *args: Any, **kwargs: Any) -> None:
         trainer = self._trainer
-        source = Path(trainer._get_output_dir(trial=None), f"checkpoint-{trainer.state.global_step}")
+        source = self._locate_script_checkpoint()
         if self._is_in_loop:
             self._save_and_commit(source, partial(original, *args, **kwargs))
             return
@@ -660,7 +697,10 @@ class TrainerCall(SessionClient):
             _break_hard_links(source)
         original(*args, **kwargs)
 
-    def _save_and_commit(self, source: Path, write_source: Callable[[], object]) -> None:
+    def _save_and_commit(
+        self, source: Path, write_source: Callable[[], object], kept: SavedFiles | None = None
+    ) -> None:
+        """Run a save of the script, and commit its files. With `kept`, an earlier process wrote them. Collective."""
         trainer = self._trainer
         session = self._session
 
@@ -670,15 +710,24 @@ class TrainerCall(SessionClient):
 
         def save() -> None:
             write_source()
-            if is_best() and not self._is_sharded:
+            if is_best() and not self._is_sharded and kept is None:
                 record_best_model(trainer.model, source)
 
-        if session.group.is_rank_zero:
+        if session.group.is_rank_zero and kept is None:
             _break_hard_links(source)
         # Training cannot resume in the middle of a step, where a callback may save.
         if self._can_use_script_checkpoints and not self._is_in_step:
-            with override_value(self, "_is_script_saving", True), session.save_with_script(source) as draft:
+            with (
+                override_value(self, "_is_script_saving", True),
+                override_value(self, "_saved_files", None),
+                session.save_with_script(source) as draft,
+            ):
+                began = time.monotonic()
                 save()
+                session.group.barrier()  # Rank zero records the files of the other ranks too.
+                self._saved_files = kept or record_files(source, self._list_own_files(source), time.monotonic() - began)
+                if draft is not None and kept is not None:
+                    session.count_earlier_write(draft, kept.seconds)
                 if draft is not None:
                     self._add_to_script_files(draft, source)
             self._share_rotation()
@@ -686,6 +735,13 @@ class TrainerCall(SessionClient):
             save()
             session.request_save(is_snapshot_enough=not self._has_code_around_save())
         self._keep_best_checkpoint(source, is_best=is_best())
+
+    def _list_own_files(self, source: Path) -> Iterator[Path]:
+        """Yield the paths in the script's checkpoint that this rank checks in a recovery."""
+        if self._session.group.is_rank_zero or self._trainer.args.should_save:
+            yield from source.rglob("*")
+        elif not self._moves_small_files(source):
+            yield source / f"rng_state_{self._session.group.rank}.pth"
 
     def _add_to_script_files(self, draft: Draft, source: Path) -> None:
         """Write the state that the script's checkpoint lacks for an exact resume. Collective."""
@@ -717,11 +773,8 @@ class TrainerCall(SessionClient):
     def _run_extra_save(self) -> None:
         """Make a save that would not happen under torchrun. A subclass may draw random numbers in it."""
         trainer = self._trainer
-        rng = capture_rng()
-        try:
+        with preserve_rng():
             type(trainer)._save_checkpoint(trainer, trainer.model_wrapped, None)
-        finally:
-            restore_rng(rng)
 
     def _write_trainer_files(self, draft: Draft) -> None:
         trainer = self._trainer
@@ -757,7 +810,7 @@ class TrainerCall(SessionClient):
     def _write_state(self, draft: Draft) -> None:
         """Add the state of the loop to a checkpoint. Collective."""
         session = self._session
-        locals_ = session.group.gather_bytes(self._loop.capture_local())
+        locals_ = session.group.gather_bytes(self._loop.capture_local(self._saved_files))
         if self._loop.grad_norm is not None:  # On all ranks, because reading a sharded norm may communicate.
             self._loop.grad_norm = float(self._loop.grad_norm)
         if session.group.is_rank_zero and self._trainer.state.global_step:

@@ -21,6 +21,7 @@ from torch import Tensor
 
 from disttrain_contract.compat import IntEnum
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
+from disttrain_runtime.integrations.transformers.saved_files import SavedFiles
 from disttrain_runtime.recovery.data.recorder import DataRecorder
 from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.recovery.rank_state import (
@@ -33,7 +34,7 @@ from disttrain_runtime.recovery.rank_state import (
 )
 from disttrain_runtime.recovery.save import read_state_file, write_state_file
 from disttrain_runtime.serialization.digests import digest_state, find_differences
-from disttrain_runtime.serialization.records import check_version
+from disttrain_runtime.serialization.records import check_version, decode_record, encode_record
 from disttrain_runtime.torch_compat.ddp import BucketLayout
 
 TRAINED_FIELDS = (
@@ -42,7 +43,7 @@ TRAINED_FIELDS = (
 )  # fmt: skip
 """The fields of `TrainerState` that training changes."""
 _LOSS_ATTRIBUTES = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step")
-POSITION_VERSION = 1
+POSITION_VERSION = 2
 """The version of `SavedLoop`. Increase it with any change to its fields or to their contents."""
 _POSITION_NAME = "the position of the Trainer's loop"
 _SUMS = struct.Struct("=dd")
@@ -96,6 +97,12 @@ class SavedLoop:
     def step_part(self) -> StepPart:
         """How far the step had come."""
         return StepPart(self.common["stage"])
+
+    @property
+    def saved_files(self) -> SavedFiles | None:
+        """This rank's record of the script's save, if the state was kept inside one."""
+        record = split_parts(to_bytes(self.local))[-1]
+        return decode_record(SavedFiles, record) if record else None
 
 
 def read_saved_loop(checkpoint: Path, rank: int) -> dict[str, Any] | None:
@@ -160,10 +167,12 @@ class LoopState:
         self.is_epoch_ending = False
         self.recorder.start_epoch(self.loader, position.batches)
 
-    def capture_local(self) -> bytes:
+    def capture_local(self, saved_files: SavedFiles | None) -> bytes:
         """Return the state that differs between the ranks. This waits for the device."""
         sums = _SUMS.pack(float(self.loss), self._trainer.current_flos)
-        return join_parts(capture_rng(), self.recorder.capture(), sums)
+        return join_parts(
+            capture_rng(), self.recorder.capture(), sums, encode_record(saved_files) if saved_files else b""
+        )
 
     def describe(self, step_part: StepPart) -> dict[str, Any]:
         """Return the state that is equal on all ranks and that the trainer's own checkpoint lacks."""
@@ -207,7 +216,7 @@ class LoopState:
         """
         trainer = self._trainer
         common = saved.common
-        rng, record, sums = split_parts(to_bytes(saved.local))
+        rng, record, sums, _ = split_parts(to_bytes(saved.local))
         self.recorder.load(record)
         restore_rng(rng)
         loss, trainer.current_flos = _SUMS.unpack(sums)

@@ -12,6 +12,7 @@ CHECKPOINTS: Requirements = {
     "_load_optimizer_and_scheduler": "checkpoint",
     "_load_rng_state": "checkpoint",
     "_load_best_model": "",
+    "_push_from_checkpoint": "checkpoint_folder",
     "_get_learning_rate": "",
     "current_flos": None,
 }
