@@ -17,20 +17,14 @@ RESULTS = Path(__file__).parent / "results"
 BENCHMARKS = {
     "device_waits": "scripts.device_waits",
     "edit_to_step": "startup.samples",
-    "fsdp_recovery": "scripts.recovery",
     "fsdp_throughput": "scripts.throughput",
-    "lightning_recovery": "scripts.recovery",
     "local_start": "startup.samples",
     "partition": "recovery.partition",
-    "script_throughput": "scripts.throughput",
     "shard_peak_memory": "strategies.shard_memory",
     "storm": "recovery.storm",
     "storm_ddp": "recovery.storm",
     "storm_fsdp": "recovery.storm",
     "storm_loop": "recovery.storm",
-    "trainer_recovery": "scripts.recovery",
-    "zero_recovery": "scripts.recovery",
-    "zero_snapshot_pause": "scripts.zero",
 }
 """Maps each result file to the module whose `build_report` presents it."""
 

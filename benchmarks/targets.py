@@ -18,16 +18,10 @@ LEDGER = PAGE.with_name("targets.md")
 SUMMARIES = {
     "protection": {
         "loop_step_time": "A step of a plain DDP loop",
-        "script_throughput": "Speed of a Trainer with DDP",
-        "zero_snapshot_pause": "Pause for a snapshot of ZeRO-3, 1 GB",
+        "quiet_goodput": "Speed of a paced loop, 1 GB",
+        "snapshot_pause": "Time that one of its snapshots costs",
         "snapshot_memory": "Host memory that a pod adds with DDP",
         "lora_snapshot_bytes": "Size of a snapshot with LoRA",
-    },
-    "failure": {
-        "zero_recovery": "Trainer with ZeRO-3, 1 GB",
-        "fsdp_recovery": "Trainer with FSDP2, 400 MB",
-        "loop_recovery": "A plain DDP loop, 400 MB",
-        "trainer_recovery": "Trainer with DDP, 40 MB",
     },
 }
 """The tables of `PAGE`, with the label of each target in them."""
@@ -73,6 +67,9 @@ def format_summary(results: Mapping[str, Mapping[str, Any]], labels: Mapping[str
     """Format some results with the code that they describe, which is an earlier version if their note names one."""
     lines = ["| Measurement | disttrain | Compared with | Ratio | Runs | Code |", "|---" * 6 + "|"]
     for name, label in labels.items():
+        if name not in results:
+            lines.append(f"| {label} | Not measured yet | | | | |")
+            continue
         row = results[name]
         older = re.match(r"\*Measured (?:with )?(.+?)\.\*", row.get("note", ""))
         code = f"**{older[1]}**" if older else row["commit"]

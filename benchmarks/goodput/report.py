@@ -1,108 +1,195 @@
-"""Turns the samples of `goodput_under_faults` into its result, its plot and its block on the benchmarks page."""
+"""Turns the finished jobs of the goodput benchmark into its targets, its tables and a breakdown of each job.
+
+`python -m benchmarks.goodput.report` regenerates the pages without measuring anything.
+"""
 
 from __future__ import annotations
 
-from functools import partial
-from pathlib import Path
-from statistics import median
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from statistics import mean
 from typing import Any
 
-from benchmarks.goodput.analysis import RANKS, Counts, compute_best_interval, model_steps_per_hour
+from benchmarks import targets
+from benchmarks.goodput.analysis import Counts
+from benchmarks.goodput.jobs import OURS, REFERENCE, TORCHFT, TUNED, WARM_UP_STEPS
+from benchmarks.report import RESULTS
 from benchmarks.scripts.results import TargetResult
-from benchmarks.snapshots.price import compute_interval
-from benchmarks.targets import is_met
+from dev.access import REPOSITORY
 
-Results = dict[str, Any]
-NAME = "goodput_under_faults"
-TARGET = ">= 0.9"
-REFERENCE = "torchrun without faults"
-OURS = "disttrain"
-TUNED = "tuned torchrun"
-TORCHFT = "torchft"
-ARMS = (OURS, TUNED, TORCHFT)
-
-
-def list_counts(results: Results, arm: str) -> list[Counts]:
-    """Return the counts of each job of a system."""
-    return [Counts(**sample["counts"]) for sample in results["samples"] if sample["arm"] == arm]
+Results = Mapping[str, Mapping[str, Any]]
+"""The measurements of each finished job, by its name."""
+FILE = RESULTS / "goodput.json"
+README = REPOSITORY / "README.md"
+PAIRS = (1, 2, 3)
+JOB_SECONDS = 1200
+SATURATED = "saturated-"
+LABELS = {OURS: "disttrain", TUNED: "tuned torchrun", TORCHFT: "torchft"}
+NOT_MEASURED = "Not measured yet"
 
 
-def sum_counts(results: Results) -> dict[str, Counts]:
-    """Return the totals of each system."""
-    return {arm: sum(list_counts(results, arm), Counts()) for arm in (REFERENCE, *ARMS)}
+def name_quiet_job(system: str, pair: int) -> str:
+    """Return the name of a paced job without kills."""
+    return f"quiet-{system}-{pair}"
 
 
-def summarize(results: Results) -> TargetResult:
-    """Return the row of the target, which also requires more steps than those of tuned torchrun."""
-    rates = {arm: counts.steps_per_hour for arm, counts in sum_counts(results).items()}
-    shares = {arm: rate / rates[REFERENCE] for arm, rate in rates.items()}
-    return TargetResult(
-        value=shares[OURS],
-        target=TARGET,
-        met=is_met(shares[OURS], TARGET) and shares[OURS] > shares[TUNED],
-        ours=f"{rates[OURS]:,.0f} steps/h",
-        baseline=f"{rates[REFERENCE]:,.0f} steps/h ({REFERENCE})",
-        n=1,
-        note=f"It must also be above tuned torchrun's {shares[TUNED]:.3f}. torchft has {shares[TORCHFT]:.3f}.",
-        command="make bench NAME=goodput",
-    )
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Comparison:
+    """A job with kills, and the seconds of a step of torchrun without faults, as measured and at this job's time."""
+
+    counts: Counts
+    measured_step: float
+    adjusted_step: float
+
+    @property
+    def share(self) -> float:
+        return self.counts.useful * self.adjusted_step / self.counts.seconds
+
+    @property
+    def unadjusted_share(self) -> float:
+        return self.counts.useful * self.measured_step / self.counts.seconds
+
+    @property
+    def lost_seconds(self) -> float:
+        return (1 - self.share) * self.counts.seconds
 
 
-def format_block(results: Results) -> str:
-    """Return the Markdown for the benchmarks page."""
-    totals = sum_counts(results)
+def compare_job(results: Results, name: str) -> Comparison | None:
+    """Compare a job with torchrun without faults, or return None if either has not run."""
+    is_saturated = name.startswith(SATURATED)
+    names = [SATURATED + REFERENCE] if is_saturated else [name_quiet_job(REFERENCE, pair) for pair in PAIRS]
+    references = [results[reference] for reference in names if reference in results]
+    if name not in results or not references:
+        return None
+    step = mean(Counts(**job["counts"]).step_seconds for job in references)
+    drift = results[name]["update_seconds"] - mean(job["update_seconds"] for job in references)
+    # On saturated cores, background work can slow down every update, and an adjustment would hide that.
+    adjusted = step if is_saturated else step + drift
+    return Comparison(counts=Counts(**results[name]["counts"]), measured_step=step, adjusted_step=adjusted)
+
+
+def extrapolate_steps(job: Mapping[str, Any], drift: float = 0.0) -> float:
+    """Return the steps of a job without kills in `JOB_SECONDS` with one warm-up, if each took `drift` seconds more."""
+    warm_up = job["warm_up_seconds"] + WARM_UP_STEPS * drift
+    return float(WARM_UP_STEPS + (JOB_SECONDS - warm_up) / (Counts(**job["counts"]).step_seconds + drift))
+
+
+def _build_result(value: float, target: str, *, is_valid: bool = True, **details: Any) -> TargetResult:
+    met = is_valid and targets.is_met(value, target)
+    return TargetResult(value=value, target=target, met=met, command="make bench NAME=goodput", **details)
+
+
+def _summarize_pairs(pairs: list[tuple[Mapping[str, Any], Mapping[str, Any]]]) -> TargetResult:
+    ours = [extrapolate_steps(job) for job, _ in pairs]
+    baseline = [extrapolate_steps(other, job["update_seconds"] - other["update_seconds"]) for job, other in pairs]
+    ratios = ", ".join(f"{a / b:.3f}" for a, b in zip(ours, baseline, strict=True))
+    unadjusted = sum(ours) / sum(extrapolate_steps(other) for _, other in pairs)
+    return _build_result(
+        sum(ours) / sum(baseline), ">= 0.99", n=len(pairs),
+        ours=f"{3600 * mean(ours) / JOB_SECONDS:,.0f} steps/h",
+        baseline=f"{3600 * mean(baseline) / JOB_SECONDS:,.0f} steps/h (torchrun)",
+        note=f"The pairs have {ratios}. Without the adjustment for drift, the result is {unadjusted:.3f}.",
+    )  # fmt: skip
+
+
+def summarize(results: Results) -> dict[str, tuple[TargetResult, str]]:
+    """Return the result and the measured commits of each target whose jobs have run."""
+    summaries = {}
+    ours, tuned = compare_job(results, OURS), compare_job(results, TUNED)
+    if ours:
+        is_exact, commit = results[OURS]["has_undisturbed_weights"], results[OURS]["commit"]
+        result = _build_result(
+            ours.share, ">= 0.95", is_valid=is_exact, n=1,
+            ours=f"{3600 * ours.counts.useful / ours.counts.seconds:,.0f} steps/h",
+            baseline=f"{3600 / ours.adjusted_step:,.0f} steps/h (torchrun without faults)",
+            note=f"Without the adjustment for drift, it is {ours.unadjusted_share:.3f}. The sampled weights "
+            f"{'equal' if is_exact else '**differ from**'} those of an undisturbed run.",
+        )  # fmt: skip
+        summaries["paced_goodput"] = result, commit
+        if tuned:
+            result = _build_result(
+                ours.lost_seconds / tuned.lost_seconds, "<= 0.6", n=1,
+                is_valid=is_exact and min(ours.lost_seconds, tuned.lost_seconds) > 0,
+                ours=f"{ours.lost_seconds:.0f} s", baseline=f"{tuned.lost_seconds:.0f} s (tuned torchrun)",
+                note="Without the adjustment for drift, it is "
+                f"{(1 - ours.unadjusted_share) / (1 - tuned.unadjusted_share):.2f}.",
+            )  # fmt: skip
+            summaries["lost_time_vs_torchrun"] = result, commit
+    names = [(name_quiet_job(OURS, pair), name_quiet_job(REFERENCE, pair)) for pair in PAIRS]
+    if all(name in results for pair in names for name in pair):
+        pairs = [(results[a], results[b]) for a, b in names]
+        summaries["quiet_goodput"] = _summarize_pairs(pairs), ", ".join(sorted({job["commit"] for job, _ in pairs}))
+    return summaries
+
+
+def format_breakdown(results: Results, name: str) -> str:
+    """Return a few lines that show where a job has lost its time."""
+    job = results[name]
+    counts = Counts(**job["counts"])
     lines = [
-        f"![Useful steps per hour against the failure rate](../../benchmarks/results/{NAME}.png)",
-        "",
-        "| System | Kills | Useful steps per hour | Share | A step between failures | A kill costs |",
-        "|---" * 6 + "|",
+        f"{name} ({job['commit']}): {counts.useful:.0f} useful steps in {counts.seconds:.0f} s, "
+        f"mean step {1000 * counts.step_seconds:.1f} ms, update {1000 * job['update_seconds']:.1f} ms",
+        f"longest steps: {', '.join(f'{seconds} s ({step})' for step, seconds in job['longest_steps'])}",
     ]
-    for arm, counts in totals.items():
-        share = counts.steps_per_hour / totals[REFERENCE].steps_per_hour
-        cost = f"{counts.seconds_per_kill:.1f} s" if counts.kills else ""
+    if comparison := compare_job(results, name):
+        restarts, repeating, between = counts.divide_lost_time(comparison.adjusted_step)
         lines.append(
-            f"| {arm} | {counts.kills} | {counts.steps_per_hour:,.0f} | {100 * share:.1f} % "
-            f"| {1000 * counts.step_seconds:.0f} ms | {cost} |"
+            f"share {comparison.share:.3f} (unadjusted {comparison.unadjusted_share:.3f}); lost {restarts:.1f} s in "
+            f"restarts, {repeating:.1f} s in {counts.repeated} repeated steps, {between:.1f} s between kills"
         )
-    rates = [counts.steps_per_hour for counts in list_counts(results, REFERENCE)]
-    tuning = results["tuning"]
-    lines += [
-        "",
-        "The points and the table are measured, in one run. **The curves are modelled.**",
-        f"The {len(rates)} jobs without faults ranged from {min(rates):,.0f} to {max(rates):,.0f} steps per hour, "
-        "which shows the noise of the machine.",
-        f"Tuned torchrun saved every {tuning['save_steps']} steps, at {tuning['save_seconds']:.2f} s each.",
-        f"Our target of 90 % and more than tuned torchrun is {'met' if summarize(results).met else '**not met**'}.",
-    ]
-    return "\n" + "\n".join(lines) + "\n\n"
+    if job["kills"]:
+        for key in ("at", "first_step_seconds", "repeated"):
+            lines.append(f"kills, {key + ':':20}" + "".join(f"{kill.get(key, '-'):>8}" for kill in job["kills"]))
+    lines += [f"{key}: {job[key]}" for key in ("warm_up_seconds", "tuning", "has_undisturbed_weights") if key in job]
+    if snapshot := job["status"].get("snapshot"):
+        lines.append(f"last snapshot: {snapshot}")
+    return "\n  ".join(lines)
 
 
-def plot(results: Results, file: Path) -> None:
-    """Draw the measured points and the modelled curves."""
-    from matplotlib.figure import Figure
+def _format_share(results: Results, name: str) -> str:
+    comparison = compare_job(results, name)
+    return f"{100 * comparison.share:.1f} %" if comparison else NOT_MEASURED
 
-    totals = sum_counts(results)
-    snapshots = filter(None, (sample["facts"].get("snapshot") for sample in results["samples"]))
-    pause = median(snapshot["pauseSeconds"] for snapshot in snapshots)
-    costs = {OURS: pause, TUNED: results["tuning"]["save_seconds"], TORCHFT: 0.0}
-    rates = [totals[OURS].kills_per_hour * i / 100 for i in range(1, 201)]
-    figure = Figure(figsize=(9, 3.6), layout="constrained")
-    axis = figure.subplots()
-    axis.plot(0, totals[REFERENCE].steps_per_hour, "k*", markersize=11, label=REFERENCE)
-    hollow: dict[str, Any] = {"markersize": 11, "fillstyle": "none", "markeredgewidth": 1.5}  # The points may overlap.
-    for arm, style in zip(ARMS, ("C0o", "C1s", "C2^"), strict=True):
-        rule = partial(compute_interval if arm == OURS else compute_best_interval, costs[arm])
-        curve = [model_steps_per_hour(totals[arm], costs[arm], rule, rate) for rate in rates]
-        axis.plot(rates, curve, "--", color=style[:2], linewidth=1.2)
-        for counts in list_counts(results, arm):
-            axis.plot(counts.kills_per_hour, counts.steps_per_hour, style, markersize=4, alpha=0.5)
-        axis.plot(totals[arm].kills_per_hour, totals[arm].steps_per_hour, style, label=arm, **hollow)
-    axis.plot([], [], "o", color="gray", label="measured, whole run", **hollow)
-    axis.plot([], [], "o", color="gray", markersize=4, alpha=0.5, label="measured, one segment")
-    axis.plot([], [], "--", color="gray", label="modelled")
-    title = f"A DDP loop with {results['settings']['megabytes']} MB of state on {RANKS} CPU ranks"
-    axis.set(title=title, xlabel="killed ranks per hour", ylabel="useful steps per hour")
-    axis.set_ylim(0, 1.05 * axis.get_ylim()[1])
-    axis.grid(alpha=0.3)
-    figure.legend(loc="outside right center")
-    figure.savefig(file, dpi=110)
+
+def format_shares(results: Results) -> str:
+    """Return the table of useful steps, relative to torchrun without faults."""
+    rows = [["Useful steps, relative to no faults", *LABELS.values()], ["---"] * 4]
+    for label, prefix in (("Sleeping passes, as a model of a GPU job", ""), ("Saturated cores", SATURATED)):
+        rows.append([label, *(_format_share(results, prefix + system) for system in LABELS)])
+    return "\n" + "".join(f"| {' | '.join(row)} |\n" for row in rows) + "\n"
+
+
+def format_losses(results: Results) -> str:
+    """Return the table of the time that each paced job with kills has lost, or nothing before the first one."""
+    lines = []
+    for name, label in LABELS.items():
+        if comparison := compare_job(results, name):
+            losses = (comparison.lost_seconds, *comparison.counts.divide_lost_time(comparison.adjusted_step))
+            lines.append(
+                f"| {label} | {len(results[name]['kills'])} | {' | '.join(f'{loss:.0f} s' for loss in losses)} "
+                f"| {100 * comparison.unadjusted_share:.1f} % | {results[name]['commit']} |"
+            )
+    if not lines:
+        return ""
+    header = "| Sleeping passes | Kills | Lost time | Restarts | Repeated steps | Between kills "
+    lines = [f"{header}| Useful steps without the adjustment for drift | Code |", "|---" * 8 + "|", *lines]
+    if tuning := results.get(TUNED, {}).get("tuning"):
+        cost = f"{1000 * tuning['save_seconds']:.0f} ms"
+        lines += ["", f"A save of tuned torchrun cost {cost}, so its interval was {tuning['save_steps']} steps."]
+    return "\n".join(lines) + "\n\n"
+
+
+def read_recorded_results() -> Results:
+    """Return the jobs of the last full run."""
+    return json.loads(FILE.read_text())["jobs"] if FILE.exists() else {}
+
+
+def write_pages(results: Results) -> None:
+    """Write the tables into the README and the benchmarks page."""
+    targets.replace_block(README, "goodput", format_shares(results))
+    targets.replace_block(targets.PAGE, "goodput", format_shares(results) + format_losses(results))
+
+
+if __name__ == "__main__":
+    write_pages(read_recorded_results())

@@ -15,8 +15,6 @@ from benchmarks import report
 from benchmarks.targets import record_target
 from dev.access import REPOSITORY
 
-MEGABYTES = 40
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TargetResult:
@@ -51,18 +49,13 @@ def publish(name: str, samples: Any, table: report.Report, result: TargetResult,
     record_result(name, result)
 
 
-def publish_other_size(name: str, megabytes: int, samples: Any, table: report.Report, result: TargetResult) -> None:
-    """Print a result and write it to files of its own, because the targets apply only to the default size."""
-    name = f"{name}_{megabytes}mb"
-    print(report.table(table))
-    print(f"{name}: {result.value:.3f}, {result.ours} against {result.baseline}. {result.note}")
-    report.write(name, samples, table)
-
-
-def record_result(name: str, result: TargetResult) -> None:
-    """Write one row of the table of targets."""
-    commit = subprocess.run(
-        ["git", "rev-parse", "--short", "HEAD"], cwd=REPOSITORY, capture_output=True, text=True, check=False
-    ).stdout.strip()
+def record_result(name: str, result: TargetResult, commit: str | None = None) -> None:
+    """Write one row of the table of targets. By default, it describes the commit that is checked out."""
     details = {field: getattr(result, field) for field in ("met", "ours", "baseline", "note", "n", "command")}
-    record_target(name, result.value, result.target, commit=commit, **details)
+    record_target(name, result.value, result.target, commit=commit or read_commit(), **details)
+
+
+def read_commit() -> str:
+    """Return the short ID of the commit that is checked out."""
+    command = ["git", "rev-parse", "--short", "HEAD"]
+    return subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False).stdout.strip()

@@ -1,4 +1,4 @@
-"""Runs a program with `disttrain run --local` or with torchrun, behind the interface of `benchmarks.recovery`."""
+"""Runs a program with `disttrain run --local`, behind the interface of `benchmarks.recovery`."""
 
 from __future__ import annotations
 
@@ -6,39 +6,20 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from benchmarks.recovery.systems.base import Run, System, run_python
-from benchmarks.recovery.systems.torchrun import Torchrun
+from benchmarks.recovery.systems.base import Run, run_python
 from disttrain.local.directory import JOB_FILE, STATE
 from disttrain_contract import labels
 
 OURS = "disttrain"
 BASELINE = "torchrun"
-SCRIPTS = {name: Path(__file__).with_name(f"{name}_script.py") for name in ("trainer", "lightning")}
-SCRIPTS["fsdp"] = SCRIPTS["zero"] = SCRIPTS["trainer"]
-FSDP_MEGABYTES = 400
-FSDP_RANKS = 2
-FSDP_EVERY_STEPS = 50
+TRAINER_SCRIPT = Path(__file__).with_name("trainer_script.py")
 SHARED_ENV = {"CUDA_VISIBLE_DEVICES": "", "THP_MEM_ALLOC_ENABLE": "1"}
 """The agent turns on huge pages for its ranks, so torchrun gets them too."""
-
-
-def build_systems(framework: str, variables: Mapping[str, str] | None = None) -> dict[str, System]:
-    """Return both systems for a key of `SCRIPTS`, by name."""
-    script = SCRIPTS[framework]
-    environment = SHARED_ENV | dict(variables or {})
-    if framework in ("fsdp", "zero"):
-        environment |= {"BENCH_WRAPPER": framework, "BENCH_BATCH": "1"}
-    return {OURS: LocalDisttrain(script, environment), BASELINE: Torchrun([str(script)], environment)}
-
-
-def build_fsdp_run(folder: Path, megabytes: int) -> Run:
-    """Return the run of `fsdp_recovery` and `fsdp_throughput`."""
-    return Run(folder=folder, megabytes=megabytes, every_steps=FSDP_EVERY_STEPS, ranks=FSDP_RANKS)
 
 
 def order_pair(index: int) -> tuple[str, str]:
@@ -47,14 +28,28 @@ def order_pair(index: int) -> tuple[str, str]:
 
 
 class LocalDisttrain:
-    """disttrain with one rank per worker and its default settings, except for a failure budget that lasts."""
+    """disttrain with one rank per worker and its default settings, except for a failure budget that lasts.
+
+    Args:
+        program: The script and its arguments.
+        environment: Further variables for all processes.
+        recovery: Further fields of `spec.recovery`.
+        spec: Further fields of the job's spec.
+    """
 
     name = OURS
 
-    def __init__(self, script: Path, environment: Mapping[str, str], *, resume_loops: bool = False) -> None:
-        self._script = script
-        self._resume_loops = resume_loops
+    def __init__(
+        self,
+        program: Sequence[str],
+        environment: Mapping[str, str],
+        recovery: Mapping[str, Any] | None = None,
+        spec: Mapping[str, Any] | None = None,
+    ) -> None:
+        self._program = program
         self._environment = dict(environment)
+        self._recovery = dict(recovery or {})
+        self._spec = dict(spec or {})
 
     def find_missing_requirement(self) -> str | None:
         return None
@@ -62,10 +57,10 @@ class LocalDisttrain:
     @contextmanager
     def train(self, run: Run) -> Iterator[_RunningJob]:
         """Start the operator, the agents and the ranks on this machine."""
-        recovery = {"budget": {"failures": 1000}, "resumeLoops": self._resume_loops}
         spec = {
-            "image": "local", "workers": run.ranks, "processesPerWorker": 1,
-            "checkpoint": {"volume": {"size": "10Gi"}}, "recovery": recovery, "command": ["python", str(self._script)],
+            "image": "local", "workers": run.ranks, "processesPerWorker": 1, "command": ["python", *self._program],
+            "checkpoint": {"volume": {"size": "10Gi"}}, "recovery": {"budget": {"failures": 1000}, **self._recovery},
+            **self._spec,
         }  # fmt: skip
         job = {"apiVersion": labels.API_VERSION, "kind": labels.KIND, "metadata": {"name": "bench"}, "spec": spec}
         (file := run.folder / "job.json").write_text(json.dumps(job))

@@ -1,58 +1,36 @@
-"""`script_throughput`: the steps per second of an unchanged Trainer script without faults, relative to torchrun.
+"""`fsdp_throughput`: the steps per second of an unchanged Trainer script with FSDP2, relative to torchrun.
 
-Each pair starts one job per system. The timed steps follow a warm-up and include the script's own checkpoints.
-
-`fsdp_throughput` shards a larger model, and takes several samples from each job. Pausing two jobs in turn would be no
-substitute, because disttrain schedules its snapshots by the clock.
+Each job gives several samples, which follow a warm-up and include the script's own checkpoints. Pausing two jobs in
+turn would be no substitute, because disttrain schedules its snapshots by the clock.
 """
 
 from __future__ import annotations
 
 import argparse
 import math
-import shutil
 import statistics
 from collections.abc import Sequence
-from dataclasses import replace
 from itertools import pairwise
 from typing import Any
 
 from benchmarks.recovery.session import START_SECONDS, wait_until
 from benchmarks.recovery.step_log import StepLog, complete_steps
 from benchmarks.recovery.systems.base import Run, System
+from benchmarks.recovery.systems.torchrun import Torchrun
 from benchmarks.report import Report
-from benchmarks.scripts.results import (
-    MEGABYTES,
-    TargetResult,
-    create_work_directory,
-    publish,
-    publish_other_size,
-)
-from benchmarks.scripts.systems import (
-    BASELINE,
-    FSDP_EVERY_STEPS,
-    FSDP_MEGABYTES,
-    OURS,
-    build_fsdp_run,
-    build_systems,
-    order_pair,
-)
+from benchmarks.scripts.results import TargetResult, create_work_directory, publish
+from benchmarks.scripts.systems import BASELINE, OURS, SHARED_ENV, TRAINER_SCRIPT, LocalDisttrain, order_pair
 
 Sample = dict[str, Any]
 PAIRS = 10
+RANKS = 2
+MEGABYTES = 400
 WARM_UP_STEPS = 25
-TIMED_STEPS = 100
 EVERY_STEPS = 50
-MIN_STEP_SECONDS = 0.1
-LIMIT = 0.98
-FSDP_LIMIT = 0.95
-FSDP_SAMPLES_PER_JOB = 5
+LIMIT = 0.95
+SAMPLES_PER_JOB = 5
 POLL_SECONDS = 0.5
-
-
-def time_steps(system: System, run: Run, steps: int) -> float:
-    """Start a job and return the seconds that it takes for `steps` steps after the warm-up."""
-    return time_intervals(system, run, steps, 1)[0]
+MAX_STEP_SECONDS = 10
 
 
 def time_intervals(system: System, run: Run, steps: int, count: int) -> list[float]:
@@ -60,7 +38,7 @@ def time_intervals(system: System, run: Run, steps: int, count: int) -> list[flo
     run.folder.mkdir(parents=True)
     step_log = StepLog(run.step_log)
     last = WARM_UP_STEPS + count * steps
-    timeout = START_SECONDS + last * max(1, run.megabytes / MEGABYTES)
+    timeout = START_SECONDS + last * MAX_STEP_SECONDS
     with system.train(run) as job:
         wait_until(lambda: step_log.refresh().latest_step > last + 1, timeout, job, run, POLL_SECONDS)
     completed = complete_steps(step_log.records)
@@ -70,30 +48,16 @@ def time_intervals(system: System, run: Run, steps: int, count: int) -> list[flo
     return [(times[end] - times[start]) / 1e9 for start, end in pairwise(range(WARM_UP_STEPS, last + 1, steps))]
 
 
-def measure(pairs: int, steps: int, megabytes: int) -> list[Sample]:
-    """Return one sample per pair and system."""
-    systems = build_systems("trainer")
-    samples = []
-    with create_work_directory() as directory:
-        for pair in range(pairs):
-            for name in order_pair(pair):
-                run = Run(folder=directory / f"{name}-{pair}", megabytes=megabytes, every_steps=EVERY_STEPS)
-                seconds = time_steps(systems[name], run, steps)
-                shutil.rmtree(run.folder)  # The checkpoints of twenty large jobs could fill the disk.
-                samples.append({"arm": name, "pair": pair, "steps": steps, "seconds": seconds})
-                print(f"pair {pair}, {name}: {steps / seconds:.3f} steps/s", flush=True)
-    return samples
-
-
-def measure_fsdp(pairs: int, megabytes: int, samples_per_job: int) -> list[Sample]:
+def measure(pairs: int, megabytes: int, samples_per_job: int) -> list[Sample]:
     """Return one sample per pair and system. Each covers one save interval, with the save in its middle."""
-    systems = build_systems("fsdp")
-    steps = FSDP_EVERY_STEPS
+    program, environment = [str(TRAINER_SCRIPT)], SHARED_ENV | {"BENCH_WRAPPER": "fsdp", "BENCH_BATCH": "1"}
+    systems: dict[str, System] = {OURS: LocalDisttrain(program, environment), BASELINE: Torchrun(program, environment)}
+    steps = EVERY_STEPS
     samples = []
     with create_work_directory() as directory:
         for turn, done in enumerate(range(0, pairs, samples_per_job)):
             for name in order_pair(turn):
-                run = build_fsdp_run(directory / f"{name}-{turn}", megabytes)
+                run = Run(folder=directory / f"{name}-{turn}", megabytes=megabytes, every_steps=steps, ranks=RANKS)
                 intervals = time_intervals(systems[name], run, steps, min(samples_per_job, pairs - done))
                 for pair, seconds in enumerate(intervals, done):
                     samples.append({"arm": name, "pair": pair, "job": turn, "steps": steps, "seconds": seconds})
@@ -117,13 +81,11 @@ def estimate_ratio(ours: Sequence[float], baseline: Sequence[float]) -> tuple[fl
 
 
 def summarize(samples: Sequence[Sample]) -> TargetResult:
-    """Compare the pairs. The target is met if the median of their ratios meets it."""
+    """Compare the pairs. There is no confidence interval, because the samples of one job are not independent."""
     ours = _list_speeds(samples, OURS)
     baseline = _list_speeds(samples, BASELINE)
-    mean, low, high = estimate_ratio(ours, baseline)
-    ratio = statistics.median(a / b for a, b in zip(ours, baseline, strict=True))
-    step_seconds = 1 / statistics.median(baseline)
-    caveat = "" if step_seconds >= MIN_STEP_SECONDS else " That is shorter than the 100 ms that the target assumes."
+    ratios = [a / b for a, b in zip(ours, baseline, strict=True)]
+    ratio = statistics.median(ratios)
     return TargetResult(
         value=ratio,
         target=f">= {LIMIT}",
@@ -131,22 +93,6 @@ def summarize(samples: Sequence[Sample]) -> TargetResult:
         ours=f"{statistics.median(ours):.2f} steps/s",
         baseline=f"{statistics.median(baseline):.2f} steps/s (torchrun)",
         n=len(ours),
-        note=f"Geometric mean {mean:.3f}, 95 % interval {low:.3f} to {high:.3f}. "
-        f"A step takes {step_seconds * 1000:.0f} ms.{caveat}",
-        command="make bench NAME=script-throughput",
-    )
-
-
-def summarize_fsdp(samples: Sequence[Sample]) -> TargetResult:
-    """Compare the pairs. There is no confidence interval, because the samples of one job are not independent."""
-    result = summarize(samples)
-    ours = _list_speeds(samples, OURS)
-    baseline = _list_speeds(samples, BASELINE)
-    ratios = [a / b for a, b in zip(ours, baseline, strict=True)]
-    return replace(
-        result,
-        target=f">= {FSDP_LIMIT}",
-        met=result.value >= FSDP_LIMIT,
         note=f"The pairs range from {min(ratios):.3f} to {max(ratios):.3f}, and the ratio over all steps is "
         f"{statistics.harmonic_mean(ours) / statistics.harmonic_mean(baseline):.3f}. "
         f"Jobs per system: {len({sample['job'] for sample in samples})}.",
@@ -168,24 +114,13 @@ def build_report(samples: Sequence[Sample]) -> Report:
 def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("workload", nargs="?", choices=("trainer", "fsdp"), default="trainer")
     parser.add_argument("--pairs", type=int, default=PAIRS, help=f"only {PAIRS} is recorded")
-    parser.add_argument("--steps", type=int, default=TIMED_STEPS, help=f"timed steps; only {TIMED_STEPS} is recorded")
-    parser.add_argument("--megabytes", type=int, help="another size of the state, for which no target is recorded")
-    parser.add_argument("--samples-per-job", type=int, default=FSDP_SAMPLES_PER_JOB, help="for fsdp")
+    parser.add_argument("--megabytes", type=int, default=MEGABYTES, help=f"the state; only {MEGABYTES} is recorded")
+    parser.add_argument("--samples-per-job", type=int, default=SAMPLES_PER_JOB)
     options = parser.parse_args()
-    if options.workload == "fsdp":
-        samples = measure_fsdp(options.pairs, options.megabytes or FSDP_MEGABYTES, options.samples_per_job)
-        is_full_run = options.pairs == PAIRS and not options.megabytes
-        publish("fsdp_throughput", samples, build_report(samples), summarize_fsdp(samples), is_full_run=is_full_run)
-        return
-    samples = measure(options.pairs, options.steps, options.megabytes or MEGABYTES)
-    is_full_run = (options.pairs, options.steps) == (PAIRS, TIMED_STEPS)
-    result = summarize(samples)
-    if options.megabytes:
-        publish_other_size("script_throughput", options.megabytes, samples, build_report(samples), result)
-        return
-    publish("script_throughput", samples, build_report(samples), result, is_full_run=is_full_run)
+    samples = measure(options.pairs, options.megabytes, options.samples_per_job)
+    is_full_run = (options.pairs, options.megabytes) == (PAIRS, MEGABYTES)
+    publish("fsdp_throughput", samples, build_report(samples), summarize(samples), is_full_run=is_full_run)
 
 
 if __name__ == "__main__":

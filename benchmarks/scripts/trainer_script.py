@@ -19,7 +19,10 @@ from benchmarks.scripts import workload
 
 
 class StepLogger(TrainerCallback):
-    """Writes the step log, and stops at the step in BENCH_LAST_STEP_FILE."""
+    """Paces the steps, writes the step log, and stops at the step in BENCH_LAST_STEP_FILE."""
+
+    def on_step_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        time.sleep(2 * workload.PASS_SECONDS)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         model = objects["model"]
@@ -28,25 +31,6 @@ class StepLogger(TrainerCallback):
         file = workload.LAST_STEP_FILE
         if file and Path(file).exists() and Path(file).read_text() == f"{state.global_step}\n":
             control.should_training_stop = True
-
-
-class SaveTimer(TrainerCallback):
-    """Times DeepSpeed's `save_checkpoint` after each step, once the benchmark has created the file `saves.log`."""
-
-    def __init__(self, trainer: Trainer) -> None:
-        self._trainer: Any = trainer
-
-    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        engine, file = self._trainer.model_wrapped, workload.OUTPUT_DIR.with_name("saves.log")
-        assert engine.zero_optimization_stage() == 3
-        is_asked = torch.tensor(int(file.exists()))
-        torch.distributed.all_reduce(is_asked)
-        if is_asked:
-            began = time.monotonic()
-            engine.save_checkpoint(str(workload.OUTPUT_DIR / "timed"))  # It ends with a barrier.
-            if args.process_index == 0:
-                with file.open("a") as log:
-                    print(time.monotonic() - began, file=log)
 
 
 def configure_wrapper() -> dict[str, Any]:
@@ -118,10 +102,7 @@ def main() -> None:
     rows = [{"input_ids": ids, "labels": ids} for ids in workload.build_sequences()]
     model = GPT2LMHeadModel.from_pretrained(workload.MODEL) if workload.MODEL else GPT2LMHeadModel(config)
     trainer = Trainer(model=model, args=arguments, train_dataset=rows, callbacks=[StepLogger()])
-    if workload.IS_ZERO:
-        trainer.add_callback(SaveTimer(trainer))
-    checkpoint = find_checkpoint(workload.OUTPUT_DIR, arguments.world_size) or workload.FIRST_CHECKPOINT
-    trainer.train(resume_from_checkpoint=checkpoint)
+    trainer.train(resume_from_checkpoint=find_checkpoint(workload.OUTPUT_DIR, arguments.world_size))
     if workload.LAST_STEP_FILE:
         print(f"final rank={arguments.process_index} digest={hash_weights(model)}", flush=True)
 

@@ -1,4 +1,4 @@
-"""The data and the settings that the Trainer and the Lightning script share. Imports nothing of disttrain."""
+"""The data and the settings that the scripts of this package share. Imports nothing of disttrain."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ IS_SHARDED = os.environ.get("BENCH_WRAPPER") == "fsdp"
 IS_ZERO = os.environ.get("BENCH_WRAPPER") == "zero"
 MODEL = os.environ.get("BENCH_MODEL")
 """The folder of a pretrained model for the Trainer script."""
-FIRST_CHECKPOINT = os.environ.get("BENCH_FIRST_CHECKPOINT")
-"""Where the Trainer script starts if it has no checkpoint of its own."""
+PASS_SECONDS = float(os.environ.get("BENCH_PASS_SECONDS", "0"))
+"""A sleep that the Trainer script adds for each of its two passes."""
 LAST_STEP_FILE = os.environ.get("BENCH_LAST_STEP_FILE")
 """A file that may appear during training, with the step at which the Trainer script stops and prints a digest."""
 STEPS = int(os.environ.get("BENCH_STEPS", "1000000"))

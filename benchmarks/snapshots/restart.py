@@ -11,11 +11,10 @@ from contextlib import contextmanager, redirect_stdout, suppress
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import Any, NamedTuple
 
 from huggingface_hub import snapshot_download
 
-from benchmarks.scripts.loop_recovery import StepEnd
 from benchmarks.scripts.results import TargetResult, create_work_directory, record_result
 from benchmarks.targets import is_met
 from tests.support.harness.local_run import LocalRun
@@ -29,6 +28,15 @@ STEPS_BEFORE_KILL = 7
 MODEL_BYTES = 4 * 81_912_576
 STATE_BYTES = 3 * MODEL_BYTES
 """The weights and the two moments of AdamW."""
+
+
+class StepEnd(NamedTuple):
+    """A line of the script's log. `at` is in monotonic seconds."""
+
+    step: int
+    rank: int
+    pid: int
+    at: float
 
 
 def download_model() -> str:

@@ -1,7 +1,7 @@
-"""Runs the workload on torchft, tuned for fast recovery.
+"""Runs a program on torchft, tuned for fast recovery.
 
 The lighthouse has a heartbeat timeout of 0.3 s (default 5 s), a quorum tick of 10 ms (default 100 ms) and a join
-timeout of 0.3 s, or 5 s at 400 MB (default 60 s). The heartbeat timeout dominates recovery, but below 0.3 s a busy
+timeout of 0.3 s, or 5 s from 400 MB (default 60 s). The heartbeat timeout dominates recovery, but below 0.3 s a busy
 machine declares live ranks dead. Each rank is its own replica group and is restarted as soon as it exits.
 
 torchft is not a dependency of this project, so it has its own virtual environment (see README.md).
@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import subprocess
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
@@ -36,7 +36,8 @@ class Torchft:
 
     name = "torchft"
 
-    def __init__(self, environment: Mapping[str, str] | None = None) -> None:
+    def __init__(self, program: Sequence[str], environment: Mapping[str, str] | None = None) -> None:
+        self._program = program
         self._environment = dict(environment or {})
 
     def find_missing_requirement(self) -> str | None:
@@ -46,7 +47,7 @@ class Torchft:
     def train(self, run: Run) -> Iterator[_RunningJob]:
         """Start a lighthouse and one replica group per rank."""
         with lighthouse(run) as address, ExitStack() as stack:
-            job = _RunningJob()
+            job = _RunningJob(self._program)
             stack.callback(job.close)
             environment = (
                 run.environment() | self._environment | {"BENCH_LIGHTHOUSE": address, "BENCH_RANKS": str(run.ranks)}
@@ -74,17 +75,17 @@ def lighthouse(run: Run) -> Iterator[str]:
 
 
 class _RunningJob:
-    def __init__(self) -> None:
+    def __init__(self, program: Sequence[str]) -> None:
+        self._program = program
         self._closed = threading.Event()
         self._running: dict[int, subprocess.Popen[bytes]] = {}
         self._lock = threading.Lock()
 
     def supervise(self, rank: int, environment: Mapping[str, str], folder: Path) -> None:
         """Run a rank and restart it immediately whenever it exits."""
-        script = ["-m", "benchmarks.recovery.systems.torchft_script"]
         while not self._closed.is_set():
             log = folder / f"rank-{rank}.log"
-            with run_python(script, {**environment, "BENCH_RANK": str(rank)}, log, str(PYTHON)) as child:
+            with run_python(self._program, {**environment, "BENCH_RANK": str(rank)}, log, str(PYTHON)) as child:
                 with self._lock:
                     self._running[rank] = child
                 if self._closed.is_set():

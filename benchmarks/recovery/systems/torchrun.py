@@ -1,4 +1,4 @@
-"""Runs the workload on torchrun, tuned to poll its workers ten times per second and to allow 1,000 restarts.
+"""Runs a program on torchrun, tuned to poll its workers ten times per second and to allow 1,000 restarts.
 
 Each restart gets a new store. By default, torch 2.15 shares one store across restarts. The new group then reads the
 addresses of the old one, and most gloo restarts fail with "Connection refused", often repeatedly.
@@ -14,7 +14,6 @@ from typing import Any
 from benchmarks.recovery.systems.base import Run, run_python
 
 SEPARATE_STORES = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
-DEFAULT_PROGRAM = ("-m", "benchmarks.recovery.systems.torchrun_script")
 
 
 class Torchrun:
@@ -27,7 +26,7 @@ class Torchrun:
 
     name = "torchrun"
 
-    def __init__(self, program: Sequence[str] = DEFAULT_PROGRAM, environment: Mapping[str, str] | None = None) -> None:
+    def __init__(self, program: Sequence[str], environment: Mapping[str, str] | None = None) -> None:
         self._program = program
         self._environment = SEPARATE_STORES | dict(environment or {})
 

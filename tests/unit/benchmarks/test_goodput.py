@@ -1,12 +1,14 @@
-"""The arithmetic of `goodput_under_faults`."""
+"""The arithmetic of the goodput benchmark."""
 
 from dataclasses import asdict
 from itertools import accumulate, pairwise
 
 import pytest
 
+from benchmarks import targets
 from benchmarks.goodput import report
-from benchmarks.goodput.analysis import Counts, count_steps, draw_kills, estimate_save, model_steps_per_hour
+from benchmarks.goodput.__main__ import FULL_RUN, plan_jobs, select_jobs
+from benchmarks.goodput.analysis import Counts, count_steps, draw_kills, estimate_update, list_pauses
 from benchmarks.recovery.step_log import StepRecord
 
 SECOND = 10**9
@@ -21,39 +23,98 @@ def log_steps(steps, start, pid=1, ranks=2):
     ]
 
 
+def build_job(useful=100, seconds=100, update=0.2, **fields):
+    counts = Counts(seconds=seconds, useful=useful, repeated=0, steady_steps=useful, steady_seconds=seconds)
+    defaults = {"commit": "abc", "warm_up_seconds": 20, "has_undisturbed_weights": True, "kills": []}
+    return defaults | {"counts": asdict(counts), "update_seconds": update} | fields
+
+
+def build_pairs(ours):
+    return {
+        f"quiet-{name}-{pair}": job
+        for pair in report.PAIRS
+        for name, job in (("disttrain", ours), ("torchrun", build_job()))
+    }
+
+
+def list_values(results):
+    return {name: result.value for name, (result, _) in report.summarize(results).items()}
+
+
 def test_kills_are_seeded_and_leave_time_to_recover():
-    segments = draw_kills(0, 1200, 10, 4)
-    assert segments == draw_kills(0, 1200, 10, 4) != draw_kills(1, 1200, 10, 4)
-    assert sum(map(len, segments)) == 10
-    assert all(b - a >= 30 for kills in segments for a, b in pairwise([*(at for at, _ in kills), 300]))
+    kills = draw_kills(0, 1200, 10)
+    assert kills == draw_kills(0, 1200, 10) != draw_kills(1, 1200, 10)
+    assert len(kills) == 10
+    assert all(b - a >= 30 for a, b in pairwise([*(at for at, _ in kills), 1200]))
 
 
 def test_repeated_steps_are_not_useful():
     records = log_steps(range(1, 6), start=1) + log_steps(range(2, 12), start=9, pid=3)
-    counts = count_steps(records, 2 * SECOND, 15 * SECOND, kills=1)
-    assert (counts.useful, counts.repeated, counts.step_seconds, counts.seconds_per_kill) == (6, 4, 1, 7)
+    counts = count_steps(records, 2 * SECOND, 15 * SECOND)
+    assert (counts.useful, counts.repeated, counts.step_seconds) == (6, 4, 1)
+    assert counts.divide_lost_time(1) == (3, 4, 0)
+    assert counts.divide_lost_time(0.5) == (3.5, 2, 4.5)
 
 
 def test_step_without_a_rank_counts_half():
     records = log_steps([1, 2], start=1) + log_steps([3, 4, 5], start=3, ranks=1) + log_steps([6], start=6)
-    assert count_steps(records, SECOND, 6 * SECOND, kills=1).useful == 3.5
+    assert count_steps(records, SECOND, 6 * SECOND).useful == 3.5
 
 
-def test_cost_of_a_save_includes_slower_steps():
-    ends = accumulate([3, 2, 1, 1, 1, 1] * 5)
-    records = [record for step, at in enumerate(ends, 1) for record in log_steps([step], at)]
-    assert estimate_save(records, 6) == (1, 3)
+def test_pause_includes_the_saved_step_and_slower_steps():
+    steps = [1] * 5 + [9, 1, 1, 1, 1, 1] + [2, 3, 2, 1, 1, 1] * 2
+    assert list_pauses(dict(enumerate(accumulate(steps), 1)), 6, skipped=1) == [(4, 1), (4, 1)]
 
 
-@pytest.mark.parametrize("save_seconds", [0, 0.5])
-def test_model_matches_a_run_that_repeats_half_intervals(save_seconds):
-    counts = Counts(seconds=1200, kills=10, useful=1100, repeated=40, steady_steps=1, steady_seconds=1)
-    assert model_steps_per_hour(counts, save_seconds, lambda _: 8, 30) == counts.steps_per_hour
-    assert model_steps_per_hour(counts, save_seconds, lambda _: 8, 60) == 3000
+def test_update_time_follows_drift_but_not_background_work():
+    assert estimate_update([1, 5] * 20 + [2, 5] * 20) == 1.5
 
 
-@pytest.mark.parametrize(("ours", "tuned", "met"), [(92, 91, True), (92, 93, False), (89, 80, False)])
-def test_target_needs_more_steps_than_tuned_torchrun(ours, tuned, met):
-    steps = {report.REFERENCE: 100, report.OURS: ours, report.TUNED: tuned, report.TORCHFT: 95}
-    samples = [{"arm": arm, "counts": asdict(Counts(seconds=60, useful=useful))} for arm, useful in steps.items()]
-    assert report.summarize({"samples": samples}).met == met
+def test_targets_appear_with_their_jobs():
+    results = {"disttrain": build_job(useful=96)}
+    assert list_values(results) == {}
+    results["quiet-torchrun-1"] = build_job()
+    assert list_values(results) == {"paced_goodput": 0.96}
+    results["tuned-torchrun"] = build_job(useful=92)
+    assert list_values(results) == pytest.approx({"paced_goodput": 0.96, "lost_time_vs_torchrun": 0.5})
+    assert "| disttrain | 0 | 4 s | 0 s | 0 s | 4 s | 96.0 % | abc |" in report.format_losses(results)
+
+
+@pytest.mark.parametrize(("update", "share"), [(0.45, 1), (0.2, 0.8)], ids=["slower machine", "slower system"])
+def test_only_a_slower_update_is_adjusted(update, share):
+    job = build_job(useful=80, update=update, warm_up_seconds=25)
+    values = list_values(build_pairs(job) | {"disttrain": job})
+    assert values == pytest.approx({"paced_goodput": share, "quiet_goodput": share})
+
+
+def test_saturated_row_is_not_adjusted():
+    results = {"saturated-torchrun": build_job(), "saturated-disttrain": build_job(useful=80, update=0.45)}
+    assert "| Saturated cores | 80.0 % | Not measured yet |" in report.format_shares(results)
+
+
+def test_warm_up_counts_once():
+    assert list_values(build_pairs(build_job(warm_up_seconds=32))) == pytest.approx({"quiet_goodput": 0.99})
+
+
+def test_wrong_weights_miss_the_target():
+    results = {"quiet-torchrun-1": build_job(), "disttrain": build_job(has_undisturbed_weights=False)}
+    assert not report.summarize(results)["paced_goodput"][0].met
+
+
+def test_systems_get_the_same_kills():
+    jobs = plan_jobs(FULL_RUN)
+    assert jobs["disttrain"].kills == jobs["tuned-torchrun"].kills == jobs["torchft"].kills == draw_kills(0, 1200, 10)
+
+
+def test_jobs_are_selected_by_pattern():
+    jobs = plan_jobs(FULL_RUN)
+    assert select_jobs(jobs, ["disttrain", "quiet-*-1"], ["quiet-torchrun-1"]) == ["quiet-disttrain-1", "disttrain"]
+    with pytest.raises(SystemExit, match="No job is named 'ours'"):
+        select_jobs(jobs, ["ours"], [])
+
+
+def test_pages_have_the_recorded_results():
+    results = report.read_recorded_results()
+    table, fix = report.format_shares(results), "run `python -m benchmarks.goodput.report`"
+    assert table in report.README.read_text(), fix
+    assert table + report.format_losses(results) in targets.PAGE.read_text(), fix

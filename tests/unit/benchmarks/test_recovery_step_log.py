@@ -1,4 +1,4 @@
-"""Recovery times and exactness counters derived from the step log."""
+"""Recovery times derived from the step log."""
 
 from __future__ import annotations
 
@@ -9,23 +9,20 @@ from benchmarks.recovery.step_log import (
     StepLog,
     StepLogWriter,
     StepRecord,
-    audit_run,
     complete_steps,
     find_recovery,
 )
 
 SECOND = 10**9
-EPOCH, SAMPLES = 2, 6
+EPOCH = 2
 
 
-def step(
-    number: int, at: float, ranks: dict[int, int], *, digest: str = "-", world_size: int | None = None
-) -> list[StepRecord]:
+def step(number: int, at: float, ranks: dict[int, int], *, world_size: int | None = None) -> list[StepRecord]:
     """Return the records of one step. `ranks` maps each rank to its PID, and each rank uses one sample."""
     size = world_size or 3
     first = (number - 1) % EPOCH * 3
     return [
-        StepRecord(number, rank, size, pid, int((at + 0.001 * i) * SECOND), digest, (first + rank,))
+        StepRecord(number, rank, size, pid, int((at + 0.001 * i) * SECOND), "-", (first + rank,))
         for i, (rank, pid) in enumerate(ranks.items())
     ]
 
@@ -67,35 +64,6 @@ def test_smaller_group_is_new_but_not_full() -> None:
 
 def test_step_completes_with_its_last_rank() -> None:
     assert complete_steps(step(1, 1.0, OLD) + step(2, 2.0, {0: 10, 1: 11})) == [(int(1.002 * SECOND), 1, 3)]
-
-
-def test_repeated_step_counts_samples_once() -> None:
-    records = (
-        step(1, 1.0, OLD) + step(2, 2.0, OLD, digest="a") + step(2, 3.0, ALL_NEW, digest="a") + step(3, 4.0, ALL_NEW)
-    )
-    audit = audit_run(records, EPOCH, SAMPLES)
-    assert (audit.doubled, audit.missed, audit.changed, audit.replicas_differ) == (0, 0, 0, 0)
-
-
-def test_duplicate_and_missed_samples_are_counted() -> None:
-    duplicate = StepRecord(2, 2, 3, 12, 2 * SECOND, "-", (0,))
-    audit = audit_run(step(1, 1.0, OLD) + step(2, 2.0, {0: 10, 1: 11}) + [duplicate], EPOCH, SAMPLES)
-    assert (audit.doubled, audit.missed) == (1, 1)
-
-
-def test_step_repeated_with_other_samples_is_counted() -> None:
-    other = [StepRecord(2, m.rank, 3, m.pid, m.at, "-", (m.samples[0] ^ 1,)) for m in step(2, 3.0, ALL_NEW)]
-    assert audit_run(step(1, 1.0, OLD) + step(2, 2.0, OLD) + other, EPOCH, SAMPLES).changed == 1
-
-
-def test_unlogged_step_is_not_a_missed_sample() -> None:
-    audit = audit_run(step(1, 1.0, OLD) + step(2, 2.0, {0: 10, 2: 12}), EPOCH, SAMPLES)
-    assert audit.missed == 0
-
-
-def test_differing_replicas_are_counted() -> None:
-    records = step(2, 1.0, {0: 10, 1: 11}, digest="a") + step(2, 1.0, {2: 12}, digest="b")
-    assert audit_run(records, EPOCH, SAMPLES).replicas_differ == 1
 
 
 def test_reader_handles_partial_lines(tmp_path: Path) -> None:

@@ -103,12 +103,11 @@ def test_commands_use_existing_options() -> None:
 
 def test_readme_has_the_latest_results() -> None:
     targets = json.loads((ROOT / "benchmarks/results/targets.json").read_text())
-    for name in ("loop_step_time", "script_throughput", "zero_recovery", "snapshot_memory", "lora_snapshot_bytes"):
+    for name in ("loop_step_time", "snapshot_memory", "lora_snapshot_bytes"):
         if name not in targets or targets[name]["note"].startswith("*Measured with"):
             continue  # The README has no figures of older versions.
         cells = f"| {targets[name]['ours']} | {targets[name]['baseline']} |"
         assert cells in (ROOT / "README.md").read_text(), f"copy the result of {name} into the README's table"
-    assert f"made {100 * targets['goodput_under_faults']['value']:.1f} % of" in (ROOT / "README.md").read_text()
 
 
 def test_every_quickstart_command_is_tested() -> None:

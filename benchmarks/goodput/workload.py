@@ -1,0 +1,74 @@
+"""The paced model that all systems train. Imports nothing of disttrain, so that it works in torchft's environment.
+
+The passes are sleeps, as they are for a host that waits for a GPU. Only a small head has real gradients. The optimizer
+rewrites all other weights and their momentum in each step, with one gradient that follows from the head's.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import time
+from importlib import import_module
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from benchmarks.recovery.step_log import StepLogWriter
+
+PASS_SECONDS = float(os.environ["BENCH_PASS_SECONDS"])
+FOLDER = os.environ["BENCH_FOLDER"]
+TENSORS = max(1, int(os.environ["BENCH_MEGABYTES"]) // 8)
+SAMPLED_ELEMENTS = 64
+ELEMENTS = SAMPLED_ELEMENTS if os.environ.get("BENCH_ONLY_SAMPLE") else 1_000_000
+"""The update is elementwise, so a job with only the sampled elements of each tensor has the same digests."""
+FEATURES = 64
+DIGEST_STEPS = 10
+
+
+def build_model() -> tuple[nn.Linear, nn.ParameterList]:
+    """Return the head and the other weights."""
+    torch.manual_seed(0)
+    return nn.Linear(FEATURES, 1), nn.ParameterList(torch.full((ELEMENTS,), i / 1000) for i in range(TENSORS))
+
+
+def build_optimizer(head: nn.Module, body: nn.Module) -> torch.optim.SGD:
+    """Return the optimizer, whose arithmetic is timed in `updates.log` to show the speed of the machine."""
+    module: Any = import_module("torch.optim.sgd")
+    update = module.sgd
+
+    # Timing `step` instead would include the hooks and the waits of the system that is measured.
+    def time_update(*args: Any, **kwargs: Any) -> None:
+        start = time.monotonic()
+        update(*args, **kwargs)
+        os.write(log, f"{time.monotonic() - start:.5f}\n".encode())
+
+    log = os.open(f"{FOLDER}/updates.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+    module.sgd = time_update
+    return torch.optim.SGD([*head.parameters(), *body.parameters()], 1e-3, momentum=0.9)
+
+
+def compute_loss(head: nn.Module, body: nn.ParameterList, step: int, rank: int) -> Tensor:
+    """Run the forward pass on a batch that depends only on the step and the rank."""
+    time.sleep(PASS_SECONDS)
+    inputs = torch.randn(8, FEATURES, generator=torch.Generator().manual_seed(2 * step + rank))
+    return nn.functional.mse_loss(head(inputs), body[step % TENSORS].detach()[0].expand(8, 1))
+
+
+def fill_gradients(head: nn.Linear, body: nn.ParameterList) -> None:
+    """Finish the backward pass, once the head's gradients are equal on all ranks."""
+    time.sleep(PASS_SECONDS)
+    assert head.bias.grad is not None
+    gradient = torch.full((ELEMENTS,), head.bias.grad.item())
+    for parameter in body:
+        parameter.grad = gradient
+
+
+def log_step(log: StepLogWriter, step: int, rank: int, world_size: int, body: nn.ParameterList) -> None:
+    """Log a finished step, at times with a digest of evenly spaced elements of each tensor."""
+    digest = ""
+    if step % DIGEST_STEPS == 0:
+        sample = torch.cat([parameter.detach()[:: ELEMENTS // SAMPLED_ELEMENTS] for parameter in body])
+        digest = hashlib.sha256(sample.numpy().tobytes()).hexdigest()[:16]
+    log.write(step, rank, world_size, digest, [0])
