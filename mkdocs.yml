@@ -142,6 +142,7 @@ nav:
       - reference/checkpoints.md
       - reference/caches.md
       - reference/failures.md
+      - reference/background-snapshots.md
       - reference/damaged-state.md
       - reference/kai.md
       - reference/pod-replacement.md

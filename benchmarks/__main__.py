@@ -31,6 +31,7 @@ BENCHMARKS = {
     "data-position": Benchmark("data_position", "Loaded batches of a recovery late in an epoch"),
     "snapshots": Benchmark("snapshots", "Pause, step time and memory of snapshots"),
     "protect": Benchmark("protect", "Recovery of four libraries with `protect`, and its cost for a step"),
+    "torn-snapshots": Benchmark("snapshots.torn", "Snapshots that a write during their copy has made wrong"),
     "lost-snapshots": Benchmark("snapshots.lost", "Complete snapshots that random stops, kills and lost pods destroy"),
     "large-state": Benchmark("snapshots.large", "Time and memory per GB of a job that loses a pod (needs 24 GiB)"),
     "pods": Benchmark("recovery.pods", "Recovery from a deleted pod, against JobSet and an Indexed Job"),

@@ -79,6 +79,7 @@ def describe_results(junit_file: Path) -> list[str]:
     return [
         f"Tests: {passed} passed, {len(failures)} failed, {skips.total()} skipped",
         *failures,
+        *(f"  MEASURED {each.get('name')}: {each.get('value')}" for each in root.iterfind(".//property")),
         *(f"  SKIPPED {count}: {reason}" for reason, count in skips.items()),
     ]
 

@@ -171,6 +171,12 @@ class Feature(str, Enum):
         "A script gets no snapshots or checkpoints, and restarts with only its own saves. A Task is not affected",
         Switch.ENTRY,
     )  # fmt: skip
+    BACKGROUND_SNAPSHOTS = (
+        "background-snapshots", "copying snapshots in the background",
+        "Copies a large state during the next step. Calls that free its memory or capture a CUDA graph wait for that.",
+        "Training waits for each snapshot, so snapshots are rarer and a failure repeats more steps",
+        Switch.ENTRY,
+    )  # fmt: skip
     EARLY_FETCH = (
         "early-fetch", "fetching snapshots during the set-up",
         "Creates a script's process group through the runtime, and starts to fetch the snapshot there.",

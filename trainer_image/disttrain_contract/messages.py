@@ -126,9 +126,11 @@ class SnapshotReport:
     every_steps: int | None = None
     every_seconds: float | None = None
     pause_seconds: float
-    """How long training waits for one."""
+    """The training time that one costs, including the steps that it slows down."""
     transfer_seconds: float | None = None
-    """How much longer it takes to reach the buddies, while training goes on."""
+    """How much longer it takes to be copied and to reach the buddies, while training goes on."""
+    blocking_reason: str | None = None
+    """Why training waits for the whole copy, or None if that runs in the background."""
     bytes: int
     """The size of the state of rank zero in it."""
 

@@ -391,8 +391,9 @@ class SnapshotStatus(ApiModel):
     step: int = Field(description="The step after which it was taken.")
     every_steps: int | None = Field(None, description="The interval, if spec.recovery.snapshotEverySteps sets it.")
     every_seconds: float | None = Field(None, description="The interval that the ranks have chosen otherwise.")
-    pause_seconds: float | None = Field(None, description="Measured time for which a snapshot blocks training.")
-    transfer_seconds: float | None = Field(None, description="Measured time that it then takes to reach other pods.")
+    pause_seconds: float | None = Field(None, description="Measured training time that a snapshot costs.")
+    transfer_seconds: float | None = Field(None, description="Measured time until it is then complete.")
+    blocking_reason: Text | None = Field(None, description="Why it is not copied in the background, if it is not.")
     size: int | None = Field(None, alias="bytes", description="Size of the state of rank 0 in the snapshot.")
 
 

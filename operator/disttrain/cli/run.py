@@ -110,7 +110,7 @@ SnapshotEverySteps = Annotated[
     _option(
         "--snapshot-every-steps",
         metavar="N",
-        help="Steps between snapshots in memory. By default, they take about 1 % of the time.",
+        help="Steps between snapshots in memory. By default, they take about 0.5 % of the time.",
     ),
 ]
 RequireExact = Annotated[

@@ -142,6 +142,16 @@ def check_event_completes_after_a_wait_or_many_kernels():
     assert torch.simgpu.host_waits.total() == waits + 1
 
 
+def check_copy_to_host_arrives_with_its_event():
+    values = torch.ones(4, device=GPU)
+    copied = values.to("cpu", non_blocking=True)
+    event = torch.simgpu.current_stream().record_event()
+    values.zero_()
+    assert not copied.eq(1).any()
+    event.synchronize()
+    assert copied.eq(1).all()
+
+
 def launch_many_kernels():
     x = torch.ones(1, device=GPU)
     for _ in range(1024):

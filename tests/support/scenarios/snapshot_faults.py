@@ -15,7 +15,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -27,10 +27,12 @@ from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, LABEL_BYTES
 from disttrain_runtime.distributed.linked_group import LinkedGroup
 from disttrain_runtime.errors import PeerGoneError, PeerStoppedError, TrainingStopped
 from disttrain_runtime.rank.heartbeat import Heartbeat
+from disttrain_runtime.recovery import sync
 from disttrain_runtime.recovery.snapshots import placement, snapshots, state_file
 from disttrain_runtime.recovery.snapshots.pod import PodMemory
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.sync import SyncPoints
+from disttrain_runtime.recovery.tracking.records import PackedRecord
 from disttrain_runtime.system.memory import MemoryLimit
 from disttrain_runtime.system.syscalls import memfd_create
 from support.harness.linked_ranks import link_threads, run_ranks
@@ -48,6 +50,8 @@ class Layout:
     shards: int = 1
     shared_bytes: int = SMALL
     own_bytes: int = SMALL
+    overlaps: bool = False
+    """Whether the snapshots after the first one of a start are copied in the background."""
 
     def build_state(self, rank: int, step: int) -> dict[str, torch.Tensor]:
         shared = {name: torch.full((self.shared_bytes // 4,), 100.0 * step + rank % self.shards) for name in "ab"}
@@ -93,6 +97,9 @@ class Job:
         complete_step: The latest step of which two pods, or the only one, have had each part at the same time.
         writes: The number of points that the last group has passed.
         first_step: The step at which it chose to start, or infinity if it ended before that.
+        background_steps: The steps whose snapshots were started in the background.
+        discarded_steps: The steps whose copies in the background fail their review.
+        unequal_steps: The steps after which a shared tensor differs between the replicas.
     """
 
     def __init__(self, layout: Layout, link_seconds: float) -> None:
@@ -105,6 +112,9 @@ class Job:
         self.first_step = math.inf
         self.loss = ""
         self.notes: set[str] = set()
+        self.background_steps: list[int] = []
+        self.discarded_steps: Collection[int] = ()
+        self.unequal_steps: Collection[int] = ()
 
     def create_pod(self) -> list[int]:
         return [memfd_create("test") for _ in range(FILES_PER_RANK * self.layout.processes)]
@@ -247,13 +257,13 @@ class _Incarnation:
             if job.volume != "full" and group.is_rank_zero:
                 job.saved_step = checkpoints.committed_step = request.step
 
-        call = Unused(num_shards=layout.shards, obstacle="")
-        own = Snapshots(runtime, group, call, checkpoints, Unused(pack=lambda: ({}, {})), memory)
+        call = Unused(num_shards=layout.shards, obstacle="", device=torch.device("cpu"))
+        record = PackedRecord({"record": {}}, {}, [], lambda: lambda: {"frozen": []})
+        own = Snapshots(runtime, group, call, checkpoints, Unused(start_packing=lambda: record), memory)
         own.num_shards = layout.shards
-        saver, reviewer = (
-            Unused(write_seconds=0, is_reading=False),
-            Unused(review=lambda *_: True, is_finite=True, finding_seconds=0),
-        )
+        saver = Unused(write_seconds=0, is_reading=False)
+        reviewer = Unused(review=lambda *_: True, is_finite=True, finding_seconds=0, can_defer_check=True)
+        reviewer.defer_check = lambda _, step: lambda _: None if step in job.discarded_steps else lambda: None
         status = Unused(add_note=lambda note, *_: job.notes.add(note))
         points = SyncPoints(runtime, group, checkpoints, own, saver, reviewer, status)
         job.loss = memory.loss
@@ -265,16 +275,24 @@ class _Incarnation:
             expected = layout.build_state(group.rank % own.latest.world_size, first)
             assert all(torch.equal(state.pop(name), value) for name, value in expected.items())
         self._restored.add(first)
+        live = layout.build_state(group.rank, 0)
         client = Unused(
-            capture=lambda: Unused(position={}, state=layout.build_state(group.rank, points.step)),
+            capture=lambda: Unused(position={}, state=live),
             prepare_save=lambda *_: True,
             save_checkpoint=save_checkpoint,
         )
         points.begin(client, first or 0)
-        for _ in range(steps):
-            points.step += 1
-            points.run(script_saves=False, is_last=False)
-        own.wait()
+        try:
+            for _ in range(steps):
+                own.finish_copy()  # An optimizer would wait here.
+                points.step += 1
+                for name, value in layout.build_state(group.rank, points.step).items():
+                    live[name].copy_(value + (group.rank if points.step in job.unequal_steps and name == "a" else 0))
+                points.run(script_saves=False, is_last=False)
+                job.background_steps += [points.step] if own._copy is not None and group.is_rank_zero else []
+            own.wait()
+        finally:
+            own.abandon_copy()
 
 
 @contextmanager
@@ -288,6 +306,9 @@ def open_job(layout: Layout, generations: int = 2, link_seconds: float = 0.0) ->
         stack.enter_context(patch.object(placement, "SMALL_PART_BYTES", LIMIT))
         stack.enter_context(patch.object(snapshots, "read_memory_limits", lambda _: limits))
         stack.enter_context(patch.object(Heartbeat, "read_anonymous_peak", lambda _: 1, create=True))
+        stack.enter_context(patch.object(snapshots, "MIN_BACKGROUND_BYTES", 0 if layout.overlaps else math.inf))
+        stack.enter_context(patch.object(snapshots.SnapshotHistory, "is_blocking_cheaper", False))
+        stack.enter_context(patch.object(sync, "FIRST_REVIEWS", (1,)))
         job.run(2)
         yield job
 
@@ -298,6 +319,7 @@ class Schedule:
     link_seconds: float
     volume: str
     faults: Sequence[Fault]
+    discarded_steps: Collection[int]
 
 
 def draw_schedule(rng: random.Random) -> Schedule:
@@ -305,7 +327,7 @@ def draw_schedule(rng: random.Random) -> Schedule:
     pods = rng.choice([1, 2, 2, 2, 3, 3, 4, 4, 5])
     processes = rng.randint(1, min(3, 6 // pods))
     shards = rng.choice([n for n in range(1, 7) if pods * processes % n == 0])
-    layout = Layout(pods, processes, shards, *rng.choices([SMALL, 2 * LIMIT], [1, 2], k=2))
+    layout = Layout(pods, processes, shards, *rng.choices([SMALL, 3 * LIMIT], [1, 2], k=2))
     kinds = rng.choices(["kill", "stop"], k=rng.randint(1, 3))
     if pods > 1:
         kinds[rng.randrange(len(kinds))] = rng.choice(["loss", "drain"])
@@ -314,13 +336,16 @@ def draw_schedule(rng: random.Random) -> Schedule:
         pod = rng.randrange(pods) if kind in ("loss", "drain") or rng.random() < 0.5 else None
         seconds = rng.uniform(0.1, 2) * GRACE_SECONDS if kind in ("stop", "drain") else 0.0
         faults.append(Fault(kind, rng.randint(0, rng.choice([2, 12, 24]) * pods * processes), pod, seconds))
-    return Schedule(layout, rng.choice([0, 0.3, 1]) * GRACE_SECONDS, rng.choice(list(SAVE_SECONDS)), faults)
+    link_seconds, volume = rng.choice([0, 0.3, 1]) * GRACE_SECONDS, rng.choice(list(SAVE_SECONDS))
+    layout = replace(layout, overlaps=rng.random() < 0.7)
+    return Schedule(layout, link_seconds, volume, faults, rng.sample(range(3, 10), rng.choice([0, 2])))
 
 
 def find_lost_snapshot(schedule: Schedule) -> str:
     """Run a schedule, and describe the first start from anything older than the last complete snapshot, if any."""
     with open_job(schedule.layout) as job:
         job.link_seconds, job.volume = schedule.link_seconds, schedule.volume
+        job.discarded_steps = schedule.discarded_steps
         for fault in (*schedule.faults, None):
             complete_step = job.complete_step
             job.link_seconds *= fault is not None

@@ -23,6 +23,7 @@ from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.serialization.digests import digest_state
 from disttrain_runtime.serialization.packed import PackedState
+from tests.support.packing import pack_checked
 
 mode, folder, rank = sys.argv[1], Path(sys.argv[2]), int(os.environ["RANK"])
 deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would be compiled, and is not needed.
@@ -109,7 +110,7 @@ def run(name):
     if mode == "save":
         train(engine, 4)
         assert not (problems := checked.find_problems(4)), (name, problems)
-        open_file(name).write(PackedState({"state": zero.state_dict(), "checked": checked.pack()[0]}))
+        open_file(name).write(PackedState({"state": zero.state_dict(), "checked": pack_checked(checked)[0]}))
         if name in ("2-fp32", "3-fp32", "2-fp16"):
             assert checked.optimizers.is_plain, "a checkpoint of the Trainer would have the optimizer twice"
             engine.save_checkpoint(folder / name)

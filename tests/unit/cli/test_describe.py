@@ -216,11 +216,17 @@ def test_deleted_job_points_to_its_files(cli: Cli) -> None:
     assert "--storage" in cli("ls", "gone").err
 
 
-@pytest.mark.parametrize(("interval", "text"), [({"everySteps": 5}, "5 steps"), ({"everySeconds": 2.5}, "2.5 s")])
+@pytest.mark.parametrize(
+    ("interval", "text"),
+    [
+        ({"everySteps": 5}, "5 steps (in the background)"),
+        ({"everySeconds": 2.5, "blockingReason": "the state is small"}, "2.5 s (blocking, because the state is small)"),
+    ],
+)
 def test_snapshot_is_shown(recovered: FakeApi, cli: Cli, interval: dict[str, float], text: str) -> None:
     recovered.status("mnist", recovery={"snapshot": {"step": 40, "pauseSeconds": 0.025, "bytes": 2**30, **interval}})
     output = " ".join(cli("describe", "mnist").out.split())
-    assert "snapshot 1" in output and f"taken every {text}, and each pauses training for 0.025 s" in output
+    assert "snapshot 1" in output and f"taken every {text}, and each costs 0.025 s of training" in output
 
 
 def test_responses_and_tolerances(recovered: FakeApi, cli: Cli) -> None:

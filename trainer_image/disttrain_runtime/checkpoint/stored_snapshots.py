@@ -47,7 +47,7 @@ logger = logging.getLogger(__name__)
 STORED_PREFIX = "snapshot-"
 WRITER_WAIT_SECONDS = 8.0
 """How long a pod leaves the work to another writer, whose node may have been lost."""
-_FORMAT = "snapshot-1"
+_FORMAT = "snapshot-2"
 """The `Manifest.framework` of a part. Change it together with the contents of snapshots."""
 _STATE = "state"
 _POLL_SECONDS = 0.05

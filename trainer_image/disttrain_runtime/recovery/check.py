@@ -9,9 +9,9 @@ difference between replicas that had agreed, are findings for the operator; see 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import xxhash
 
@@ -27,9 +27,11 @@ from disttrain_runtime.recovery.damage.handler import FindingHandler
 from disttrain_runtime.recovery.damage.loss_scale import LossScale, ScaleTrend
 from disttrain_runtime.recovery.damage.suspects import Vote
 from disttrain_runtime.recovery.repeats.check import RepeatCheck
+from disttrain_runtime.recovery.snapshots.background import DeferredCheck
 from disttrain_runtime.recovery.status import CallStatus
 from disttrain_runtime.recovery.tracking.records import CheckedState
-from disttrain_runtime.recovery.weights import digest_weights
+from disttrain_runtime.recovery.tracking.reuse import reuse_lookups
+from disttrain_runtime.recovery.weights import start_weight_digest
 from disttrain_runtime.serialization.digests import digest_state
 from disttrain_runtime.torch_compat.ddp import has_hook_state, has_skipped_reduction
 
@@ -44,6 +46,34 @@ MAX_UNCHECKED_SKIPS = 8
 
 _WEIGHTS, _RATES, _OPTIMIZER = "weights", "learning rates", "optimizer state"
 _MAX_PROBLEMS = 5
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Compared:
+    """The outcome of one check. All but `digest` and `checksums` are equal on all ranks.
+
+    Attributes:
+        digest: The digest of this rank's weights.
+        checksums: This rank's checksum of each part of the state that was compared.
+        differing: The parts that differ between replicas.
+        damage: The worst damage of any rank.
+        is_scale_falling: Whether `GradScaler` has skipped the last update.
+        is_scale_below_one: Whether its scale has also fallen that far.
+        has_trained: Whether any weights differ from the initial ones.
+        has_changed: Whether any weights differ from the previous check.
+    """
+
+    step: int
+    digest: int
+    checksums: Mapping[str, object]
+    differing: frozenset[str]
+    damage: Damage
+    is_scale_falling: bool
+    is_scale_below_one: bool
+    has_trained: bool
+    has_changed: bool
+    has_news: bool
+    has_suspect_loss: bool
 
 
 class Reviewer:
@@ -85,8 +115,8 @@ class Reviewer:
         self._has_seen_suspect_loss = False
         self.loss_scale = LossScale()
         self._initial_digest: int | None = None
-        self._has_begun = self._has_skipped_reduction = False
-        self._compared_step = 0
+        self._has_begun = False
+        self._compared_step = self._unreduced_step = 0
         self._intact_step = 0
         """The last step after which the state was checked or restored, and was finite."""
 
@@ -114,12 +144,14 @@ class Reviewer:
         if not (self._has_begun or self._state.has_trained):
             self._has_begun = True
             with suppress(Exception):  # A lazy module has no values yet, so its first check takes this place.
-                self._initial_digest, is_finite = digest_weights(client.list_weights())
+                read_digest, is_finite = start_weight_digest(client.list_weights())
+                self._initial_digest = read_digest()
                 self.detector.record_masks(client, are_weights_finite=is_finite)
 
     def end_step(self, client: SessionClient, step: int) -> None:
         """Record the facts about a step that the next review needs. This does not communicate."""
-        self._has_skipped_reduction |= any(map(has_skipped_reduction, client.list_wrappers()))
+        if any(map(has_skipped_reduction, client.list_wrappers())):
+            self._unreduced_step = step
         self.loss_scale.num_updates = 0
         self.detector.end_step(client, step)
 
@@ -178,15 +210,7 @@ class Reviewer:
         """
         checks = self._runtime.checks
         began = self._runtime.clock()
-        self.repeats.report_progress()
-        client.prepare_review()
-        if self._num_reported < 0 and any(map(has_hook_state, client.list_wrappers())):
-            lost = "the state of DDP's communication hook"
-            self._status.add_problem(lost, "Use a hook without state, such as bf16_compress_hook")
-            if checks.is_pending:
-                checks.add_not_restored(lost)
-        for lost, fix in self._state.find_problems(step):
-            self._status.add_problem(lost, fix)
+        self.find_problems(client, step)
         if self.check_state(client, step):
             if not checks.is_pending:
                 checks.publish(self._group)
@@ -197,54 +221,123 @@ class Reviewer:
             self._next_loss_review = now + (now - began - self.finding_seconds) / MAX_LOSS_REVIEW_FRACTION
         return self.is_finite
 
+    def find_problems(self, client: SessionClient, step: int) -> None:
+        """Test whether the state can be saved and loaded, which is the first half of a review. Collective."""
+        checks = self._runtime.checks
+        self.repeats.report_progress()
+        client.prepare_review()
+        if self._num_reported < 0 and any(map(has_hook_state, client.list_wrappers())):
+            lost = "the state of DDP's communication hook"
+            self._status.add_problem(lost, "Use a hook without state, such as bf16_compress_hook")
+            if checks.is_pending:
+                checks.add_not_restored(lost)
+        with reuse_lookups():
+            for lost, fix in self._state.find_problems(step):
+                self._status.add_problem(lost, fix)
+
     def check_state(self, client: SessionClient, step: int, *, is_final: bool = False) -> bool:
         """Look for damaged values and differing replicas, and return whether any rank `has_news`. Collective.
 
         After a finding, this returns only if training continues with it.
         """
-        state = self._state
-        weights = client.list_weights()
-        digest, is_finite = digest_weights(weights)
-        checksums: dict[str, object] = {}
-        if weights and self.num_shards < self._group.world_size:
-            checksums[_WEIGHTS] = digest
-            if state.optimizers is not None:
-                checksums[_RATES] = _hash(digest_state(state.optimizers.list_learning_rates()))
-                checksums[_OPTIMIZER] = _hash(state.optimizers.compute_checksums())
-        own = self.detector.check_values(client, are_weights_finite=is_finite)
-        trend = self.loss_scale.read_trend(step)
-        own = max(own, Damage.LOSS_SCALE) if trend is ScaleTrend.COLLAPSED else own
-        changes = [digest != self._initial_digest, digest != self._digest]
-        numbers = [own, trend, *changes, self.has_news, self.repeats.non_finite_step]
-        self._digest = digest
-        agreed = start_comparison(self._group, numbers, checksums, self.num_shards)()
-        has_trained, has_changed, has_news, self._has_seen_suspect_loss = map(bool, agreed.numbers[2:])
-        state.is_scale_falling = bool(agreed.numbers[1])
-        if agreed.numbers[1] == ScaleTrend.BELOW_ONE:
+        with reuse_lookups():
+            compared = self._start_comparison(client, step)(self._group)
+        self._digest = compared.digest
+        self._has_seen_suspect_loss = compared.has_suspect_loss
+        self._state.is_scale_falling = compared.is_scale_falling
+        if compared.is_scale_below_one:
             self._start_trace(step)
         self.finding_seconds = 0.0
-        self._judge_values(Damage(agreed.numbers[0]), step)
+        self._judge_values(compared.damage, step)
         self.repeats.non_finite_step = 0
         self._status.report_weights(is_finite=self.is_finite)
         if not self.is_finite:
-            return has_news
-        differing = {name: checksums.get(name) for name in (_WEIGHTS, _RATES, _OPTIMIZER) if name in agreed.differing}
+            return compared.has_news
+        names = (name for name in (_WEIGHTS, _RATES, _OPTIMIZER) if name in compared.differing)
+        differing = {name: compared.checksums.get(name) for name in names}
         if (finding := self._find_divergence(client, step, differing, is_final=is_final)) is not None:
             self._handle(finding)
-        elif not state.is_scale_falling:
-            self._status.verified_step = step
-        if not state.is_scale_falling:
-            self._intact_step = step
-        self._compared_step, self._has_skipped_reduction = step, False
-        state.has_trained |= has_trained
         self.detector.trace.clear()
-        are_equal = agreed.differing <= {_OPTIMIZER}
+        self._record_check(client, compared, finding, is_final=is_final)
+        return compared.has_news
+
+    @property
+    def can_defer_check(self) -> bool:
+        """Whether the last checks have left no question open that the next one must answer at once."""
+        return self.is_finite and not self._state.is_scale_falling
+
+    def defer_check(self, client: SessionClient, step: int) -> DeferredCheck:
+        """Begin `check_state`, for a snapshot that reads the large tensors later. This does not communicate.
+
+        Such a check only confirms that nothing is new. Anything else is left to `check_state` at a later step, which
+        has the live state to find the cause.
+        """
+        compare, state = self._start_comparison(client, step), self._state
+        known = {_WEIGHTS, _RATES} if not state.are_replicas_equal else set()
+        known |= {_OPTIMIZER} if not state.are_optimizers_equal else set()
+
+        def finish(group: Group) -> Callable[[], None] | None:
+            compared = compare(group)
+            if compared.damage or compared.is_scale_falling or compared.has_suspect_loss or compared.differing - known:
+                return None
+            return lambda: self._record_check(client, compared)
+
+        return finish
+
+    def _start_comparison(self, client: SessionClient, step: int) -> Callable[[Group], _Compared]:
+        """Measure this rank's state, and return a collective that needs the reads of `defer_reads`."""
+        optimizers, num_shards = self._state.optimizers, self.num_shards
+        weights = client.list_weights()
+        read_digest, is_finite = start_weight_digest(weights)
+        readers: dict[str, Callable[[], object]] = {}
+        if weights and num_shards < self._group.world_size:
+            readers[_WEIGHTS] = read_digest
+            if optimizers is not None:
+                rates, read_optimizers = digest_state(optimizers.list_learning_rates()), optimizers.start_checksums()
+                readers |= {_RATES: lambda: _hash(rates), _OPTIMIZER: lambda: _hash(read_optimizers())}
+        own = self.detector.check_values(client, are_weights_finite=is_finite)
+        trend = self.loss_scale.read_trend(step)
+        own = max(own, Damage.LOSS_SCALE) if trend is ScaleTrend.COLLAPSED else own
+        numbers = [own, trend, self.has_news, self.repeats.non_finite_step]
+        earlier = self._initial_digest, self._digest
+
+        def compare(group: Group) -> _Compared:
+            digest, checksums = read_digest(), {name: read() for name, read in readers.items()}
+            agreed = start_comparison(group, [*numbers, *(digest != each for each in earlier)], checksums, num_shards)()
+            damage, worst_trend, has_news, loss_step, has_trained, has_changed = agreed.numbers
+            return _Compared(
+                step=step,
+                digest=digest,
+                checksums=checksums,
+                differing=agreed.differing,
+                damage=Damage(damage),
+                is_scale_falling=bool(worst_trend),
+                is_scale_below_one=worst_trend == ScaleTrend.BELOW_ONE,
+                has_trained=bool(has_trained),
+                has_changed=bool(has_changed),
+                has_news=bool(has_news),
+                has_suspect_loss=bool(loss_step),
+            )
+
+        return compare
+
+    def _record_check(
+        self, client: SessionClient, compared: _Compared, finding: Finding | None = None, *, is_final: bool = False
+    ) -> None:
+        """Record a check that has found finite values."""
+        step = compared.step
+        if not compared.is_scale_falling:
+            self._intact_step = step
+            if finding is None:
+                self._status.verified_step = step
+        self._compared_step, self._digest = step, compared.digest
+        self._state.has_trained |= compared.has_trained
+        are_equal = compared.differing <= {_OPTIMIZER}
         client.check_weights(
-            WeightReview(step=step, has_changed=has_changed, are_replicas_equal=are_equal, finding=finding)
+            WeightReview(step=step, has_changed=compared.has_changed, are_replicas_equal=are_equal, finding=finding)
         )
-        if checksums or differing:
-            self._record_replicas(agreed.differing, step, is_final=is_final)
-        return has_news
+        if compared.checksums or compared.differing:
+            self._record_replicas(compared.differing, step, is_final=is_final)
 
     def _judge_values(self, damage: Damage, step: int) -> None:
         """Report damaged values when they appear, and when they are gone or have proved harmless. Collective."""
@@ -284,7 +377,8 @@ class Reviewer:
         expected = {_WEIGHTS: had_agreed or self._call.is_task, _OPTIMIZER: had_agreed and state.are_optimizers_equal}
         if not (parts := {name: checksum for name, checksum in differing.items() if expected.get(name)}):
             return None
-        has_local_steps = self._has_skipped_reduction or any(map(has_hook_state, client.list_wrappers()))
+        has_local_steps = self._unreduced_step > self._compared_step
+        has_local_steps |= any(map(has_hook_state, client.list_wrappers()))
         has_own_updates = has_local_steps or _RATES in differing or not state.are_optimizers_equal
         excused = set(Vote) if not self._call.is_task and (is_final or has_own_updates) else set()
         if _OPTIMIZER in parts and not has_own_updates:  # Loading the best weights leaves the optimizer as it is.

@@ -27,7 +27,8 @@ from disttrain_runtime.recovery.client import (
     get_saved_world_size,
     is_from_memory,
 )
-from disttrain_runtime.recovery.snapshots.snapshots import SavedSnapshot, Snapshots
+from disttrain_runtime.recovery.snapshots.saved import SavedSnapshot
+from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.tracking.records import CheckedState, StateRecord, read_record
 
 

@@ -101,8 +101,9 @@ class TakenSnapshot:
     Attributes:
         position: The position of the client's `Capture`.
         state: Likewise.
-        checked: The result of `CheckedState.pack`.
+        checked: The argument for `CheckedState.load`.
         open_source: Returns the copies of their tensors, given a function that says when to cancel the reads.
+        added_seconds: Its pause, or 0 if it takes the place of a periodic snapshot that would have blocked too.
         hashes: The digests that were computed for it.
     """
 
@@ -110,6 +111,7 @@ class TakenSnapshot:
     state: Mapping[str, Any]
     checked: Mapping[str, Any]
     open_source: Callable[[Callable[[], bool]], TensorSource]
+    added_seconds: float = 0.0
     hashes: Hashes | None = None
 
 
@@ -290,7 +292,7 @@ class CheckpointSaver:
         checkpoints = self._checkpoints
         group.wait_for_device()
         self._heartbeat.enter(Phase.SAVING)
-        began = time.monotonic()
+        began = time.monotonic() - (snapshot.added_seconds if snapshot else 0.0)
         if (draft := self._create_draft(step, is_lazy=True)) is None:
             return
         files = self._build_files(snapshot, build)

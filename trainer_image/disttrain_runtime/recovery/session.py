@@ -43,7 +43,7 @@ from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.rank.step_timer import TIMER, Part
 from disttrain_runtime.rank.training_start import StartKind
-from disttrain_runtime.recovery.check import Reviewer
+from disttrain_runtime.recovery.check import MAX_UNCHECKED_SKIPS, Reviewer
 from disttrain_runtime.recovery.client import (
     Finished,
     Fresh,
@@ -329,6 +329,7 @@ class TrainingSession:
             runtime.report_failure(error, step)
 
     def _release(self) -> None:
+        self._snapshots.abandon_copy()
         self._saver.cancel()  # After an error, nothing would commit the shards, and the exit would wait for them.
         self._reviewer.detector.trace.stop()
         TIMER.stop()
@@ -443,6 +444,8 @@ class TrainingSession:
 
         Collective once the scale has collapsed. Ranks that count the same steps also skip the same updates.
         """
+        if self._reviewer.loss_scale.num_updates > MAX_UNCHECKED_SKIPS:
+            self._snapshots.finish_copy()
         self._reviewer.check_skipped_updates(self._points.client, self.step)
 
     def sync(
@@ -520,6 +523,7 @@ class TrainingSession:
 
     def check_last_step(self, *, is_final: bool = True) -> None:
         """Look for damage after the last step. If `is_final`, a hook may have changed a single rank. Collective."""
+        self._snapshots.finish_copy()
         self.group.wait_for_device()
         self._reviewer.check_state(self._points.client, self.step, is_final=is_final)
 

@@ -4,6 +4,8 @@ At most sync points, a rank only compares counters and reads the clock. The rank
 at fixed intervals of steps, and where a `StepCoordinator` has chosen one. There they review their state, take a
 snapshot, write a checkpoint and stop, as far as any rank asks for that. A periodic checkpoint follows a snapshot.
 
+A periodic snapshot of a large state is copied and reviewed during the next step. Each barrier waits for that first.
+
 While a checkpoint is written from the snapshot, the next one is put off. The snapshot of a stop cancels the checkpoint
 instead.
 """
@@ -16,6 +18,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from enum import IntFlag, auto
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
@@ -33,7 +36,7 @@ from disttrain_runtime.recovery.save import CheckpointSaver, Draft, TakenSnapsho
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.status import CallStatus
 from disttrain_runtime.recovery.stop import StopPlan, plan_stop
-from disttrain_runtime.recovery.tracking.watchers import reuse_hashes
+from disttrain_runtime.recovery.tracking.watchers import Hashes, reuse_hashes
 from disttrain_runtime.system.volume_state import is_volume_hanging
 
 logger = logging.getLogger(__name__)
@@ -64,6 +67,15 @@ class _StopEstimate:
     is_reading: bool
     is_saving_best: bool
     is_volume_hanging: bool
+
+
+@dataclass(frozen=True, slots=True)
+class _Review:
+    """A review at the present sync point, with its duration and the digests that a snapshot can use again."""
+
+    is_finite: bool
+    seconds: float
+    hashes: Hashes
 
 
 class Request(IntFlag):
@@ -126,6 +138,8 @@ class SyncPoints:
         """The fixed requests of the last sync point, if it has postponed them."""
         self._is_snapshot_lent = self._is_commit_requested = self._is_save_put_off = self._is_script_save_slow = False
         self._snapshot_put_off_at: float | None = None
+        self._continues_large_state = False
+        """Whether earlier processes have made the first reviews, and snapshots in the background repeat them soon."""
         self._synced_at = runtime.clock()
         self.step = self.count = self._synced_step = 0
 
@@ -142,12 +156,14 @@ class SyncPoints:
         This is for rank zero, and waits only for its commits.
         """
         self._checkpoints.wait()
+        self._snapshots.finish_copy()
         checkpoint = self._checkpoints.committed_step or 0
         snapshot = self._snapshots.latest.step if self._snapshots.latest is not None else 0
         return snapshot if self._snapshots.is_enabled else checkpoint, checkpoint
 
     def discard_snapshot(self) -> None:
         """Drop this rank's parts, as the loss of its pod would. This does not communicate."""
+        self._snapshots.finish_copy()
         self._snapshots.close()
 
     def announce(self, *, is_training: bool = True) -> None:
@@ -160,7 +176,7 @@ class SyncPoints:
             self._status.add_note(f"snapshots are off, so a failure {effect}: {snapshots.obstacle}", mode)
         if snapshots.shortage:
             self._status.add_note(
-                "each snapshot overwrites the previous one, so losing a pod while one is written or sent "
+                "each snapshot overwrites the previous one, so losing a pod before the new one is complete "
                 f"{effect}. Two generations do not fit: {snapshots.shortage}"
             )
         if snapshots.is_enabled and is_training:
@@ -185,7 +201,7 @@ class SyncPoints:
         """Pass a sync point. See `TrainingSession.sync`."""
         runtime = self._runtime
         self.count += 1
-        step_seconds = runtime.clock() - self._synced_at if self.count > 1 else 0.0
+        step_seconds = self._measure_step()
         if runtime.stop_requested:
             self.request_barrier()
         has_barrier = self._barriers.advance()
@@ -214,10 +230,20 @@ class SyncPoints:
             self._plan_next(self._synced_at + step_seconds, script_saves=script_saves)
         runtime.heartbeat.enter(Phase.BETWEEN_STEPS)
 
+    def _measure_step(self) -> float:
+        """Return the seconds since the previous sync point, or 0 at the first one, which follows the set-up."""
+        if self.count == 1:
+            return 0.0
+        seconds = self._runtime.clock() - self._synced_at
+        self._snapshots.add_step(seconds)
+        return seconds
+
     def _plan_review(self, *, is_last: bool) -> Request:
         # The step at which the state was damaged before shows whether it is healed.
         has_passed_damage = self._synced_step < self._runtime.config.identity.damaged_step <= self.step
-        return Request.REVIEW if self.count in FIRST_REVIEWS or is_last or has_passed_damage else _NOTHING
+        # With a large state, they would take longer than the steps that the recovery repeats.
+        is_early = self.count == 1 or (self.count in FIRST_REVIEWS and not self._continues_large_state)
+        return Request.REVIEW if is_early or is_last or has_passed_damage else _NOTHING
 
     def _has_passed(self, interval: int) -> bool:
         return bool(interval) and self.step // interval > self._synced_step // interval
@@ -241,7 +267,8 @@ class SyncPoints:
             self.request(Request.REVIEW)
 
     def _is_snapshot_due(self, at: float) -> bool:
-        return not self._snapshot_steps and self._snapshot_put_off_at is None and self._snapshots.is_due(at)
+        is_due = self._snapshots.needs_retry or (not self._snapshot_steps and self._snapshots.is_due(at))
+        return is_due and self._snapshot_put_off_at is None
 
     def _is_save_due(self) -> bool:
         is_due = self._checkpoints.is_due(self.step)
@@ -269,12 +296,12 @@ class SyncPoints:
 
     def _run_barrier(self, fixed: Request, *, script_saves: bool, is_last: bool, needs_snapshot: bool) -> None:
         self._runtime.heartbeat.enter(Phase.COORDINATING)
+        self._snapshots.finish_copy()
         agreed, must_stop = self._reduce_requests(fixed)
         self._is_snapshot_lent = Request.READING in agreed
         if Request.UPLOADING not in agreed:
             self._saver.commit_shards()
-        if self.count == 1:
-            self._complete_start()
+        reviewed = self._complete_start() if self.count == 1 else None
         if Request.POSTPONE in agreed:
             self._postpone(fixed, agreed)
             return
@@ -288,15 +315,21 @@ class SyncPoints:
         if Request.SAVE in agreed and not (script_saves or is_last or Request.BUSY in agreed):
             self.save(SaveReason.PERIODIC)
         elif Request.SNAPSHOT in agreed and self._snapshots.is_enabled and not self._is_snapshot_lent:
-            # Only the default interval asks again for a snapshot that has waited for its memory.
-            self._take_snapshot(
-                can_wait=Request.SNAPSHOT not in fixed and not self._snapshot_steps,
-                is_optional=not (is_last or must_stop or needs_snapshot),
-            )
+            self._run_snapshot(fixed, agreed, reviewed, is_optional=not (is_last or must_stop or needs_snapshot))
         elif Request.REVIEW in agreed and self.count > 1:
             self._review()
         if self._has_outdated_snapshot and not is_last:
             self.save(SaveReason.PERIODIC)
+
+    def _run_snapshot(self, fixed: Request, agreed: Request, reviewed: _Review | None, *, is_optional: bool) -> None:
+        if is_optional and Request.REVIEW not in agreed and self._can_overlap:
+            self._start_snapshot()
+            return
+        # Only the default interval asks again for a snapshot that has waited for its memory.
+        can_wait = Request.SNAPSHOT not in fixed and not self._snapshot_steps
+        self._take_snapshot(can_wait=can_wait, is_optional=is_optional, reviewed=reviewed)
+        if self.count == 1:
+            self._continues_large_state = self._can_overlap and self._synced_step >= FIRST_REVIEWS[-1]
 
     def _postpone(self, fixed: Request, agreed: Request) -> None:
         self._postponed = fixed & Request.SNAPSHOT
@@ -322,31 +355,53 @@ class SyncPoints:
         self._saver.cancel()
         self._is_snapshot_lent = False
 
-    def _complete_start(self) -> None:
+    def _complete_start(self) -> _Review:
         """Check the first step. It completes a recovery, so it is reported only afterward."""
-        self._review()
+        reviewed = self._review()
         self._reviewer.publish_checks()
         self._snapshots.begin_training()
         self._status.report(self.step)
+        return reviewed
 
-    def _review(self) -> bool:
-        self._group.wait_for_device()
-        return self._reviewer.review(self.client, self.step)
-
-    def _take_snapshot(
-        self, *, can_wait: bool = False, is_optional: bool = False, stop_at: float | None = None
-    ) -> TakenSnapshot | None:
-        """Review the state, and copy it unless it may be wrong."""
-        snapshots = self._snapshots
-        if not self.count:  # The source of the restored state stays until a new step has passed its checks.
-            return None
-        taken = None
+    def _review(self) -> _Review:
         self._group.wait_for_device()
         began = self._runtime.clock()
         with reuse_hashes() as hashes:
             is_finite = self._reviewer.review(self.client, self.step)
-            began += self._reviewer.finding_seconds
-            if not is_finite:
+        return _Review(is_finite, self._runtime.clock() - began - self._reviewer.finding_seconds, hashes)
+
+    @property
+    def _can_overlap(self) -> bool:
+        return self._snapshots.can_overlap and self._reviewer.can_defer_check
+
+    def _start_snapshot(self) -> None:
+        """Begin a review and a snapshot that end in the background."""
+        self._group.wait_for_device()
+        began = self._runtime.clock()
+        with reuse_hashes():
+            self._reviewer.find_problems(self.client, self.step)
+            start_check = partial(self._reviewer.defer_check, self.client, self.step)
+            self._snapshots.start(self.client, self.step, began, start_check)
+        self._reviewer.repeats.note_snapshot(self.step)
+        self._requests &= ~Request.SNAPSHOT
+
+    def _take_snapshot(
+        self,
+        *,
+        can_wait: bool = False,
+        is_optional: bool = False,
+        stop_at: float | None = None,
+        reviewed: _Review | None = None,
+    ) -> TakenSnapshot | None:
+        """Review the state unless it is `reviewed` and unchanged, and copy it unless it may be wrong."""
+        snapshots = self._snapshots
+        if not self.count:  # The source of the restored state stays until a new step has passed its checks.
+            return None
+        taken = None
+        reviewed = reviewed or self._review()
+        began = self._runtime.clock() - reviewed.seconds
+        with reuse_hashes(reviewed.hashes) as hashes:
+            if not reviewed.is_finite:
                 snapshots.postpone(began)
             elif is_optional and self._reviewer.is_scale_falling and self._has_earlier_state:
                 self.request(Request.SNAPSHOT)  # If the scale collapses, the skipped updates must be repeated.
@@ -368,6 +423,7 @@ class SyncPoints:
     def save(self, reason: SaveReason) -> None:
         """Take a snapshot, and have the client write a checkpoint."""
         phase = self._runtime.heartbeat.phase
+        self._snapshots.finish_copy()
         self._is_commit_requested = self._is_save_put_off = False
         if can_save := self.client.prepare_save(self._saver, reason):
             self._is_snapshot_lent = False
@@ -407,6 +463,7 @@ class SyncPoints:
         """See `TrainingSession.save_with_script`."""
         phase = self._runtime.heartbeat.phase
         self._is_commit_requested = False
+        self._snapshots.finish_copy()
         if self.count:  # The script's save may delete its last intact one.
             self._group.wait_for_device()
             self._reviewer.check_state(self.client, self.step)
@@ -427,6 +484,7 @@ class SyncPoints:
     def stop(self) -> NoReturn:
         """See `TrainingSession.stop`."""
         runtime = self._runtime
+        self._snapshots.finish_copy()
         rank = self._group.all_reduce_max([self._group.rank if runtime.stop_requested else 0])[0]
         self._status.report(self.step, is_final=True)
         try:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
-import xxhash
 from torch import Tensor
 
 from disttrain_contract.messages import UNCHANGED_STEPS_THRESHOLD
-from disttrain_runtime.recovery.tracking.watchers import hash_contents
-from disttrain_runtime.serialization.digests import split_into_chunks
+from disttrain_runtime.recovery.damage.values import compute_sums
+from disttrain_runtime.recovery.tracking.watchers import start_checksums
+from disttrain_runtime.serialization.digests import list_dense_parts, split_into_chunks
 from disttrain_runtime.serialization.host_copy import HostCopy
 
 _PRIME = (1 << 61) - 1
@@ -63,16 +63,18 @@ def digest_tensors(tensors: Sequence[Tensor]) -> tuple[int, bool]:
     return digest, all(map(math.isfinite, values[len(sums) :]))
 
 
-def digest_weights(weights: Sequence[Tensor]) -> tuple[int, bool]:
-    """Do as `digest_tensors`, but on a CPU with the hashes that a snapshot needs anyway. See `reuse_hashes`."""
+def start_weight_digest(weights: Sequence[Tensor]) -> tuple[Callable[[], int], bool]:
+    """Do as `digest_tensors`, but on a CPU with the hashes that a snapshot needs anyway. See `reuse_hashes`.
+
+    Returns:
+        A function for the digest, which needs the reads of `defer_reads`, and whether all other tensors are finite.
+    """
     tensors = [weight.detach() for weight in weights]
-    if not all(type(t) is Tensor and t.is_cpu and t.dtype is torch.float32 for t in tensors):
-        return digest_tensors(weights)
-    digest, is_finite = xxhash.xxh3_64(), True
-    for tensor in tensors:
-        digest.update(hash_contents([tensor])[0])
-        is_finite &= math.isfinite(tensor.sum().item())
-    return digest.intdigest() % _PRIME, is_finite
+    if not all(type(tensor) is Tensor and tensor.is_cpu for tensor in tensors):
+        digest, is_finite = digest_tensors(weights)
+        return lambda: digest, is_finite
+    finish = start_checksums([[part for tensor in tensors for part in list_dense_parts(tensor)]])
+    return lambda: int(finish()[0], 16) % _PRIME, all(math.isfinite(total.item()) for total in compute_sums(tensors))
 
 
 def _flatten_to_real(tensor: Tensor) -> Tensor:

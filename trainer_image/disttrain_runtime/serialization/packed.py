@@ -26,6 +26,12 @@ class FlatState:
             if type(tensor) is not Tensor or tensor.dtype not in DTYPE_NAMES:
                 raise TypeError(f"{key}.{name} is a {type(tensor).__name__} of {tensor.dtype}")
 
+    def add_values(self, state: Mapping[str, Any]) -> None:
+        """Add top-level keys whose values have no tensors, so that the places of all tensors stay the same."""
+        structure, groups = flatten_state(state)
+        assert not groups
+        self.structure = json.dumps(json.loads(self.structure) | json.loads(structure)).encode()
+
 
 class PackedState:
     """The layout of some state. Nothing is copied.

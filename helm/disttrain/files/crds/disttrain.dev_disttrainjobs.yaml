@@ -1802,9 +1802,9 @@ spec:
                     type: integer
                     description: Steps between snapshots, where 1 means every step. A failure repeats the steps since the
                       last one. A checkpoint, a stop, a drain and a resize also take one. By default, they are taken as often
-                      as 1 % of the training time allows, and more often if the job fails often. They are turned off if they
-                      do not fit into memory (see status.instrumentation.message). status.recovery.snapshot shows their cost.
-                      Existing pods keep their value.
+                      as 0.5 % of the training time allows, and more often if the job fails often. They are turned off if
+                      they do not fit into memory (see status.instrumentation.message). status.recovery.snapshot shows their
+                      cost. Existing pods keep their value.
               evaluation:
                 description: Evaluation during training (entrypoint jobs).
                 type: object
@@ -2617,10 +2617,14 @@ spec:
                         description: The interval that the ranks have chosen otherwise.
                       pauseSeconds:
                         type: number
-                        description: Measured time for which a snapshot blocks training.
+                        description: Measured training time that a snapshot costs.
                       transferSeconds:
                         type: number
-                        description: Measured time that it then takes to reach other pods.
+                        description: Measured time until it is then complete.
+                      blockingReason:
+                        maxLength: 32768
+                        type: string
+                        description: Why it is not copied in the background, if it is not.
                       bytes:
                         type: integer
                         description: Size of the state of rank 0 in the snapshot.

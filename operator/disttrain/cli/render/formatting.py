@@ -158,10 +158,11 @@ def format_snapshot(job: Job) -> str:
         interval = "step" if snapshot.every_steps == 1 else f"{snapshot.every_steps} steps"
     else:
         interval = f"{snapshot.every_seconds or 0:g} s"
-    cost = f"each pauses training for {snapshot.pause_seconds or 0:g} s"
+    cost = f"each costs {snapshot.pause_seconds or 0:g} s of training"
     if snapshot.transfer_seconds:
-        cost += f" and reaches other pods {snapshot.transfer_seconds:g} s later"
-    return f"{format_size(snapshot.size or 0)}; taken every {interval}, and {cost}"
+        cost += f" and is complete {snapshot.transfer_seconds:g} s later"
+    mode = f"blocking, because {snapshot.blocking_reason}" if snapshot.blocking_reason else "in the background"
+    return f"{format_size(snapshot.size or 0)}; taken every {interval} ({mode}), and {cost}"
 
 
 def format_goodput(job: Job, now: datetime) -> str:

@@ -71,7 +71,7 @@ class JobOptions:
         from_step: The step of an older checkpoint to continue from (`spec.checkpoint.resumeFromStep`).
         resume_loops: Whether the training loops of an unchanged script continue where they stopped.
         require_exact: Whether the job fails if a recovery loses some state, or would lose it.
-        snapshot_every_steps: The steps between snapshots in memory. By default, they take about 1 % of the time.
+        snapshot_every_steps: The steps between snapshots in memory. By default, they take about 0.5 % of the time.
         preflight: Whether the devices and the network are checked before training and after a hardware fault.
     """
 

@@ -19,6 +19,7 @@ from disttrain_runtime.recovery.save import write_directly
 from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from support.harness.gloo_group import run_on_ranks
+from support.packing import pack_checked
 
 pytestmark = pytest.mark.torch
 CPU = torch.device("cpu")
@@ -81,7 +82,7 @@ class Loop:
             (self.model(self.batch, fault) * self.averages.teacher(self.batch)).backward()
             self.optimizer.step()
             self.averages.update(self.weights)
-            self.state.pack()
+            pack_checked(self.state)
         return self
 
     def evaluate(self):
@@ -118,7 +119,7 @@ def carry(join_group, folder):
     write_directly(folder, old.state.prepare_save(group)())
     group.barrier()
     from_memory, from_checkpoint, from_other_rank = (old.create_replacement() for _ in range(3))
-    from_memory.state.load(clone_state(old.state.pack()[0]), is_resized=False, can_refuse=True)
+    from_memory.state.load(clone_state(pack_checked(old.state)[0]), is_resized=False, can_refuse=True)
     from_checkpoint.state.confirm_checkpoint(folder, group.rank, is_resized=False, allows_changes=False)
     expected = old.train(2).read()
     for new in (from_memory, from_checkpoint):
@@ -133,7 +134,7 @@ def carry(join_group, folder):
     assert from_other_rank.averages.replaced[0].to_local().equal(initial)
 
     old.averages.norm = old.weights[0].detach().norm()
-    problems = old.train(1, "view").state.pack()[0]["record"]["export"]["not_restored"]
+    problems = pack_checked(old.train(1, "view").state)[0]["record"]["export"]["not_restored"]
     assert [problem.split()[0] for problem in problems[:2]] == ["averages.norm", "model.view"], problems
 
 

@@ -303,3 +303,52 @@ def test_odd_optimizer_does_not_raise(optimizers):
     state = OptimizerState(StateRoots(models={}, get_optimizers=lambda: optimizers), torch.device("cpu"))
     state.load_state_dict(send_through_buffer(state.state_dict()))
     assert state.find_problems() == state.list_learning_rates() == []
+
+
+def replace_moment(model, optimizer):
+    optimizer.state[model.weight]["exp_avg"] = torch.ones(4, 3).t()
+
+
+def share_moments(model, optimizer):
+    state = optimizer.state[model.weight]
+    state["exp_avg_sq"] = state["exp_avg"]
+
+
+def point_weight_at_moment(model, optimizer):
+    model.weight.data = optimizer.state[model.weight]["exp_avg"]
+
+
+def refer_to_moment(model, optimizer):
+    optimizer.param_groups[0]["moment"] = optimizer.state[model.bias]["exp_avg"][1:]
+
+
+LAYOUT_CHANGES = {
+    "values": lambda model, optimizer: optimizer.step(),
+    "replaced": replace_moment,
+    "shared": share_moments,
+    "view of a weight": point_weight_at_moment,
+    "in a group": refer_to_moment,
+    "number": lambda model, optimizer: optimizer.state[model.bias].update(count=True),
+    "strides": lambda model, optimizer: optimizer.state[model.weight]["exp_avg"].t_(),
+    "attribute": lambda model, optimizer: setattr(optimizer.state[model.weight]["exp_avg"], "scale", 2),
+    "removed": lambda model, optimizer: optimizer.state.pop(model.weight),
+}
+
+
+@pytest.mark.parametrize("change", LAYOUT_CHANGES)
+def test_reused_layout_equals_a_new_encoding(change, monkeypatch):
+    model = torch.nn.Linear(4, 3)
+    optimizer = torch.optim.Adam(model.parameters())
+    optimizer.param_groups[0]["moment"] = None
+    roots = StateRoots(models={"model": model}, get_optimizers=lambda: [optimizer])
+    reused, new = (OptimizerState(roots, torch.device("cpu")) for _ in range(2))
+    model(torch.ones(4)).sum().backward()
+    optimizer.step()
+    optimizer.state[model.bias]["count"] = 1
+    reused.state_dict()
+    LAYOUT_CHANGES[change](model, optimizer)
+    sections, encode = [], reused._encode_checked
+    monkeypatch.setattr(reused, "_encode_checked", lambda *args: sections.append(args[2].section) or encode(*args))
+    first, second = reused.state_dict(), new.state_dict()
+    torch.testing.assert_close(first.pop("tensors"), second.pop("tensors"), rtol=0, atol=0)
+    assert first == second and ("state" in sections) == (change != "values")

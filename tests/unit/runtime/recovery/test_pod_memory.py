@@ -17,10 +17,11 @@ from hypothesis import strategies as st
 from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, Label, read_label
 from disttrain_runtime.errors import TransferError
 from disttrain_runtime.recovery.snapshots import placement
-from disttrain_runtime.recovery.snapshots.snapshots import SavedSnapshot
+from disttrain_runtime.recovery.snapshots.saved import SavedSnapshot
+from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.sync import SyncPoints
 from support.harness.linked_ranks import link_threads
-from support.scenarios.snapshot_faults import LARGE, Fault, Layout, draw_schedule, find_lost_snapshot, open_job
+from support.scenarios.snapshot_faults import LARGE, Fault, Job, Layout, draw_schedule, find_lost_snapshot, open_job
 
 pytestmark = pytest.mark.torch
 
@@ -53,6 +54,79 @@ def test_all_ranks_die_at_each_point(layout: Layout, lost: list[int], generation
             if has_ended:
                 break
     assert {after - before for before, after in itertools.pairwise(steps)} == {0, 1}
+
+
+@pytest.mark.parametrize(
+    ("layout", "lost", "generations"),
+    [
+        pytest.param(Layout(2, shared_bytes=LARGE), [1], 2, id="replicated"),
+        pytest.param(Layout(4, shared_bytes=LARGE), [0], 2, id="alternate", marks=pytest.mark.more),
+        pytest.param(SHARDED, [1], 2, id="sharded"),
+        pytest.param(Layout(2, shared_bytes=LARGE), [], 1, id="alternate once"),
+    ],
+)
+def test_all_ranks_die_at_each_point_in_the_background(layout: Layout, lost: list[int], generations: int) -> None:
+    with open_job(replace(layout, overlaps=True), generations) as job:
+        job.run(1)
+        first_point, gains = job.writes, set()
+        for point in itertools.count(first_point):
+            before = job.run()
+            job.run(2, Fault("kill", point))
+            has_ended = job.writes <= point
+            job.replace_pods(lost)
+            gains.add(job.run() - before)
+            if has_ended:
+                break
+    assert gains - {0} == {1, 2} and job.background_steps
+
+
+def list_shared_steps(job: Job) -> list[list[int]]:
+    return [[x.step for x in map(read_label, files) if x and x.part < 0] for files in job.files]
+
+
+@pytest.mark.parametrize(
+    ("pods", "generations", "lost", "step"), [(2, 1, [1], 4), (4, 2, [3], 5), (4, 2, [0, 1], 5), (4, 2, [2, 3], 4)]
+)
+def test_pods_take_alternate_snapshots(pods: int, generations: int, lost: list[int], step: int) -> None:
+    with open_job(Layout(pods, shared_bytes=LARGE, overlaps=True), generations) as job:
+        job.run(3)
+        assert list_shared_steps(job) == [[4]] * (pods // 2) + [[5]] * (pods // 2)
+        assert max(job.measure_pods()) < 2.2 * LARGE
+        job.replace_pods(lost)
+        assert job.run() == step
+
+
+def test_discarded_copy_leaves_the_other_half_alone() -> None:
+    with open_job(Layout(4, shared_bytes=LARGE, overlaps=True)) as job:
+        job.discarded_steps = [5]
+        job.run(3)
+        assert list_shared_steps(job) == [[4], [4], [], []]
+        job.replace_pods([0])
+        assert job.run() == 4
+
+
+def test_discarded_copy_keeps_the_measured_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
+    measured, wait = [], Snapshots.wait
+    with open_job(replace(SHARDED, overlaps=True)) as job:
+        monkeypatch.setattr(Snapshots, "wait", lambda own: (wait(own), measured.append(own.read_transfer_seconds())))
+        job.link_seconds, job.discarded_steps = 0.5, [4]
+        job.run(2)
+    assert min(measured[-2:]) >= job.link_seconds
+
+
+def test_tensor_that_stops_being_equal_is_not_shared() -> None:
+    with open_job(Layout(2, shared_bytes=LARGE, overlaps=True)) as job:
+        job.unequal_steps, job.background_steps = range(4, 10), []
+        job.run(4)
+        assert job.background_steps == [4, 6] and job.complete_step == 6
+        assert {x.tensor_bytes for x in map(read_label, job.files[0]) if x and x.part < 0} == {LARGE}
+
+
+@pytest.mark.parametrize("layout", [SHARDED, Layout(2, shared_bytes=LARGE, own_bytes=LARGE)])
+def test_only_generation_of_own_parts_blocks(layout: Layout) -> None:
+    with open_job(replace(layout, overlaps=True), 1) as job:
+        job.run(3)
+    assert not job.background_steps
 
 
 @settings(max_examples=settings().max_examples // 3)

@@ -32,6 +32,7 @@ from disttrain_runtime.recovery.save import write_directly
 from disttrain_runtime.recovery.tracking import adapters, kinds
 from disttrain_runtime.recovery.tracking.records import MIN_FROZEN_BYTES, CheckedState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from support.packing import pack_checked
 
 pytestmark = pytest.mark.torch
 CPU = torch.device("cpu")
@@ -302,7 +303,7 @@ def test_recovery_is_exact(kind, method, tmp_path):
             assert old.state.find_problems(len(results)) == []
             if method == "memory":
                 new.model.load_state_dict(old.model.state_dict())
-                new.state.load(copy.deepcopy(old.state.pack()[0]), is_resized=False, can_refuse=True)
+                new.state.load(copy.deepcopy(pack_checked(old.state)[0]), is_resized=False, can_refuse=True)
             else:
                 write_directly(tmp_path, old.state.prepare_save(ALONE)())
                 new.load_weights(old)
@@ -567,12 +568,12 @@ def track_frozen(value):
 def test_only_unchanged_frozen_weights_are_left_out():
     model, state = track_frozen(1.0)
     model["teacher"].data[1] = 1
-    (reference,) = state.pack()[1].values()
+    (reference,) = pack_checked(state)[1].values()
     assert state.find_frozen(reference).data_ptr() == model["base"].data_ptr()
 
 
 def test_other_frozen_weights_are_refused():
-    packed, _ = track_frozen(1.0)[1].pack()
+    packed, _ = pack_checked(track_frozen(1.0)[1])
     with pytest.raises(StateMismatchError, match=r"other values of model\.base this time\. Set a seed"):
         track_frozen(2.0)[1].load(packed, is_resized=False, can_refuse=False)
 

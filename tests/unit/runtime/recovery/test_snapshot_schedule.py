@@ -1,21 +1,85 @@
-"""Tests the default time between snapshots."""
+"""Tests the measured cost of snapshots, the default time between them, and when they block."""
 
 import pytest
 
-from disttrain_runtime.recovery.snapshots.schedule import SnapshotHistory, choose_interval
+from disttrain_runtime.recovery.snapshots.schedule import (
+    RETRY_SNAPSHOTS,
+    Blocker,
+    CopyMode,
+    CostMeter,
+    SnapshotHistory,
+    choose_interval,
+)
 
 
 @pytest.mark.parametrize(
     ("fields", "seconds"),
     [
-        ({}, 50),
-        ({"pauses": (0.5, 9.0, 0.5)}, 50),
-        ({"failures": 1, "trained_seconds": 86400}, 50),
+        ({}, 100),
+        ({"blocking_costs": (0.5, 9.0, 0.5)}, 100),
+        ({"failures": 1, "trained_seconds": 86400}, 100),
         ({"failures": 10, "trained_seconds": 940}, 10),
-        ({"transfer_seconds": 4}, 80),
-        ({"pauses": ()}, 0),
+        ({"transfer_seconds": 80}, 160),
+        ({"blocking_costs": ()}, 0),
     ],
-    ids=["one percent", "outlier", "rare failures", "frequent failures", "slow transfer", "first"],
+    ids=["half a percent", "outlier", "rare failures", "frequent failures", "slow transfer", "first"],
 )
 def test_interval(fields: dict, seconds: float) -> None:
-    assert choose_interval(SnapshotHistory(**{"pauses": (0.5, 0.5), **fields})) == pytest.approx(seconds)
+    history = SnapshotHistory(**{"blocking_costs": (0.5, 0.5), **fields})
+    assert choose_interval(history, is_blocking=True) == pytest.approx(seconds)
+
+
+@pytest.mark.parametrize(("costs", "generations", "seconds"), [((), 2, 10), ((0.1,), 2, 20), ((0.1,), 1, 40)])
+def test_interval_in_the_background(costs: tuple, generations: int, seconds: float) -> None:
+    history = SnapshotHistory(blocking_costs=(1.0,), background_costs=costs, transfer_seconds=2)
+    assert choose_interval(history, is_blocking=False, generations=generations) == pytest.approx(seconds)
+
+
+@pytest.mark.parametrize(
+    ("steps", "waited", "cost"),
+    [((1.0, 1.0, 1.0), 0, 0.1), ((1.2, 1.1, 1.1), 0, 0.5), ((0.9, 1.0, 1.0), 0.2, 0.3), ((1.0, 60.0, 1.0), 0, 2.1)],
+    ids=["free", "slower steps", "wait", "evaluation"],
+)
+def test_cost_includes_slower_steps(steps: tuple, waited: float, cost: float) -> None:
+    meter = CostMeter()
+    meter.history = SnapshotHistory(transfer_seconds=2)
+    for seconds in (1.0, 30.0, 1.0):
+        meter.add_step(seconds, is_busy=False)
+    meter.add_snapshot(0.1, is_blocking=False, is_busy=True)
+    meter.add_wait(waited)
+    for index, seconds in enumerate((*steps, 5.0)):
+        meter.add_step(seconds, is_busy=index == 0)
+    assert meter.history.background_costs == pytest.approx([cost])
+
+
+@pytest.mark.parametrize(("costs", "is_cheaper"), [((2, 2), False), ((2, 0.5, 2), True), ((2, 0.5, 0.5), False)])
+def test_blocking_is_cheaper(costs: tuple, is_cheaper: bool) -> None:
+    assert SnapshotHistory(blocking_costs=(1.0,), background_costs=costs).is_blocking_cheaper == is_cheaper
+
+
+def count_blocking(mode: CopyMode) -> int:
+    count = 0
+    while mode.is_blocking and count < 99:
+        mode.add_blocking()
+        count += 1
+    return count
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "counts"),
+    [
+        ([(Blocker.NONE, False)], [0]),
+        ([(Blocker.NONE, True), (Blocker.NONE, False), (Blocker.NONE, True)], [1, 0, 1]),
+        ([(Blocker.NONE, True)] * 3, [1, RETRY_SNAPSHOTS, 1]),
+        ([(Blocker.EARLY_CHANGES, False)] * 2, [0, RETRY_SNAPSHOTS]),
+        ([(Blocker.COST, False)], [RETRY_SNAPSHOTS]),
+        ([(Blocker.ERROR, True)], [99]),
+    ],
+    ids=["kept", "single discards", "discards in a row", "waits", "cost", "error"],
+)
+def test_blocking_snapshots_after_a_copy(outcomes: list, counts: list) -> None:
+    mode, found = CopyMode(), []
+    for blocker, is_discarded in outcomes:
+        mode.add_background(blocker, is_discarded=is_discarded)
+        found.append(count_blocking(mode))
+    assert found == counts

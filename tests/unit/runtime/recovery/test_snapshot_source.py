@@ -13,7 +13,7 @@ import torch
 from disttrain_runtime.checkpoint import sharing
 from disttrain_runtime.checkpoint.memory_file import Label
 from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS
-from disttrain_runtime.recovery.snapshots.snapshots import SavedSnapshot
+from disttrain_runtime.recovery.snapshots.saved import SavedSnapshot
 from disttrain_runtime.recovery.snapshots.state_file import StateFile, build_state_file
 from disttrain_runtime.recovery.snapshots.writer import SHARED_KEY
 from disttrain_runtime.serialization.packed import FlatState, PackedState

@@ -14,7 +14,7 @@ from disttrain_contract.messages import UNCHANGED_STEPS_THRESHOLD
 from disttrain_runtime.recovery.weights import (
     WeightChanges,
     digest_tensors,
-    digest_weights,
+    start_weight_digest,
 )
 
 pytestmark = pytest.mark.torch
@@ -79,6 +79,11 @@ def test_unchanged_weights_are_detected() -> None:
         assert (changes.unchanged_since, changes.have_changed) == (since, False)
     changes.add(501, is_new=True)
     assert changes.unchanged_since is None and changes.have_changed
+
+
+def digest_weights(weights):
+    read_digest, is_finite = start_weight_digest(weights)
+    return read_digest(), is_finite
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from disttrain_contract.compat import IntEnum
+from disttrain_runtime.recovery.tracking.reuse import find_deferred_read
 from disttrain_runtime.serialization.digests import list_dense_parts, split_into_chunks
 from disttrain_runtime.serialization.host_copy import HostCopy
 
@@ -52,7 +53,10 @@ class ValueCheck:
 
 
 def compute_sums(tensors: Iterable[Tensor]) -> list[Tensor]:
-    """Return scalars on the devices of the tensors. If a value is not finite, one of the scalars is not either."""
+    """Return scalars on the devices of the tensors. If a value is not finite, one of the scalars is not either.
+
+    The tensors of `defer_reads` are left to their later pass.
+    """
     chunks = (chunk for tensor in tensors for chunk in _iterate_chunks(tensor))
     return [chunk.sum(dtype=torch.promote_types(chunk.dtype, torch.float32)) for chunk in chunks]
 
@@ -73,6 +77,8 @@ def _classify(tensors: Mapping[str, Tensor]) -> dict[str, ValueClass]:
 def _iterate_chunks(tensor: Tensor) -> Iterator[Tensor]:
     for part in list_dense_parts(tensor):
         real = torch.view_as_real(part) if part.is_complex() else part
-        if real.is_floating_point():
+        if real.is_floating_point() and (read := find_deferred_read(real)) is not None:
+            read.finite_dtype = real.dtype
+        elif real.is_floating_point():
             for chunk in split_into_chunks(real):
                 yield chunk.bfloat16() if chunk.element_size() == 1 else chunk  # float8 has no sum.

@@ -5,8 +5,9 @@ all pods that are meant to hold it, so that any processes may die and any one of
 is the next snapshot, or the checkpoint of a stop. The only exception is a job without the memory for two generations.
 
 - `snapshots`: takes and reads the snapshots of one training call.
-- `schedule`, `budget`: decide when the next one is due, and whether it fits.
+- `schedule`, `budget`: decide when the next one is due, whether training waits for it, and whether it fits.
+- `background`, `deferred`: copy the large tensors during the next step, and prove that they had not changed.
 - `writer`: the order of the writes, which keeps this rule.
 - `placement`: which rank holds which part, and how a new group gets its missing parts.
-- `pod`, `state_file`: the agent's files.
+- `pod`, `state_file`, `saved`: the agent's files.
 """

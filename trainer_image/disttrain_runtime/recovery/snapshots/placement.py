@@ -34,9 +34,9 @@ class Placement:
         """Return the number of pods that hold each shared part."""
         return self.world_size // max(self.local_world_size, num_shards)
 
-    def is_in_second_turn(self, num_shards: int, rank: int) -> bool:
-        """Return whether a rank belongs to the second half of the pods that hold its shared parts."""
-        return 2 * (rank // max(self.local_world_size, num_shards)) >= self.count_replica_pods(num_shards)
+    def find_half(self, num_shards: int, rank: int) -> int:
+        """Return 0 or 1 for the half of the pods with a rank's shared parts to which its own pod belongs."""
+        return 2 * (rank // max(self.local_world_size, num_shards)) // self.count_replica_pods(num_shards)
 
     def list_buddy_distances(self, part_bytes: int) -> list[int]:
         """Return how many ranks after a rank its buddies are, which hold its own part in other pods."""

@@ -70,6 +70,7 @@ class PodMemory:
         history_path: The file for this rank's `StepHistory`.
         has_room: Whether no agent has dropped a snapshot for lack of memory.
         loss: Why the snapshot of the earlier processes is incomplete, or an empty string.
+        first_half: Which half of the pods overwrites its shared parts next, because the other half has `version`.
     """
 
     def __init__(
@@ -93,7 +94,7 @@ class PodMemory:
         self.loss = ""
         self.has_room = True
         self.is_available = self.is_inherited = False
-        self.group_id = self.loaded_bytes = 0
+        self.group_id = self.loaded_bytes = self.first_half = 0
         self.version: Label | None = None
         self.completed: Label | None = None
         self._world: Callable[[], object] = object
@@ -211,10 +212,11 @@ class PodMemory:
         self._transfer = BackgroundTransfer([complete])
         return self._transfer
 
-    def mark_complete(self) -> None:
-        """Record that `version` is in all of its places, and give up its predecessor."""
+    def mark_complete(self, *, keeps_previous: bool = False) -> None:
+        """Record that `version` is in all of its places, and give up its predecessor unless it `keeps_previous`."""
         self.completed = self.version
-        self.erase_labels(lambda label: label.version != self.version)
+        if not keeps_previous:
+            self.erase_labels(lambda label: label.version != self.version)
 
     def erase_labels(self, is_outdated: Callable[[Label], bool]) -> None:
         """Give up some parts, but keep their pages. The agent does not store such files, and may free them."""

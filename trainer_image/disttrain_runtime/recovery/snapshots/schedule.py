@@ -1,20 +1,31 @@
-"""Chooses the time between snapshots for a job that sets no number of steps. Pure."""
+"""Measures what snapshots cost, and chooses their interval and whether training waits for them. Pure."""
 
 from __future__ import annotations
 
 import math
 import statistics
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-MAX_PAUSE_FRACTION = 0.01
-"""The fraction of the time for which training waits for snapshots, unless failures are frequent."""
-MAX_TRANSFER_FRACTION = 0.05
-"""The fraction of the time in which large parts are on their way to the buddies, and compete with the gradients."""
-FIRST_PAUSE_SLOWDOWN = 2.0
-"""An estimate of how many times longer the first snapshot takes, in which all code runs for the first time."""
+from disttrain_contract.compat import IntEnum
+
+MAX_COST_FRACTION = 0.005
+"""The fraction of the training time that snapshots may cost, unless failures are frequent."""
+MAX_TRANSFER_FRACTIONS = {1: 0.05, 2: 0.5}
+"""By the number of generations, the fraction of the time in which a snapshot is on its way to its places.
+
+With one generation, a pod that is lost meanwhile takes the snapshot with it. With two, the cost is only measured by a
+comparison with the steps in between.
+"""
+FIRST_COST_FACTOR = 2.0
+"""An estimate of how many times more the first snapshot costs, in which all code runs for the first time."""
+BACKGROUND_COST_FRACTION = 0.1
+"""The cost of a background copy as a fraction of the cost of a blocking one, until it has been measured."""
+RETRY_SNAPSHOTS = 16
+"""After this many blocking snapshots, the cause of blocking may have passed."""
 _PRIOR_SECONDS = 60.0
-_NUM_PAUSES = 3
+_NUM_COSTS, _MIN_COMPARED_COSTS, _NUM_QUIET_STEPS = 5, 3, 15
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,35 +33,166 @@ class SnapshotHistory:
     """The measurements of a training call. Each snapshot passes them on to the next processes.
 
     Attributes:
-        pauses: The seconds for which training has waited for each of the last snapshots.
-        transfer_seconds: The duration of the last transfer in the background, or 0 if none has been measured.
+        blocking_costs: The seconds of training that each of the last blocking snapshots has cost.
+        background_costs: The same for the last snapshots that were copied in the background.
+        transfer_seconds: For how long the last snapshot was copied and sent while training went on.
         trained_seconds: The time of training up to the last snapshot.
         failures: How often a snapshot was restored that no stop had asked for.
     """
 
-    pauses: Sequence[float] = ()
+    blocking_costs: Sequence[float] = ()
+    background_costs: Sequence[float] = ()
     transfer_seconds: float = 0.0
     trained_seconds: float = 0.0
     failures: int = 0
 
+    def get_cost(self, *, is_blocking: bool) -> float:
+        """Return the typical measured cost in seconds, or the cost of the other way until this one is measured."""
+        own = self.blocking_costs if is_blocking else self.background_costs
+        return statistics.median_low(own or self.blocking_costs or self.background_costs or [0.0])
+
     @property
-    def pause_seconds(self) -> float:
-        """The typical pause, or 0 before the first one."""
-        return statistics.median_low(self.pauses or [0.0])
+    def is_blocking_cheaper(self) -> bool:
+        """Whether enough background copies have cost more than blocking ones."""
+        is_measured = self.blocking_costs and len(self.background_costs) >= _MIN_COMPARED_COSTS
+        return bool(is_measured) and self.get_cost(is_blocking=True) < self.get_cost(is_blocking=False)
 
-    def add_pause(self, seconds: float) -> SnapshotHistory:
-        """Return the history with one more snapshot."""
-        return replace(self, pauses=(*self.pauses, seconds)[-_NUM_PAUSES:])
+    def add_cost(self, seconds: float, *, is_blocking: bool, replaces_last: bool = False) -> SnapshotHistory:
+        """Return the history with one more snapshot, or with another cost for the last one."""
+        earlier = self.blocking_costs if is_blocking else self.background_costs
+        costs = (*earlier[: len(earlier) - replaces_last], seconds)[-_NUM_COSTS:]
+        return replace(self, blocking_costs=costs) if is_blocking else replace(self, background_costs=costs)
 
 
-def choose_interval(history: SnapshotHistory) -> float:
-    """Return the seconds from the end of one snapshot to the next.
+def choose_interval(history: SnapshotHistory, *, is_blocking: bool, generations: int = 2) -> float:
+    """Return the seconds from the end of one snapshot's pause to the next snapshot.
 
-    With a pause of c and a failure every M seconds, it is the shorter of 100 c and the optimum of Young (1974), which
-    is the square root of 2 c M.
+    With a cost of c and a failure every M seconds, it is the shorter of 200 c and the optimum of Young (1974), which is
+    the square root of 2 c M.
     """
-    pause = history.pause_seconds / (FIRST_PAUSE_SLOWDOWN if len(history.pauses) == 1 else 1)
-    interval = pause / MAX_PAUSE_FRACTION
+    cost = history.get_cost(is_blocking=is_blocking)
+    if is_blocking:
+        cost /= FIRST_COST_FACTOR if len(history.blocking_costs) == 1 else 1
+    elif not history.background_costs:
+        cost *= BACKGROUND_COST_FRACTION / FIRST_COST_FACTOR
+    interval = cost / MAX_COST_FRACTION
     if history.failures:
-        interval = min(interval, math.sqrt(2 * pause * (_PRIOR_SECONDS + history.trained_seconds) / history.failures))
-    return max(interval, history.transfer_seconds / MAX_TRANSFER_FRACTION)
+        interval = min(interval, math.sqrt(2 * cost * (_PRIOR_SECONDS + history.trained_seconds) / history.failures))
+    return max(interval, history.transfer_seconds / MAX_TRANSFER_FRACTIONS[generations])
+
+
+@dataclass(slots=True)
+class _OpenCost:
+    """The cost of the last snapshot so far.
+
+    Attributes:
+        waited: For how long training has waited for its copy after the pause.
+        slowdown: By how much the steps since then have been slower than usual, in all.
+        is_idle: Whether its threads had ended by the end of the previous step.
+    """
+
+    is_blocking: bool
+    pause: float
+    waited: float = 0.0
+    slowdown: float = 0.0
+    is_idle: bool = False
+
+
+class CostMeter:
+    """Adds the slower steps after a snapshot to its pause. All times are in seconds.
+
+    Attributes:
+        history: The results.
+    """
+
+    def __init__(self) -> None:
+        self.history = SnapshotHistory()
+        self._quiet: deque[float] = deque(maxlen=_NUM_QUIET_STEPS)
+        self._open: _OpenCost | None = None
+
+    def add_snapshot(self, pause: float, *, is_blocking: bool, is_busy: bool) -> None:
+        """Record the pause of a snapshot, and whether any of its work goes on."""
+        self._close()
+        self.history = self.history.add_cost(pause, is_blocking=is_blocking)
+        self._open = _OpenCost(is_blocking, pause) if is_busy else None
+
+    def add_wait(self, seconds: float) -> None:
+        """Record for how long training has waited for the copy of the last snapshot."""
+        if self._open is not None:
+            self._open.waited += seconds
+
+    def add_step(self, seconds: float, *, is_busy: bool) -> None:
+        """Record the time between two sync points, and whether the last snapshot is still being copied or sent."""
+        if (cost := self._open) is None:
+            self._quiet.append(seconds)
+            return
+        cost.slowdown += seconds - statistics.median(self._quiet or [seconds])
+        if cost.is_idle:  # The delay of another rank reaches this one a step later.
+            self._close()
+        cost.is_idle = not is_busy
+
+    def _close(self) -> None:
+        if (cost := self._open) is not None:
+            self._open = None
+            # Steps also differ for other reasons, such as an evaluation.
+            slowdown = min(max(cost.slowdown, cost.waited), max(self.history.transfer_seconds, cost.waited))
+            self.history = self.history.add_cost(
+                cost.pause + slowdown, is_blocking=cost.is_blocking, replaces_last=True
+            )
+
+
+class Blocker(IntEnum):
+    """Why the next snapshots block, although the state is large. The greatest value of all ranks counts."""
+
+    NONE = 0
+    COST = 1
+    DISCARDS = 2
+    DEVICE_MEMORY = 3
+    EARLY_CHANGES = 4
+    ERROR = 5
+
+
+BLOCKER_DESCRIPTIONS = {
+    Blocker.NONE: "",
+    Blocker.COST: "a copy in the background has slowed training more",
+    Blocker.DISCARDS: "two copies in the background in a row could not be confirmed",
+    Blocker.DEVICE_MEMORY: "the GPU has too little free memory for a copy in the background",
+    Blocker.EARLY_CHANGES: "too much of the state changes before the optimizer's update, or moves to other memory",
+    Blocker.ERROR: "a copy in the background has failed, and the log of its rank has the error",
+}
+
+
+class CopyMode:
+    """Decides whether the next snapshot blocks. All ranks make the same calls.
+
+    Attributes:
+        blocker: Why the last period of blocking snapshots has begun, until the next copy in the background.
+        needs_retry: Whether that copy was discarded, and no snapshot has taken its place yet.
+    """
+
+    def __init__(self) -> None:
+        self.blocker = Blocker.NONE
+        self.needs_retry = self._has_failed = False
+        self._num_blocking = 0.0
+
+    @property
+    def is_blocking(self) -> bool:
+        """Whether the next snapshot must block."""
+        return self.needs_retry or self._num_blocking > 0
+
+    def add_background(self, blocker: Blocker, *, is_discarded: bool) -> None:
+        """Record the outcome of a copy in the background. One discard, or one wait, may have had a passing cause."""
+        has_failed = is_discarded or blocker > Blocker.COST
+        if has_failed and self._has_failed:
+            self.blocker = max(blocker, Blocker.DISCARDS)
+        else:
+            self.blocker = blocker if blocker in (Blocker.COST, Blocker.ERROR) else Blocker.NONE
+        self.needs_retry = is_discarded
+        self._has_failed = has_failed and not self.blocker
+        self._num_blocking = math.inf if blocker is Blocker.ERROR else RETRY_SNAPSHOTS * bool(self.blocker)
+
+    def add_blocking(self) -> bool:
+        """Record a blocking snapshot, and return whether the next one tries the background afresh."""
+        self.needs_retry = False
+        self._num_blocking -= 1
+        return self._num_blocking == 0

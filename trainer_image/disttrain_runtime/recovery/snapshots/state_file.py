@@ -7,6 +7,7 @@ calls, which avoid the page faults of a new mapping.
 
 from __future__ import annotations
 
+import errno
 import gc
 import json
 import math
@@ -16,6 +17,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import replace
+from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
 import torch
@@ -38,6 +40,8 @@ TRANSFER_BYTES = 3 * MAX_IN_FLIGHT * CHUNK
 """By how much a send and a receive together raise the resident memory of a process."""
 _FETCH_BYTES = 32 * 1024 * 1024
 """How much is copied from a GPU into pinned memory for each wait."""
+Stage = Callable[[int, Tensor], Tensor]
+"""Gets the offset of a tensor and the next result of its `split_into_chunks`, and returns the values to write."""
 
 
 class Region(NamedTuple):
@@ -89,13 +93,26 @@ class StateFile:
         self, packed: PackedState, label: Label | None = None, on_chunk: Callable[[], None] = lambda: None
     ) -> None:
         """Replace the contents, with little further memory. The label gets the sizes of `packed`."""
+        self.write_tensors(packed, on_chunk)
+        self.complete(packed, label or Label())
+
+    def write_tensors(self, packed: PackedState, on_chunk: Callable[[], None], stage: Stage | None = None) -> None:
+        """Erase the label, and write the tensors. The file is empty for all readers until `complete`."""
         self.label = None
-        for batch in _batch_chunks(packed):
+        for batch in _batch_chunks(packed, stage):
             for offset, chunk in zip(batch, HostCopy(list(batch.values())).read(), strict=True):
                 self._write_bytes(view_bytes(chunk), offset)
             on_chunk()
+
+    def complete(self, packed: PackedState, label: Label) -> None:
+        """Write the index of the tensors from `write_tensors`, and the label, which gets the sizes of `packed`."""
         self._write_bytes(memoryview(packed.index), packed.tensor_bytes)
-        self.label = replace(label or Label(), tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes)
+        self.label = replace(label, tensor_bytes=packed.tensor_bytes, total_bytes=packed.total_bytes)
+
+    def read_bytes(self, buffer: memoryview, offset: int) -> None:
+        """Fill a buffer from an offset of `PackedState.tensors`, also before `complete`."""
+        if os.preadv(self._fd, [buffer], mmap.PAGESIZE + offset) != len(buffer):
+            raise OSError(errno.EIO, "the file of a snapshot is shorter than its contents")
 
     def _write_bytes(self, data: memoryview, offset: int) -> int:
         written = 0
@@ -213,14 +230,15 @@ def build_state_file(packed: PackedState, source: TensorSource) -> CheckpointFil
     return CheckpointFile([*parts, bytes(packed.tensor_bytes - end), packed.index])
 
 
-def _batch_chunks(packed: PackedState) -> Iterator[dict[int, Tensor]]:
+def _batch_chunks(packed: PackedState, stage: Stage | None) -> Iterator[dict[int, Tensor]]:
     """Yield views of all tensors by their offset, about `_FETCH_BYTES` at a time."""
     batch: dict[int, Tensor] = {}
     first = 0
     for start, tensor in packed.tensors:
         offset = start
         if tensor.numel():
-            for chunk in split_into_chunks(tensor, CHUNK):
+            blocks = map(partial(stage, start), split_into_chunks(tensor)) if stage else [tensor]
+            for chunk in (chunk for block in blocks for chunk in split_into_chunks(block, CHUNK)):
                 batch[offset] = chunk
                 offset += chunk.nbytes
                 if offset - first >= _FETCH_BYTES:

@@ -8,6 +8,9 @@ A part is written beside its previous generation, with two exceptions for large 
   two pods have the same generation, so this is as safe and needs half of the memory.
 - Without the memory for two generations, a part is overwritten if another pod has it: shared parts in those two turns,
   and a rank's own part before its buddy's copy. Processes may still die at any time, but a pod only between snapshots.
+
+A snapshot in the background has only the first turn, because the optimizer would wait for both. The halves then take
+alternate snapshots. The other half keeps the previous snapshot, because all pods of one half may share a node.
 """
 
 from __future__ import annotations
@@ -26,7 +29,6 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.recovery.snapshots import placement
 from disttrain_runtime.recovery.snapshots.pod import PodMemory, TransferCall
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
-from disttrain_runtime.recovery.tracking.watchers import hash_contents
 from disttrain_runtime.serialization.packed import FlatState, Name, PackedState
 
 SHARED_KEY = "shared"
@@ -34,6 +36,8 @@ SHARED_KEY = "shared"
 _MIN_SHARED_BYTES = 4096
 """Comparing a smaller tensor costs more than copying it."""
 _MIN_PODS_FOR_SAFE_TURNS = 4
+ReadDigests = Callable[[Mapping[Name, Tensor]], Mapping[Name, bytes]]
+"""Returns a value for each tensor that may be shared. The tensor is shared if all replicas return the same value."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,6 +45,9 @@ class WritePlan:
     """The actions of one rank in one snapshot.
 
     Attributes:
+        state: The rank's state. `commit` also writes the values that have been added to it.
+        omitted: The tensors that are not copied, each with its reference.
+        shared: The tensors that are in shared parts, each with its reference.
         own: Its own part.
         slices: The shared parts that it writes for its pod.
         has_large_slices: Whether the shared parts are large, and in several pods.
@@ -52,9 +59,13 @@ class WritePlan:
         optional_parts: The parts whose second generation only protects against a lost pod.
         total_bytes: The size of the parts that it would load.
         group_bytes: The size of the state of all ranks, or an upper limit.
+        largest_bytes: The most that any rank has to read, including the omitted tensors.
     """
 
     version: Label
+    state: FlatState
+    omitted: Mapping[Name, str]
+    shared: Mapping[Name, str]
     own: PackedState
     slices: Mapping[int, PackedState]
     has_large_slices: bool
@@ -66,6 +77,12 @@ class WritePlan:
     optional_parts: Sequence[int]
     total_bytes: int
     group_bytes: int
+    largest_bytes: int
+
+    @property
+    def overwrites_own_parts(self) -> bool:
+        """Whether the ranks' own parts have one generation, which must not be given up before the review has passed."""
+        return not self.is_small and bool(self.distances) and not self.optional_parts
 
     def list_allocations(self) -> list[tuple[StateFile, int]]:
         """Return each file with the bytes that it needs."""
@@ -77,34 +94,39 @@ class WritePlan:
 
 
 class SnapshotWriter:
-    """Writes the snapshots of one rank. The constructor and all methods are collectives."""
+    """Writes the snapshots of one rank, in any one thread at a time. The constructor is a collective.
 
-    def __init__(self, group: Group, memory: PodMemory, on_chunk: Callable[[], None]) -> None:
-        self._group = group
+    Attributes:
+        group: The ranks, for the collectives of that thread.
+    """
+
+    def __init__(self, group: Group, memory: PodMemory) -> None:
+        self.group = group.open_channel()
         self._channel = group.open_channel()
         self._memory = memory
-        self._on_chunk = on_chunk
         self._placement = placement.Placement(group.world_size, group.local_world_size)
 
-    def plan(self, version: Label, state: FlatState, omitted: Mapping[Name, str]) -> WritePlan:
-        """Wait until the previous snapshot is complete, and choose the files of the next one.
+    def plan(
+        self, version: Label, state: FlatState, omitted: Mapping[Name, str], read_digests: ReadDigests
+    ) -> WritePlan:
+        """Choose the files of the next snapshot. The previous one must be complete. Collective.
 
         Args:
             version: Its label, without the number of slices.
-            state: This rank's live state.
+            state: This rank's state.
             omitted: The tensors that are not copied, each with its reference.
+            read_digests: It is only called if there are replicas.
         """
-        group = self._group
+        group = self.group
         memory = self._memory
-        memory.settle(group, self._on_chunk)
-        memory.wait(self._on_chunk)
         version = replace(version, num_slices=self._placement.count_slices(version.num_shards))
         large = {n: t for n, t in state.tensors.items() if t.nbytes >= _MIN_SHARED_BYTES and n not in omitted}
-        references = self._find_shared(large, version.num_shards) if version.num_slices else {}
+        references = self._find_shared(large, version.num_shards, read_digests) if version.num_slices else {}
         own = PackedState(state, {**omitted, **references})
         shared = {reference: large[name] for name, reference in references.items()}
         shared_bytes = sum(tensor.nbytes for tensor in shared.values())
-        largest_own, largest_shared = group.all_reduce_max([own.total_bytes, shared_bytes])
+        state_bytes = sum(tensor.nbytes for tensor in state.tensors.values())
+        largest_own, largest_shared, largest = group.all_reduce_max([own.total_bytes, shared_bytes, state_bytes])
 
         divided = _divide(shared, version.list_shared_parts(group.rank))
         slices = {p: PackedState({SHARED_KEY: divided[p]}) for p in self._placement.list_slices(version, group.rank)}
@@ -123,6 +145,9 @@ class SnapshotWriter:
             optional_parts += sizes
         return WritePlan(
             version=version,
+            state=state,
+            omitted=omitted,
+            shared=references,
             own=own,
             slices=slices,
             has_large_slices=has_large_slices,
@@ -134,6 +159,7 @@ class SnapshotWriter:
             optional_parts=optional_parts,
             total_bytes=own.total_bytes + shared_bytes,
             group_bytes=group.world_size * largest_own + version.num_shards * largest_shared,
+            largest_bytes=largest,
         )
 
     def keep_one_generation(self, plan: WritePlan) -> WritePlan:
@@ -141,45 +167,60 @@ class SnapshotWriter:
         files = {part: self._memory.reserve(part, 1) for part in plan.optional_parts}
         return replace(plan, files={**plan.files, **files}, has_turns=plan.has_large_slices, optional_parts=())
 
-    def _find_shared(self, tensors: Mapping[Name, Tensor], num_shards: int) -> dict[Name, str]:
+    def _find_shared(self, tensors: Mapping[Name, Tensor], num_shards: int, read: ReadDigests) -> dict[Name, str]:
         """Return a reference for each tensor that all replicas have under the same name."""
-        group = self._group
-        digests = hash_contents(list(tensors.values())) if group.world_size > 1 else [b""] * len(tensors)
+        group = self.group
+        digests = read(tensors) if group.world_size > 1 else dict.fromkeys(tensors, b"")
         references = {
-            name: xxhash.xxh3_64_hexdigest(ascii([name, tensor.dtype, *tensor.shape]).encode() + digest)
-            for (name, tensor), digest in zip(tensors.items(), digests, strict=True)
+            name: xxhash.xxh3_64_hexdigest(ascii([name, tensors[name].dtype, *tensors[name].shape]).encode() + digest)
+            for name, digest in digests.items()
         }
         shard = str(group.rank % num_shards)
         message = json.dumps({shard: list(references.values())}).encode()
         common = set(json.loads(group.reduce_bytes_async(message, _intersect)())[shard])
         return {name: reference for name, reference in references.items() if reference in common}
 
-    def write(self, plan: WritePlan) -> BackgroundTransfer | None:
-        """Take the snapshot, and return its transfer to the buddies if that goes on in the background."""
-        group = self._group
+    def copy(self, plan: WritePlan, write_tensors: Callable[[StateFile, PackedState], None]) -> None:
+        """Write the tensors of the first turn. Without `commit`, the previous snapshot stays the newest."""
+        parts = {self.group.rank: plan.own, **({} if self._is_late(plan) else plan.slices)}
+        for part, packed in parts.items():
+            write_tensors(plan.files[part][0], packed)
+
+    def commit(self, plan: WritePlan, on_chunk: Callable[[], None], *, is_blocking: bool) -> BackgroundTransfer | None:
+        """Make the copy a snapshot, and return its transfer to the buddies if that goes on. Collective.
+
+        Args:
+            plan: The argument of `copy`.
+            on_chunk: Is told of progress.
+            is_blocking: Whether the live tensors are unchanged, so that the second turn can follow.
+        """
+        group = self.group
         memory = self._memory
-        self._write_parts(plan, {group.rank: plan.own})
+        own = PackedState(plan.state, {**plan.omitted, **plan.shared})
+        plan.files[group.rank][0].complete(own, replace(plan.version, part=group.rank))
         if plan.is_small:
             memory.start_exchange(self._list_transfers(plan))
-            memory.wait(self._on_chunk)
-        is_late = plan.has_turns and self._placement.is_in_second_turn(plan.version.num_shards, group.rank)
-        if not is_late:
-            self._write_parts(plan, plan.slices)
+            memory.wait(on_chunk)
+        if not (is_late := self._is_late(plan)):
+            for part, packed in plan.slices.items():
+                plan.files[part][0].complete(packed, replace(plan.version, part=part))
         group.barrier()
         memory.version = plan.version
-        if is_late:
-            self._write_parts(plan, plan.slices)
-        if plan.has_turns:
+        if plan.has_turns and is_blocking:
+            if is_late:
+                for part, packed in plan.slices.items():
+                    plan.files[part][0].write(packed, replace(plan.version, part=part), on_chunk)
             group.barrier()
-        is_complete = plan.is_small or not plan.distances
-        if is_complete:
-            memory.mark_complete()
+        if is_alternate := plan.has_turns and not is_blocking:
+            memory.first_half = 1 - memory.first_half
+        if is_complete := plan.is_small or not plan.distances:
+            memory.mark_complete(keeps_previous=is_alternate)
         memory.keep_only(plan.files)
         return None if is_complete else memory.start_completion(self._list_transfers(plan), self._channel)
 
-    def _write_parts(self, plan: WritePlan, parts: Mapping[int, PackedState]) -> None:
-        for part, packed in parts.items():
-            plan.files[part][0].write(packed, replace(plan.version, part=part), self._on_chunk)
+    def _is_late(self, plan: WritePlan) -> bool:
+        half = self._placement.find_half(plan.version.num_shards, self.group.rank)
+        return plan.has_turns and half != self._memory.first_half
 
     def _list_transfers(self, plan: WritePlan) -> list[TransferCall]:
         channel = self._channel

@@ -17,7 +17,7 @@ from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Hashable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cache, cached_property
 from itertools import islice
 from pathlib import Path, PurePath
 from typing import Any
@@ -317,8 +317,7 @@ class ExactEncoder(Encoder):
     """
 
     def __init__(self, graph: ObjectGraph, modules: Collection[str]) -> None:
-        anchors = Anchors(graph.objects, graph.by_kind[Kind.TENSOR])
-        super().__init__(graph, read_live, lambda: anchors)
+        super().__init__(graph, read_live, cache(lambda: Anchors(graph.objects, graph.by_kind[Kind.TENSOR])))
         self._modules = modules
         self._addresses = Addresses(graph)
         self._meshes: dict[Hashable, str] = {}
@@ -349,7 +348,7 @@ class ExactEncoder(Encoder):
     @override
     def _encode_new(self, value: Any, kind: Kind) -> list[Any]:
         if isinstance(value, torch.UntypedStorage):
-            data = torch.empty(0, dtype=torch.uint8, device=value.device).set_(value)
+            data = view_storage(value)
             return ["storage", self._add_tensors([data]), not data.is_cpu]
         if kind in (Kind.OBJECT, Kind.FOREIGN, Kind.RESOURCE):
             kind = Kind.OBJECT if is_plain_object(value) else Kind.RESOURCE
@@ -403,6 +402,11 @@ class ExactEncoder(Encoder):
                 raise EncodingError(value)
         layout = [list(value.shape), list(value.stride()), describe_shard(value)]
         return ["dtensor", self._encode(get_local_tensor(value)), path, placements, *layout]
+
+
+def view_storage(storage: torch.UntypedStorage) -> Tensor:
+    """Return all bytes of a storage as a uint8 tensor, without copying them."""
+    return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
 
 
 def is_plain_object(value: object) -> bool:

@@ -11,7 +11,7 @@ import json
 import re
 import sys
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -37,8 +37,10 @@ from disttrain_runtime.recovery.tracking.encoding import (
 )
 from disttrain_runtime.recovery.tracking.graph import MISSING, ObjectGraph
 from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES, Kind, classify_type
+from disttrain_runtime.recovery.tracking.reuse import reusable
+from disttrain_runtime.recovery.tracking.state_layout import StateLayout
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
-from disttrain_runtime.recovery.tracking.watchers import compute_checksums, have_same_items, list_parts, summarize_part
+from disttrain_runtime.recovery.tracking.watchers import have_same_items, list_parts, start_checksums, summarize_part
 from disttrain_runtime.serialization.digests import iterate_leaves, list_dense_parts, summarize_names
 from disttrain_runtime.serialization.packed import PackedState
 from disttrain_runtime.torch_compat.optimizers import has_state_dict_hooks, is_bookkeeping
@@ -99,6 +101,7 @@ class OptimizerState:
         self._given = given
         self._outer = [_unwrap(optimizer) for optimizer in given if optimizer is not None]
         self._graph = ObjectGraph({}, {})
+        self._layout = StateLayout()
         self._optimizers: dict[str, Any] = {}
         self._owners: dict[str, Any] = {}
         """The objects whose attributes are compared with the initial ones."""
@@ -212,6 +215,7 @@ class OptimizerState:
             stepped = [optimizer for optimizer in map(_unwrap, given) if _get_state(optimizer)]
             self._build(given, is_late=any(not type(o).__module__.startswith("torch.optim.") for o in stepped))
 
+    @reusable
     def _refresh(self) -> None:
         self._follow_replacement()
         self._name_weights()
@@ -257,6 +261,7 @@ class OptimizerState:
 
     # Pieces
 
+    @reusable
     def _list_state(self) -> list[_Piece]:
         paths = self._graph.paths
         outer = {id(_get_state(optimizer)) for optimizer in self._outer}
@@ -312,16 +317,19 @@ class OptimizerState:
         """Return the state with views of the live tensors, and without the pieces that `find_problems` names."""
         pieces = self._list_pieces()
         encoder = ExactEncoder(self._graph, self._modules)
-        rows, tensors = [], {}
-        for index, piece in enumerate(pieces):
-            try:
-                encoded = self._encode_checked(encoder, str(index), piece)
-            except EncodingError:
-                encoded = Encoded()
-                self._is_incomplete = True
-            rows.append([*piece[:3], encoded.text, self._initial.get(piece.name)])
-            if encoded.tensors:
-                tensors[index] = encoded.tensors
+        first = sum(piece.section != _STATE for piece in pieces)
+        encoded = self._encode_pieces(encoder, pieces[:first], 0)
+        encoded += self._layout.encode(
+            [piece.value for piece in pieces[first:]],
+            first,
+            self._graph,
+            encoder.list_new_ids(object),
+            lambda: self._encode_pieces(encoder, pieces[first:], first),
+        )
+        rows = [
+            [*piece[:3], each.text, self._initial.get(piece.name)] for piece, each in zip(pieces, encoded, strict=True)
+        ]
+        tensors = {index: each.tensors for index, each in enumerate(encoded) if each.tensors}
         paths = self._graph.paths
         return {
             "classes": {path: type(optimizer).__name__ for path, optimizer in self._optimizers.items()},
@@ -329,6 +337,16 @@ class OptimizerState:
             "pieces": json.dumps(rows),
             "tensors": tensors,
         }
+
+    def _encode_pieces(self, encoder: ExactEncoder, pieces: Sequence[_Piece], first_index: int) -> list[Encoded]:
+        encoded = []
+        for index, piece in enumerate(pieces, first_index):
+            try:
+                encoded.append(self._encode_checked(encoder, str(index), piece))
+            except EncodingError:
+                encoded.append(Encoded())
+                self._is_incomplete = True
+        return encoded
 
     def _encode_checked(self, encoder: ExactEncoder, name: str, piece: _Piece) -> Encoded:
         paths = self._graph.paths
@@ -433,6 +451,11 @@ class OptimizerState:
 
     def compute_checksums(self) -> dict[str, str]:
         """Return a checksum of each part of the live state other than the groups, by a name for messages."""
+        return self.start_checksums()()
+
+    @reusable
+    def start_checksums(self) -> Callable[[], dict[str, str]]:
+        """Do as `compute_checksums`, but return a function for the result, which needs the reads of `defer_reads`."""
         self._refresh()
         outer = {f"{self._graph.paths[id(optimizer)]}.state" for optimizer in self._outer}
         values = {piece.name: piece.value for piece in self._list_attributes()}
@@ -443,9 +466,13 @@ class OptimizerState:
             suffix = "" if piece.path == "optimizers[0].state" else f" of {piece.path.removesuffix('.state')}"
             for index, (name, value) in enumerate(state.items() if isinstance(state, dict) else [("state", state)]):
                 values[f"{piece.label} ({_label_key(name, index)}{suffix})"] = value
-        return {name: value for name, value in self._checksum(values).items() if value != self._initial.get(name)}
+        finish, initial = self._start_checksum(values), self._initial
+        return lambda: {name: value for name, value in finish().items() if value != initial.get(name)}
 
     def _checksum(self, values: Mapping[str, Any], *, with_strides: bool = False) -> dict[str, str]:
+        return self._start_checksum(values, with_strides=with_strides)()
+
+    def _start_checksum(self, values: Mapping[str, Any], *, with_strides: bool = False) -> Callable[[], dict[str, str]]:
         groups: list[list[Tensor]] = [[] for _ in values]
         addresses = Addresses(self._graph)
         texts = [
@@ -454,8 +481,11 @@ class OptimizerState:
         ]
         if self._device.type != "cpu" and not with_strides:  # Managed memory is restored on the device.
             groups = [[summarize_part(part) if is_managed(part) else part for part in group] for group in groups]
-        checksums = zip(values, texts, compute_checksums(groups), strict=True)
-        return {name: xxhash.xxh3_64_hexdigest(ascii(text + checksum).encode()) for name, text, checksum in checksums}
+        names, finish = list(values), start_checksums(groups)
+        return lambda: {
+            name: xxhash.xxh3_64_hexdigest(ascii(text + checksum).encode())
+            for name, text, checksum in zip(names, texts, finish(), strict=True)
+        }
 
     def find_problems(self, *, is_full: bool = True) -> list[str]:
         """Describe the state that a recovery would not restore.

@@ -12,6 +12,7 @@ import os
 import secrets
 from collections.abc import Callable, Collection, Hashable, Mapping
 from dataclasses import dataclass, field, fields, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +32,7 @@ from disttrain_runtime.recovery.snapshots.state_file import StateFile, build_sta
 from disttrain_runtime.recovery.tracking.carried import CarriedState, Export, checksum_entries
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
 from disttrain_runtime.recovery.tracking.tracker import LOST_HOOKS, LOST_PARAMETERS, StateRoots
-from disttrain_runtime.recovery.tracking.watchers import compute_checksums
+from disttrain_runtime.recovery.tracking.watchers import start_checksums, start_state_digests
 from disttrain_runtime.serialization.digests import digest_state, find_differences, list_dense_parts, summarize_names
 from disttrain_runtime.serialization.frozen import identify_view
 from disttrain_runtime.serialization.packed import PackedState
@@ -102,6 +103,31 @@ class StateRecord:
         return cls(**values)
 
 
+StartChecksums = Callable[[], Callable[[], dict[str, Any]]]
+"""Reads the live state, except for the tensors of `defer_reads`. Its result returns the missing fields of a record."""
+
+
+@dataclass(frozen=True, slots=True)
+class PackedRecord:
+    """One rank's record and optimizers, without the checksums.
+
+    Attributes:
+        state: The input of `add_checksums`.
+        references: A reference for the view of each frozen weight to leave out.
+        frozen: The names of those weights. The field "frozen" among the checksums must confirm them.
+    """
+
+    state: dict[str, Any]
+    references: dict[Hashable, str]
+    frozen: list[str]
+    start_checksums: StartChecksums
+
+
+def add_checksums(packed: Mapping[str, Any], checksums: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the argument for `CheckedState.load`, given `PackedRecord.state` and the missing fields of its record."""
+    return {**packed, "record": {**packed["record"], **checksums}}
+
+
 @dataclass(frozen=True, slots=True)
 class _EntryChecksums:
     """The checksum of each tracked value of a rank, by its key."""
@@ -161,6 +187,7 @@ class CheckedState:
         self._first_test_step = self._next_test_step = 0
         self._omits_frozen = omits_frozen
         self._frozen: dict[str, str] = {}
+        self._unchanged: list[str] = []
         self._weights: dict[str, Tensor] = {}
 
     def track(self, roots: StateRoots, world_size: int) -> None:
@@ -206,7 +233,12 @@ class CheckedState:
             for lost in self.carried.find_problems(step)
         ]
 
-    def _take_record(self, *, with_client: bool = True, is_full: bool = True) -> StateRecord:
+    def _take_record(self, *, with_client: bool = True) -> StateRecord:
+        record, start = self._start_record(with_client=with_client)
+        return replace(record, **start()())
+
+    def _start_record(self, *, with_client: bool = True, is_full: bool = True) -> tuple[StateRecord, StartChecksums]:
+        """Return the record without the fields that need a pass over the weights, and a function that starts it."""
         export = self.carried.export()
         lost = self.optimizers.find_problems(is_full=is_full) if self.optimizers and self.is_testable else []
         export = replace(export, not_restored=[*export.not_restored, *lost])
@@ -214,12 +246,10 @@ class CheckedState:
         carried = {id(tracker.get_value(key)) for key in export.entries} if tracker is not None else set()
         weights = {name: tensor for name, tensor in self._roots.list_weights().items() if id(tensor) not in carried}
         client = self._roots.read_state() if with_client else {}
-        checksums = _checksum_values(weights)
-        return StateRecord(
+        record = StateRecord(
             export=export,
-            weights=checksums,
-            optimizer=self._checksum_optimizers(),
-            client=digest_state(client),
+            weights={},
+            optimizer={},
             is_client_plain=all(type(x.detach()) is Tensor for x in tree_leaves(client) if isinstance(x, Tensor)),
             layout=self._layout,
             job_uid=self._job_uid,
@@ -227,11 +257,26 @@ class CheckedState:
             are_optimizers_equal=self.are_optimizers_equal,
             has_trained=self.has_trained,
             is_scale_falling=self.is_scale_falling,
-            frozen=[name for name, checksum in self._frozen.items() if checksums.get(name) == checksum],
+            frozen=[name for name in self._unchanged if name in weights],
             attempt=self.attempt,
             is_optimizer_complete=not lost,
             file_mark=script_files.current.take_mark(),
         )
+        return record, partial(self._start_checksums, weights, client)
+
+    def _start_checksums(
+        self, weights: Mapping[str, Tensor], client: Mapping[str, Any]
+    ) -> Callable[[], dict[str, Any]]:
+        read_weights, read_client = _start_checksum_values(weights), start_state_digests(client)
+        read_optimizers = self.optimizers.start_checksums() if self.optimizers is not None else dict
+        frozen = self._frozen
+
+        def finish() -> dict[str, Any]:
+            checksums = read_weights()
+            unchanged = [name for name, checksum in frozen.items() if checksums.get(name) == checksum]
+            return {"weights": checksums, "optimizer": read_optimizers(), "client": read_client(), "frozen": unchanged}
+
+        return finish
 
     def _checksum_optimizers(self) -> dict[str, str]:
         return self.optimizers.compute_checksums() if self.optimizers is not None else {}
@@ -246,16 +291,22 @@ class CheckedState:
             self._frozen = _checksum_values(frozen)
 
     def find_frozen(self, reference: str) -> Tensor:
-        """Return the live tensor for a reference of `pack`."""
+        """Return the live tensor for a reference of `start_packing`."""
         self._weights = self._weights or self._roots.list_weights()
         name, _, index = reference.rpartition("#")
         return list_dense_parts(self._weights[name])[int(index)].as_subclass(Tensor)
 
-    def pack(self) -> tuple[dict[str, Any], dict[Hashable, str]]:
-        """Return this rank's record and optimizers, and a reference for the view of each frozen weight to leave out."""
+    def compare_frozen(self) -> None:
+        """Find the frozen weights that are still as the set-up has built them, so that snapshots leave them out."""
+        weights = self._roots.list_weights() if self._frozen else {}
+        checksums = _checksum_values({name: weights[name] for name in self._frozen if name in weights})
+        self._unchanged = [name for name, checksum in checksums.items() if self._frozen[name] == checksum]
+
+    def start_packing(self) -> PackedRecord:
+        """Return this rank's record and optimizers, without the frozen weights of the last `compare_frozen`."""
         assert self.optimizers is not None
         optimizers = self.optimizers.state_dict()
-        record = self._take_record(is_full=False)
+        record, start = self._start_record(is_full=False)
         weights = self._roots.list_weights() if record.frozen else {}
         references = {
             view: f"{name}#{index}"
@@ -263,15 +314,15 @@ class CheckedState:
             for index, part in enumerate(list_dense_parts(weights[name]))
             if (view := identify_view(part)) is not None
         }
-        return {"record": record.state_dict(), "optimizers": optimizers}, references
+        return PackedRecord({"record": record.state_dict(), "optimizers": optimizers}, references, record.frozen, start)
 
     def load(
         self, packed: Mapping[str, Any], *, is_resized: bool, can_refuse: bool, allows_changes: bool = False
     ) -> None:
-        """Load the result of `pack`, and compare it and the client's weights with the record.
+        """Load the result of `add_checksums`, and compare it and the client's weights with the record.
 
         Args:
-            packed: This rank's result of `pack`, or a replica's if the group has grown.
+            packed: This rank's result of `add_checksums`, or a replica's if the group has grown.
             is_resized: Whether the group had another size.
             can_refuse: Whether there is another source.
             allows_changes: See `confirm_checkpoint`.
@@ -324,7 +375,7 @@ class CheckedState:
 
         Args:
             group: The ranks.
-            packed: The result of `pack`, if nothing has changed since then.
+            packed: The result of `add_checksums`, if nothing has changed since then.
             source: Reads the tensors.
         """
         with_client = group.rank < self._num_shards
@@ -457,7 +508,12 @@ def find_tensors_file(directory: Path, rank: int, *, is_resized: bool) -> Path |
 
 
 def _checksum_values(values: Mapping[str, Tensor]) -> dict[str, str]:
-    return dict(zip(values, compute_checksums([list_dense_parts(value) for value in values.values()]), strict=True))
+    return _start_checksum_values(values)()
+
+
+def _start_checksum_values(values: Mapping[str, Tensor]) -> Callable[[], dict[str, str]]:
+    names, finish = list(values), start_checksums([list_dense_parts(value) for value in values.values()])
+    return lambda: dict(zip(names, finish(), strict=True))
 
 
 def _read_record(directory: Path, rank: int, first: StateRecord | None) -> StateRecord | None:

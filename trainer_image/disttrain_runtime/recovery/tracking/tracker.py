@@ -56,6 +56,7 @@ from disttrain_runtime.recovery.tracking.graph import (
 from disttrain_runtime.recovery.tracking.hooks import HookWatcher
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify
 from disttrain_runtime.recovery.tracking.other_optimizers import OtherOptimizers
+from disttrain_runtime.recovery.tracking.reuse import reusable
 from disttrain_runtime.recovery.tracking.watchers import (
     SMALL_BYTES,
     ConstantWatcher,
@@ -134,6 +135,7 @@ class StateRoots:
     read_state: Callable[[], Mapping[str, Any]] = dict
     describe_layout: Callable[[], str] = str
 
+    @reusable
     def list_weights(self) -> dict[str, Tensor]:
         """Return the parameters, under FSDP2 the sharded ones, and the persistent buffers. No hook runs."""
         weights: dict[str, Tensor] = {}

@@ -10,8 +10,9 @@ import operator
 import random
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cache
-from itertools import chain, compress, repeat
+from itertools import chain, compress, islice, repeat
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -20,7 +21,15 @@ import xxhash
 from torch import Tensor
 
 from disttrain_runtime.recovery.dtensors import get_local_tensor
-from disttrain_runtime.serialization.digests import digest_tensor, flatten_to_bytes, list_dense_parts, split_into_chunks
+from disttrain_runtime.recovery.tracking.reuse import find_deferred_read, set_variable
+from disttrain_runtime.serialization.digests import (
+    digest_state,
+    digest_tensor,
+    flatten_to_bytes,
+    iterate_leaves,
+    list_dense_parts,
+    split_into_chunks,
+)
 from disttrain_runtime.serialization.frozen import identify_bytes
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.system.buffers import view_bytes
@@ -35,7 +44,7 @@ _PLAIN_TENSORS = frozenset({Tensor, torch.nn.Parameter})
 _ABSENT = object()
 Hashes = WeakKeyDictionary[Any, dict[object, bytes]]
 """The digests of the views of each storage."""
-_hashes: Hashes | None = None
+_hashes: ContextVar[Hashes | None] = ContextVar("hashes", default=None)
 
 
 def list_parts(value: Any) -> list[Tensor]:
@@ -53,18 +62,20 @@ def hash_bytes(tensor: Tensor) -> bytes:
 @contextmanager
 def reuse_hashes(known: Hashes | None = None) -> Iterator[Hashes]:
     """Hash each large CPU tensor only once inside the block and the block of `known`. None may change meanwhile."""
-    global _hashes
-    _hashes = WeakKeyDictionary() if known is None else known
-    try:
-        yield _hashes
-    finally:
-        _hashes = None
+    hashes: Hashes = WeakKeyDictionary() if known is None else known
+    with set_variable(_hashes, hashes):
+        yield hashes
 
 
 def _hash_on_cpu(part: Tensor) -> bytes:
-    if _hashes is None or part.nbytes <= SMALL_BYTES or type(part) is not Tensor or part.is_inference():
+    if (
+        (hashes := _hashes.get()) is None
+        or part.nbytes <= SMALL_BYTES
+        or type(part) is not Tensor
+        or part.is_inference()
+    ):
         return hash_bytes(part.contiguous())
-    known = _hashes.setdefault(part.untyped_storage(), {})
+    known = hashes.setdefault(part.untyped_storage(), {})
     if (view := identify_bytes(part)) not in known:
         known[view] = hash_bytes(part.contiguous())
     return known[view]
@@ -77,16 +88,41 @@ def _hash_parts(parts: Sequence[Tensor], summarize: Callable[[Tensor], Tensor]) 
 
 def compute_checksums(groups: Sequence[Sequence[Tensor]]) -> list[str]:
     """Return a checksum of each group of dense tensors. Of a large one on a GPU, only a sum and samples are fetched."""
-    digests = _hash_parts([part for group in groups for part in group], summarize_part)
-    return [xxhash.xxh3_64_hexdigest(b"".join([next(digests) for _ in group])) for group in groups]
+    return _combine_digests(_hash_parts(list(chain(*groups)), summarize_part), map(len, groups))
+
+
+def start_checksums(groups: Sequence[Sequence[Tensor]]) -> Callable[[], list[str]]:
+    """Do as `compute_checksums`, but return a function for the result, which needs the reads of `defer_reads`."""
+    parts, lengths = list(chain(*groups)), list(map(len, groups))
+    reads = list(map(find_deferred_read, parts))
+    known = list(_hash_parts([part for part, read in zip(parts, reads, strict=True) if read is None], summarize_part))
+
+    def finish() -> list[str]:
+        digests = iter(known)
+        return _combine_digests((next(digests) if read is None else read.digest for read in reads), lengths)
+
+    return finish
+
+
+def _combine_digests(digests: Iterator[bytes], lengths: Iterable[int]) -> list[str]:
+    return [xxhash.xxh3_64_hexdigest(b"".join(islice(digests, length))) for length in lengths]
+
+
+def start_state_digests(state: Any) -> Callable[[], dict[str, str]]:
+    """Do as `digest_state`, but return a function for the result, which needs the reads of `defer_reads`."""
+    leaves = dict(iterate_leaves(state))
+    parts = {path: list_dense_parts(leaf) for path, leaf in leaves.items() if isinstance(leaf, Tensor)}
+    reads = {path: read for path, own in parts.items() if len(own) == 1 and (read := find_deferred_read(own[0]))}
+    known = digest_state({path: leaf for path, leaf in leaves.items() if path not in reads})
+    return lambda: known | {path: read.digest.hex() for path, read in reads.items()}
 
 
 def hash_contents(parts: Sequence[Tensor]) -> list[bytes]:
     """Return a digest of each dense tensor that depends on every value and on its place, also on a GPU."""
-    return list(_hash_parts(parts, _compress_part))
+    return list(_hash_parts(parts, compress_part))
 
 
-def _compress_part(part: Tensor) -> Tensor:
+def compress_part(part: Tensor) -> Tensor:
     """Return a weighted sum of each row of 32-bit words, which is the multilinear hash of Carter and Wegman (1979)."""
     factors = _create_factors(part.device)
     pieces = []

@@ -1,0 +1,61 @@
+"""A GPU's state is copied during the next step, and a torn copy never becomes a snapshot."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.gpu.jobs import PROGRAMS, USES_REAL_GPUS, build_gpu_environment, simulator_only
+from tests.support.harness.local_run import OUT, SCRIPTS, LocalRun, build_environment, reference_digests
+
+pytestmark = [pytest.mark.torch, pytest.mark.more]
+real_only = pytest.mark.skipif(not USES_REAL_GPUS, reason="the simulated GPU has no graphs and no speed")
+
+
+def run_check(case, folder):
+    command = [sys.executable, PROGRAMS / "background_copies.py", case]
+    env = build_environment(build_gpu_environment(1))
+    return subprocess.run(
+        command, env=env, cwd=folder, check=True, timeout=300, stdout=subprocess.PIPE, text=True
+    ).stdout
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        "early_writers",
+        "missing_guard",
+        "full_device",
+        pytest.param("missing_wait", marks=simulator_only),
+        pytest.param("waits_in_the_pause", marks=simulator_only),
+        pytest.param("graph_capture", marks=real_only),
+    ],
+)
+def test_background_copies(case, tmp_path):
+    run_check(case, tmp_path)
+
+
+@real_only
+def test_pause_is_reported(tmp_path, record_testsuite_property):
+    record_testsuite_property(
+        "pause of a snapshot of 1 GB", run_check("pause", tmp_path).partition("PAUSE ")[2].strip()
+    )
+
+
+@pytest.mark.parametrize("kind", ["loop", "fsdp"])
+def test_job_recovers_from_a_background_copy(tmp_path, kind):
+    script, env = SCRIPTS / "large_states.py", build_gpu_environment() | {"USES_GPU": "1"}
+    spec = {
+        "workers": 1,
+        "processesPerWorker": 2,
+        "recovery": {"resumeLoops": True},
+        "checkpoint": {"everySteps": 1000},
+    }
+    command = ["python", script, "--output-dir", OUT, kind]
+    with LocalRun(tmp_path, command, env=env | {"FAULT": "kill"}, snapshot_steps=5, **spec) as run:
+        assert run.wait()["status"]["state"] == "Succeeded"
+    assert re.findall(r"resuming at step (\d+) from a snapshot in memory", run.log) in (["15"], ["20"])
+    assert run.digests == reference_digests(script, kind, env=env) and "in the background), and each" in run.log

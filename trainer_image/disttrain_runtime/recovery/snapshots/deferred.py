@@ -1,0 +1,284 @@
+"""`DeferredState`: reads the large tensors of a snapshot after its sync point, and proves that none had changed.
+
+Each deferred tensor has one of two guards, and both cover every byte:
+
+- **Write protection**, for a contiguous tensor in private CPU memory where the kernel allows it. None of its whole
+  pages may be written from the sync point until the tensor has been read. The bytes before and after those pages are
+  saved at the sync point, and compared with the copy.
+- **A digest** from the sync point, for any other tensor. The bytes that were copied must have the same digest. Reading
+  the live tensor again would miss a write that has been undone.
+
+Version counters would miss writes through `.data` and NumPy, and samples would miss writes to a few rows.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import math
+from collections import defaultdict
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+import torch
+import xxhash
+from torch import Tensor
+
+from disttrain_runtime.recovery.damage.values import compute_sums
+from disttrain_runtime.recovery.snapshots.schedule import Blocker
+from disttrain_runtime.recovery.snapshots.state_file import StateFile
+from disttrain_runtime.recovery.tracking.reuse import DeferredRead, DeferredReads
+from disttrain_runtime.recovery.tracking.watchers import SMALL_BYTES, compress_part, hash_bytes, hash_contents
+from disttrain_runtime.serialization.host_copy import HostCopy
+from disttrain_runtime.serialization.packed import FlatState, Name, PackedState
+from disttrain_runtime.system.buffers import view_bytes
+from disttrain_runtime.system.write_protection import WriteProtection, select_whole_pages
+
+MAX_IMMEDIATE_BYTES = 64 * 1024 * 1024
+"""How much is copied at the sync point, into further host memory. With more, training waits for the whole copy."""
+DEVICE_RESERVE_BYTES = 256 * 1024 * 1024
+"""The free memory of a GPU that the copy needs during the passes, with a margin of as much again."""
+_CHECKED_BYTES = 512 * 1024
+"""A block of this size stays in the CPU's cache from its read to its sum."""
+
+
+class TensorSelector:
+    """Chooses the tensors that are read after the sync point. It does not keep their memory alive."""
+
+    def __init__(self) -> None:
+        self._addresses: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+        self._excluded: WeakSet[Any] = WeakSet()
+
+    def select(self, state: FlatState) -> set[Name]:
+        """Return the large tensors whose memory is where it was in the previous call, and has not been excluded.
+
+        A copy would keep the old memory of any other tensor in use, which the script may need.
+        """
+        storages = {name: each.untyped_storage() for name, each in state.tensors.items() if each.nbytes > SMALL_BYTES}
+        earlier = self._addresses
+        self._addresses = WeakKeyDictionary({storage: storage.data_ptr() for storage in storages.values()})
+        return {
+            n for n, each in storages.items() if earlier.get(each) == each.data_ptr() and each not in self._excluded
+        }
+
+    def exclude(self, tensors: Iterable[Tensor]) -> None:
+        """Stop selecting the memory of some tensors, which have failed a check in the background."""
+        self._excluded.update(tensor.untyped_storage() for tensor in tensors)
+
+    def clear_exclusions(self) -> None:
+        """Undo all calls of `exclude`."""
+        self._excluded.clear()
+
+
+def find_blocker(state: FlatState, unread: Collection[Name], device: torch.device) -> Blocker:
+    """Return why training must wait for the copy, given the tensors that need not be copied at the sync point."""
+    if sum(tensor.nbytes for name, tensor in state.tensors.items() if name not in unread) > MAX_IMMEDIATE_BYTES:
+        return Blocker.EARLY_CHANGES
+    is_full = device.type == "cuda" and torch.cuda.mem_get_info(device)[0] < DEVICE_RESERVE_BYTES
+    return Blocker.DEVICE_MEMORY if is_full else Blocker.NONE
+
+
+@dataclass(slots=True, eq=False)
+class _Guarded:
+    """One deferred tensor.
+
+    Attributes:
+        read: The digest is known from the start unless it has `pages`.
+        pages: The addresses that are write-protected.
+        address: The address of the tensor at that time. `share_memory_` moves a tensor without a write.
+        edges: Its bytes before and after them at the sync point.
+        copies: Each file to which it has been written, with the offset.
+    """
+
+    tensor: Tensor
+    read: DeferredRead = field(default_factory=DeferredRead)
+    pages: range = range(0)
+    address: int = 0
+    edges: tuple[bytes, bytes] = (b"", b"")
+    copies: list[tuple[StateFile, int]] = field(default_factory=list)
+
+    def read_edges(self) -> tuple[bytes, bytes]:
+        head, tail = self.pages.start - self.address, self.address + self.tensor.nbytes - self.pages.stop
+        return ctypes.string_at(self.address, head), ctypes.string_at(self.pages.stop, tail)
+
+
+class DeferredState:
+    """The tensors of one snapshot. Create it at the sync point, and call its methods in the order of their definition.
+
+    Args:
+        state: The live state. `fetch` replaces the tensors that are neither deferred nor omitted by their copies.
+        deferred: The tensors that are read later, or None if training waits until `close`.
+        omitted: The tensors that are not copied, but whose digests a check may need.
+        device: The device on which this rank trains.
+
+    Attributes:
+        rejected: The tensors that have changed too early or are not finite, as far as is known.
+    """
+
+    def __init__(
+        self, state: FlatState, deferred: Collection[Name] | None, omitted: Collection[Name], device: torch.device
+    ) -> None:
+        self._state = state
+        self._device = device
+        self._guarded: dict[Hashable, _Guarded] = {}
+        self._reads: dict[Name, DeferredRead] = {}
+        self._protection: WriteProtection | None = None
+        self.rejected: list[Tensor] = []
+        unguarded = {}
+        for name, tensor in state.tensors.items():
+            if deferred is not None and name in deferred and (tensor.is_cpu or name not in omitted):
+                guarded = self._guarded.setdefault(_identify(tensor), _Guarded(tensor))
+                self._reads[name] = guarded.read
+            elif name not in omitted and tensor.numel():
+                unguarded[name] = tensor
+        copied = unguarded if deferred is not None else {}
+        self._copies = list(copied), HostCopy([each.clone() if each.is_cpu else each for each in copied.values()])
+        self._protect()
+        try:
+            self._hash({name: tensor for name, tensor in unguarded.items() if tensor.nbytes > SMALL_BYTES})
+        except BaseException:
+            self.close()
+            raise
+
+    def _protect(self) -> None:
+        if self._device.type != "cpu":  # A GPU can write to pinned memory.
+            return
+        candidates = (each for each in self._guarded.values() if each.tensor.is_cpu and each.tensor.is_contiguous())
+        protected = [each for each in candidates if not each.tensor.is_shared()]  # type: ignore[no-untyped-call]
+        ranges = [select_whole_pages(each.tensor.data_ptr(), each.tensor.nbytes) for each in protected]
+        with suppress(OSError):
+            self._protection = WriteProtection(ranges)
+            for each, pages in zip(protected, ranges, strict=True):
+                each.pages, each.address = pages, each.tensor.data_ptr()
+                each.edges = each.read_edges()
+
+    def _hash(self, unguarded: Mapping[Name, Tensor]) -> None:
+        self._reads |= {name: DeferredRead() for name in unguarded}
+        hashed = [(each.read, each.tensor) for each in self._guarded.values() if not each.pages]
+        hashed += [(self._reads[name], tensor) for name, tensor in unguarded.items()]
+        for (read, _), digest in zip(hashed, hash_contents([tensor for _, tensor in hashed]), strict=True):
+            read.digest = digest
+
+    def list_reads(self) -> DeferredReads:
+        """Return the argument for `defer_reads`."""
+        later = (each for each in self._guarded.values() if each.tensor.is_cpu and each.tensor.is_contiguous())
+        return {(each.tensor.data_ptr(), each.tensor.nbytes): each.read for each in later}
+
+    def list_storages(self) -> list[torch.UntypedStorage]:
+        """Return the memory that must not be freed before `close`."""
+        return [tensor.untyped_storage() for tensor in self._state.tensors.values() if tensor.nbytes > SMALL_BYTES]
+
+    # The background thread, while the optimizer must wait
+
+    @contextmanager
+    def use_own_stream(self) -> Iterator[None]:
+        """Keep the copies inside the block from waiting for the kernels of the next step."""
+        if self._device.type != "cuda":
+            yield
+            return
+        torch.cuda.set_device(self._device)
+        with torch.cuda.stream(_create_stream(self._device)):
+            yield
+
+    def fetch(self) -> None:
+        """Put the copies from the sync point into the state."""
+        names, copy = self._copies
+        self._state.tensors.update(zip(names, copy.read(), strict=True))
+
+    def write(self, file: StateFile, packed: PackedState, on_chunk: Callable[[], None]) -> None:
+        """Do as `StateFile.write_tensors`. The copies from a GPU are checked at once, and the others in `check`."""
+        places = {offset: self._guarded.get(_identify(tensor)) for offset, tensor in packed.tensors if tensor.numel()}
+        summaries: defaultdict[int, list[Tensor]] = defaultdict(list)
+
+        def stage(offset: int, block: Tensor) -> Tensor:
+            if block.is_cpu or places[offset] is None:
+                return block
+            staged = block.clone(memory_format=torch.contiguous_format)
+            summaries[offset].append(compress_part(staged))
+            return staged
+
+        file.write_tensors(packed, on_chunk, stage)
+        fetched = HostCopy([torch.cat(pieces) for pieces in summaries.values()]).read()
+        digests = dict(zip(summaries, map(hash_bytes, fetched), strict=True))
+        for offset, guarded in places.items():
+            if guarded is not None and guarded.tensor.is_cpu:
+                guarded.copies.append((file, offset))
+            elif guarded is not None and digests[offset] != guarded.read.digest:
+                self.rejected.append(guarded.tensor)
+
+    def finish_reading(self, on_chunk: Callable[[], None]) -> None:
+        """Hash the protected tensors that this rank has not copied, and look for writes to any protected tensor."""
+        if self._protection is None:
+            return
+        for each in (each for each in self._guarded.values() if each.pages):
+            if not each.copies:
+                each.read.digest = hash_bytes(each.tensor)
+                on_chunk()
+            has_moved = each.tensor.data_ptr() != each.address
+            if (
+                has_moved
+                or self._protection.is_written(each.pages)
+                or (not each.copies and each.read_edges() != each.edges)
+            ):
+                self.rejected.append(each.tensor)
+
+    def close(self) -> None:
+        """End the write protection. No method reads the live tensors afterward."""
+        if self._protection is not None:
+            self._protection.close()
+
+    # The background thread, while training goes on
+
+    def check(self, on_chunk: Callable[[], None]) -> None:
+        """Read the copies of the CPU tensors, and complete their digests and `rejected`."""
+        buffer = torch.empty(_CHECKED_BYTES, dtype=torch.uint8, device="cpu")
+        for each in self._guarded.values():
+            for file, offset in each.copies:
+                digest, is_finite = _inspect_copy(
+                    file, offset, each.tensor.nbytes, each.read.finite_dtype, buffer, on_chunk
+                )
+                if each.pages:
+                    each.read.digest = digest
+                if digest != each.read.digest or not is_finite or not _has_same_edges(each, file, offset):
+                    self.rejected.append(each.tensor)
+
+    def get_digest(self, name: Name) -> bytes:
+        """Return the result of `hash_contents` for a tensor above `SMALL_BYTES`, as it was at the sync point."""
+        return self._reads[name].digest
+
+
+def _identify(tensor: Tensor) -> Hashable:
+    """Return a key like `identify_bytes` that stays the same if the storage moves to other memory."""
+    layout = tensor.nbytes if tensor.is_contiguous() else (tensor.dtype, tensor.shape, tensor.stride())
+    return id(tensor.untyped_storage()), tensor.storage_offset() * tensor.element_size(), layout
+
+
+def _inspect_copy(
+    file: StateFile, offset: int, size: int, dtype: torch.dtype | None, buffer: Tensor, on_chunk: Callable[[], None]
+) -> tuple[bytes, bool]:
+    """Return the digest of some bytes of a file, and whether they are finite as values of `dtype`, if that is given."""
+    digest, is_finite, data = xxhash.xxh3_64(), True, view_bytes(buffer)
+    for start in range(0, size, len(data)):
+        length = min(len(data), size - start)
+        file.read_bytes(data[:length], offset + start)
+        digest.update(data[:length])
+        if dtype is not None:
+            is_finite &= all(math.isfinite(total.item()) for total in compute_sums([buffer[:length].view(dtype)]))
+        on_chunk()
+    return digest.digest(), is_finite
+
+
+def _has_same_edges(guarded: _Guarded, file: StateFile, offset: int) -> bool:
+    head, tail = (bytearray(len(edge)) for edge in guarded.edges)
+    file.read_bytes(memoryview(head), offset)
+    file.read_bytes(memoryview(tail), offset + guarded.tensor.nbytes - len(tail))
+    return (bytes(head), bytes(tail)) == guarded.edges
+
+
+@cache
+def _create_stream(device: torch.device) -> Any:
+    """Return the same stream each time, because the caching allocator keeps separate memory for each."""
+    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
