@@ -208,13 +208,10 @@ class Reviewer:
         Raises:
             InexactRecoveryError: Some state would be lost, and the job has set `spec.recovery.requireExact`.
         """
-        checks = self._runtime.checks
         began = self._runtime.clock()
         self.find_problems(client, step)
         if self.check_state(client, step):
-            if not checks.is_pending:
-                checks.publish(self._group)
-            self._publish_problems()
+            self.publish_news()
         now = self._runtime.clock()
         self._next_review = now + (now - began - self.finding_seconds) / MAX_TIME_FRACTION
         if self._has_seen_suspect_loss:
@@ -407,7 +404,14 @@ class Reviewer:
         else:
             checks.add_passed(Check.REPLICAS)
 
-    def _publish_problems(self) -> None:
+    def publish_news(self) -> None:
+        """Report what any rank `has_news` of. Collective.
+
+        Raises:
+            InexactRecoveryError: See `review`.
+        """
+        if not self._runtime.checks.is_pending:
+            self._runtime.checks.publish(self._group)
         self._num_reported = len(self._status.problems)
         merged = self._group.reduce_bytes_async(json.dumps(list(self._status.problems)).encode(), _merge_problems)()
         problems = tuple(json.loads(merged))

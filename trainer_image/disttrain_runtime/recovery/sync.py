@@ -4,7 +4,7 @@ At most sync points, a rank only compares counters and reads the clock. The rank
 at fixed intervals of steps, and where a `StepCoordinator` has chosen one. There they review their state, take a
 snapshot, write a checkpoint and stop, as far as any rank asks for that. A periodic checkpoint follows a snapshot.
 
-A periodic snapshot of a large state is copied and reviewed during the next step. Each barrier waits for that first.
+A periodic snapshot of a large state is copied and reviewed during the next step. A later review waits for that first.
 
 While a checkpoint is written from the snapshot, the next one is put off. The snapshot of a stop cancels the checkpoint
 instead.
@@ -82,6 +82,8 @@ class Request(IntFlag):
     """A rank's request or notice to the others at a barrier."""
 
     REVIEW = auto()
+    NEWS = auto()
+    """The rank has something for the status, which needs no pass over the state."""
     SNAPSHOT = auto()
     SAVE = auto()
     UPLOADING = auto()
@@ -250,8 +252,10 @@ class SyncPoints:
 
     def _plan_next(self, at: float, *, script_saves: bool) -> None:
         """Request the actions that are due at the next sync point, which is expected at this reading of the clock."""
-        if self._reviewer.has_news or self._reviewer.has_suspect_loss or self._reviewer.is_scale_falling:
+        if self._reviewer.has_suspect_loss or self._reviewer.is_scale_falling:
             self.request(Request.REVIEW)
+        elif self._reviewer.has_news:
+            self.request(Request.NEWS)
         if self._saver.has_shards and not self._is_commit_requested and not self._saver.poll_shards():
             self._is_commit_requested = True
             self.request_barrier()
@@ -296,12 +300,13 @@ class SyncPoints:
 
     def _run_barrier(self, fixed: Request, *, script_saves: bool, is_last: bool, needs_snapshot: bool) -> None:
         self._runtime.heartbeat.enter(Phase.COORDINATING)
-        self._snapshots.finish_copy()
         agreed, must_stop = self._reduce_requests(fixed)
         self._is_snapshot_lent = Request.READING in agreed
         if Request.UPLOADING not in agreed:
             self._saver.commit_shards()
         reviewed = self._complete_start() if self.count == 1 else None
+        if Request.NEWS in agreed and Request.REVIEW not in agreed and self.count > 1:
+            self._reviewer.publish_news()
         if Request.POSTPONE in agreed:
             self._postpone(fixed, agreed)
             return
@@ -322,6 +327,7 @@ class SyncPoints:
             self.save(SaveReason.PERIODIC)
 
     def _run_snapshot(self, fixed: Request, agreed: Request, reviewed: _Review | None, *, is_optional: bool) -> None:
+        self._snapshots.finish_copy()
         if is_optional and Request.REVIEW not in agreed and self._can_overlap:
             self._start_snapshot()
             return
@@ -364,6 +370,7 @@ class SyncPoints:
         return reviewed
 
     def _review(self) -> _Review:
+        self._snapshots.finish_copy()
         self._group.wait_for_device()
         began = self._runtime.clock()
         with reuse_hashes() as hashes:

@@ -205,6 +205,14 @@ def test_copies_of_replicated_state_in_a_pod(pods: int, room: int, copies: int) 
         assert any("overwrites the previous one" in note for note in job.notes) == (room == 1)
 
 
+def test_second_generation_keeps_its_pages_through_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("disttrain_runtime.recovery.snapshots.pod.MIN_KEPT_BYTES", LARGE // 2)
+    with open_job(Layout(2, shared_bytes=LARGE, own_bytes=LARGE)) as job:
+        sizes = job.measure_pods()
+        assert (job.run(), job.measure_pods()) == (2, sizes)
+        assert (job.run(1), job.run(), job.measure_pods()) == (2, 3, sizes)
+
+
 def test_nothing_is_sent_to_pods_that_have_it() -> None:
     with open_job(Layout(3, 2, shared_bytes=LARGE)) as job:
         labels = [

@@ -57,8 +57,17 @@ def compute_sums(tensors: Iterable[Tensor]) -> list[Tensor]:
 
     The tensors of `defer_reads` are left to their later pass.
     """
-    chunks = (chunk for tensor in tensors for chunk in _iterate_chunks(tensor))
-    return [chunk.sum(dtype=torch.promote_types(chunk.dtype, torch.float32)) for chunk in chunks]
+    return [sum_chunk(chunk) for tensor in tensors for chunk in _iterate_chunks(tensor)]
+
+
+def sum_chunk(chunk: Tensor) -> Tensor:
+    """Return the sum of a real floating-point tensor of bounded size, in at least single precision."""
+    chunk = _widen(chunk)
+    return chunk.sum(dtype=torch.promote_types(chunk.dtype, torch.float32))
+
+
+def _widen(chunk: Tensor) -> Tensor:
+    return chunk.bfloat16() if chunk.element_size() == 1 else chunk  # float8 has no sum.
 
 
 def _classify(tensors: Mapping[str, Tensor]) -> dict[str, ValueClass]:
@@ -80,5 +89,4 @@ def _iterate_chunks(tensor: Tensor) -> Iterator[Tensor]:
         if real.is_floating_point() and (read := find_deferred_read(real)) is not None:
             read.finite_dtype = real.dtype
         elif real.is_floating_point():
-            for chunk in split_into_chunks(real):
-                yield chunk.bfloat16() if chunk.element_size() == 1 else chunk  # float8 has no sum.
+            yield from map(_widen, split_into_chunks(real))

@@ -27,7 +27,7 @@ import torch
 import xxhash
 from torch import Tensor
 
-from disttrain_runtime.recovery.damage.values import compute_sums
+from disttrain_runtime.recovery.damage.values import sum_chunk
 from disttrain_runtime.recovery.snapshots.schedule import Blocker
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.recovery.tracking.reuse import DeferredRead, DeferredReads
@@ -266,7 +266,7 @@ def _inspect_copy(
         file.read_bytes(data[:length], offset + start)
         digest.update(data[:length])
         if dtype is not None:
-            is_finite &= all(math.isfinite(total.item()) for total in compute_sums([buffer[:length].view(dtype)]))
+            is_finite &= math.isfinite(sum_chunk(buffer[:length].view(dtype)).item())
         on_chunk()
     return digest.digest(), is_finite
 

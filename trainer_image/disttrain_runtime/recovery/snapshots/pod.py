@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 
 TransferCall = Callable[[Callable[[], None]], None]
 """Sends or receives parts, and calls its argument after each chunk."""
+MIN_KEPT_BYTES = 16 * 1024 * 1024
+"""An empty file of this size keeps its pages through a restart."""
 _GROUP_ID_BITS = 62
 _NO_ROOM_LOSS = (
     "the snapshot was dropped from memory, because the program may not have fit beside it. Raise the memory limit"
@@ -142,11 +144,24 @@ class PodMemory:
         self.completed = plan.previous if plan else None
         self.is_inherited = plan is not None
         self._slots = {x.part: [file] for file in self._files if (x := file.label) and x.version == self.version}
+        self._keep_second_generations()
         self.keep_only(self._slots)
         if plan is not None and plan.needed:
             group.barrier()  # The next group must not find a dropped snapshot once the new pods have parts.
             fetch = self._prepare_transfers(plan.needed, group.open_channel())
             self._transfer = BackgroundTransfer([partial(fetch, self._signal_chunk)])
+
+    def _keep_second_generations(self) -> None:
+        """Give each large part an empty file of its size, if there is one. Allocating takes longer than a restart.
+
+        The agent has freed such files if the set-up may not fit beside them.
+        """
+        empty = [file for file in self._files if file.label is None and file.allocated_bytes > MIN_KEPT_BYTES]
+        for slots in self._slots.values():
+            size = slots[0].allocated_bytes
+            if file := next((each for each in empty if math.isclose(each.allocated_bytes, size, rel_tol=0.1)), None):
+                empty.remove(file)
+                slots.append(file)
 
     def _prepare_transfers(self, transfers: Sequence[Transfer], channel: Group) -> TransferCall:
         calls = []

@@ -346,7 +346,7 @@ class Snapshots:
             client: The training call.
             step: The number of completed steps.
             began: When training paused for this snapshot.
-            can_wait: Whether it may be left to a later step, while its memory is allocated.
+            can_wait: Whether the first one may be left to a later step, for its memory or for a copy in the background.
             stop_at: If the ranks stop next, the reading of the clock at which a pod is lost, or infinity. The only
                 generation is not overwritten unless its successor is expected to be complete by then.
         """
@@ -367,8 +367,10 @@ class Snapshots:
         self._unshared = plan.state.tensors.keys() - plan.shared.keys()
         self._layout_obstacle = _find_layout_obstacle(plan)
         needs_pages = is_first and verdict.missing_bytes > _ALLOCATED_BYTES
-        if needs_pages and can_wait:
+        if can_wait and (needs_pages or (is_first and self.can_overlap)):
             self._start_allocation(plan)
+            if self.can_overlap:  # The restored snapshot is one step old.
+                self._taken_at = self._runtime.clock()
             return None
         self._writer.copy(plan, lambda file, packed: file.write_tensors(packed, self._signal_transfer))
         self._begin_transfer(self._commit(plan, captured.checksums, self._signal_transfer, is_blocking=True))
@@ -565,7 +567,9 @@ class Snapshots:
 
     def describe(self) -> SnapshotReport | None:
         """Return the report about the snapshots for the status."""
-        if (completed := self.completed) is None or self._taken_at == -math.inf or not self._total_bytes:
+        if (completed := self.completed) is None or not (
+            self._total_bytes and self._costs.history.get_cost(is_blocking=True)
+        ):
             return None
         every_steps, interval = self._runtime.config.run.snapshot_every_steps, self._choose_interval()
         history, reason = self._costs.history, self._describe_blocking()
