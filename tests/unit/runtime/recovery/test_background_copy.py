@@ -21,11 +21,13 @@ from disttrain_runtime.recovery.snapshots.schedule import RETRY_SNAPSHOTS
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.system.write_protection import WriteProtection, select_whole_pages
+from tests.support.cases import more
 from tests.support.scenarios import early_writers
 from tests.support.scenarios.early_writers import MOMENTS, WRITERS, Counts, Rank, count_outcomes, open_rank
 
 pytestmark = pytest.mark.torch
 CPU = torch.device("cpu")
+FIRST_WRITERS = ("update_normally", "perturb_and_restore", "free_storage", "share_and_write", "flip_last_value")
 needs_protection = pytest.mark.skipif(not early_writers.can_protect_pages(), reason="needs userfaultfd of Linux 6.7")
 with_each_guard = pytest.mark.parametrize(
     "protects_pages", [pytest.param(False, id="digest"), pytest.param(True, id="pages", marks=needs_protection)]
@@ -46,7 +48,7 @@ def run_steps(rank: Rank, count: int, before_update=lambda: None) -> list[bool]:
 
 
 @with_each_guard
-@pytest.mark.parametrize("name", WRITERS)
+@pytest.mark.parametrize("name", [*FIRST_WRITERS, *more(*(name for name in WRITERS if name not in FIRST_WRITERS))])
 def test_early_writer_tears_no_snapshot(name: str, protects_pages: bool) -> None:
     counts = count_outcomes(WRITERS[name], CPU, protects_pages=protects_pages)
     assert counts.torn == 0

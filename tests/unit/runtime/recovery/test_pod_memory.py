@@ -59,9 +59,9 @@ def test_all_ranks_die_at_each_point(layout: Layout, lost: list[int], generation
 @pytest.mark.parametrize(
     ("layout", "lost", "generations"),
     [
-        pytest.param(Layout(2, shared_bytes=LARGE), [1], 2, id="replicated"),
+        pytest.param(Layout(2, shared_bytes=LARGE), [1], 2, id="replicated", marks=pytest.mark.more),
         pytest.param(Layout(4, shared_bytes=LARGE), [0], 2, id="alternate", marks=pytest.mark.more),
-        pytest.param(SHARDED, [1], 2, id="sharded"),
+        pytest.param(SHARDED, [1], 2, id="sharded", marks=pytest.mark.more),
         pytest.param(Layout(2, shared_bytes=LARGE), [], 1, id="alternate once"),
     ],
 )

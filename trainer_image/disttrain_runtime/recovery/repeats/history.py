@@ -53,7 +53,8 @@ class StepHistory:
         with suppress(OSError):
             if self._fd is None:
                 self._fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o666)
-                weakref.finalize(self, os.close, self._fd).atexit = False
+                finalizer = weakref.finalize(self, os.close, self._fd)
+                finalizer.atexit = False
             os.pwrite(self._fd, row, offset)
 
     def _read_rows(self) -> bytes:

@@ -24,12 +24,12 @@ class _Description:
     """Everything on which the encoding of some state depends.
 
     Attributes:
-        facts: The names, numbers, shapes and identities.
+        signature: The names, numbers, shapes and identities.
         ids: The IDs of the dicts, tensors and storages.
         storages: The memory of the tensors, by its ID.
     """
 
-    facts: list[object] = field(default_factory=list)
+    signature: list[object] = field(default_factory=list)
     ids: set[int] = field(default_factory=set)
     storages: dict[int, torch.UntypedStorage] = field(default_factory=dict)
 
@@ -44,9 +44,9 @@ class _Description:
         self.ids.update(identities)
         flags = local.requires_grad, local.is_conj(), local.is_neg()
         memory = local.device, storage.nbytes(), local.data_ptr(), local.storage_offset()
-        self.facts += identities, flags, memory, local.dtype, local.shape, local.stride()
+        self.signature += identities, flags, memory, local.dtype, local.shape, local.stride()
         if local is not value:
-            self.facts += id(value.device_mesh), value.placements, value.shape, value.stride()
+            self.signature += id(value.device_mesh), value.placements, value.shape, value.stride()
         return True
 
 
@@ -54,7 +54,7 @@ class StateLayout:
     """Remembers the last encoding as text. It refers to no tensor, so that a script can free its state."""
 
     def __init__(self) -> None:
-        self._facts: list[object] | None = None
+        self._signature: list[object] | None = None
         self._rows: list[tuple[str, list[int]]] = []
         """The text of each item, and the IDs of the storages that are its tensors."""
 
@@ -78,13 +78,13 @@ class StateLayout:
         found = _describe(items, graph)
         if found is None or not found.ids.isdisjoint(encoded_ids):
             return encode_all()
-        facts = [first_index, *found.facts]
-        if facts == self._facts:
+        signature = [first_index, *found.signature]
+        if signature == self._signature:
             return [Encoded(text, [view_storage(found.storages[key]) for key in keys]) for text, keys in self._rows]
         encoded = encode_all()
         self._rows = [(each.text, [id(tensor.untyped_storage()) for tensor in each.tensors]) for each in encoded]
         is_plain = all(text and _ANCHORED not in text and found.storages.keys() >= {*keys} for text, keys in self._rows)
-        self._facts = facts if is_plain else None
+        self._signature = signature if is_plain else None
         return encoded
 
 
@@ -94,15 +94,15 @@ def _describe(items: Sequence[Mapping[Any, Any]], graph: ObjectGraph) -> _Descri
     known = graph.by_kind[Kind.TENSOR]
     try:
         # The script can make a weight a view of the state, by assigning to its `.data`.
-        found.facts += list(known), list(map(id, known.values())), list_addresses(known.values())
+        found.signature += list(known), list(map(id, known.values())), list_addresses(known.values())
         for ((parameter, state),) in (item.items() for item in items):
             if type(state) is not dict or (path := graph.paths.get(id(parameter))) is None:
                 return None
             found.ids.add(identity := id(state))
-            found.facts += path, identity
+            found.signature += path, identity
             for name, value in state.items():
                 is_scalar = type(value) in SCALAR_TYPES
-                found.facts += name, repr(value) if is_scalar else None
+                found.signature += name, repr(value) if is_scalar else None
                 if type(name) is not str or not (is_scalar or found.add_tensor(value)):
                     return None
     except RuntimeError:  # A sparse or lazy tensor has no address.
