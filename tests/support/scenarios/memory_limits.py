@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import threading
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
@@ -38,6 +39,9 @@ def build_under_limit(cgroup: str, peak: int = 0, gate_dir: Path | None = None, 
         patch.object(FileWriter, "write", side_effect=OSError(errno.EIO, "I/O error")).start()
 
     def grow(step: int) -> None:
+        for thread in threading.enumerate():  # The last snapshot must measure the memory before it grows.
+            if thread.name == "state-transfer":
+                thread.join()
         basic.wait_at_gate(gate_dir, step)
         if step <= GROWTH_STEP:
             group = find_memory_cgroup()

@@ -35,6 +35,13 @@ def set_stuck(communicator, is_stuck):
     _library.simgpu_set_blocked(bool(_stuck))
 
 
+def read_in_kernel(tensor):
+    """Return a contiguous CPU copy of a tensor, without counting as a wait of the host."""
+    copied = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor.detach(), non_blocking=True)
+    _library.simgpu_deliver(ctypes.c_void_p(copied.data_ptr()))
+    return copied
+
+
 def device_count():
     visible = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1")
     return len(visible.replace(",", " ").split())

@@ -222,7 +222,7 @@ class StrictBackend(c10d.Backend):
             raise ValueError(f"Expected a tensor on {self.device}, but it is on {tensor.device}")
         if not torch.ops.aten.is_non_overlapping_and_dense(tensor):
             raise ValueError("Tensors must be contiguous")
-        return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor.detach(), non_blocking=True)
+        return torch.simgpu.read_in_kernel(tensor)
 
     def _submit(self, starts, outputs, staged, is_collective=True):
         if self.aborted:
