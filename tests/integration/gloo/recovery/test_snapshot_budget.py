@@ -76,5 +76,6 @@ def test_last_snapshot_is_stored_and_freed_when_use_grows(tmp_path: Path, storag
         ranks.restart(incarnation=2)
         assert_succeeds(ranks)
     assert "snapshots are off" in read_notes(ranks)
-    expected = {"failing saves": (GROWTH_STEP, "volume"), "volume": (GROWTH_STEP + 1, "volume"), "none": (0, "none")}
+    last_kept = GROWTH_STEP - 1  # The copy that finds the first shortage is discarded, and the next one does not fit.
+    expected = {"failing saves": (last_kept, "volume"), "volume": (GROWTH_STEP + 1, "volume"), "none": (0, "none")}
     assert list_restores(ranks)[-1] == expected[storage]
