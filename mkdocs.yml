@@ -62,6 +62,7 @@ nav:
           - Any other script: guides/scripts.md
           - Tasks: guides/task.md
           - FSDP and DeepSpeed: guides/sharded-models.md
+          - Slow networks: guides/slow-network.md
           - Large models: guides/large-models.md
           - Training recipes: guides/recipes.md
           - Streams: guides/streams.md

@@ -84,9 +84,10 @@ def _run_megatron(folder: Path, trial: Trial) -> tuple[dict[str, Any], list[Reco
 
 
 def _run_job(folder: Path, trial: Trial, env: dict[str, str], **spec: Any) -> LocalRun:
-    """Run a job to its end. It has no checkpoints, because each would take a further snapshot."""
+    """Run a job to its end. It has no periodic checkpoints, because each would take a further snapshot."""
     recovery = {"budget": {"failures": trial.faults}, **spec.get("recovery", {})}
-    spec |= {"workers": 1, "processesPerWorker": trial.ranks, "checkpoint": None, "recovery": recovery}
+    checkpoint = {"everySteps": 10**6} if "entrypoint" in spec else None  # A local task always has a volume.
+    spec |= {"workers": 1, "processesPerWorker": trial.ranks, "checkpoint": checkpoint, "recovery": recovery}
     variables = {"BENCH_FOLDER": str(folder), "BENCH_TRIAL": json.dumps(asdict(trial)), "GLOO_SOCKET_IFNAME": "lo"}
     with redirect_stdout(None), LocalRun(folder, env=env | variables, **spec) as run:
         job = run.wait(600)

@@ -6,6 +6,7 @@ recordings, replace `make_utterances`, and set `--seconds` to the length of the 
 
 from __future__ import annotations
 
+import re
 from functools import partial
 from typing import Any
 
@@ -14,13 +15,15 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 from transformers import WhisperForConditionalGeneration, WhisperProcessor
+from transformers.modeling_outputs import BaseModelOutput
 
-from disttrain_runtime.task import Task
+from disttrain_runtime.task import Counted, Task
 from speech.voices import RATE, WORDS, speak
 
 WHISPER_RATE = 16_000
 POSITIONS_PER_SECOND = 50
 IGNORED = -100  # The loss of transformers skips labels of this value.
+MAX_TOKENS = 20  # Raise this for longer transcripts.
 TEST_VOICES = 12  # The test set has speakers that are not in the training set.
 
 Utterance = tuple[Tensor, str]
@@ -62,6 +65,28 @@ def is_correct(outputs: Any, labels: Tensor) -> Tensor:
     return ((outputs.logits.argmax(dim=2) == labels) | (labels == IGNORED)).all(dim=1)
 
 
+def count_edits(heard: list[str], said: list[str]) -> int:
+    """Return how many words must be substituted, inserted or deleted to correct a transcript."""
+    row = list(range(len(said) + 1))
+    for word in heard:
+        above, row = row, [row[0] + 1]
+        for index, expected in enumerate(said):
+            row.append(min(above[index] + (word != expected), above[index + 1] + 1, row[index] + 1))
+    return row[-1]
+
+
+def count_word_errors(outputs: Any, labels: Tensor, model: Any, processor: WhisperProcessor) -> Tensor:
+    """Transcribe a batch without its labels, and return its word errors and its words."""
+    encoded = BaseModelOutput(last_hidden_state=outputs.encoder_last_hidden_state)
+    generated = model.generate(encoder_outputs=encoded, max_length=MAX_TOKENS)
+    labels = labels.masked_fill(labels == IGNORED, processor.tokenizer.pad_token_id)
+    heard, said = (
+        [re.findall(r"[\w']+", text.lower()) for text in processor.batch_decode(tokens, skip_special_tokens=True)]
+        for tokens in (generated, labels)
+    )
+    return torch.tensor([sum(map(count_edits, heard, said)), sum(map(len, said))])
+
+
 def build(
     model: str = "openai/whisper-tiny", steps: int = 80, batch_size: int = 8, lr: float = 1e-4, seconds: int = 2
 ) -> Task:
@@ -78,13 +103,15 @@ def build(
     processor.feature_extractor = type(processor.feature_extractor)(
         feature_size=processor.feature_extractor.feature_size, chunk_length=seconds
     )
+    whisper = load_model(model, seconds)
+    count_errors = partial(count_word_errors, model=whisper, processor=processor)
     return Task(
-        model=load_model(model, seconds),
+        model=whisper,
         processor=processor,
         train_data=make_utterances(range(TEST_VOICES, TEST_VOICES + 90), per_voice=8),
         eval_data=make_utterances(range(TEST_VOICES), per_voice=4),
         collate=partial(collate, processor=processor),
-        metrics={"accuracy": is_correct},
+        metrics={"accuracy": is_correct, "wer": Counted(counts=count_errors, value=lambda sums: sums[0] / sums[1])},
         optimizer=partial(torch.optim.AdamW, lr=lr),
         schedule=partial(torch.optim.lr_scheduler.LinearLR, start_factor=1.0, end_factor=0.1, total_iters=steps),
         batch_size=batch_size,

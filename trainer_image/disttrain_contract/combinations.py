@@ -22,6 +22,7 @@ from disttrain_contract.strategy import (
     NONE,
     PARAMETER_SERVER,
     SAMPLE,
+    SCRIPT_METHODS,
     WORKER,
     StrategyConfig,
 )
@@ -303,6 +304,29 @@ CONFLICTS = (
     ),
 )
 
+SCRIPT_CONFLICTS = (
+    reject(
+        SHARDED,
+        because="strategy.parallelism needs spec.entrypoint, because only a Task lets the runtime split its model. "
+        "Remove it, or shard the model in the script.",
+    ),
+    reject(
+        none_of(METHOD, *SCRIPT_METHODS),
+        because="This strategy.synchronization.method needs spec.entrypoint. With a command, choose modelAveraging, "
+        "diLoCo or allReduce.",
+    ),
+    reject(
+        none_of("synchronization.fragments", 1),
+        because="strategy.synchronization.fragments needs spec.entrypoint. Remove it, which sends the same bytes.",
+    ),
+    reject(
+        (*DDP_OPTIONS, *given("precision", "accumulate", "maxGradNorm", "activationCheckpointing")),
+        because="strategy.precision, accumulate, maxGradNorm, activationCheckpointing, staticGraph and bucketMegabytes "
+        "need spec.entrypoint, because a command has its own training step. Set them in the script.",
+    ),
+)
+"""The further rules for a job with a command. Privacy has its own rule in `disttrain.api.spec`."""
+
 TOO_MANY_SERVERS = (
     "synchronization.servers is larger than the world size, and each server is one of the ranks. Use fewer "
     "servers, or remove the field to make every rank a server"
@@ -316,6 +340,11 @@ NO_REPLICAS = (
 def validation_errors(config: StrategyConfig) -> list[str]:
     """Return the reason of every rule that rejects this strategy."""
     return [conflict.reason for conflict in CONFLICTS if conflict.matches(config)]
+
+
+def script_errors(config: StrategyConfig) -> list[str]:
+    """Return the reason of every rule that rejects this strategy for a job with a command."""
+    return [conflict.reason for conflict in (*CONFLICTS, *SCRIPT_CONFLICTS) if conflict.matches(config)]
 
 
 def world_size_errors(config: StrategyConfig, ranks: int) -> list[str]:

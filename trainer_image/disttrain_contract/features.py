@@ -213,8 +213,8 @@ class Feature(str, Enum):
         Switch.NONE,
     )  # fmt: skip
     STRATEGIES = (
-        "strategies", "the strategies of tasks",
-        "Runs the optimizer of a task on a sharded model.",
+        "strategies", "spec.strategy",
+        "Runs the optimizer of a task on a sharded model, and gives the DDP wrappers of a script a communication hook.",
         "It acts only where spec.strategy asks for it",
         Switch.NONE,
     )  # fmt: skip

@@ -136,6 +136,16 @@ class SnapshotReport:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class StrategyReport:
+    """The method with which a script's replicas communicate. `ScriptStrategyStatus` describes the fields."""
+
+    method: str
+    sent_bytes_per_step: int
+    saved_bytes_per_step: int
+    message: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Progress:
     """Training progress, as reported by rank zero."""
 
@@ -166,6 +176,7 @@ class Progress:
     """Whether `metrics` comes from an evaluation since the last restart. If so, a missing metric was not finite."""
     ended: EarlyTermination | None = None
     snapshot: SnapshotReport | None = None
+    strategy: StrategyReport | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

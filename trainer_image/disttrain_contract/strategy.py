@@ -7,7 +7,7 @@ named by import path here, because the operator and the agent need this module b
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from types import MappingProxyType
 from typing import Any
 
@@ -55,6 +55,11 @@ PLANS: Mapping[str, str] = MappingProxyType({
     "pipeline": "disttrain_runtime.strategies.parallel.pipeline.plan:Pipeline",
 })  # fmt: skip
 """The `ParallelPlan` subclasses, as "module:Class"."""
+
+SCRIPT_METHODS = (ALL_REDUCE, MODEL_AVERAGING, DILOCO)
+"""The values of `synchronization.method` that a job with a command can have."""
+SCRIPT_STRATEGY = "disttrain_runtime.strategies.script.strategy:DDPStrategy"
+"""The class that applies them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -143,6 +148,16 @@ class StrategyConfig:
     accumulate: int = 1
     max_grad_norm: float | None = None
     activation_checkpointing: bool = False
+
+    @property
+    def is_default(self) -> bool:
+        """Whether the job has asked for nothing but plain data parallelism."""
+        return self.compression.method == NONE and replace(self, compression=Compression()) == StrategyConfig()
+
+    def describe_methods(self) -> str:
+        """Return the methods that replace the plain all-reduce, such as "diLoCo with topK", or an empty string."""
+        names = self.synchronization.method, self.compression.method
+        return " with ".join(name for name in names if name not in (ALL_REDUCE, NONE))
 
     @property
     def is_replicated(self) -> bool:

@@ -52,6 +52,13 @@ class UsageError(EntrypointError):
     """A script uses the runtime in a way that would not recover correctly."""
 
 
+class StrategyError(EntrypointError):
+    """A script cannot train with the job's strategy. The argument has the cause and a fix."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(f"spec.strategy cannot be applied to this script: {problem}, or remove the strategy")
+
+
 class ForeignCheckpointError(EntrypointError):
     """The volume holds intact checkpoints of another task, which continuing would overwrite."""
 

@@ -12,6 +12,7 @@ from os.path import commonprefix
 from disttrain_contract import env as contract
 from disttrain_contract.decode import build, parse_object
 from disttrain_contract.env import ResumePolicy, RunConfig
+from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.errors import RunChangedError
 
 MAX_RECORD_BYTES = 8 * 1024 * 1024
@@ -39,6 +40,8 @@ class RunRecord:
     """Empty without `spec.source`."""
     packages_digest: str = ""
     """The digest of the requirements, or empty without `spec.pip`."""
+    strategy: str = ""
+    """The settings of a command's `spec.strategy`. A task can load its checkpoints under another strategy."""
 
 
 class Action(Enum):
@@ -63,7 +66,15 @@ def build_record(job_uid: str, run: RunConfig, env: Mapping[str, str]) -> RunRec
         env_hashes=json.loads(env.get(contract.ENV_HASHES, "{}")),
         source_digest=env.get(contract.SOURCE_DIGEST, ""),
         packages_digest=env.get(contract.PACKAGES_DIGEST, ""),
+        strategy="" if run.entrypoint else _describe_strategy(run.strategy),
     )
+
+
+def _describe_strategy(strategy: StrategyConfig) -> str:
+    sections = strategy.synchronization, strategy.compression
+    changed = (sorted(asdict(each).items() - asdict(type(each)()).items()) for each in sections)
+    settings = [f"{name}={value}" for items in changed for name, value in items if name != "method"]
+    return ",".join([strategy.describe_methods(), *settings])
 
 
 def encode_record(record: RunRecord) -> bytes:
@@ -105,6 +116,8 @@ def list_differences(old: RunRecord, new: RunRecord) -> Iterator[str]:
         yield f"the source was {old.source_digest[:19] or 'none'} and is now {new.source_digest[:19] or 'none'}"
     if old.packages_digest != new.packages_digest:
         yield "the requirements of spec.pip have changed"
+    if old.strategy != new.strategy:
+        yield f"the strategy was {old.strategy or 'none'} and is now {new.strategy or 'none'}"
     for name in sorted(old.env_hashes.keys() | new.env_hashes.keys()):
         before = old.env_hashes.get(name)
         after = new.env_hashes.get(name)

@@ -25,7 +25,7 @@ from disttrain.api.schema import (
     rules,
 )
 from disttrain.api.source import Pip, Source
-from disttrain.api.strategy import Strategy
+from disttrain.api.strategy import SCRIPT_RULES, Strategy
 from disttrain_contract import env
 from disttrain_contract.combinations import NO_REPLICAS, TOO_MANY_SERVERS
 from disttrain_contract.features import DISABLE_VARIABLE
@@ -438,10 +438,12 @@ SPEC_RULES = (
         "spec.evaluation applies only to jobs with an entrypoint, because a command runs its own "
         "evaluation. Remove the field.",
     ),
+    *SCRIPT_RULES,
     Rule(
-        "!has(self.strategy) || has(self.entrypoint)",
-        "spec.strategy applies only to jobs with an entrypoint, because a command distributes its own "
-        "training. Remove the field.",
+        "!has(self.strategy) || ((!has(self.instrumentation) || self.instrumentation == 'Full') && "
+        "(!has(self.independentWorkers) || !self.independentWorkers))",
+        "spec.strategy needs the instrumentation Full and workers that train together, because the runtime takes "
+        "over the script's communication. Remove it, or remove spec.instrumentation and spec.independentWorkers.",
     ),
     Rule(
         "!has(self.seed) || self.seed == 0 || has(self.entrypoint)",
@@ -634,7 +636,8 @@ class DistTrainJobSpec(ApiModel):
     )
     strategy: Strategy | None = Field(
         None,
-        description="How the model is parallelized and how its replicas are synchronized (entrypoint jobs).",
+        description="How the model is parallelized and how its replicas are synchronized. A command that trains with "
+        "DDP can have compression, modelAveraging and diLoCo. All else needs an entrypoint.",
         json_schema_extra=immutable(),
     )
     checkpoint: CheckpointSpec | None = Field(

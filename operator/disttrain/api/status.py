@@ -94,6 +94,15 @@ class StepTimesStatus(ApiModel):
     wait_seconds: float = Field(description="Time spent communicating, waiting for other ranks and taking snapshots.")
 
 
+class ScriptStrategyStatus(ApiModel):
+    """The effect of spec.strategy on a script. The bytes are computed from the sizes of the tensors."""
+
+    method: Text = Field(description="The synchronization method, the compression method, or both.")
+    sent_bytes_per_step: int = Field(description="Mean bytes of gradients and parameters that a rank sends in a step.")
+    saved_bytes_per_step: int = Field(description="How many more bytes DDP alone would send. It can be negative.")
+    message: Text | None = Field(None, description="A limit of the method that can change the script's results.")
+
+
 class ProgressStatus(ApiModel):
     """Training progress as reported by rank 0, updated every few seconds."""
 
@@ -129,6 +138,7 @@ class ProgressStatus(ApiModel):
         "step is kept.",
     )
     ended: TrainingEnd | None = Field(None, description="Set if training finished before its last step.")
+    strategy: ScriptStrategyStatus | None = Field(None, description="Set if a command trains with spec.strategy.")
 
 
 class ImageStatus(ApiModel):

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 from pydantic import ConfigDict, Field
 
 from disttrain.api.schema import ApiModel, Rule, rules
-from disttrain_contract.combinations import CONFLICTS, Conflict, FieldAtLeast, FieldIn
+from disttrain_contract.combinations import CONFLICTS, SCRIPT_CONFLICTS, Conflict, FieldAtLeast, FieldIn
 from disttrain_contract.strategy import ALL_REDUCE, METHODS, StrategyConfig
 
 if TYPE_CHECKING:
@@ -233,6 +233,15 @@ def _number_to_cel(field: str, usual: int) -> str:
 
 def _to_rule(conflict: Conflict) -> Rule:
     return Rule(" || ".join(f"!({' || '.join(map(_to_cel, group))})" for group in conflict.clauses), conflict.reason)
+
+
+def _to_script_rule(conflict: Conflict) -> Rule:
+    rule = _to_rule(conflict).rule.replace("self.", "self.strategy.")
+    return Rule(f"has(self.entrypoint) || !has(self.strategy) || {rule}", conflict.reason)
+
+
+SCRIPT_RULES = tuple(map(_to_script_rule, SCRIPT_CONFLICTS))
+"""The rules for the spec of a job with a command."""
 
 
 class Strategy(ApiModel):

@@ -180,6 +180,7 @@ def _build_overview(job: Job, now: datetime, claim: Mapping[str, Any] | None) ->
         "progress": f"step {formatting.format_steps(job)}  {formatting.format_progress(job)}"
         if job.status.progress is not None
         else formatting.NONE,
+        "strategy": formatting.format_strategy(job),
         "snapshot": formatting.format_snapshot(job),
         "checkpoint": _format_checkpoint(job, now),
         "volume": _format_volume(job, claim),

@@ -143,12 +143,12 @@ def load_job(options: JobOptions) -> tuple[Manifest, list[Manifest]]:
 
 
 def _fill_cluster_fields(spec: object) -> None:
-    """Add the image and the volume that validation requires, although a local run uses neither."""
+    """Add the image and the volume that validation requires. Without a volume, a task would also lose its model."""
     if not isinstance(spec, dict):
         return  # Validation reports this.
     if not spec.keys() & {"image", "template", "runtimeRef"}:
         spec["image"] = LOCAL_IMAGE
-    checkpoint = spec.get("checkpoint", {} if spec.keys() & {"source", "pip"} else None)
+    checkpoint = spec.get("checkpoint", {} if spec.keys() & {"source", "pip", "entrypoint"} else None)
     if isinstance(checkpoint, dict) and not checkpoint.keys() & {"volume", "remote"}:
         spec["checkpoint"] = checkpoint | {"volume": DEFAULT_VOLUME}
 

@@ -120,6 +120,23 @@ RequireExact = Annotated[
         help="Fail instead of continuing if a recovery loses some state, or would lose it.",
     ),
 ]
+Compression = Annotated[
+    str | None,
+    _option(
+        "--compression",
+        metavar="METHOD[,FIELD=VALUE]",
+        help="Compress what the replicas exchange, with powerSGD, topK, bf16 or fp16. Example: powerSGD,rank=4.",
+    ),
+]
+Synchronization = Annotated[
+    str | None,
+    _option(
+        "--synchronization",
+        metavar="METHOD[,FIELD=VALUE]",
+        help="Synchronize the replicas with modelAveraging, diLoCo or, for a Task, any other method. Example: "
+        "modelAveraging,everySteps=20.",
+    ),
+]
 Format = Annotated[
     RunOutput | None,
     _option("--output", "-o", metavar="json|yaml|name", help="Print the job on stdout, and the logs on stderr."),
@@ -255,6 +272,8 @@ def run(
     resume_loops: ResumeLoops = None,
     require_exact: RequireExact = None,
     snapshot_every_steps: SnapshotEverySteps = None,
+    compression: Compression = None,
+    synchronization: Synchronization = None,
     preflight: Preflight = None,
     namespace: options.Namespace = None,
     context: options.Context = None,
@@ -317,6 +336,8 @@ def run(
         require_exact=require_exact,
         snapshot_every_steps=snapshot_every_steps,
         preflight=preflight,
+        compression=compression,
+        synchronization=synchronization,
     )
     if local and not list_files:
         from disttrain.cli.local_run import run_locally

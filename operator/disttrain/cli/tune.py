@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from disttrain.cli import options, session
+from disttrain.cli import options, run, session
 from disttrain.cli.exits import CliExitCode
 
 if TYPE_CHECKING:
     from rich.table import Table
 
+    from disttrain.local.trials import LocalTrialClient
     from disttrain.sdk.tune import Search, Trials
 
 Filename = Annotated[
@@ -30,6 +31,7 @@ Study = Annotated[
 def tune(
     filename: Filename,
     study: Study = None,
+    local: run.Local = False,
     namespace: options.Namespace = None,
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
@@ -37,7 +39,7 @@ def tune(
     """Search for hyperparameters, with one job per trial.
 
     Run the command again to continue an interrupted search. The exit code is 0 if at least one trial produced a value,
-    1 if none did, and 130 if interrupted (the jobs keep running).
+    1 if none did, and 130 if interrupted (the jobs keep running, but with --local they save and stop).
     """
     from disttrain.sdk import BadInput, Client
 
@@ -48,8 +50,9 @@ def tune(
 
     search = read(filename)
     job_namespace = (search.job.get("metadata") or {}).get("namespace")
-    client = Client(kubeconfig=kubeconfig, context=context, namespace=namespace or job_namespace)
-    with closing(Trials(study or Path(f"{search.name}.study"), search)) as trials:
+    cluster = None if local else Client(kubeconfig=kubeconfig, context=context, namespace=namespace or job_namespace)
+    with closing(Trials(study or Path(f"{search.name}.study"), search)) as trials, ExitStack() as stack:
+        client = cluster or stack.enter_context(closing(_open_local_client(search, trials, job_namespace)))
         try:
             for message in Tuner(client, search, trials).run():
                 session.err().print(message, soft_wrap=True)
@@ -58,10 +61,22 @@ def tune(
             command = " ".join(
                 [session.prog(), "tune -f", filename, *(f"{name} {value}" for name, value in flags.items() if value)]
             )
-            session.err().print(f"the jobs keep running; to continue the search: {command}")
+            outcome, option = ("save and stop", " --local") if local else ("keep running", "")
+            session.err().print(f"the jobs {outcome}; to continue the search: {command}{option}")
             return CliExitCode.INTERRUPTED
         session.show(session.out(), build_table(search, trials))
         return CliExitCode.SUCCEEDED if trials.best() is not None else CliExitCode.FAILED
+
+
+def _open_local_client(search: Search, trials: Trials, namespace: str | None) -> LocalTrialClient:
+    from disttrain.cli.local_run import require_linux
+    from disttrain.local.directory import DEFAULT_PARENT
+    from disttrain.local.trials import LocalTrialClient
+
+    require_linux()
+    directory = DEFAULT_PARENT.resolve() / f"{search.name}-{trials.id[:8]}"
+    session.err().print(f"the logs and the models of the trials are in {directory}", soft_wrap=True)
+    return LocalTrialClient(directory, namespace or "default")
 
 
 def build_table(search: Search, trials: Trials) -> Table:

@@ -102,6 +102,8 @@ def verify(
     entrypoint: run.Entrypoint = None,
     seed: run.Seed = None,
     resume_loops: run.ResumeLoops = None,
+    compression: run.Compression = None,
+    synchronization: run.Synchronization = None,
     namespace: options.Namespace = None,
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
@@ -155,6 +157,8 @@ def verify(
         claim=claim,
         seed=seed,
         resume_loops=resume_loops,
+        compression=compression,
+        synchronization=synchronization,
     )
     job = _apply_default_workers(job, is_local=local)
     with session.interrupt_on_signals(), tempfile.TemporaryDirectory(prefix="disttrain-") as temporary:

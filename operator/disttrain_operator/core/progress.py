@@ -134,7 +134,13 @@ def _merge_progress(old: Progress | None, new: Progress | None) -> Progress | No
         return new
     merged = new.metrics if new.evaluated or EVAL_LOSS in new.metrics else {**old.metrics, **new.metrics}
     metrics = dict(list(merged.items())[:MAX_METRICS]) if len(merged) > len(new.metrics) else new.metrics
-    return replace(new, metrics=metrics, best=new.best or old.best, step_times=new.step_times or old.step_times)
+    return replace(
+        new,
+        metrics=metrics,
+        best=new.best or old.best,
+        step_times=new.step_times or old.step_times,
+        strategy=new.strategy or old.strategy,
+    )
 
 
 def _advance_to_checkpoint(observed: ObservedJob, status: Status, start: Restore | None) -> Status:

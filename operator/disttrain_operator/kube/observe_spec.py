@@ -115,7 +115,7 @@ def convert_spec(spec: DistTrainJobSpec, raw_spec: Raw, template: PodTemplate, j
         recovers_from_hangs=recovery.hang_timeout_seconds is not None,
         ranks_per_replica=(parallelism.tensor or 1) * (parallelism.stages or 1),
         workers_per_replica=pipeline.stages if pipeline and parallelism.shard == "hybrid" else None,
-        syncs_periodically=strategy.synchronization.method != ALL_REDUCE,
+        syncs_periodically=bool(spec.entrypoint) and strategy.synchronization.method != ALL_REDUCE,
         resize_needs_checkpoint=parallelism.shard == "full",
         preflight=PreflightSpec(**dict(spec.preflight)) if spec.preflight else None,
     )

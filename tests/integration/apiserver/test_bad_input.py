@@ -19,7 +19,7 @@ REFUSED = {
     "no workers": ({"workers": 0}, "greater than or equal to 1"),
     "both command and entrypoint": ({"entrypoint": "a:b"}, "exactly one of entrypoint"),
     "a name that the runtime sets": ({"env": [{"name": "RANK", "value": "1"}]}, "spec.env sets a name"),
-    "a command with a strategy": ({"strategy": {"precision": "bf16"}}, "spec.strategy applies only to"),
+    "a command with a precision": ({"strategy": {"precision": "bf16"}}, "need spec.entrypoint"),
     "a command with a seed": ({"seed": 7}, "spec.seed applies only to"),
     "a command with an evaluation": ({"evaluation": {"everySteps": 10}}, "spec.evaluation applies only to"),
     "no size and no claim": ({"checkpoint": {"volume": {}}}, "exactly one of claimName"),

@@ -15,13 +15,13 @@ pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 TASK = """
 import dataclasses, itertools, os
-import digits.task
+import digits.task, torch
 
 def build():
     task, calls = digits.task.build(), itertools.count()
 
     def loss(outputs, targets):
-        if next(calls) == 8 and os.environ["RANK"] == "1":
+        if torch.is_grad_enabled() and next(calls) == 8 and os.environ["RANK"] == "1":
             raise ValueError("injected fault")
         return task.loss(outputs, targets)
 

@@ -109,7 +109,7 @@ class LocalRun:
             default, which depends on timing. With 1, a recovery has no steps to repeat and compare.
         env: Variables for the CLI, which the workers inherit. They are not part of the spec.
         cli: If given, these arguments describe the job instead of `command` and `spec`.
-        spec: Further fields of the spec, such as `workers=2`. `checkpoint` gets a volume unless it is None.
+        spec: Further fields of the spec, such as `workers=2`. A script has a volume unless `checkpoint` is None.
     """
 
     def __init__(

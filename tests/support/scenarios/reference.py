@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
@@ -52,6 +52,19 @@ def train_reference(
                     buffer.copy_(saved)
         optimizer.step()
     return initial, copy_weights(task)
+
+
+def sum_clipped_gradients(task: Task, indices: Iterable[int], bound: float) -> list[Tensor]:
+    """Return the sums of DP-SGD for the trainable parameters by its formula, with each sample collated alone."""
+    parameters = [parameter for parameter in task.model.parameters() if parameter.requires_grad]
+    sums = [torch.zeros_like(parameter) for parameter in parameters]
+    for index in indices:
+        loss = _compute_loss(task, (task.collate or default_collate)([task.train_data[index]]))
+        gradients = torch.autograd.grad(loss, parameters, allow_unused=True, materialize_grads=True)
+        norm = float(torch.stack([gradient.square().sum() for gradient in gradients]).sum().sqrt())
+        for total, gradient in zip(sums, gradients, strict=True):
+            total += gradient * min(1.0, bound / (norm + 1e-6))
+    return sums
 
 
 def _compute_loss(task: Task, batch: Any) -> Tensor:

@@ -1,4 +1,4 @@
-"""Tasks with hub models that skip layers, read their key-value cache in training, use a stream or suit privacy."""
+"""Tasks with hub models that skip layers, read their key-value cache in training, use a stream or generate."""
 
 from __future__ import annotations
 
@@ -60,17 +60,7 @@ def build_with_stream(name: str) -> Task:
     return make_task(name, train_data=_OrderedStream(make_samples(name)), steps=None, epochs=1)
 
 
-def build_without_padding(name: str) -> Task:
-    """Build a task in which all samples have the same weight."""
-    samples = make_samples(name)
-    for sample in samples:
-        sample["labels"] = sample["labels"].masked_fill(sample["labels"] == IGNORED, 3)
-    return make_task(name, train_data=samples)
-
-
-def build_with_positions(name: str) -> Task:
-    """Build a task in which each sample has its own input for the position embedding."""
-    task = build_without_padding(name)
-    for sample in task.train_data:
-        sample["position_ids"] = torch.arange(len(sample["input_ids"]))
-    return task
+def build_with_generation() -> Task:
+    model = make_model("llama")
+    generate = partial(model.generate, torch.tensor([[3, 4]]), max_new_tokens=2)
+    return make_task("llama", model=model, eval_data=make_samples("llama", 4), on_evaluation=lambda _: generate())

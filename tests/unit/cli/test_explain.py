@@ -112,10 +112,10 @@ def test_invalid_spec_for_task(cli: Cli, file: File, spec: dict[str, Any], expec
     assert expected in done.err
 
 
-def test_command_rejects_strategy(cli: Cli, file: File) -> None:
+def test_command_rejects_parallelism(cli: Cli, file: File) -> None:
     done = cli("explain", "-f", file(job(strategy={"parallelism": {"shard": "full"}})))
     assert done.code == 2
-    assert "spec.strategy applies only to jobs with an entrypoint" in done.err
+    assert "strategy.parallelism needs spec.entrypoint" in done.err
 
 
 GOOD = {"image": "x", "command": ["a"]}

@@ -184,6 +184,16 @@ def unpack(buckets: Sequence[Bucket], like: Sequence[Tensor]) -> list[Tensor]:
     return [views[i] for i in range(len(like))]
 
 
+def count_bucket_bytes(tensors: Sequence[Tensor]) -> int:
+    """Return the size of the buckets that `pack` forms of these tensors."""
+    return sum(tensor.numel() * accumulation_dtype(tensor.dtype).itemsize for tensor in tensors)
+
+
+def count_all_reduce_bytes(message_bytes: int, ranks: int) -> int:
+    """Return the bytes that each rank sends in a ring all-reduce of a message."""
+    return 2 * (ranks - 1) * message_bytes // ranks
+
+
 def accumulation_dtype(dtype: torch.dtype) -> torch.dtype:
     """Return the dtype in which such values are summed. Sums in 16 bits would lose too much precision."""
     return torch.promote_types(dtype, torch.float32)

@@ -140,6 +140,8 @@ class ScriptObserver:
 
     def begin_update(self, optimizer: Optimizer) -> None:
         """Handle the start of `optimizer.step`."""
+        if not self.connection.is_taken_over:
+            unprotected.begin_update()
         entry = self._entries.get(id(optimizer))
         if entry is None or entry.reference() is not optimizer:
             entry = self._add_optimizer(optimizer)

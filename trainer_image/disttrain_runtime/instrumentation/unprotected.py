@@ -16,6 +16,7 @@ from contextlib import contextmanager
 import torch
 
 from disttrain_contract.features import Feature
+from disttrain_runtime.instrumentation.unapplied_strategy import check_unprotected_training
 from disttrain_runtime.rank.connection import get_connection, report_unprotected
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.rank.import_hooks import when_imported
@@ -86,9 +87,20 @@ class TrainingDetector:
         self._has_reported = False
 
 
-_detector = TrainingDetector(report_unprotected, time.monotonic)
+def _report_training() -> None:
+    check_unprotected_training()
+    report_unprotected()
+
+
+_detector = TrainingDetector(_report_training, time.monotonic)
 _guarded = guarded(Feature.UNPROTECTED_WARNING)
 count_step = _guarded(_detector.add_step)
+
+
+def begin_update() -> None:
+    """Handle the start of an optimizer's step outside any session."""
+    if not _detector.is_paused:
+        check_unprotected_training()
 
 
 def install() -> None:

@@ -287,7 +287,7 @@ class Reviewer:
         weights = client.list_weights()
         read_digest, is_finite = start_weight_digest(weights)
         readers: dict[str, Callable[[], object]] = {}
-        if weights and num_shards < self._group.world_size:
+        if weights and num_shards < self._group.world_size and not self._state.has_local_steps:
             readers[_WEIGHTS] = read_digest
             if optimizers is not None:
                 rates, read_optimizers = digest_state(optimizers.list_learning_rates()), optimizers.start_checksums()

@@ -12,6 +12,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any, NoReturn
@@ -23,6 +24,7 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints
 from disttrain_runtime.checkpoint.framework.calls import normalize_identity
 from disttrain_runtime.checkpoint.manager import CheckpointManager
+from disttrain_runtime.distributed.arrival import wait_for_arrivals
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.linked_group import LinkedGroup, link_ranks
 from disttrain_runtime.errors import (
@@ -36,7 +38,7 @@ from disttrain_runtime.errors import (
     unwrap_checkpoint_error,
 )
 from disttrain_runtime.rank import script_files, training_start
-from disttrain_runtime.rank.connection import AgentConnection, Connection, connect
+from disttrain_runtime.rank.connection import AgentConnection, Connection, connect, report_fixed_workers
 from disttrain_runtime.rank.features import is_enabled
 from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.reporting import configure_logging
@@ -64,6 +66,7 @@ from disttrain_runtime.recovery.repeats.check import MEMORY_ROWS, VOLUME_ROWS, R
 from disttrain_runtime.recovery.repeats.history import StepHistory, VolumeHistory
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft
 from disttrain_runtime.recovery.script_group import has_replaced_frozen_weights
+from disttrain_runtime.recovery.script_strategy import ScriptStrategy, StrategyTarget, create_script_strategy
 from disttrain_runtime.recovery.snapshots.pod import get_pod_memory
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.status import CallStatus
@@ -76,6 +79,8 @@ from disttrain_runtime.torch_compat.ddp import skip_equal_broadcast
 
 logger = logging.getLogger(__name__)
 
+EPOCH_END_SECONDS = 30
+"""How long a rank with local steps waits for the others at the end of its epoch. This must not look like a hang."""
 COMMIT_SECONDS = 0.5
 """How long a rank whose peer has failed waits for a checkpoint that is being committed, if there is a snapshot."""
 
@@ -195,6 +200,7 @@ class TrainingSession:
         handler = FindingHandler(runtime, group, call, snapshots, checkpoints, self._saver)
         self._reviewer = Reviewer(runtime, group, call, state, self._repeats, self.status, handler)
         self._points = SyncPoints(runtime, group, checkpoints, snapshots, self._saver, self._reviewer, self.status)
+        self._strategy = ScriptStrategy()
         self._is_finished = self.is_dry_run = False
         if isinstance(group, LinkedGroup):  # After the collectives above, no rank is in an earlier call.
             group.links.close_retired_channels()
@@ -235,6 +241,7 @@ class TrainingSession:
             cleanup.enter_context(self._reviewer.loss_scale.watch())
             try:
                 runtime.handle_sigterm()
+                self._create_strategy()
                 self._points.announce()
                 finder = StateFinder(
                     runtime, self.group, self._call, self._checkpoints, self._snapshots, self.directory.share
@@ -245,7 +252,8 @@ class TrainingSession:
                 self._restorer = StateRestorer(runtime, self.group, self._state, self._snapshots, client, start)
                 self._points.begin(client, start.step)
                 self.is_dry_run = finder.may_be_dry_run
-                with _end_file_tracking(), self._train(start):
+                target = StrategyTarget(client.list_wrappers, self._state.list_optimizers)
+                with _end_file_tracking(), self._strategy.apply(target, start.step), self._train(start):
                     yield start
             except (TrainingStopped, KeyboardInterrupt):
                 raise
@@ -254,6 +262,13 @@ class TrainingSession:
                 raise
         if runtime.stop_requested:  # The next start finds the result, and runs the rest of the script.
             raise TrainingStopped
+
+    def _create_strategy(self) -> None:
+        self._strategy = create_script_strategy(self._runtime.config.run.strategy, self._call, self.group)
+        self.status.describe_strategy = self._strategy.describe
+        # A checkpoint then has the weights and the optimizers of each rank.
+        if self._strategy.has_local_steps and self.group.world_size > 1:
+            report_fixed_workers(self.group.world_size // self.group.local_world_size)
 
     @contextmanager
     def _train(self, start: Start) -> Iterator[None]:
@@ -364,6 +379,10 @@ class TrainingSession:
         is_restored = not isinstance(self._restorer.start, Fresh | FromScript)
         training_start.announce(StartKind.RESTORED if is_restored else StartKind.NOT_RESTORED)
         script_files.current.begin(self._state.attempt, self.step, self.status.add_note, is_restored=is_restored)
+        if strategy_state := self._strategy.track_state():
+            roots = replace(roots, objects={**roots.objects, **strategy_state})
+            if isinstance(self._restorer.start, FromScript) and self.step:
+                self.checks.add_not_restored("the state of spec.strategy, which the script's own checkpoint lacks")
         self._state.track(roots, world_size)
         if call.is_sharded:
             num_shards = call.num_shards or self._points.client.count_shards(world_size)
@@ -424,7 +443,10 @@ class TrainingSession:
         self._heartbeat.enter(Phase.SYNCHRONIZING)  # Frameworks communicate while they load data.
 
     def end_step(self, step: int) -> None:
-        """Count `step` steps as completed, after the optimizer's update. This does not communicate."""
+        """Count `step` steps as completed, after the optimizer's update. Only local steps communicate here."""
+        if self._strategy.has_local_steps:
+            self._heartbeat.enter(Phase.EXCHANGING)
+        self._strategy.end_step()
         if self.is_dry_run:
             self.is_dry_run = False
             self._checkpoints.report_deferred_restore()
@@ -438,6 +460,34 @@ class TrainingSession:
         self._reviewer.end_step(self._points.client, step)
         self._heartbeat.enter(Phase.COORDINATING, step)
         self._heartbeat.announce_step(step)
+
+    def end_epoch(self) -> None:
+        """Call `average_replicas`, unless the epochs of the ranks have proved to end at different steps."""
+        if not (self._strategy.needs_average and self._strategy.are_epochs_aligned):
+            return
+        self._heartbeat.enter(Phase.BETWEEN_STEPS)
+        name = f"epochs/{self._connection.session_count}/{self.step}"
+        self._strategy.are_epochs_aligned = wait_for_arrivals(name, EPOCH_END_SECONDS)
+        if self._strategy.are_epochs_aligned:
+            self.average_replicas()
+        else:
+            self.status.add_note(
+                f"not all ranks have ended an epoch within {EPOCH_END_SECONDS} s of each other, so the replicas are no "
+                "longer averaged there. Save the final model after the training loop"
+            )
+
+    def average_replicas(self) -> None:
+        """Give all ranks the same weights after local steps. Collective."""
+        if self._strategy.needs_average:
+            self._snapshots.finish_copy()
+            phase = self._heartbeat.phase
+            self._heartbeat.enter(Phase.EXCHANGING)
+            self._strategy.average_replicas()
+            self._heartbeat.enter(phase)
+
+    def keep_restored_replica(self) -> AbstractContextManager[None]:
+        """Keep a DDP wrapper that is created inside the block from giving rank zero's local steps to all ranks."""
+        return skip_equal_broadcast(lambda _: True) if self._strategy.needs_average else nullcontext()
 
     def check_skipped_updates(self) -> None:
         """Look for a collapsed loss scale, in a client for which a skipped update is not a step and has no sync point.
@@ -523,6 +573,7 @@ class TrainingSession:
 
     def check_last_step(self, *, is_final: bool = True) -> None:
         """Look for damage after the last step. If `is_final`, a hook may have changed a single rank. Collective."""
+        self.average_replicas()
         self._snapshots.finish_copy()
         self.group.wait_for_device()
         self._reviewer.check_state(self._points.client, self.step, is_final=is_final)

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from disttrain_contract.messages import Instrumentation, Progress, RecoveryMode, SnapshotReport
+from disttrain_contract.messages import Instrumentation, Progress, RecoveryMode, SnapshotReport, StrategyReport
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.background import BackgroundTransfer
@@ -23,6 +23,7 @@ class CallStatus:
     Attributes:
         progress: Takes the loss and the number of samples of each step from the client.
         extend: Adds the client's fields to a report, given whether that is the last. It runs on all ranks.
+        describe_strategy: Returns the value for `Progress.strategy`.
         verified_step: The value for `Progress.verified_step`.
         problems: The sentences that `add_problem` has made.
     """
@@ -52,6 +53,7 @@ class CallStatus:
         self._epoch: int | None = None
         self._metrics: dict[str, float] = {}
         self.extend: Callable[[Progress, bool], Progress] = lambda progress, _: progress
+        self.describe_strategy: Callable[[], StrategyReport | None] = lambda: None
         self.progress = ProgressTracker(group.open_channel(), self._runtime.clock)
 
     def set_mode(self, mode: RecoveryMode, *, can_resize: bool = False) -> None:
@@ -120,6 +122,7 @@ class CallStatus:
                 epoch=self._epoch,
                 metrics=dict(self._metrics),
                 snapshot=self._describe_snapshots(),
+                strategy=self.describe_strategy(),
             )
             known = self.extend(known, is_final)
 

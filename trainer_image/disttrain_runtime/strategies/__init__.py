@@ -29,6 +29,7 @@ from disttrain_runtime.strategies.privacy import make_privacy
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.strategies.sync.synchronizer import Synchronizer
 from disttrain_runtime.task import Task
+from disttrain_runtime.task.loss import TokenCount
 
 __all__ = ["Strategy", "StrategyHooks", "make_strategy"]
 
@@ -55,7 +56,7 @@ def make_strategy(
             f"strategy.synchronization.method {config.synchronization.method!r} is unknown to this runtime. "
             f"Use one of: {', '.join(METHODS)}"
         )
-    if config.privacy is not None and task.weight is not None:
+    if config.privacy is not None and not isinstance(task.weight, TokenCount | None):
         raise TaskError(
             "Task: weight cannot be combined with strategy.privacy, because the weight of a token would depend on the "
             "other samples in its batch, and no noise covers that. Remove weight and any class weights of the loss, "

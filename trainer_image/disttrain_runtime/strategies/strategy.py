@@ -234,10 +234,13 @@ class Strategy:
         if _privacy_unit(self.config) == SAMPLE:
             is_reduced = self._synchronizer_class.overlaps_with_backward  # See `PrivacyMechanism.forward_backward`.
         private = self.privacy if _privacy_unit(self.config) == WORKER else None
+        state = TrainState(self.task, shard, self.precision)
         ctx = SyncContext(
-            self.task,
             self.config,
-            TrainState(self.task, shard, self.precision),
+            shard,
+            lambda: state.optimizer_state_dict()["state"],
+            self.task,
+            state,
             self.hooks,
             gradients_are_reduced=is_reduced,
             average_deltas=None if private is None else private.average_deltas,

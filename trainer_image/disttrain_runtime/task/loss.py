@@ -11,6 +11,7 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -27,8 +28,10 @@ from disttrain_runtime.torch_compat.autograd import (
     get_saved_self_sym_numel,
     get_saved_target,
     get_saved_total_weight,
+    get_saved_weight,
+    is_summing_loss,
 )
-from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map
+from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map, tree_map_only
 
 IGNORE_INDEX = -100
 """The label that torch's losses skip by default."""
@@ -149,6 +152,7 @@ class MeanCheck:
     def __init__(self, task: Task, privacy: Privacy | None) -> None:
         self._task = task
         self._privacy = privacy
+        self._may_be_sum = True
         self._first_batches: dict[int, tuple[int, Sequence[_Mean]]] = {}
         """By the number of means in the loss: the size of the first batch that had so many, and its means."""
 
@@ -181,6 +185,7 @@ class MeanCheck:
             if not isinstance(targets, Tensor) or targets.dim() > 1 or _has_negative_labels(targets):
                 raise self._make_error("the loss is computed in compiled code, which hides what it averages over")
         else:
+            self._may_be_sum = self._may_be_sum and not check_not_summed(task, loss, outputs, targets, samples)
             # A private job cannot set weights, so its samples may ignore equally many labels.
             if self._privacy is None:
                 _check_terms(means, None, samples)
@@ -212,6 +217,74 @@ class MeanCheck:
                 "samples' own losses"
             )
         return TaskError(f"Task: {cause}, so the gradient could depend on how the batch is split. {_WEIGHT_ADVICE}")
+
+
+def check_not_summed(task: Task, loss: Tensor, outputs: Any, targets: Any, samples: int) -> bool:
+    """Refuse a loss that adds up its samples, because each rank's part would count as the mean of the whole batch.
+
+    A plain sum beside a mean may be a penalty on the weights, so it counts only if the loss has nothing else.
+
+    Returns:
+        Whether this batch is conclusive, so that no further batch needs the check.
+
+    Raises:
+        TaskError: The graph of the loss ends in such a sum.
+    """
+    reductions = _list_undivided_reductions(loss)
+    is_plain_sum = bool(reductions) and all(_is_sum_over_samples(node, samples) for node in reductions)
+    if not (is_plain_sum or any(map(is_summing_loss, reductions))):
+        return samples > 1
+    if not 0 < abs(loss.item()) < math.inf:
+        return False
+    if not _is_unchanged_by_repeats(task, loss, outputs, targets):
+        raise TaskError(
+            "Task: the loss is a sum over the samples, so it would depend on the number of ranks. Return their mean: "
+            'use reduction="mean", or ctc_loss_reduction="mean" in a speech model of transformers, or divide the sum '
+            "by len(targets) as the last operation"
+        )
+    return True
+
+
+@torch.no_grad()
+def _is_unchanged_by_repeats(task: Task, loss: Tensor, outputs: Any, targets: Any) -> bool:
+    """Return whether the loss is known to be the same if each sample is there twice, which shows that it is a mean."""
+    with suppress(Exception):  # A scalar cannot be repeated, so this fails for a loss that the model has computed.
+        doubled = tree_map_only(Tensor, lambda rows: torch.cat([rows, rows]), (outputs, targets))
+        is_repeated = bool(_list_tensors(outputs))
+        return is_repeated and math.isclose(
+            task.loss(*doubled), loss, rel_tol=max(1e-4, 4 * torch.finfo(loss.dtype).eps)
+        )
+    return False
+
+
+def has_class_weights(loss: Tensor) -> bool:
+    """Return whether a loss divides by the weights of its classes, so that they cancel for a single sample."""
+    nodes = _list_undivided_reductions(loss)
+    return any(node.name().startswith("NllLoss") and get_saved_weight(node) is not None for node in nodes)
+
+
+def _list_undivided_reductions(loss: Tensor) -> list[Any]:
+    """Return the nodes at which the scalar operations at the end of a graph begin, or have their last division."""
+    nodes: list[Any] = [loss.grad_fn] if loss.grad_fn is not None else []
+    seen, reductions = set(nodes), []
+    for node in nodes:
+        sources = {each for each, index in node.next_functions if each and not get_input_metadata(each)[index].shape}
+        if node.name().startswith("Div") or not sources:
+            reductions.append(node)
+        else:
+            nodes += sources - seen
+            seen |= sources
+    return reductions
+
+
+def _is_sum_over_samples(node: Any, samples: int) -> bool:
+    if node.name() != "SumBackward0":
+        return False
+    source, index = node.next_functions[0]
+    has_rows = get_input_metadata(source)[index].shape[0] % samples == 0
+    factors = [each for each, _ in source.next_functions if each] if source.name().startswith("Mul") else []
+    is_weighted_terms = any(each.name().startswith("Stack") for each in factors)
+    return bool(has_rows) and not is_weighted_terms and not source.name().startswith(("Div", "Mean", "Stack"))
 
 
 def check_evaluation_loss(task: Task, outputs: Any, targets: Any) -> None:

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import nn
 
 from disttrain_contract.stall import Phase
-from disttrain_contract.strategy import StrategyConfig
+from disttrain_contract.strategy import SAMPLE, StrategyConfig
 from disttrain_runtime.checkpoint.framework import CallIdentity
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
@@ -40,7 +40,7 @@ from disttrain_runtime.recovery.client import (
 from disttrain_runtime.recovery.data.attributes import LoaderAttributes
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.strategies import StrategyHooks, make_strategy
-from disttrain_runtime.task import Task
+from disttrain_runtime.task import Task, get_model_loss
 from disttrain_runtime.task.data import Batch, load_example_batch, training_batches
 from disttrain_runtime.task.loss import get_transformers_weight
 from disttrain_runtime.task.rng import RngStream, reseed
@@ -176,10 +176,12 @@ class TaskTrainer:
         self.monitor.begin()
 
     def _report_limits(self, earlier_world_size: int | None) -> None:
-        """Say which state this recovery has not restored."""
+        """Say what the result depends on, and which state this recovery has not restored."""
         session = self._session
         strategy = self.strategy
         world_size = session.group.world_size
+        if strategy.plan.split_dependence:
+            session.status.add_note(strategy.plan.split_dependence)
         for description in strategy.not_restored:
             session.checks.add_not_restored(description)
         if earlier_world_size not in (None, world_size):
@@ -291,7 +293,9 @@ def _preserve_state(model: nn.Module) -> Iterator[None]:
 
 def add_transformers_weight(task: Task, config: StrategyConfig) -> Task:
     """Return the task with a `weight` if the convention of transformers applies. Call this before `make_strategy`."""
-    if task.weight is not None or config.privacy is not None:  # With privacy, samples have no weights.
+    # DP-SGD uses the numbers of tokens to recover each sample's own mean from the model's loss.
+    has_token_mean = config.privacy is None or (config.privacy.unit == SAMPLE and task.loss is get_model_loss)
+    if task.weight is not None or not has_token_mean:
         return task
     with torch.random.fork_rng(devices=[]):  # Loading a batch seeds the generator.
         inputs = load_example_batch(task, _EXAMPLE_SAMPLES, torch.device("cpu")).inputs

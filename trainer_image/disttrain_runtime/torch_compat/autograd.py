@@ -20,6 +20,7 @@ get_saved_reduction = attrgetter("_saved_reduction")
 get_saved_self_sym_numel = attrgetter("_saved_self_sym_numel")
 get_saved_target = attrgetter("_saved_target")
 get_saved_total_weight = attrgetter("_saved_total_weight")
+get_saved_weight = attrgetter("_saved_weight")
 
 BackwardListener = Callable[[object], None]
 """Gets the first argument of `torch.autograd.backward`, in the thread that calls it."""
@@ -36,6 +37,12 @@ def is_backward_running() -> bool:
     return torch._C._current_graph_task_id() != -1
 
 
+def is_summing_loss(node: Any) -> bool:
+    """Return whether a node belongs to one of torch's losses with `reduction="sum"`."""
+    is_ctc = node.name() == "SumBackward0" and any(each and "CtcLoss" in each.name() for each, _ in node.next_functions)
+    return is_ctc or getattr(node, "_saved_reduction", None) == 2
+
+
 def is_transform_active() -> bool:
     """Return whether a transform of `torch.func`, such as `vmap`, is running."""
     return torch._C._are_functorch_transforms_active()
@@ -44,6 +51,12 @@ def is_transform_active() -> bool:
 def is_capturing_graph() -> bool:
     """Return whether a CUDA graph is being captured, during which no value may be read."""
     return torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
+
+
+def call_after_backward(function: Callable[[], None]) -> None:
+    """Call a function at the end of the running backward pass, after the callback in which DDP sets the gradients."""
+    queue_callback = torch.autograd.Variable._execution_engine.queue_callback
+    queue_callback(lambda: queue_callback(function))
 
 
 def add_backward_listener(listener: BackwardListener) -> Callable[[], None]:

@@ -167,6 +167,34 @@ def find_attach_obstacle(ddp: DistributedDataParallel) -> str | None:
     return next((f"a DDP wrapper {name}" for name, applies in obstacles.items() if applies), None)
 
 
+def find_hook_obstacle(ddp: DistributedDataParallel, hook: Callable[..., Any]) -> str | None:
+    """Return a noun phrase for the feature that keeps a communication hook from getting all gradients, or None."""
+    parameters, is_sparse = ddp._build_params_for_reducer()  # type: ignore[no-untyped-call]
+    registered = ddp._get_ddp_logging_data().get("comm_hook")  # type: ignore[no-untyped-call]  # Also a built-in one.
+    obstacles = {
+        "mixed_precision": ddp.mixed_precision is not None,
+        "delay_all_reduce_named_params": bool(ddp._delay_all_reduce_params),
+        "skip_all_reduce_unused_params": ddp.skip_all_reduce_unused_params,
+        "the Python reducer": ddp._use_python_reducer,
+        f"a communication hook of its own ({registered})": bool(registered) and (hook, None) not in ddp._comm_hooks,
+        "sparse gradients": any(is_sparse),
+        "complex parameters": any(parameter.is_complex() for parameter in parameters),
+        "parameters on several devices": len({parameter.device for parameter in parameters}) > 1,
+    }
+    return next((name for name, applies in obstacles.items() if applies), None)
+
+
+def ensure_hook(ddp: DistributedDataParallel, hook: Callable[..., Any]) -> None:
+    """Register a communication hook without state, unless the wrapper has it already."""
+    if (hook, None) not in ddp._comm_hooks:
+        ddp.register_comm_hook(None, hook)
+
+
+def list_reduced_parameters(ddp: DistributedDataParallel) -> list[Tensor]:
+    """Return the parameters in a wrapper's buckets. This briefly needs memory for one more copy of the gradients."""
+    return [parameter for bucket in ddp.reducer._get_zeros_like_grad_buckets() for parameter in bucket.parameters()]
+
+
 def rebuild_buckets(ddp: DistributedDataParallel) -> None:
     """Build the final buckets now, in the order of the last backward pass. Collective."""
     if ddp.reducer._rebuild_buckets():

@@ -231,9 +231,31 @@ spec:
             - message: spec.evaluation applies only to jobs with an entrypoint, because a command runs its own evaluation.
                 Remove the field.
               rule: '!has(self.evaluation) || has(self.entrypoint)'
-            - message: spec.strategy applies only to jobs with an entrypoint, because a command distributes its own training.
-                Remove the field.
-              rule: '!has(self.strategy) || has(self.entrypoint)'
+            - message: strategy.parallelism needs spec.entrypoint, because only a Task lets the runtime split its model. Remove
+                it, or shard the model in the script.
+              rule: has(self.entrypoint) || !has(self.strategy) || !(has(self.strategy.parallelism) && has(self.strategy.parallelism.tensor)
+                && !(self.strategy.parallelism.tensor in [1]) || has(self.strategy.parallelism) && has(self.strategy.parallelism.pipeline)
+                && has(self.strategy.parallelism.pipeline.stages) && !(self.strategy.parallelism.pipeline.stages in [1]) ||
+                has(self.strategy.parallelism) && has(self.strategy.parallelism.shard) && !(self.strategy.parallelism.shard
+                in ["none"]))
+            - message: This strategy.synchronization.method needs spec.entrypoint. With a command, choose modelAveraging,
+                diLoCo or allReduce.
+              rule: has(self.entrypoint) || !has(self.strategy) || !(has(self.strategy.synchronization) && has(self.strategy.synchronization.method)
+                && !(self.strategy.synchronization.method in ["allReduce", "modelAveraging", "diLoCo"]))
+            - message: strategy.synchronization.fragments needs spec.entrypoint. Remove it, which sends the same bytes.
+              rule: has(self.entrypoint) || !has(self.strategy) || !(has(self.strategy.synchronization) && has(self.strategy.synchronization.fragments)
+                && !(self.strategy.synchronization.fragments in [1]))
+            - message: strategy.precision, accumulate, maxGradNorm, activationCheckpointing, staticGraph and bucketMegabytes
+                need spec.entrypoint, because a command has its own training step. Set them in the script.
+              rule: has(self.entrypoint) || !has(self.strategy) || !(has(self.strategy.synchronization) && has(self.strategy.synchronization.staticGraph)
+                && !(self.strategy.synchronization.staticGraph in [false]) || has(self.strategy.synchronization) && has(self.strategy.synchronization.bucketMegabytes)
+                || has(self.strategy.precision) && !(self.strategy.precision in ["fp32"]) || has(self.strategy.accumulate)
+                && !(self.strategy.accumulate in [1]) || has(self.strategy.maxGradNorm) || has(self.strategy.activationCheckpointing)
+                && !(self.strategy.activationCheckpointing in [false]))
+            - message: spec.strategy needs the instrumentation Full and workers that train together, because the runtime takes
+                over the script's communication. Remove it, or remove spec.instrumentation and spec.independentWorkers.
+              rule: '!has(self.strategy) || ((!has(self.instrumentation) || self.instrumentation == ''Full'') && (!has(self.independentWorkers)
+                || !self.independentWorkers))'
             - message: spec.seed applies only to jobs with an entrypoint. Pass the seed to a command in spec.args or spec.env.
               rule: '!has(self.seed) || self.seed == 0 || has(self.entrypoint)'
             - message: spec.processesPerWorker must be auto or a number from 1 to 64
@@ -1138,7 +1160,8 @@ spec:
                         description: As in a pod spec.
                         x-kubernetes-preserve-unknown-fields: true
               strategy:
-                description: How the model is parallelized and how its replicas are synchronized (entrypoint jobs).
+                description: How the model is parallelized and how its replicas are synchronized. A command that trains with
+                  DDP can have compression, modelAveraging and diLoCo. All else needs an entrypoint.
                 type: object
                 x-kubernetes-validations:
                 - message: parallelism.pipeline with one stage is not a pipeline, so schedule and microbatches have no effect.
@@ -2203,6 +2226,28 @@ spec:
                         description: A human-readable explanation.
                         maxLength: 32768
                         type: string
+                  strategy:
+                    description: Set if a command trains with spec.strategy.
+                    required:
+                    - method
+                    - sentBytesPerStep
+                    - savedBytesPerStep
+                    type: object
+                    properties:
+                      method:
+                        description: The synchronization method, the compression method, or both.
+                        maxLength: 32768
+                        type: string
+                      sentBytesPerStep:
+                        description: Mean bytes of gradients and parameters that a rank sends in a step.
+                        type: integer
+                      savedBytesPerStep:
+                        description: How many more bytes DDP alone would send. It can be negative.
+                        type: integer
+                      message:
+                        maxLength: 32768
+                        type: string
+                        description: A limit of the method that can change the script's results.
               image:
                 description: The image with which the job started.
                 required:

@@ -19,6 +19,7 @@ from disttrain_operator.core.startup import START_FAILED
 NO_STATUS = "the job has no status yet; check that the operator is running: disttrain doctor"
 EXACTNESS_GUIDE = "docs/guides/exact-recovery.md"
 LAUNCH_ADVICE = "the command did not form one process group; correct it as the message says (docs/guides/launch.md)"
+MAX_COMMUNICATION_SHARE = 1 / 3
 RESULTS_DIRECTORY = "disttrain-runs"
 """Where the suggested download goes. The next run does not upload it."""
 
@@ -40,7 +41,19 @@ def for_job(job: Job, prog: str = "disttrain") -> list[str]:
         return [*fixes, f"then {command('delete')} --wait, and start it again"]
     if job.failed and "archive" in (job.spec.get("source") or {}):
         return [*_script_advice(job), *_failed_run_suggestions(job, command)]
-    return [*_script_advice(job), *_suggestions(job, command, blocked)]
+    return [*_script_advice(job), *_suggestions(job, command, blocked), *_suggest_strategy(job)]
+
+
+def _suggest_strategy(job: Job) -> Iterator[str]:
+    """Yield a method for a job whose ranks all wait. A slow rank makes only the others wait."""
+    rows = (job.status.progress.step_times if job.status.progress is not None else None) or []
+    shares = [row.wait_seconds / (row.data_seconds + row.compute_seconds + row.wait_seconds or 1) for row in rows]
+    has_method = {"compression", "synchronization", "parallelism", "privacy"} & set(job.spec.get("strategy") or ())
+    if len(shares) > 1 and min(shares) > MAX_COMMUNICATION_SHARE and not (has_method or job.failed):
+        yield (
+            f"every rank spends at least {min(shares):.0%} of a step on communication; with DDP, --compression "
+            "powerSGD,rank=4 (spec.strategy) sends far less, but changes the result (docs/guides/slow-network.md)"
+        )
 
 
 def _failed_run_suggestions(job: Job, command: Callable[[str], str]) -> Iterator[str]:

@@ -150,6 +150,16 @@ def format_instrumentation(job: Job) -> str:
     return f"{attached.integration}: {RECOVERY_TEXT.get(attached.recovery, attached.recovery)}{detail}"
 
 
+def format_strategy(job: Job) -> str:
+    """Return the method with which a script communicates and the bytes that it saves, or an empty string."""
+    if job.status.progress is None or (strategy := job.status.progress.strategy) is None:
+        return ""
+    sent = strategy.sent_bytes_per_step
+    plain = sent + strategy.saved_bytes_per_step
+    traffic = f"each rank sends {format_size(sent)} per step instead of {format_size(plain)}" if plain else ""
+    return "; ".join(filter(None, [strategy.method, traffic, strategy.message]))
+
+
 def format_snapshot(job: Job) -> str:
     """Format the size, the interval and the cost of snapshots, or return "" if there are none."""
     if job.status.recovery is None or (snapshot := job.status.recovery.snapshot) is None:

@@ -5,6 +5,7 @@ It does no I/O, and applies to runs on a cluster and to local runs alike.
 
 from __future__ import annotations
 
+import json
 import re
 import zlib
 from collections.abc import Mapping, Sequence
@@ -73,6 +74,8 @@ class JobOptions:
         require_exact: Whether the job fails if a recovery loses some state, or would lose it.
         snapshot_every_steps: The steps between snapshots in memory. By default, they take about 0.5 % of the time.
         preflight: Whether the devices and the network are checked before training and after a hardware fault.
+        compression: `spec.strategy.compression`, as its method and any further fields, such as `powerSGD,rank=4`.
+        synchronization: `spec.strategy.synchronization` in the same form, such as `modelAveraging,everySteps=20`.
     """
 
     filename: str | None = None
@@ -115,6 +118,8 @@ class JobOptions:
     require_exact: bool | None = None
     snapshot_every_steps: int | None = None
     preflight: bool | None = None
+    compression: str | None = None
+    synchronization: str | None = None
 
 
 def build_base_job(options: JobOptions) -> Manifest:
@@ -143,7 +148,7 @@ def apply_options(job: Manifest, options: JobOptions) -> Manifest:
     """
     if not isinstance(job.get("spec"), Mapping):
         return job  # Validation reports this.
-    spec = _apply_program(dict(job["spec"]), options)
+    spec = _apply_strategy(_apply_program(dict(job["spec"]), options), options)
     spec |= _without_none(
         image=options.image, workers=options.workers, processesPerWorker=options.processes_per_worker, seed=options.seed
     )
@@ -298,6 +303,25 @@ def _check_storage(url: str, *, has_alternative: bool) -> None:
             "--storage-class, --access-mode or --checkpoint-remote",
             hint="remove them, or remove --storage and use --checkpoint-remote for a claim with copies in a bucket",
         )
+
+
+def _apply_strategy(spec: Manifest, options: JobOptions) -> Manifest:
+    given = _without_none(compression=options.compression, synchronization=options.synchronization)
+    if not given or not isinstance(strategy := spec.get("strategy") or {}, Mapping):
+        return spec
+    return spec | {"strategy": {**strategy, **{name: _parse_method(name, text) for name, text in given.items()}}}
+
+
+def _parse_method(option: str, text: str) -> Manifest:
+    """Return a section of `spec.strategy` for `METHOD[,FIELD=VALUE...]`. The job's validation checks its fields."""
+    method, *fields = text.split(",")
+    try:
+        return {"method": method} | {name: json.loads(value) for name, value in (each.split("=") for each in fields)}
+    except ValueError:
+        raise BadInput(
+            f"--{option} {text} is not a method followed by fields with a number, true or false",
+            hint="write, for example, --compression powerSGD,rank=4 or --synchronization modelAveraging,everySteps=20",
+        ) from None
 
 
 def _apply_program(spec: Manifest, options: JobOptions) -> Manifest:

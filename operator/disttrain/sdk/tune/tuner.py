@@ -7,10 +7,10 @@ submitted, the job of a pruned trial is deleted, and results that arrived in the
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Protocol
 
 from disttrain.sdk import errors
-from disttrain.sdk.client import Client
 from disttrain.sdk.job import Job
 from disttrain.sdk.tune.search import STUDY, STUDY_ID, TRIAL, Search
 from disttrain.sdk.tune.trials import TrialRecord, Trials
@@ -23,6 +23,19 @@ MAX_BACKOFF_SECONDS = 60.0
 
 _STARTUP_REASONS = ("WaitingForWorkers", "PartialGroup")
 """Reasons for WorkersReady=False that are normal while a job starts."""
+
+
+class TrialClient(Protocol):
+    """The part of `Client` that runs the jobs of a search."""
+
+    @property
+    def namespace(self) -> str: ...
+    @property
+    def location(self) -> str: ...
+    def submit(self, job: Mapping[str, Any], /) -> object: ...
+    def get_job(self, name: str, /) -> Job: ...
+    def list_jobs(self) -> Sequence[Job]: ...
+    def delete_job(self, name: str, /) -> object: ...
 
 
 class Tuner:
@@ -39,7 +52,7 @@ class Tuner:
     """
 
     def __init__(
-        self, client: Client, search: Search, trials: Trials, sleep: Callable[[float], object] = time.sleep
+        self, client: TrialClient, search: Search, trials: Trials, sleep: Callable[[float], object] = time.sleep
     ) -> None:
         namespace = (search.job.get("metadata") or {}).get("namespace")
         if namespace is not None and namespace != client.namespace:
@@ -172,7 +185,7 @@ class Tuner:
         if before not in (None, here) and running and not any(number in jobs for number in running):
             raise errors.BadInput(
                 f"this search has running trials in {before}, but the tuner is using {here}",
-                hint="continue there (-n, --context, --kubeconfig), or choose another file with --study",
+                hint="continue there (-n, --context, --kubeconfig, --local), or choose another file with --study",
             )
         self._trials.set_location(here)
 

@@ -54,7 +54,7 @@ def build_slow_task(delay: float, shorten_connect: bool = True) -> Task:
 
     def loss(outputs: Tensor, targets: Tensor) -> Tensor:
         nonlocal calls
-        calls += 1
+        calls += torch.is_grad_enabled()
         if calls == 4 and (os.environ["RANK"] == "1" or os.environ.get("ANY_RANK_IS_LATE")):
             time.sleep(delay)
             print("was late")

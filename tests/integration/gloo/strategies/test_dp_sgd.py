@@ -49,6 +49,7 @@ from support.scenarios.privacy import (
     start_private_job,
     with_gate,
 )
+from support.scenarios.reference import sum_clipped_gradients
 from support.tasks import basic, parallel, private
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -95,7 +96,7 @@ def train_reference(
         batch = sample_poisson(secret, span, step, SAMPLES)
         for replica, model in enumerate(models):
             indices = [i for i in batch if i % count == replica]
-            sums = sum_clipped_gradients(task, model, indices, PRIVACY.max_grad_norm)
+            sums = sum_clipped_gradients(replace(task, model=model), indices, PRIVACY.max_grad_norm)
             key = derive_noise_key(secret, span, step, replica if replicas else None)
             for parameter, total in zip(model.parameters(), add_noise(sums, std, key), strict=True):
                 parameter.grad = total * count / BATCH_SIZE
@@ -109,19 +110,6 @@ def train_reference(
             for moment in ("exp_avg", "exp_avg_sq"):
                 average_([{i: entry[moment] for i, entry in state.items() if moment in entry} for state in states])
     return dict(models[0].state_dict())
-
-
-def sum_clipped_gradients(task: Task, model: nn.Module, indices: Sequence[int], bound: float) -> list[Tensor]:
-    parameters = list(model.parameters())
-    sums = [torch.zeros_like(parameter) for parameter in parameters]
-    for index in indices:
-        inputs, target = task.train_data[index]
-        loss = task.loss(model(inputs[None]), target[None])
-        gradients = torch.autograd.grad(loss, parameters, allow_unused=True, materialize_grads=True)
-        norm = float(torch.stack([gradient.square().sum() for gradient in gradients]).sum().sqrt())
-        for total, gradient in zip(sums, gradients, strict=True):
-            total += gradient * min(1.0, bound / (norm + 1e-6))
-    return sums
 
 
 def average_(states: Sequence[dict[Any, Tensor]]) -> None:

@@ -9,7 +9,10 @@ import pytest
 
 pytest.importorskip("torch")
 
+from disttrain_contract.env import RunConfig
+from disttrain_contract.exits import ExitCode
 from disttrain_contract.strategy import Privacy, StrategyConfig
+from support.harness.gloo_ranks import Ranks
 from support.scenarios.hub_matrix import (
     COLUMNS,
     MATCHES,
@@ -64,11 +67,17 @@ def test_stream_of_padded_texts_works_under_every_plan(tmp_path: Path) -> None:
     assert_all_match({name: Job("llama", config, entrypoint=entrypoint) for name, config in COLUMNS.items()}, tmp_path)
 
 
-def test_privacy_trains_or_is_refused_before_training(tmp_path: Path) -> None:
+def test_privacy_trains_all_but_batch_normalization(tmp_path: Path) -> None:
     private = StrategyConfig(privacy=Privacy(noise_multiplier=1.0, max_grad_norm=1.0))
-    jobs = {row: Job(row, private, entrypoint=f"{VARIANTS}:build_without_padding") for row in ROWS}
-    jobs["positions"] = Job("gpt2", private, entrypoint=f"{VARIANTS}:build_with_positions")
-    jobs["padded"] = Job("llama", private)
+    jobs = {row: Job(row, private) for row in ROWS}
     outcomes = run_jobs(jobs, tmp_path)
     assert not (failures := describe_failures(outcomes)), failures
-    assert outcomes["lora"].kind == outcomes["positions"].kind == TRAINS
+    assert [row for row, outcome in outcomes.items() if outcome.kind != TRAINS] == ["resnet"]
+
+
+def test_generate_in_a_pipeline_is_refused(tmp_path: Path) -> None:
+    run = RunConfig(entrypoint=f"{VARIANTS}:build_with_generation", strategy=COLUMNS["pipeline 2"])
+    with Ranks(tmp_path, run, 2) as ranks:
+        assert ExitCode.USER_ERROR in ranks.wait_for_exit()
+        output = ranks.output(0) + ranks.output(1)
+    assert "generate() needs the whole model" in output and "weight_decay" not in output

@@ -13,10 +13,12 @@ pytest.importorskip("torch")
 
 import torch
 from torch import Tensor, nn
-from torch.nn.functional import cross_entropy, mse_loss
+from torch.nn.functional import cross_entropy, ctc_loss, mse_loss
 
 from disttrain_contract.strategy import Privacy, StrategyConfig
+from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.strategies.microbatch import split_batch
 from disttrain_runtime.task import Task, Weight, call_model
 from disttrain_runtime.task.data import load_example_batch
@@ -266,3 +268,68 @@ def test_masked_language_model_needs_weight() -> None:
     texts = hub_models.make_samples("llama")
     samples = [text | {"labels": text["labels"].masked_fill(text["labels"] % 6 != 0, -100)} for text in texts]
     assert_needs_weight(hub_models.make_task("llama", model=model, train_data=samples), hub_models.is_label)
+
+
+def compute_ctc(logits: Tensor, labels: Tensor, **options: Any) -> Tensor:
+    count = len(labels)
+    return ctc_loss(logits.log_softmax(2).transpose(0, 1), labels[:, :2], [8] * count, [2] * count, **options)
+
+
+SUMS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
+    "cross-entropy": partial(average_tokens, reduction="sum"),
+    "ctc": partial(compute_ctc, reduction="sum"),
+    "ctc without infinity": partial(compute_ctc, reduction="sum", zero_infinity=True),
+    "by hand": lambda o, _: 0.5 * o.square().sum(),
+    "beside a mean": lambda o, _: o.mean() + mse_loss(o, torch.zeros_like(o), reduction="sum"),
+}
+
+
+@pytest.mark.parametrize("name", SUMS)
+def test_sum_is_refused(name: str) -> None:
+    with pytest.raises(TaskError, match="the loss is a sum over the samples"):
+        compute_gradients(make_token_task(SUMS[name]), 2)
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        compute_ctc,
+        lambda o, t: o.square().sum() / len(t),
+        lambda o, _: (2 * o.square().mean(0)).sum(),
+        lambda o, t: average_tokens(o, t, reduction="sum") * (1 / len(t)),
+    ],
+)
+def test_divided_sum_is_accepted(loss: Callable[[Tensor, Tensor], Tensor]) -> None:
+    assert_split_is_exact(make_token_task(loss))
+
+
+def test_nan_is_not_taken_for_a_sum() -> None:
+    task = make_token_task(lambda o, t: (o * torch.nan).sum() * (1 / len(t)))
+    assert compute_gradients(task, 2)[-1].isnan().all()
+
+
+def test_weighted_means_of_a_model_are_accepted() -> None:
+    rows = torch.ones(2, 4, requires_grad=True)
+    loss = (torch.tensor([0.3, 0.7]) * torch.stack([rows.mean(), rows.square().mean()])).sum()
+    MeanCheck(make_plain_task(loss=lambda own, _: own), None).validate(loss, loss, torch.zeros(2), 2, 2)
+
+
+@pytest.mark.parametrize(
+    ("loss", "depends"),
+    [
+        (cross_entropy, False),
+        (lambda o, t: cross_entropy(o, t.clamp_(min=0)), False),
+        (lambda o, t: cross_entropy(o + torch.randn_like(o), t), False),
+        (lambda o, _: cross_entropy(o @ o.T, torch.arange(len(o))), True),
+        (lambda o, _: o.square().sum() / 8, True),
+        (lambda o, _: o.square().max(), True),
+    ],
+    ids=["mean", "in place", "random", "contrastive", "fixed size", "maximum"],
+)
+def test_split_dependence_is_noted(loss: Callable[[Tensor, Tensor], Tensor], depends: bool) -> None:
+    torch.manual_seed(0)
+    task = make_plain_task(loss=loss)
+    strategy = make_strategy(PLAIN, task, CPU)
+    with single_rank_group():
+        strategy.warm_up(load_example_batch(task, 2, CPU))
+    assert ("depends on the number of ranks" in strategy.plan.split_dependence) == depends

@@ -467,6 +467,12 @@ class FitCall(SessionClient):
                     "The data loader must yield the same batches each time the script runs"
                 ) from None
             raise
+        # The last batch may have made no step, and a callback may have ended training. Validation and saves follow.
+        trainer = self._trainer
+        if self._point is None and (
+            trainer.is_last_batch or (trainer.should_stop and trainer.fit_loop._can_stop_early)
+        ):
+            self._session.end_epoch()
 
     def _run_batch(self, run: Callable[..., Any], *args: Any) -> Any:
         if self._point is not None:
@@ -478,6 +484,8 @@ class FitCall(SessionClient):
         self._record_batch(outputs, args[-1].get("batch"))
         if trainer.global_step != previous_step:  # With manual optimization, a batch can have several steps.
             session.end_step(trainer.global_step)
+            if trainer.is_last_batch or 0 < trainer.max_steps <= trainer.global_step:
+                session.end_epoch()
             self._update_status()
             self._outputs = outputs
             session.sync()

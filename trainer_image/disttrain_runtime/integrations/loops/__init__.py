@@ -35,7 +35,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 import weakref
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -46,6 +45,7 @@ import torch
 import torch.distributed as dist
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from disttrain_runtime.distributed.arrival import wait_for_arrivals
 from disttrain_runtime.instrumentation.loops import marks
 from disttrain_runtime.integrations.loops import cursor, outputs
 from disttrain_runtime.integrations.loops.call import LoopCall
@@ -57,7 +57,6 @@ from disttrain_runtime.recovery.session import connect_for_training
 from disttrain_runtime.system.patching import Feature
 from disttrain_runtime.torch_compat.autograd import add_backward_listener
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
-from disttrain_runtime.torch_compat.groups import get_default_store
 
 _ARRIVAL_SECONDS = 30
 """How long a rank waits for the others at a loop that may be its own."""
@@ -145,13 +144,7 @@ def _wait_for_ranks(key: str, seconds: float, *, is_certain: bool) -> bool:
     if not dist.is_initialized() or dist.get_world_size() == 1:
         return True
     _arrivals[key] += 1
-    name = f"disttrain/loops/{key}/{_arrivals[key]}"
-    store = get_default_store()
-    is_last = is_certain or store.add(f"{name}/ranks", 1) == dist.get_world_size()
-    deadline = time.monotonic() + seconds
-    while not is_last and not store.check([name]) and time.monotonic() < deadline:
-        time.sleep(0.01)
-    return bytes(store.compare_set(name, "", str(is_last))) == b"True"
+    return wait_for_arrivals(f"loops/{key}/{_arrivals[key]}", seconds, is_certain=is_certain)
 
 
 @contextmanager

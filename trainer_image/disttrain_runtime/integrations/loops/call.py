@@ -203,6 +203,8 @@ class LoopCall(LoopClient):
             self.note_failure(error)
         elif error is None:
             self._check_iteration(ended)
+            if ended is self._nest.step_loop and self._resume is None:
+                self._session.end_epoch()
 
     def _close(self, error: BaseException | None) -> None:
         self.is_open = False

@@ -352,6 +352,8 @@ class ProtectCall(LoopClient):
     def begin_load(self, *, has_steps: bool, is_at_end: bool) -> None:
         """Pass a sync point if this is the first request after a step."""
         with self._record_failure():
+            if has_steps and is_at_end:
+                self._session.end_epoch()
             if has_steps and self._synced_step < self.step:
                 # After the last batch, some trainers would resume this epoch and others the next one.
                 self._run_sync_point(is_at_request=True, postpones=is_at_end)
@@ -419,7 +421,8 @@ class ProtectCall(LoopClient):
 
     def _create_wrapper(self, initialize: Callable[..., None], wrapper: Any, *args: Any, **kwargs: Any) -> None:
         """Follow a wrapper of DDP that the trainer creates before its first step."""
-        initialize(wrapper, *args, **kwargs)
+        with self._session.keep_restored_replica():
+            initialize(wrapper, *args, **kwargs)
         if self.step == self._start_step:
             index = len(self._objects.ddp_wrappers)
             self._objects.wrappers[f"wrapper {index} of the trainer"] = wrapper

@@ -535,6 +535,8 @@ class TrainerCall(SessionClient):
         self._session.end_step(trainer.state.global_step)
         control = trainer.control = original(*args, **kwargs)
         self._is_in_step = False
+        if control.should_training_stop or control.should_evaluate or control.should_save:
+            self._session.average_replicas()
         self._record_progress()
         # This precedes the trainer's evaluation, which may outlast the grace period.
         self._session.sync(
@@ -557,6 +559,7 @@ class TrainerCall(SessionClient):
     def _on_epoch_end(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         self._loop.is_epoch_ending = True
         self._is_in_step = False
+        self._session.end_epoch()
         self._session.status.enter_phase(Phase.BETWEEN_STEPS)
         return original(*args, **kwargs)
 

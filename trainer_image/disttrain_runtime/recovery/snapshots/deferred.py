@@ -53,13 +53,13 @@ class TensorSelector:
         self._excluded: WeakSet[Any] = WeakSet()
 
     def select(self, state: FlatState) -> set[Name]:
-        """Return the large tensors whose memory is where it was in the previous call, and has not been excluded.
+        """Return the large tensors whose memory is where it was when last seen, and has not been excluded.
 
         A copy would keep the old memory of any other tensor in use, which the script may need.
         """
         storages = {name: each.untyped_storage() for name, each in state.tensors.items() if each.nbytes > SMALL_BYTES}
-        earlier = self._addresses
-        self._addresses = WeakKeyDictionary({storage: storage.data_ptr() for storage in storages.values()})
+        earlier = self._addresses.copy()  # Some state alternates between two buffers, as residuals do.
+        self._addresses.update({storage: storage.data_ptr() for storage in storages.values()})
         return {
             n for n, each in storages.items() if earlier.get(each) == each.data_ptr() and each not in self._excluded
         }

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import Callable, Collection, Hashable, Mapping
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
 from pathlib import Path
@@ -24,7 +24,7 @@ from disttrain_runtime.checkpoint.sharing import CheckpointFile
 from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS, TensorSource
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import split_state, unpack_state
-from disttrain_runtime.errors import RecoveryError, StateMismatchError
+from disttrain_runtime.errors import EntrypointError, RecoveryError, StateMismatchError
 from disttrain_runtime.rank import script_files
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.rank_state import from_bytes
@@ -43,6 +43,8 @@ MIN_FROZEN_BYTES = 16 * 1024 * 1024
 """Fewer frozen weights are copied, because that is cheap and a set-up without a seed would build others."""
 RECORD_VERSION = 1
 """The version of `StateRecord`. Increase it with any change to its fields, to `Export` or to the saved optimizers."""
+LOCAL_STEPS_STATE = "the state of local steps"
+"""The name under which the state of modelAveraging or diLoCo is tracked in a script."""
 RECORD_FILE = RECORD_PREFIX + "rank_{}"
 TENSORS_FILE = RECORD_PREFIX + "tensors_{}"
 """The optimizers and any weights that the framework's files lack, of one rank or of "all"."""
@@ -143,6 +145,7 @@ class CheckedState:
         is_sharded: Whether the ranks hold different parts of the model or of the optimizer.
         are_replicas_equal: Whether the ranks had the same parameters when they were last compared.
         are_optimizers_equal: Whether no comparison has found that the replicas have different optimizer state.
+        has_local_steps: Whether the job's strategy lets the replicas differ, so that they are never compared.
         has_trained: Whether the weights had changed by the last comparison, so that their agreement means something.
         is_scale_falling: Whether `GradScaler` had skipped the update before the last check on any rank.
         is_restored: Whether the client has let the session restore and check the state.
@@ -178,7 +181,7 @@ class CheckedState:
         self._checks = checks
         self.carried = CarriedState(device)
         self.are_replicas_equal = self.are_optimizers_equal = True
-        self.is_restored = self.has_trained = self.is_scale_falling = False
+        self.is_restored = self.has_local_steps = self.has_trained = self.is_scale_falling = False
         self.attempt = secrets.token_hex(8)
         self.restored_attempt = self.restored_file_mark = ""
         self.optimizers: OptimizerState | None = None
@@ -196,6 +199,12 @@ class CheckedState:
         self._placement = f"{self._device.type}/{world_size}" if roots.is_sharded else self._device.type
         self.optimizers = OptimizerState(roots, self._device)
         self.carried.track(roots, self.optimizers)
+        if LOCAL_STEPS_STATE in roots.objects and world_size > 1:
+            self.has_local_steps, self.are_replicas_equal, self.are_optimizers_equal = True, False, False
+
+    def list_optimizers(self) -> Sequence[torch.optim.Optimizer]:
+        """Return the client's optimizers, after `track`."""
+        return self._roots.get_optimizers()
 
     def release(self) -> None:
         """Stop tracking, and drop all references to the objects and all copies of them."""
@@ -355,13 +364,18 @@ class CheckedState:
             self._checks.add_passed(Check.OPTIMIZER)
 
     def _load_record(self, record: StateRecord, export: Export) -> None:
+        if LOCAL_STEPS_STATE in export.entries and LOCAL_STEPS_STATE not in self._roots.objects:
+            raise EntrypointError(
+                "the saved state is from a run with modelAveraging or diLoCo, whose replicas differ, and DDP would "
+                "never make them equal again. It is kept. Use one of these methods, or start a new job from its model"
+            )
         self.carried.load(export, self._checks)
         self.restored_attempt = record.attempt
         self.restored_file_mark = record.file_mark
         if not record.is_optimizer_complete:
             self._checks.add_failed(Check.OPTIMIZER)
-        self.are_replicas_equal = record.are_replicas_equal
-        self.are_optimizers_equal = record.are_optimizers_equal
+        self.are_replicas_equal = record.are_replicas_equal and not self.has_local_steps
+        self.are_optimizers_equal = record.are_optimizers_equal and not self.has_local_steps
         self.has_trained, self.is_scale_falling = record.has_trained, record.is_scale_falling
         if self._omits_frozen and record.layout == self._layout:
             self._frozen = {name: record.weights[name] for name in record.frozen}

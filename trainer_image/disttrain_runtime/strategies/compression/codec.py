@@ -32,10 +32,12 @@ class Codec(ABC):
     Attributes:
         single_bucket: DDP should put all gradients into one bucket instead of overlapping with the backward pass.
         per_parameter: The encoding of a parameter must not depend on the other parameters in its bucket.
+        is_summable: `all_reduce` sums the messages in transit, instead of sending each payload to every rank.
     """
 
     single_bucket = True
     per_parameter = False
+    is_summable = False
 
     @abstractmethod
     def payload_size(self, segments: Sequence[Segment], dtype: torch.dtype) -> int:

@@ -26,6 +26,7 @@ from disttrain_runtime.distributed.buckets import (
     BufferPool,
     WeightedSum,
     assign_buckets,
+    count_all_reduce_bytes,
     pack,
     unpack,
     weighted_sum,
@@ -115,11 +116,23 @@ class Compressor:
                 self._feedback.loss_scale = self.loss_scale
                 self._feedback.flush_into(tensors)
             return
+        self.average_(tensors)
+        for value in tensors.values():
+            value.mul_(ranks)
+
+    def average_(self, tensors: Mapping[str, Tensor]) -> None:
+        """Replace tensors, keyed by parameter name, with their compressed means over the group. Collective."""
         values = list(tensors.values())
         buckets = pack(values, self._pool)
         self._average_buckets(buckets, list(tensors))
         for value, mean in zip(values, unpack(buckets, values), strict=True):
-            value.copy_(mean).mul_(ranks)
+            value.copy_(mean)
+
+    def count_sent_bytes(self) -> int:
+        """Return the bytes that this rank sends to average one single-precision value for each of the parameters."""
+        ranks = dist.get_world_size(self.group)
+        size = sum(self.codec.payload_size(segments, torch.float32) for segments in self._payload_segments)
+        return count_all_reduce_bytes(size, ranks) if self.codec.is_summable else (ranks - 1) * size
 
     def weighted_sum(
         self,

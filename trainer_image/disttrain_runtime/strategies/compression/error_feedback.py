@@ -80,6 +80,8 @@ class ErrorFeedback:
     def commit(self) -> None:
         """Make the staged residuals current."""
         self.residuals |= self._staged
+        if self._staged_buffers.keys() - self._committed_buffers.keys():  # DDP may have rebuilt its buckets.
+            self._committed_buffers, self._spare_buffers = {}, {}
         for key, buffer in self._staged_buffers.items():
             if key in self._committed_buffers:
                 self._spare_buffers[key] = self._committed_buffers[key]

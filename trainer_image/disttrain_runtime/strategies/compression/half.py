@@ -33,6 +33,7 @@ class HalfCodec(Codec):
     """Rounds to fp16 (11 bits of precision, 6e-8 to 65504) or bf16 (8 bits of precision, the range of fp32)."""
 
     single_bucket = False
+    is_summable = True
 
     def __init__(self, dtype: torch.dtype) -> None:
         self._dtype = dtype

@@ -87,6 +87,8 @@ class _MatrixBatch:
 class PowerSGDCodec(Codec):
     """Approximates matrices by factors of the given rank and sends small parameters uncompressed."""
 
+    is_summable = True
+
     def __init__(self, rank: int | None = None) -> None:
         self._rank = rank or DEFAULT_RANK
         self._q: dict[str, Tensor] = {}

@@ -34,6 +34,7 @@ from disttrain_runtime.strategies.parallel.shard import ModelShard, persistent_b
 from disttrain_runtime.strategies.parallel.task_guards import PartitionGuard
 from disttrain_runtime.strategies.parallel.tensor_sharder import TensorSharder
 from disttrain_runtime.strategies.precision import Precision
+from disttrain_runtime.strategies.split_check import describe_split_dependence
 from disttrain_runtime.system.allocator import map_large_allocations, release_free_memory
 from disttrain_runtime.task import Task, call_model
 from disttrain_runtime.task.data import Batch
@@ -105,6 +106,7 @@ class ParallelPlan(metaclass=ABCMeta):
     Attributes:
         shard: This rank's piece of the model.
         precision: Autocast and loss scaling.
+        split_dependence: A note if the warm-up has shown that the loss depends on how a batch is split.
     """
 
     shard: ModelShard
@@ -117,7 +119,8 @@ class ParallelPlan(metaclass=ABCMeta):
         self.hooks = ctx.hooks
         self.precision = Precision(ctx.config.precision, ctx.device)
         self.group = Group(0, 1, ctx.device)
-        self._is_autotuning = False
+        self._is_autotuning = self._tests_split = False
+        self.split_dependence = ""
         for function in (ctx.task.loss, *ctx.task.metrics.values()):
             if isinstance(function, nn.Module):  # It may hold tensors, such as class weights.
                 function.to(ctx.device)
@@ -230,6 +233,8 @@ class ParallelPlan(metaclass=ABCMeta):
         """Return the mean loss of the model's outputs, after checking the terms of its mean."""
         loss = compute_loss(self.task, outputs, batch.targets, empty=batch.empty)
         self._mean_check.validate(loss, outputs, batch.targets, batch.samples, batch.terms)
+        if self._tests_split:
+            self.split_dependence = describe_split_dependence(self.task, outputs, batch.targets, batch.samples, loss)
         return loss
 
     @property

@@ -26,6 +26,7 @@ from disttrain_runtime.strategies.microbatch import Microbatch
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, GradHook, ParallelPlan, PlanContext
 from disttrain_runtime.strategies.parallel.shard import ModelShard, persistent_buffers
 from disttrain_runtime.strategies.parallel.unused import GradientCompleter
+from disttrain_runtime.system.patching import override_value
 from disttrain_runtime.task.data import Batch
 from disttrain_runtime.torch_compat.ddp import attach_ddp, discard_gradient_order, exclude_from_ddp, rebuild_buckets
 from disttrain_runtime.torch_compat.modules import get_non_persistent_names
@@ -56,7 +57,8 @@ class Replicated(ParallelPlan):
         receives_buffers = ctx.overlap_reduction and any(True for _ in persistent_buffers(model))
         self._may_wait_in_forward = ctx.device.type == "cuda" and (ctx.exchanges_between_steps or receives_buffers)
         if not any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):  # These wait for other ranks.
-            model.register_forward_pre_hook(self._report_forward_phase, with_kwargs=True)
+            # A deep copy of the model, as Opacus makes, would copy the owner of a bound method too.
+            model.register_forward_pre_hook(lambda *args: self._report_forward_phase(*args), with_kwargs=True)
 
     @property
     @override
@@ -102,7 +104,8 @@ class Replicated(ParallelPlan):
         """
         if self.reduces_gradients:
             self._wrap_in_ddp()
-        self._run_trial_pass(batch)
+        with override_value(self, "_tests_split", True):
+            self._run_trial_pass(batch)
         if self.config.synchronization.static_graph:
             # With a static graph DDP records the model's order first, and the true order only in its next group.
             attach_ddp(self.ddp)

@@ -8,6 +8,7 @@ these guards raise `TaskError`.
 
 from __future__ import annotations
 
+import inspect
 import re
 import traceback
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -221,6 +222,15 @@ def _refuse_parameter(name: str) -> NoReturn:
 
 
 def _refuse(use: str, cause: Exception | None = None) -> NoReturn:
+    frames = chain(
+        traceback.walk_stack(inspect.currentframe()), traceback.walk_tb(cause.__traceback__ if cause else None)
+    )
+    if any(frame.f_code.co_name == "generate" for frame, _ in frames):
+        raise TaskError(
+            "Task: generate() needs the whole model, but with strategy.parallelism a rank has only a part of it. With "
+            "a pipeline, export a checkpoint with `disttrain export`, and generate from that. With shard or tensor, "
+            "call generate() in on_evaluation, with the same inputs on all ranks"
+        ) from cause
     raise TaskError(
         f"Task: a hook, callback, loss, metric or schedule {use}, but with strategy.parallelism a rank has only a part "
         "of the model. Return the value from the model's forward pass, use the optimizer's weight_decay for a weight "

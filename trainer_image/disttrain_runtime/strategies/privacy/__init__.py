@@ -2,8 +2,8 @@
 
 There are two mechanisms, which `Strategy` uses through `PrivacyMechanism`:
 
-- `dp_sgd` protects single samples. It clips with `per_sample_clipping` (Opacus), and needs the whole model on each
-  rank.
+- `dp_sgd` protects single samples. It clips with `per_sample_clipping` (Opacus) or else `sequential_clipping`, and
+  needs the whole model on each rank.
 - `dp_fedavg` protects all the data of a worker. It also supports sharded models.
 
 Both record every release in the `ledger` through a `budget` before they make it. The `accountant` computes epsilon from

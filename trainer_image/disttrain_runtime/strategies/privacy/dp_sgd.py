@@ -19,28 +19,34 @@ The synchronizer's `NoisePlacement` decides who adds the noise:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from typing_extensions import override
 
+from disttrain_contract.failures import FailureClass
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import Privacy
-from disttrain_runtime.errors import TaskError
+from disttrain_runtime.errors import TaskError, classify_failure
 from disttrain_runtime.strategies.parallel.plan import ParallelPlan
 from disttrain_runtime.strategies.privacy.budget import ReleaseSchedule
 from disttrain_runtime.strategies.privacy.gaussian import GaussianMechanism
 from disttrain_runtime.strategies.privacy.keys import derive_rng_seed
 from disttrain_runtime.strategies.privacy.noise import add_noise
-from disttrain_runtime.strategies.privacy.per_sample_clipping import PerSampleClipper
+from disttrain_runtime.strategies.privacy.per_sample_clipping import PerSampleClipper, remove_hooks
 from disttrain_runtime.strategies.privacy.sampling import sample_poisson, slice_by_index, slice_evenly
-from disttrain_runtime.strategies.privacy.validation import check_samples_independent
+from disttrain_runtime.strategies.privacy.sequential_clipping import SequentialClipper
+from disttrain_runtime.strategies.privacy.validation import check_buffers_unchanged, check_samples_independent
 from disttrain_runtime.strategies.sync.synchronizer import LossScope, NoisePlacement, Synchronizer
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import Batch
 from disttrain_runtime.task.sampler import BatchSlice, SampleOrder
+
+logger = logging.getLogger(__name__)
 
 
 class DPSGD(GaussianMechanism):
@@ -57,7 +63,7 @@ class DPSGD(GaussianMechanism):
         TaskError: The batch size or the model is unsuitable.
     """
 
-    clipper: PerSampleClipper
+    clipper: PerSampleClipper | SequentialClipper
 
     def __init__(self, config: Privacy, task: Task) -> None:
         if task.batch_size > len(task.train_data):
@@ -73,11 +79,35 @@ class DPSGD(GaussianMechanism):
     def attach(self, plan: ParallelPlan, sync: Synchronizer) -> None:
         assert sync.noise_placement is not None, "make_strategy rejects methods that do not support DP-SGD"
         super().attach(plan, sync)
-        self.clipper = PerSampleClipper(plan, sync.state.optimizer, self.config.max_grad_norm)
+        with self._fall_back():
+            self.clipper = PerSampleClipper(plan, sync.state.optimizer, self.config.max_grad_norm)
 
     @override
     def warm_up(self, batch: Batch) -> None:
-        self.clipper.warm_up(batch)
+        if isinstance(self.clipper, PerSampleClipper):
+            with self._fall_back(), self.plan.preserve_buffers():
+                self.clipper.warm_up(batch)
+        if isinstance(self.clipper, SequentialClipper):
+            self.clipper.warm_up(batch)
+
+    @contextmanager
+    def _fall_back(self) -> Iterator[None]:
+        """Clip the samples one by one if the block fails. An error of the task itself then comes again.
+
+        Each start must make the same choice, or a repeated step would give other bits with the same noise. So this
+        applies only before the first step, and not to a lack of memory.
+        """
+        buffers = self.plan.copy_buffers()
+        try:
+            yield
+        except Exception as error:
+            if classify_failure(error).failure_class not in (FailureClass.CODE, FailureClass.ENTRYPOINT):
+                raise
+            # A buffer that only the first batch sets would look constant to the next clipper.
+            check_buffers_unchanged(self.plan.model, buffers)
+            logger.warning("DP-SGD makes one pass per sample, which is slower, because Opacus has failed: %s", error)
+            remove_hooks(self.plan.model)
+            self.clipper = SequentialClipper(self.plan, self.sync.state.optimizer, self.config.max_grad_norm)
 
     @override
     def rng_seed(self, seed: int) -> int:

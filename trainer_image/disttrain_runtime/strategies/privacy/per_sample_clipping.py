@@ -8,19 +8,18 @@ silently for some models, so this module checks that the per-sample gradients ar
 from __future__ import annotations
 
 import math
-import traceback
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
 from opacus.grad_sample import GradSampleModule
 from opacus.optimizers import DPOptimizer
+from opacus.validators import ModuleValidator
 from torch import Tensor, nn
 from typing_extensions import override
 
-from disttrain_contract.failures import FailureClass
 from disttrain_contract.stall import Phase
-from disttrain_runtime.errors import TaskError, classify_failure
+from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.blocks import is_recomputing
 from disttrain_runtime.strategies.parallel.plan import ParallelPlan
 from disttrain_runtime.strategies.privacy.validation import check_buffers_unchanged
@@ -40,16 +39,14 @@ class PerSampleClipper:
         max_norm: The clipping bound C.
 
     Raises:
-        TaskError: Opacus does not support the model.
+        Exception: Opacus does not support the model. It has no common class for these errors.
     """
 
     def __init__(self, plan: ParallelPlan, optimizer: torch.optim.Optimizer, max_norm: float) -> None:
         self._plan = plan
         module_class = _CheckpointedGradSampleModule if plan.config.activation_checkpointing else GradSampleModule
-        try:
-            self._hooked_model = module_class(plan.model, loss_reduction="mean")
-        except NotImplementedError as error:
-            raise TaskError(f"Task: Opacus cannot compute per-sample gradients for this model: {error}") from None
+        ModuleValidator.validate(plan.model, strict=True)
+        self._hooked_model = module_class(plan.model, loss_reduction="mean")
         # Only its clipping is used. The noise must come from the release's key.
         self._opacus = DPOptimizer(
             optimizer, noise_multiplier=0.0, max_grad_norm=max_norm, expected_batch_size=None, loss_reduction="sum"
@@ -69,15 +66,7 @@ class PerSampleClipper:
         model = self._plan.model
         buffers = self._plan.copy_buffers()
         _reset_hooks(model)
-        try:
-            torch.autograd.backward(self._plan.compute_loss(batch))
-        except Exception as error:
-            if not _is_raised_in_opacus(error):
-                raise
-            raise TaskError(
-                f"Task: strategy.privacy cannot compute per-sample gradients for this model ({error!r}). Train only "
-                "standard layers, for example LoRA adapters, and freeze the others, or remove strategy.privacy."
-            ) from error
+        torch.autograd.backward(self._plan.compute_loss(batch))
         _complete_sample_gradients(model, len(batch.share.indices))
         _check_sample_gradients_add_up(model)
         check_buffers_unchanged(model, buffers)
@@ -97,7 +86,9 @@ class PerSampleClipper:
         mean_loss = torch.zeros((), device=plan.device)
         buffers = plan.copy_buffers()
         if batch.share.num_samples:
+            end = 0
             for microbatch in plan.split_batch(batch):
+                first, end = end, end + microbatch.samples
                 _reset_hooks(plan.model)
                 loss = plan.compute_loss(microbatch)
                 plan.hooks.enter(Phase.BACKWARD)
@@ -105,6 +96,8 @@ class PerSampleClipper:
                 _complete_sample_gradients(plan.model, microbatch.samples)
                 for param in params:  # Clipping in bf16 would round, and could exceed the bound.
                     param.grad_sample = param.grad_sample.to(param.dtype)
+                if batch.weights is not None:
+                    _convert_to_own_means(params, batch.weights[first:end].to(plan.device))
                 self._opacus.clip_and_accumulate()
                 for param in params:
                     param.grad_sample = None
@@ -122,10 +115,25 @@ class _CheckpointedGradSampleModule(GradSampleModule):  # type: ignore[misc]
             super().capture_activations_hook(*args)
 
 
-def _is_raised_in_opacus(error: Exception) -> bool:
-    """Return whether an error comes from a hook of Opacus, and would come again, unlike a lack of memory."""
-    modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__))
-    return classify_failure(error).failure_class is FailureClass.CODE and any(m.startswith("opacus") for m in modules)
+def _convert_to_own_means(params: Iterable[Any], tokens: Tensor) -> None:
+    """Turn each sample's share of a mean over all tokens into the gradient of the mean over its own tokens.
+
+    Args:
+        params: The parameters, with their per-sample gradients.
+        tokens: The number of labels in each sample, of shape (samples,).
+    """
+    factors = tokens.float().mean() / tokens.float().clamp(min=1)
+    for param in params:
+        param.grad_sample.mul_(factors.view(-1, *[1] * param.dim()))
+
+
+def remove_hooks(model: nn.Module) -> None:
+    """Undo the constructor of `PerSampleClipper`, even if it has failed."""
+    for handle in vars(model).pop("autograd_grad_sample_hooks", ()):
+        handle.remove()
+    _reset_hooks(model)
+    for layer in model.modules():
+        vars(layer).pop("ft_compute_sample_grad", None)
 
 
 def _reset_hooks(model: nn.Module) -> None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import torch
-from opacus.validators import ModuleValidator
 from torch import Tensor, nn
 
 from disttrain_runtime.errors import TaskError
@@ -37,10 +36,6 @@ def check_samples_independent(model: nn.Module) -> None:
                 "Task: strategy.privacy does not support batch normalization, which makes a sample's gradient depend "
                 "on the other samples. Use layer or group normalization."
             )
-    if problems := ModuleValidator.validate(model, strict=False):
-        raise TaskError(
-            f"Task: strategy.privacy needs an independent gradient for each sample: {'; '.join(map(str, problems))}"
-        )
 
 
 def check_buffers_unchanged(model: nn.Module, before: Mapping[str, Tensor]) -> None:

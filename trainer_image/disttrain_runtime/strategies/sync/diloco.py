@@ -27,7 +27,7 @@ from typing_extensions import override
 
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import MODEL_AVERAGING, Synchronization
-from disttrain_runtime.distributed.buckets import copy_all, weighted_sum
+from disttrain_runtime.distributed.buckets import copy_all, count_all_reduce_bytes, count_bucket_bytes, weighted_sum
 from disttrain_runtime.strategies.compression import make_compressor
 from disttrain_runtime.strategies.parallel.shard import unwrap_compiled
 from disttrain_runtime.strategies.sync.local_sgd import (
@@ -90,7 +90,8 @@ class DiLoCo(LocalSynchronizer):
         self.global_params = {name: param.detach().clone() for name, param in params.items()}
         self.velocity = {name: torch.zeros_like(param) for name, param in params.items()}
         # Fragments divide the whole model, so that all ranks agree on them whatever shard they hold.
-        sizes = {n: p.numel() for n, p in unwrap_compiled(self.shard.model).named_parameters() if p.requires_grad}
+        named = unwrap_compiled(self.shard.model).named_parameters()
+        sizes = {name: param.numel() for name, param in named if param.requires_grad or name in params}
         names = list(sizes)
         groups = split_into_fragments(list(sizes.values()), options.fragments or 1)
         self.fragments = [[names[i] for i in group if names[i] in params] for group in groups]
@@ -105,7 +106,7 @@ class DiLoCo(LocalSynchronizer):
     def get_due_fragments(self, finished: int) -> list[int]:
         """Return the fragments that are exchanged after this many steps."""
         count = len(self.fragments)
-        if finished == self.task.total_steps or 0 < finished <= (self.config.synchronization.synchronous_steps or 0):
+        if finished == self.total_steps or 0 < finished <= (self.config.synchronization.synchronous_steps or 0):
             return list(range(count))
         return [f for f in range(count) if finished % self.every == (f + 1) * self.every // count % self.every]
 
@@ -113,7 +114,7 @@ class DiLoCo(LocalSynchronizer):
     def is_sync_step(self, finished: int) -> bool:
         # No fragment may be exchanged twice between sync points, because only sync points commit the compressor's
         # residuals. The last step exchanges all fragments, so the turns just before it need one each.
-        is_near_end = self.task.total_steps - finished < self.every
+        is_near_end = self.total_steps - finished < self.every
         is_synchronous = finished <= (self.config.synchronization.synchronous_steps or 0)
         return bool(self.get_due_fragments(finished)) and (finished % self.every == 0 or is_synchronous or is_near_end)
 
@@ -151,6 +152,12 @@ class DiLoCo(LocalSynchronizer):
         if self.compressor is not None:
             return self.compressor.weighted_sum(global_params, weight, self.pool, minus=local)
         return weighted_sum(list(global_params.values()), weight, self.pool, local, group=self.shard.replica_group)
+
+    def count_sent_bytes(self) -> int:
+        """Return the bytes that this rank sends to exchange each fragment of an unsharded model once."""
+        if self.compressor is not None:
+            return self.compressor.count_sent_bytes()
+        return count_all_reduce_bytes(count_bucket_bytes(self.params), self.shard.num_replicas)
 
     @override
     def commit(self) -> None:

@@ -85,7 +85,7 @@ class LocalSynchronizer(Synchronizer):
 
     @override
     def is_sync_step(self, finished: int) -> bool:
-        return finished % self.sync_every == 0 or finished == self.task.total_steps
+        return finished % self.sync_every == 0 or finished == self.total_steps
 
     @override
     def after_update(self, step: StepInfo) -> None:
@@ -100,16 +100,16 @@ class LocalSynchronizer(Synchronizer):
             # If no replica had anything to train on, all get the same weight.
             self.count_samples(*((0, total) if total else (1, self.shard.num_replicas)))
         if self.config.privacy is None:  # With privacy, buffers are constant and must not be sent without noise.
-            self._average_buffers()
+            self.average_buffers(self.samples.weight)
         self.merge_replicas(step)
         self.samples = SampleCount()
 
-    def _average_buffers(self) -> None:
-        """Average floating-point buffers, such as batch statistics. Counters and indices are the first replica's."""
+    def average_buffers(self, weight: float) -> None:
+        """Average the floating-point buffers, given this replica's share. The others are the first's. Collective."""
         buffers = self.shard.buffers
         floating = [buffer for buffer in buffers if buffer.is_floating_point()]
         if floating:
-            average_(floating, self.samples.weight, group=self.shard.replica_group)
+            average_(floating, weight, group=self.shard.replica_group)
         self.shard.broadcast_from_first_replica(buffer for buffer in buffers if not buffer.is_floating_point())
 
     def make_payload_compressor(self) -> tuple[Compressor | None, list[str], list[str]]:

@@ -20,7 +20,7 @@ from typing import Any
 
 from typing_extensions import override
 
-from disttrain_runtime.distributed.buckets import average_
+from disttrain_runtime.distributed.buckets import average_, count_all_reduce_bytes, count_bucket_bytes
 from disttrain_runtime.strategies.sync.local_sgd import LocalSynchronizer
 from disttrain_runtime.strategies.sync.moments import MomentCollector
 from disttrain_runtime.strategies.sync.synchronizer import NoisePlacement, StepInfo, SyncContext
@@ -44,7 +44,10 @@ class ModelAveraging(LocalSynchronizer):
     def __init__(self, ctx: SyncContext) -> None:
         super().__init__(ctx)
         self._synchronous_steps = self.config.synchronization.synchronous_steps or 0
-        self._moments = MomentCollector(self.shard.replica_group, self.shard.device if self.shard.is_sharded else None)
+        # Only the default group of a task is known to carry CPU tensors.
+        is_own_group = self.shard.is_sharded or self.shard.replica_group is not None
+        self._moments = MomentCollector(self.shard.replica_group, self.shard.device if is_own_group else None)
+        self._message_bytes = 0
 
     @override
     def is_sync_step(self, finished: int) -> bool:
@@ -52,11 +55,16 @@ class ModelAveraging(LocalSynchronizer):
 
     @override
     def merge_replicas(self, step: StepInfo) -> None:
-        optimizer = self.state.optimizer
-        precision = self.state.precision
-        if self.config.precision == "fp16" and self.shard.sum_over_replicas([not optimizer.state])[0]:
-            optimizer.state.clear()  # Every step of some replica has overflowed so far, so it has no moments.
-        tensors = [*self.params, *self._moments.collect(self.state.optimizer_state_dict()["state"])]
+        is_scaled = self.config.precision == "fp16"
+        if is_scaled and self.shard.sum_over_replicas([not self.state.optimizer.state])[0]:
+            self.state.optimizer.state.clear()  # Some replica has overflowed in every step, so it has no moments.
+        tensors = [*self.params, *self._moments.collect(self.ctx.read_optimizer_state())]
         average_(tensors, self.samples.weight, self.pool, self.shard.replica_group)
-        if loss_scale := precision.state_dict():
-            precision.load_state_dict(self.group.broadcast(_LossScale(loss_scale)).state)
+        self._message_bytes = count_bucket_bytes(tensors)
+        if is_scaled:
+            precision = self.state.precision
+            precision.load_state_dict(self.group.broadcast(_LossScale(precision.state_dict())).state)
+
+    def count_sent_bytes(self) -> int:
+        """Return the bytes of parameters and optimizer state that this rank has sent at the last sync point."""
+        return count_all_reduce_bytes(self._message_bytes, self.shard.num_replicas)

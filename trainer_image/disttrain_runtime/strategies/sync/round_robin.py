@@ -69,7 +69,7 @@ class RoundRobin(LocalSynchronizer):
     @override
     @torch.no_grad()
     def merge_replicas(self, step: StepInfo) -> None:
-        is_last_step = step.finished == self.task.total_steps
+        is_last_step = step.finished == self.total_steps
         weight = self.unsynced.weight
         global_params = list(self.global_params.values())
         has_turn = is_last_step or self.get_sender(step.finished) == self.shard.replica_index

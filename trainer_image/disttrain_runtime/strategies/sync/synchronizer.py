@@ -21,8 +21,9 @@ To add a method, subclass one of the two and add a line to `disttrain_contract.s
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, ClassVar
 
@@ -33,6 +34,7 @@ from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.strategies.hooks import StrategyHooks
 from disttrain_runtime.strategies.parallel.plan import GradHook
+from disttrain_runtime.strategies.parallel.shard import ModelShard
 from disttrain_runtime.strategies.train_state import TrainState
 from disttrain_runtime.task import Task
 
@@ -84,18 +86,22 @@ class SyncContext:
     """The arguments of every synchronizer.
 
     Attributes:
-        task: The task to train.
         config: The job's strategy.
-        state: This rank's model shard, optimizer, schedule and loss scale.
+        shard: This rank's piece of the model.
+        read_optimizer_state: Returns the live optimizer state of each parameter.
+        task: The task to train, or None for a script.
+        state: The task's optimizer, schedule and loss scale on this rank, or None for a script.
         hooks: Receives the phases of each step.
         gradients_are_reduced: Whether the gradients are already summed over the replicas after the backward pass.
         average_deltas: The clipped and noisy average of DP-FedAvg, if the job asks for worker-level privacy.
     """
 
-    task: Task
     config: StrategyConfig
-    state: TrainState
-    hooks: StrategyHooks
+    shard: ModelShard
+    read_optimizer_state: Callable[[], Mapping[Any, Any]]
+    task: Task | None = None
+    state: TrainState | None = None
+    hooks: StrategyHooks = field(default_factory=StrategyHooks)
     gradients_are_reduced: bool = False
     average_deltas: DeltaAverager | None = None
 
@@ -143,11 +149,26 @@ class Synchronizer:
 
     def __init__(self, ctx: SyncContext) -> None:
         self.ctx = ctx
-        self.task = ctx.task
         self.config = ctx.config
-        self.state = ctx.state
         self.hooks = ctx.hooks
-        self.shard = ctx.state.shard
+        self.shard = ctx.shard
+
+    @property
+    def task(self) -> Task:
+        """The task. A method for scripts must not need it."""
+        assert self.ctx.task is not None
+        return self.ctx.task
+
+    @property
+    def state(self) -> TrainState:
+        """The task's optimizer, schedule and loss scale. A method for scripts must not need them."""
+        assert self.ctx.state is not None
+        return self.ctx.state
+
+    @property
+    def total_steps(self) -> float:
+        """The number of steps to train. It is infinite for a script, which may end at any step."""
+        return math.inf if self.ctx.task is None else self.ctx.task.total_steps
 
     @property
     def group(self) -> Group:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
@@ -16,13 +18,17 @@ from disttrain_contract.strategy import Privacy, StrategyConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.strategies import make_strategy
+from disttrain_runtime.strategies import StrategyHooks, make_strategy
 from disttrain_runtime.strategies.privacy.dp_sgd import DPSGD
 from disttrain_runtime.strategies.privacy.per_sample_clipping import PerSampleClipper
+from disttrain_runtime.strategies.privacy.sequential_clipping import SequentialClipper
 from disttrain_runtime.strategies.privacy.validation import check_samples_independent
 from disttrain_runtime.task import Task
-from disttrain_runtime.task.data import Batch, training_batches
+from disttrain_runtime.task.data import Batch, load_example_batch, training_batches
 from disttrain_runtime.task.sampler import SampleOrder
+from disttrain_runtime.task_loop.loop import add_transformers_weight
+from support.cases import more
+from support.scenarios.reference import sum_clipped_gradients
 from support.tasks import basic
 
 pytestmark = pytest.mark.torch
@@ -193,3 +199,88 @@ def test_layers_that_mix_samples_are_rejected(layer: nn.Module, message: str) ->
 
 def test_frozen_batch_norm_is_accepted() -> None:
     check_samples_independent(nn.Sequential(nn.BatchNorm1d(12, affine=False), nn.Linear(12, 2)))
+
+
+def sum_after_warm_up(task: Task, **fields: Any) -> tuple[type, list[Tensor]]:
+    """Return the class of the clipper that a job would use, and its sums for the whole data."""
+    config = StrategyConfig(privacy=PRIVACY, **fields)
+    task = add_transformers_weight(task, config)
+    strategy = make_strategy(config, task, CPU, StrategyHooks(enter=partial(lambda *_: None, threading.Lock())))
+    with single_rank_group():
+        strategy.warm_up(load_example_batch(task, 2, CPU))
+    clipper = strategy.privacy.clipper
+    return type(clipper), clipper.sum_clipped_gradients(load_example_batch(task, len(task.train_data), CPU))[1]
+
+
+@pytest.mark.parametrize(
+    ("make_model", "kind"),
+    [
+        (lambda: LayerScale().eval(), PerSampleClipper),
+        (FlattenedTokens, SequentialClipper),
+        (partial(LanguageModel, is_tied=True), SequentialClipper),
+    ],
+    ids=["root parameter", "flattened", "tied"],
+)
+def test_sums_match_the_formula(make_model: Any, kind: type) -> None:
+    task = build_task(model=make_model())
+    expected = sum_clipped_gradients(task, range(len(task.train_data)), PRIVACY.max_grad_norm)
+    found, sums = sum_after_warm_up(task)
+    assert found is kind
+    torch.testing.assert_close(sums, expected)
+
+
+@pytest.mark.parametrize("name", ["lora", *more("llama", "gpt2", "t5", "whisper", "vit")])
+def test_hub_model_matches_the_formula(name: str) -> None:
+    from support.tasks.hub_models import make_samples, make_task
+
+    task = make_task(name, train_data=make_samples(name, 8))
+    expected = sum_clipped_gradients(task, range(8), PRIVACY.max_grad_norm)
+    task.model.eval()
+    torch.testing.assert_close(sum_after_warm_up(task, accumulate=3)[1], expected)
+
+
+def test_padded_lora_matches_opacus() -> None:
+    from opacus import GradSampleModule
+    from opacus.optimizers import DPOptimizer
+
+    from support.tasks.hub_models import IGNORED, make_model, make_samples, make_task
+
+    samples = make_samples("lora", 8)
+    samples[3]["labels"].fill_(IGNORED)
+    model, batch = GradSampleModule(make_model("lora")), torch.utils.data.default_collate(samples)
+    labels = batch.pop("labels")[:, 1:]
+    losses = nn.functional.cross_entropy(model(**batch).logits[:, :-1].transpose(1, 2), labels, reduction="none")
+    (losses.sum(1) / (labels != IGNORED).sum(1).clamp(min=1)).mean().backward()
+    sgd = torch.optim.SGD(model.parameters())
+    opacus = DPOptimizer(sgd, noise_multiplier=0, max_grad_norm=PRIVACY.max_grad_norm, expected_batch_size=8)
+    opacus.clip_and_accumulate()
+    norms = torch.cat([param.grad_sample.flatten(1) for param in opacus.params], 1).norm(dim=1)
+    assert ((norms > 0) & (norms < PRIVACY.max_grad_norm)).any(), "clipping would hide a wrong scale"
+    kind, sums = sum_after_warm_up(make_task("lora", train_data=samples))
+    assert kind is PerSampleClipper
+    torch.testing.assert_close(sums, [param.summed_grad for param in opacus.params])
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        partial(nn.functional.cross_entropy, weight=torch.tensor([1.0, 9.0])),
+        lambda outputs, _: nn.functional.cross_entropy(outputs @ outputs.T, torch.arange(len(outputs))),
+    ],
+    ids=["class weights", "contrastive"],
+)
+def test_loss_that_needs_a_batch_is_refused(loss: Any) -> None:
+    with pytest.raises(TaskError, match="the mean of the samples' own losses"):
+        sum_after_warm_up(build_task(model=FlattenedTokens(), loss=loss))
+
+
+class CenteredByFirstBatch(FlattenedTokens):
+    def forward(self, inputs: Tensor) -> Any:
+        if not hasattr(self, "center"):
+            self.register_buffer("center", inputs.mean(0))
+        return super().forward(inputs - self.center)
+
+
+def test_buffer_from_first_batch_is_refused() -> None:
+    with pytest.raises(TaskError, match="the buffer 'center' changes in training"):
+        sum_after_warm_up(build_task(model=CenteredByFirstBatch()))

@@ -118,7 +118,7 @@ class ParameterServer(Synchronizer):
 
     @override
     def is_sync_step(self, finished: int) -> bool:
-        return finished % SYNC_EVERY_STEPS == 0 or finished == self.task.total_steps
+        return finished % SYNC_EVERY_STEPS == 0 or finished == self.total_steps
 
     @override
     def before_forward(self, step: int) -> None:
