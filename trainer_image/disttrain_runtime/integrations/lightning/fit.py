@@ -469,9 +469,10 @@ class FitCall(SessionClient):
             raise
         # The last batch may have made no step, and a callback may have ended training. Validation and saves follow.
         trainer = self._trainer
-        if self._point is None and (
-            trainer.is_last_batch or (trainer.should_stop and trainer.fit_loop._can_stop_early)
-        ):
+        can_stop = trainer.current_epoch >= (trainer.min_epochs or 0) and trainer.global_step >= (
+            trainer.min_steps or 0
+        )
+        if self._point is None and (trainer.is_last_batch or (trainer.should_stop and can_stop)):
             self._session.end_epoch()
 
     def _run_batch(self, run: Callable[..., Any], *args: Any) -> Any:

@@ -27,7 +27,6 @@ _TRAINER: Requirements = {
     "fit_loop.on_run_end": "",
     "fit_loop.setup_data": "",
     "fit_loop.epoch_progress": None,
-    "fit_loop._can_stop_early": None,
     "fit_loop._combined_loader": None,
     "fit_loop._data_fetcher": None,
     "fit_loop._last_train_dl_reload_epoch": None,
