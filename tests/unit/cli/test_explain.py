@@ -120,7 +120,6 @@ def test_command_rejects_parallelism(cli: Cli, file: File) -> None:
 
 GOOD = {"image": "x", "command": ["a"]}
 TASK_ONLY_FIELDS: list[tuple[str, dict[str, Any]]] = [
-    ("spec.strategy", {"strategy": {}}),
     ("spec.seed", {"seed": 7}),
     ("spec.evaluation", {"evaluation": {}}),
 ]
@@ -157,6 +156,7 @@ def test_valid_synchronization_settings(cli: Cli, file: File, how: dict[str, Any
             "spec.checkpoint.volume.siz: unknown field, did you mean spec.checkpoint.volume.size?",
         ),
         ({"zzz": 3}, "spec.zzz: unknown field\n"),
+        ({"strategy": {}, "independentWorkers": True}, "spec.strategy needs the instrumentation Full"),
         ({"workers": "three"}, "spec.workers: must be a valid integer, not 'three'"),
         ({"workers": "3"}, "spec.workers: must be a valid integer, not '3'"),
         ({"workers": 0}, "spec.workers: must be greater than or equal to 1, not 0"),

@@ -119,7 +119,7 @@ class ParallelPlan(metaclass=ABCMeta):
         self.hooks = ctx.hooks
         self.precision = Precision(ctx.config.precision, ctx.device)
         self.group = Group(0, 1, ctx.device)
-        self._is_autotuning = self._tests_split = False
+        self._is_autotuning = self.tests_split = False
         self.split_dependence = ""
         for function in (ctx.task.loss, *ctx.task.metrics.values()):
             if isinstance(function, nn.Module):  # It may hold tensors, such as class weights.
@@ -233,7 +233,7 @@ class ParallelPlan(metaclass=ABCMeta):
         """Return the mean loss of the model's outputs, after checking the terms of its mean."""
         loss = compute_loss(self.task, outputs, batch.targets, empty=batch.empty)
         self._mean_check.validate(loss, outputs, batch.targets, batch.samples, batch.terms)
-        if self._tests_split:
+        if self.tests_split:
             self.split_dependence = describe_split_dependence(self.task, outputs, batch.targets, batch.samples, loss)
         return loss
 

@@ -104,7 +104,7 @@ class Replicated(ParallelPlan):
         """
         if self.reduces_gradients:
             self._wrap_in_ddp()
-        with override_value(self, "_tests_split", True):
+        with override_value(self, "tests_split", True):
             self._run_trial_pass(batch)
         if self.config.synchronization.static_graph:
             # With a static graph DDP records the model's order first, and the true order only in its next group.
