@@ -18,11 +18,16 @@ _initialized_pid = None
 _deferred = []
 
 
+def _passes_calls_on(module):
+    # The step timer wraps the collectives of the program, whose waits belong to the line that has called them.
+    return module.partition(".")[0] in ("torch", NAME) or module == "disttrain_runtime.torch_compat.waits"
+
+
 @ctypes.CFUNCTYPE(None)
 def _wait_for_device():
     """Count one wait, and block as CUDA would behind a failed collective. device.cpp calls this."""
     frame = sys._getframe()
-    while frame and frame.f_globals.get("__name__", "").partition(".")[0] in ("torch", NAME):
+    while frame and _passes_calls_on(frame.f_globals.get("__name__", "")):
         frame = frame.f_back
     if frame:
         host_waits[f"{frame.f_globals.get('__name__')}:{frame.f_lineno}"] += 1
