@@ -65,12 +65,12 @@ def is_correct(outputs: Any, labels: Tensor) -> Tensor:
     return ((outputs.logits.argmax(dim=2) == labels) | (labels == IGNORED)).all(dim=1)
 
 
-def count_edits(heard: list[str], said: list[str]) -> int:
+def count_edits(hypothesis: list[str], reference: list[str]) -> int:
     """Return how many words must be substituted, inserted or deleted to correct a transcript."""
-    row = list(range(len(said) + 1))
-    for word in heard:
+    row = list(range(len(reference) + 1))
+    for word in hypothesis:
         above, row = row, [row[0] + 1]
-        for index, expected in enumerate(said):
+        for index, expected in enumerate(reference):
             row.append(min(above[index] + (word != expected), above[index + 1] + 1, row[index] + 1))
     return row[-1]
 
@@ -80,11 +80,11 @@ def count_word_errors(outputs: Any, labels: Tensor, model: Any, processor: Whisp
     encoded = BaseModelOutput(last_hidden_state=outputs.encoder_last_hidden_state)
     generated = model.generate(encoder_outputs=encoded, max_length=MAX_TOKENS)
     labels = labels.masked_fill(labels == IGNORED, processor.tokenizer.pad_token_id)
-    heard, said = (
+    hypothesis, reference = (
         [re.findall(r"[\w']+", text.lower()) for text in processor.batch_decode(tokens, skip_special_tokens=True)]
         for tokens in (generated, labels)
     )
-    return torch.tensor([sum(map(count_edits, heard, said)), sum(map(len, said))])
+    return torch.tensor([sum(map(count_edits, hypothesis, reference)), sum(map(len, reference))])
 
 
 def build(

@@ -56,6 +56,6 @@ def test_whisper_transcribes(tmp_path: Path) -> None:
     assert pipeline("automatic-speech-recognition", folder)(audio.numpy(), max_new_tokens=10)["text"].strip()
 
 
-@pytest.mark.parametrize(("heard", "edits"), [("a b c", 0), ("", 3), ("a c", 1), ("x a b y", 2), ("c b a", 2)])
-def test_word_errors(heard: str, edits: int) -> None:
-    assert importlib.import_module("finetune_whisper.task").count_edits(heard.split(), ["a", "b", "c"]) == edits
+@pytest.mark.parametrize(("hypothesis", "edits"), [("a b c", 0), ("", 3), ("a c", 1), ("x a b y", 2), ("c b a", 2)])
+def test_word_errors(hypothesis: str, edits: int) -> None:
+    assert importlib.import_module("finetune_whisper.task").count_edits(hypothesis.split(), ["a", "b", "c"]) == edits

@@ -73,7 +73,9 @@ def test_lost_pod(tmp_path, program, method):
         run.kill_worker(0)
         run.wait()
     assert_same_result(run, finish(start(tmp_path / "undisturbed", program, METHODS[method])), method)
-    assert "(volume)" in run.log and run.condition("RecoveryExact")["status"] == "True"
+    last = run.status["recovery"]["last"]
+    assert last["source"] == "volume" and last["restoredStep"] > 0
+    assert run.condition("RecoveryExact")["status"] == "True"
 
 
 @pytest.mark.more
