@@ -11,7 +11,6 @@ import os
 import signal
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 
 from disttrain_contract.messages import Reconfigure
 from disttrain_runtime.agent.cleanup import is_cleanup_process, is_resource_tracker, kill_processes
@@ -83,7 +82,7 @@ class Supervisor:
     def park(self, command: RankProcess, on_exit: Callable[[RankProcess], None]) -> None:
         """Stop treating a process as a rank. It keeps running, with its descendants, and its output is still read."""
         self._parked[command.pid] = self._ranks.pop(command.pid), on_exit
-        self._daemons = set(self._list_children())
+        self._daemons = set(procfs.list_children(os.getpid()))
         command.resume()
 
     def unpark(self, command: RankProcess) -> None:
@@ -251,7 +250,7 @@ class Supervisor:
         Process groups are not enough to find them, because `timeout` and shell jobs create their own.
         """
         result = []
-        for pid in self._list_children():
+        for pid in procfs.list_children(os.getpid()):
             with suppress(ProcessLookupError):
                 if pid != rank.pid and os.getsid(pid) in rank.sessions:
                     result.append(pid)
@@ -296,7 +295,7 @@ class Supervisor:
         for command, _ in self._parked.values():
             if not command.killed:
                 known |= {command.pid, *self._daemons, *self._find_adopted(command)}
-        orphans = [pid for pid in self._list_children() if pid not in known]
+        orphans = [pid for pid in procfs.list_children(os.getpid()) if pid not in known]
         return [pid for orphan in orphans for pid in (orphan, *procfs.list_descendants(orphan))]
 
     def close(self) -> None:
@@ -343,13 +342,6 @@ class Supervisor:
             return next((pid for pid in self._ranks if os.waitid(os.P_PID, pid, options)), None)
         except ChildProcessError:
             return None
-
-    def _list_children(self) -> list[int]:
-        try:
-            tasks = Path("/proc/self/task").iterdir()
-            return [int(pid) for task in tasks for pid in (task / "children").read_text().split()]
-        except OSError:  # The kernel lacks CONFIG_PROC_CHILDREN. Orphans then die with the PID namespace.
-            return []
 
 
 def _kill(pids: list[int]) -> None:

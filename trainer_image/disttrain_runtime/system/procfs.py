@@ -193,7 +193,7 @@ def list_descendants(root: int) -> dict[int, int]:
     sessions: dict[int, int] = {}
     pending = [root]
     while pending:
-        for child in _list_children(pending.pop()):
+        for child in list_children(pending.pop()):
             with suppress(ProcessLookupError):
                 sessions[child] = os.getsid(child)
                 pending.append(child)
@@ -220,6 +220,15 @@ def _read_io_counter(path: str) -> int:
     with suppress(OSError):  # The process has exited, or the kernel does not count.
         return sum(int(line.split()[1]) for line in Path(path).read_text().splitlines() if line.startswith(_IO_FIELDS))
     return 0
+
+
+def list_open_files() -> dict[int, str]:
+    """Return the target of each descriptor of this process. Other threads may close descriptors meanwhile."""
+    targets = {}
+    for entry in Path("/proc/self/fd").iterdir():
+        with suppress(OSError):
+            targets[int(entry.name)] = str(entry.readlink())
+    return targets
 
 
 def list_written_files(root: int) -> set[Path]:
@@ -290,7 +299,8 @@ def list_container_processes() -> list[int]:
     return pids
 
 
-def _list_children(pid: int) -> list[int]:
+def list_children(pid: int) -> list[int]:
+    """Return the children of a process, or none if the kernel lacks CONFIG_PROC_CHILDREN."""
     children: list[int] = []
     with suppress(OSError):  # The process has exited.
         for thread in Path(f"/proc/{pid}/task").iterdir():

@@ -1,5 +1,6 @@
 """Which version of a file a repeated set-up ends with."""
 
+import os
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -69,3 +70,16 @@ def test_open_log_has_each_row_once(path, start, mode, text, end):
 def test_padded_step_is_not_a_date():
     assert not _is_dated(Path("step-00000200.pt"), Path("step-00000100.pt"))
     assert _is_dated(Path("20300102-000100"), Path("20300101-235900"))
+
+
+def test_other_thread_closes_file_during_listing(path, start, monkeypatch):
+    files, read_link = start(), os.readlink
+
+    def close_and_read(link):
+        if read_link(link) == other.name:
+            other.close()
+        return read_link(link)
+
+    with path.open(), path.with_name("other").open("w") as other, monkeypatch.context() as patches:
+        patches.setattr(os, "readlink", close_and_read)
+        assert files.list_open() & {str(path), other.name} == {str(path)}

@@ -21,7 +21,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from importlib.machinery import PathFinder
-from pathlib import Path
 from types import FrameType
 from typing import Any
 
@@ -200,11 +199,7 @@ def _find_reader(frame: FrameType | None) -> str | None:
 
 def _list_open_files() -> set[str]:
     """Return the files that the process has open, except for the devices that processes can share."""
-    targets = set()
-    for entry in Path("/proc/self/fd").iterdir():
-        with suppress(OSError):  # The descriptor of the listing is already closed.
-            targets.add(str(entry.readlink()))
-    return targets - {os.devnull, "/dev/random", "/dev/urandom"}
+    return set(procfs.list_open_files().values()) - {os.devnull, "/dev/random", "/dev/urandom"}
 
 
 def _shut_down_nvml() -> None:

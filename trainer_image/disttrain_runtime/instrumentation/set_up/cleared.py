@@ -35,6 +35,7 @@ from disttrain_runtime.instrumentation.set_up.record import SetUpRecord
 from disttrain_runtime.rank import audit
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.system.patching import Feature
+from disttrain_runtime.system.procfs import list_open_files
 
 
 class ClearedFiles:
@@ -129,7 +130,7 @@ class ClearedFiles:
 
     def list_open(self) -> set[str]:
         """Return the files that this process has open."""
-        return set(map(os.path.realpath, list(Path("/proc/self/fd").iterdir())))
+        return set(list_open_files().values())
 
     def put_back(self, paths: Collection[str]) -> None:
         """Put these files back, as far as they are in the archive."""
@@ -185,10 +186,9 @@ def _locate_mark(path: str) -> Path:
 def _list_descriptors(path: Path) -> list[int]:
     """Return the descriptors with which this process writes to a file."""
     found = []
-    for entry in Path("/proc/self/fd").iterdir():
+    for fd, target in list_open_files().items():
         with suppress(OSError):
-            fd = int(entry.name)
-            if entry.readlink() == path and fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_WRONLY | os.O_RDWR):
+            if target == str(path) and fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_WRONLY | os.O_RDWR):
                 found.append(fd)
     return found
 
