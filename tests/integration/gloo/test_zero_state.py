@@ -16,7 +16,7 @@ from tests.support.harness.local_run import SCRIPTS, build_environment
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(400)]
 
 
-@pytest.mark.matrix
+@pytest.mark.more
 @pytest.mark.parametrize("overlay", ["deepspeed", "deepspeed-0.19"])
 def test_new_processes_continue_exactly(tmp_path: Path, overlay: str) -> None:
     env = build_environment()

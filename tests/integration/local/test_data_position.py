@@ -94,7 +94,7 @@ def test_failures_do_not_change_the_batches(tmp_path, arguments):
     [
         "trainer generators --loader-workers 2 --persistent --plain --evaluate --evaluate-first",
         *more("trainer table --loader-workers 1 --persistent --subclass"),
-        "lightning generators --loader-workers 2 --persistent --plain --evaluate --evaluate-first",
+        *more("lightning generators --loader-workers 2 --persistent --plain --evaluate --evaluate-first"),
         *more("trainer generators --loader-workers 2 --persistent --plain --evaluate"),
         *more("lightning generators --loader-workers 1 --persistent --plain --evaluate --reload 1"),
         *more("lightning generators --loader-workers 2 --persistent --plain"),

@@ -272,8 +272,8 @@ def test_recovers_without_a_volume(tmp_path):
     assert run.digests == expect_plain_digests()
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("workers", [1, 2])
-@pytest.mark.matrix
 def test_sigterm_saves_and_a_damaged_checkpoint_is_skipped(tmp_path, workers):
     """If there are two workers, one is evicted first."""
     size = {"workers": workers, "processesPerWorker": 2 // workers}

@@ -35,6 +35,7 @@ def list_restores(recoveries: list[dict[str, Any]]) -> list[tuple[str, int]]:
     return [(each["method"], each["restoredStep"]) for each in recoveries]
 
 
+@pytest.mark.more
 def test_drain_and_killed_rank(tmp_path: Path) -> None:
     """The sanity check leaves FSDP2's root gathered before each restore."""
     drain, kill = recover(tmp_path, "1:0:6:drain 2:1:18:rank", repeated_steps=3)

@@ -35,12 +35,13 @@ def list_restores(run):
             ["memory 2", "memory 5", "memory 8", "memory 12", "checkpoint 15"],
             3,
         ),
-        (
+        pytest.param(
             "iterator",
             2,
             "1:forward:4 0:evaluation:8 1:update:11 pod:forward:18",
             ["memory 3", "memory 8", "memory 10", "checkpoint 15"],
             2,
+            marks=more,
         ),
         pytest.param(
             "workers",
@@ -146,6 +147,7 @@ def write_script(folder, text):
     return folder / "train.py"
 
 
+@pytest.mark.more
 def test_loop_saves_on_sigterm_and_is_not_repeated(tmp_path):
     """`-B` rules out the fork server, so the interpreter itself would run the script."""
     script = write_script(tmp_path, WITH_METRICS)

@@ -107,7 +107,7 @@ def test_schedule_free_is_exact_around_evaluations(tmp_path, overlay, script):
     assert list_recoveries(job) == ["memory", "memory", "volume"]
 
 
-@pytest.mark.matrix
+@pytest.mark.more
 @pytest.mark.parametrize("script", [LIGHTNING, TRAINER], ids=["lightning", "trainer"])
 def test_zero_redundancy_is_exact(tmp_path, script):
     checkpoint = {"everySteps": 5} if script == TRAINER else {}

@@ -85,6 +85,7 @@ def test_second_run_trains_as_under_torchrun(tmp_path, first, second, policy):
     assert (list_steps(run.log), run.digests) == (list_steps(control), parse_digests(control))
 
 
+@pytest.mark.more
 def test_more_epochs_continue_from_the_result(tmp_path):
     submit(tmp_path, "plain")
     run = submit(tmp_path, "plain --epochs=4", "1@25", resume="Always")

@@ -31,6 +31,7 @@ def recover(
     return [(each["method"], each["source"], each["restoredStep"], each["lostSteps"]) for each in recoveries]
 
 
+@pytest.mark.more
 def test_full_sharding_restarts_from_snapshots(tmp_path: Path) -> None:
     """An evaluation leaves the model gathered before each snapshot and each restore."""
     recoveries = recover(tmp_path, "1:1:7:rank 2:0:14:pod", "--gathered", snapshot_steps=4, repeated_steps=3 + 2)

@@ -105,9 +105,8 @@ def test_loop_without_snapshots_waits_for_write(tmp_path):
     assert "restored from step 8" in run.log and run.digests == reference_digests("large_loop.py", "fsdp")
 
 
-@pytest.mark.parametrize(
-    "program", ["hf_trainer.py", *more("lightning_fit.py --num-nodes=2"), *more("sharded_trainer.py zero3")]
-)
+@pytest.mark.more
+@pytest.mark.parametrize("program", ["hf_trainer.py", "lightning_fit.py --num-nodes=2", "sharded_trainer.py zero3"])
 def test_drain_does_not_wait_for_framework(tmp_path, program):
     env = {}
     if "zero" in program:

@@ -381,8 +381,8 @@ def test_script_that_skips_a_finished_fold_resumes_the_next_one(tmp_path):
     assert list_restores(run) == ["memory 2", "memory 3", "checkpoint 4"]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("reruns_finished_job", [False, True])
-@pytest.mark.matrix
 def test_sigterm_saves_checkpoint(tmp_path, reruns_finished_job):
     command = with_fault("none", 0, 0, "hf_trainer.py", "--save-steps", "1000")
     with LocalRun(tmp_path, command, workers=2, env={"STEP_SECONDS": "0.3"}, snapshot_steps=1) as run:
@@ -462,7 +462,7 @@ def finish_small(run: LocalRun, faults: str, *arguments: str) -> dict:
     return status
 
 
-@pytest.mark.matrix
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("faults", "layout"),
     [
