@@ -157,10 +157,6 @@ newest-venv: other-venv
 	@.venv/bin/uv pip install --quiet --python .venv/other --compile-bytecode --upgrade $(NEWEST)
 	@.venv/bin/uv pip freeze --python .venv/other | grep $(NEWEST:%=-e ^%==)
 
-.PHONY: model-matrix
-model-matrix: setup ## train seven hub models under each strategy and write the table in docs/strategies/models.md
-	@PYTHONPATH=tests $(PY) -c "from support.scenarios.hub_matrix import main; main()"
-
 .PHONY: compatibility
 compatibility: setup ## verify recipes on real libraries and write docs/compatibility.md (20 minutes; ONLY='trl_sft vit')
 	@$(PY) -m benchmarks.compatibility $(OPTIONS) $(ONLY)

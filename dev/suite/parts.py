@@ -148,6 +148,7 @@ _LOCAL_FILES = _assign_files(
         "state": find_files("integration/local", "data_position forward_state fallback memory_format trackers"),
         "sharding": find_files("integration/local", "shard*"),
         "storage": find_files("integration/local", "bucket remote_storage full_volume file_sets rejected_checkpoints"),
+        "hub": find_files("integration/local", "hub_table"),
         "verify": find_files("integration/local", "verify"),
         "scripts": find_files("integration/local"),
         "gpu-recovery": find_files("integration/gpu", "recovery transfer failed_collectives"),

@@ -46,6 +46,18 @@ def test_two_ranks_per_pod_recover_exactly(gpus, program):
 
 
 @pytest.mark.more
+@pytest.mark.parametrize(
+    "strategy",
+    [{"compression": {"method": "powerSGD"}}, {"synchronization": {"method": "diLoCo", "everySteps": 4}}],
+    ids=["powerSGD", "diLoCo"],
+)
+def test_script_with_strategy_recovers_exactly(gpus, strategy):
+    run = gpus.run("own_loop", "kill:1:7", snapshot_steps=3, strategy=strategy, **ONE_POD)
+    assert_exact_recovery(run, gpus.run_undisturbed("own_loop", strategy=strategy, **ONE_POD), repeated_steps=0)
+    assert run.status["progress"]["strategy"]["savedBytesPerStep"] > 0
+
+
+@pytest.mark.more
 def test_sharded_loop_restarts_from_memory(gpus):
     options = {"workers": 1, "processesPerWorker": 2}
     run = gpus.run("own_loop", "fsdp kill:1:28", snapshot_steps=5, **options)

@@ -90,6 +90,14 @@ def test_script_is_refused(tmp_path, program, options, message):
 
 
 @pytest.mark.more
+@pytest.mark.parametrize("method", ["powerSGD", "modelAveraging"])
+def test_nan_is_healed(tmp_path, method):
+    run = finish(start(tmp_path / "damaged", "loop", METHODS[method], "nan"))
+    assert_same_result(run, finish(start(tmp_path / "undisturbed", "loop", METHODS[method])), method)
+    assert run.status["recovery"]["last"]["class"] == "NonFinite"
+
+
+@pytest.mark.more
 def test_other_strategy_is_another_run(tmp_path):
     assert finish(start(tmp_path, "loop", METHODS["modelAveraging"])).exit_code == 0
     message = finish(start(tmp_path, "loop", [])).condition("Failed")["message"]

@@ -67,11 +67,15 @@ def make_resnet(**changes: Any) -> nn.Module:
 
 
 def make_lora(**changes: Any) -> nn.Module:
-    """Make a Llama with adapters. They do not start at zero, so both matrices have a gradient at once."""
+    return add_lora(make_llama(**changes))
+
+
+def add_lora(llama: nn.Module) -> nn.Module:
+    """Add adapters. They do not start at zero, so both matrices have a gradient at once."""
     from peft import LoraConfig, get_peft_model
 
     adapter = LoraConfig(r=4, target_modules=["q_proj", "v_proj"], task_type="CAUSAL_LM", init_lora_weights=False)
-    return get_peft_model(make_llama(**changes), adapter)
+    return get_peft_model(llama, adapter)
 
 
 def make_text(generator: torch.Generator) -> Sample:
@@ -94,8 +98,8 @@ def make_speech(generator: torch.Generator) -> Sample:
     return {"input_features": features, "labels": make_text(generator)["labels"]}
 
 
-def make_image(generator: torch.Generator) -> Sample:
-    pixels = torch.randn(3, _PIXELS, _PIXELS, generator=generator)
+def make_image(generator: torch.Generator, size: int = _PIXELS) -> Sample:
+    pixels = torch.randn(3, size, size, generator=generator)
     return {"pixel_values": pixels, "labels": torch.randint(CLASSES, (), generator=generator)}
 
 

@@ -11,45 +11,21 @@ pytest.importorskip("torch")
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.exits import ExitCode
-from disttrain_contract.strategy import Privacy, StrategyConfig
+from disttrain_contract.strategy import StrategyConfig
 from support.harness.gloo_ranks import Ranks
-from support.scenarios.hub_matrix import (
-    COLUMNS,
-    MATCHES,
-    PAGE,
-    ROWS,
-    TRAINS,
-    Job,
-    describe_failures,
-    insert_table,
-    list_cells,
-    run_jobs,
-)
+from support.scenarios.hub_jobs import STRATEGIES, Job, assert_all_match
 
 pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(600)]
 
 VARIANTS = "support.tasks.hub_variants"
 
 
-def assert_all_match(jobs: dict[object, Job], folder: Path) -> None:
-    others = {key: outcome for key, outcome in run_jobs(jobs, folder).items() if outcome.kind != MATCHES}
-    assert not others, "\n".join(f"{key}: {outcome.detail}" for key, outcome in others.items())
-
-
-def test_matrix_is_as_documented(tmp_path: Path) -> None:
-    outcomes = run_jobs(list_cells(), tmp_path)
-    assert not (failures := describe_failures(outcomes)), failures
-    required = [(row, column) for row in ROWS for column in ("all-reduce", "full shard")]
-    required += [(row, "tensor 2") for row in ROWS if row != "resnet"]
-    required += [(row, "pipeline 2") for row in ("llama", "gpt2", "vit")]
-    assert not {cell: outcomes[cell] for cell in required if outcomes[cell].kind != MATCHES}
-    assert insert_table(PAGE.read_text(), outcomes) == PAGE.read_text(), "run `make model-matrix`"
-
-
 def test_activation_checkpointing_works_with_default_cache(tmp_path: Path) -> None:
-    cells = [(row, "all-reduce") for row in ROWS] + [("llama", column) for column in COLUMNS]
-    cells += [("t5", "full shard"), ("resnet", "full shard"), ("resnet", "pipeline 2")]
-    jobs: dict[object, Job] = {cell: list_cells()[cell] for cell in cells}
+    cells = [(name, "all-reduce") for name in ("gpt2", "t5", "whisper", "vit", "lora")] + [("t5", "full shard")]
+    cells += [("llama", plan) for plan in STRATEGIES]
+    jobs: dict[object, Job] = {(name, plan): Job(name, STRATEGIES[plan]) for name, plan in cells}
+    for plan, split in (("all-reduce", "replicas"), ("full shard", "replicas"), ("pipeline 2", "microbatches")):
+        jobs["resnet", plan] = Job("resnet", STRATEGIES[plan], **{split: 2})
     jobs["prefix"] = Job("llama", StrategyConfig(), entrypoint=f"{VARIANTS}:build_with_prefix")
     for key, job in jobs.items():
         jobs[key] = replace(job, strategy=replace(job.strategy, activation_checkpointing=True))
@@ -64,19 +40,13 @@ def test_layer_drop_works_under_all_reduce(tmp_path: Path) -> None:
 
 def test_stream_of_padded_texts_works_under_every_plan(tmp_path: Path) -> None:
     entrypoint = f"{VARIANTS}:build_with_stream"
-    assert_all_match({name: Job("llama", config, entrypoint=entrypoint) for name, config in COLUMNS.items()}, tmp_path)
-
-
-def test_privacy_trains_all_but_batch_normalization(tmp_path: Path) -> None:
-    private = StrategyConfig(privacy=Privacy(noise_multiplier=1.0, max_grad_norm=1.0))
-    jobs = {row: Job(row, private) for row in ROWS}
-    outcomes = run_jobs(jobs, tmp_path)
-    assert not (failures := describe_failures(outcomes)), failures
-    assert [row for row, outcome in outcomes.items() if outcome.kind != TRAINS] == ["resnet"]
+    assert_all_match(
+        {name: Job("llama", config, entrypoint=entrypoint) for name, config in STRATEGIES.items()}, tmp_path
+    )
 
 
 def test_generate_in_a_pipeline_is_refused(tmp_path: Path) -> None:
-    run = RunConfig(entrypoint=f"{VARIANTS}:build_with_generation", strategy=COLUMNS["pipeline 2"])
+    run = RunConfig(entrypoint=f"{VARIANTS}:build_with_generation", strategy=STRATEGIES["pipeline 2"])
     with Ranks(tmp_path, run, 2) as ranks:
         assert ExitCode.USER_ERROR in ranks.wait_for_exit()
         output = ranks.output(0) + ranks.output(1)

@@ -1,0 +1,93 @@
+"""Each cell of the table in docs/strategies/models.md: a hub model under one strategy, with a killed rank."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("torch")
+
+from disttrain_contract.strategy import Privacy
+from disttrain_runtime.strategies.privacy.keys import derive_noise_key
+from disttrain_runtime.strategies.privacy.ledger import LedgerState
+from disttrain_runtime.strategies.privacy.noise import add_noise
+from disttrain_runtime.strategies.privacy.sampling import sample_poisson
+from disttrain_runtime.task import Task
+from disttrain_runtime.task.rng import RngStream, reseed
+from support.harness.local_run import ONE_POD, ROOT, LocalRun, build_environment
+from support.scenarios.privacy import compute_opacus_epsilon, load_model
+from support.scenarios.reference import Weights, copy_weights, find_differences, sum_clipped_gradients, train_reference
+
+pytestmark = [pytest.mark.torch, pytest.mark.more]
+
+# With much noise, the comparison would say little about the gradients.
+PRIVACY = Privacy(noise_multiplier=0.3, max_grad_norm=1.0, delta=1e-3)
+STRATEGIES = {
+    "all-reduce": {},
+    "full shard": {"parallelism": {"shard": "full"}},
+    "tensor 2": {"parallelism": {"tensor": 2}},
+    "pipeline 2": {"parallelism": {"pipeline": {"stages": 2, "microbatches": 2}}},
+    "DP-SGD": {"privacy": {"noiseMultiplier": PRIVACY.noise_multiplier, "maxGradNorm": 1.0, "delta": PRIVACY.delta}},
+}
+REFUSALS = {("ResNet", "tensor 2"): "Use parallelism.shard: full", ("ResNet", "DP-SGD"): "group normalization"}
+PRELOAD = """
+import gc, sys
+
+if any("agent.forkserver" in word for word in sys.orig_argv):
+    gc.disable()
+    import peft, transformers.modeling_layers
+"""
+"""Each rank and each spare of a task would import these libraries, which takes most of the time of a cell."""
+
+
+def read_cells() -> list[tuple[str, str, str]]:
+    """Return the model, the strategy and the documented result of each cell."""
+    lines = (ROOT / "docs/strategies/models.md").read_text().splitlines()
+    header, *rows = (line.strip("| ").split(" | ") for line in lines if line.startswith("| "))
+    return [(row[0], column, row[header.index(column)]) for row in rows for column in STRATEGIES]
+
+
+def train_private_reference(task: Task, ledger: LedgerState) -> tuple[Weights, Weights]:
+    """Train by the formula of DP-SGD with the job's samples and noise. Return the state dict before and after."""
+    (span,), initial = ledger.spans, copy_weights(task)
+    parameters = [parameter for parameter in task.model.train().parameters() if parameter.requires_grad]
+    optimizer = task.optimizer(parameters)
+    for step in range(task.total_steps):
+        indices = sample_poisson(ledger.secret, span, step, len(task.train_data))
+        sums = sum_clipped_gradients(task, indices, PRIVACY.max_grad_norm)
+        std, key = PRIVACY.noise_multiplier * PRIVACY.max_grad_norm, derive_noise_key(ledger.secret, span, step)
+        for parameter, total in zip(parameters, add_noise(sums, std, key), strict=True):
+            parameter.grad = total / task.batch_size
+        optimizer.step()
+    return initial, copy_weights(task)
+
+
+@pytest.mark.parametrize(("row", "column", "result"), read_cells())
+def test_cell(tmp_path: Path, row: str, column: str, result: str) -> None:
+    from support.tasks import pretrained
+
+    pretrained.save_model(row, folder := tmp_path / "model")
+    spec = {"entrypoint": "support.tasks.pretrained:build", "args": [f"--row={row}", f"--folder={folder}"]}
+    (tmp_path / "sitecustomize.py").write_text(PRELOAD)
+    env = {"PYTHONPATH": f"{tmp_path}:{build_environment()['PYTHONPATH']}"}
+    with LocalRun(tmp_path, snapshot_steps=3, env=env, strategy=STRATEGIES[column], **spec, **ONE_POD) as run:
+        status = run.wait()["status"]
+    if result == "refused":
+        assert REFUSALS[row, column] in run.condition("Failed")["message"]
+        assert status["incarnation"] == 1 and not status.get("progress", {}).get("step")
+        return
+    assert (result, run.exit_code, status["incarnation"]) == ("matches", 0, 2)
+    assert (status["recovery"]["last"]["source"], status["recovery"]["last"]["restoredStep"]) == ("memory", 3)
+
+    reseed(0, RngStream.BUILD, 0, 0)
+    task = pretrained.build(row, str(folder))
+    if column == "DP-SGD":
+        reference = train_private_reference(task, LedgerState.decode((run.job_dir / "privacy.json").read_bytes()))
+        epsilon = compute_opacus_epsilon(PRIVACY, task.batch_size / len(task.train_data), task.total_steps)
+        assert float(status["progress"]["metrics"]["epsilon"]) == pytest.approx(epsilon, rel=1e-3)
+    elif row == "ResNet":  # Batch normalization depends on how a batch is split.
+        reference = train_reference(task, **{"microbatches" if column == "pipeline 2" else "replicas": 2})
+    else:
+        reference = train_reference(task)
+    assert not find_differences(load_model(tmp_path, task.total_steps), *reference)
