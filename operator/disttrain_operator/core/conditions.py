@@ -79,6 +79,7 @@ class WarningType(StrEnum):
     STRAGGLER = "Straggler"
     STANDBY = "Standby"
     QUEUE = "Queue"
+    STRATEGY = "Strategy"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

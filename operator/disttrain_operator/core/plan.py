@@ -79,6 +79,7 @@ from disttrain_operator.core.status import (
     update_conditions,
     update_summary,
 )
+from disttrain_operator.core.strategy import update_strategy_warning
 from disttrain_operator.core.warnings import clear_warnings
 from disttrain_operator.core.wording import format_count
 
@@ -374,6 +375,7 @@ def _update_derived_fields(observed: ObservedJob, status: Status, now: datetime)
     if not is_untouched:
         status = faults.close_ended_faults(observed, status, now)
         status = queueing.update_queue_warning(observed, status, now)
+        status = update_strategy_warning(job.run.strategy, status, now)
         status = recoverable.update_recoverable(observed, status, now)
         status = exactness.update_exactness(observed, status, now)
     status = update_summary(observed, status, now)

@@ -2011,7 +2011,7 @@ spec:
                   properties:
                     type:
                       description: 'What it is about: Learning, Replicas, Volume, Stuck, Files, Image, Restart, Restore, Checkpoint,
-                        Snapshot, RemoteCopy, Loss, Node, Preflight, Straggler, Standby or Queue.'
+                        Snapshot, RemoteCopy, Loss, Node, Preflight, Straggler, Standby, Queue or Strategy.'
                       maxLength: 316
                       type: string
                     reason:
