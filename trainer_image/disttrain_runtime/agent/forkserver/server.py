@@ -17,6 +17,7 @@ import signal
 import socket
 import sys
 import time
+import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -82,16 +83,23 @@ def require_one_thread() -> None:
         raise SystemExit(f"cannot fork: the imports started additional threads ({', '.join(threads)})")
 
 
+def _fork() -> int:
+    with warnings.catch_warnings():
+        # Python 3.12 and newer also warn about the threads that `require_one_thread` knows to be safe.
+        warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
+        return os.fork()
+
+
 def serve(control: socket.socket, agent: int) -> ForkRequest | None:
     """Fork once per request. Return the request in each new rank, and None in the server once the agent has exited."""
     while (request := receive_request(control)) is not None:
         require_one_thread()
-        if child := os.fork():
+        if child := _fork():
             request.close()
             os.waitpid(child, 0)
             continue
         intermediate = os.getpid()
-        if os.fork():
+        if _fork():
             os._exit(0)
         attach_to_agent(agent, intermediate)
         if not wait_for_confirmation(request):
