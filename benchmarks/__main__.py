@@ -27,6 +27,7 @@ class Benchmark:
 BENCHMARKS = {
     "goodput": Benchmark("goodput", "Useful steps with and without kills, against tuned torchrun and torchft"),
     "faults": Benchmark("faults", "Healing of twelve faults, and false actions without any", nodes=3, image="trainer"),
+    "slow-network": Benchmark("slow_network", "Time to the same loss with each method for scripts (needs root)"),
     "first-run": Benchmark("first_run", "The first `make demo` and `make test`, against version 0.3.0"),
     "data-position": Benchmark("data_position", "Loaded batches of a recovery late in an epoch"),
     "snapshots": Benchmark("snapshots", "Pause, step time and memory of snapshots"),

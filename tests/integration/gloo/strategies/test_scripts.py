@@ -61,12 +61,12 @@ def flatten(model):
 class Loop:
     """Accumulates, clips and scales. With unused parameters, no rank uses a layer in step 2, and one in step 5."""
 
-    def __init__(self, group, config, *, is_scaled=False, has_unused=False):
+    def __init__(self, group, config, *, is_scaled=False, has_unused=False, warmup_steps=0):
         self.rank, self.has_unused = group.rank, has_unused
         self.model = DistributedDataParallel(Model(), bucket_cap_mb=0.002, find_unused_parameters=has_unused)
         self.optimizer = make_optimizer(self.model)
         self.scaler = torch.amp.GradScaler("cpu", init_scale=256, growth_interval=2, enabled=is_scaled)
-        self.strategy = DDPStrategy(config, group)
+        self.strategy = DDPStrategy(config, group, warmup_steps)
 
     def apply(self):
         return self.strategy.apply(StrategyTarget(lambda: [self.model], lambda: [self.optimizer]), 0)
@@ -160,8 +160,9 @@ def test_methods_match_their_formulas():
 
 def check_restore(join_group):
     group, _ = join_group()
-    for name, has_unused in product(CONFIGS, (False, True)):
-        old, new = (Loop(group, CONFIGS[name], has_unused=has_unused) for _ in range(2))
+    cases = [*product(CONFIGS, (False, True), [0]), *product(["powerSGD"], [False], (2, 4, 6))]
+    for name, has_unused, warmup_steps in cases:
+        old, new = (Loop(group, CONFIGS[name], has_unused=has_unused, warmup_steps=warmup_steps) for _ in range(2))
         with old.apply():
             old.train(end=4)
             saved = copy.deepcopy([old.model.state_dict(), old.optimizer.state_dict(), old.strategy.read()])
@@ -176,6 +177,23 @@ def check_restore(join_group):
 
 def test_restore_does_not_depend_on_buckets():
     run_on_ranks(2, check_restore)
+
+
+def check_warmup(join_group):
+    group, _ = join_group()
+    plain, compressed = (Loop(group, CONFIGS["powerSGD"], warmup_steps=3) for _ in range(2))
+    expected = []
+    for step in range(4):
+        plain.update(step)
+        expected.append(flatten(plain.model))
+    with compressed.apply():
+        assert torch.equal(compressed.train(end=3), expected[2])
+        assert compressed.strategy.describe().saved_bytes_per_step == 0
+        assert not torch.allclose(compressed.train(3, 4), expected[3], atol=1e-5)
+
+
+def test_power_sgd_begins_as_plain_ddp():
+    run_on_ranks(2, check_warmup)
 
 
 def check_overflow(join_group):

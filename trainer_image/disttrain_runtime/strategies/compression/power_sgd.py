@@ -13,7 +13,7 @@ rank and the mean would accumulate in its residual forever. Those differences ca
 The results match PyTorch's `powerSGD_hook`, with these differences:
 
 - Uncompressed parameters are sent together with P, so a step needs two all-reduces instead of three.
-- Compression starts at the first step. PyTorch waits until DDP has rebuilt its buckets, which happens here in warm-up.
+- A task is compressed from its first step, and a script after `POWER_SGD_WARMUP_STEPS`. PyTorch's default is 1,000.
 - The initial Q is derived from the parameter's name, so a new rank agrees with the others without any history.
 """
 

@@ -106,10 +106,16 @@ class GradientExchange(Exchange):
 
     Args:
         read_loss_scale: Returns the factor by which the gradients of the current pass are scaled.
+        warmup_steps: The first steps of the training call, whose gradients are not compressed.
     """
 
     def __init__(
-        self, config: StrategyConfig, shard: ModelShard, traffic: Traffic, read_loss_scale: Callable[[], float]
+        self,
+        config: StrategyConfig,
+        shard: ModelShard,
+        traffic: Traffic,
+        read_loss_scale: Callable[[], float],
+        warmup_steps: int,
     ) -> None:
         super().__init__(shard, traffic)
         compressor = make_compressor(config.compression, shard.params, shard.replica_group)
@@ -117,6 +123,7 @@ class GradientExchange(Exchange):
         self._compressor = compressor
         self._sent_bytes = compressor.count_sent_bytes()
         self._read_loss_scale = read_loss_scale
+        self._warmup_steps = warmup_steps
         self._unread_sum: HostCopy | None = None
         """The sum of the last reduced gradients. It is read late, so that the step does not wait for the device."""
 
@@ -127,6 +134,9 @@ class GradientExchange(Exchange):
 
     @override
     def _start_bucket(self, bucket: GradBucket) -> Future[Tensor]:
+        if self._is_warming_up:
+            self._traffic.sent_bytes += count_all_reduce_bytes(bucket.buffer().nbytes, self.shard.num_replicas)
+            return super()._start_bucket(bucket)
         if bucket.is_last():
             call_after_backward(self._end_pass)
         return super()._start_bucket(bucket) if self._compressor.single_bucket else self._compressor.ddp_hook(bucket)
@@ -135,7 +145,15 @@ class GradientExchange(Exchange):
     def _reduce_buckets(self) -> None:
         pairs = (zip(bucket.parameters(), bucket.gradients(), strict=True) for bucket in self._buckets)
         gradients = {id(param): gradient for bucket in pairs for param, gradient in bucket}
-        self._compressor.average_({name: gradients[id(param)] for name, param in self.shard.trainable.items()})
+        named = {name: gradients[id(param)] for name, param in self.shard.trainable.items()}
+        if self._is_warming_up:
+            average_(list(named.values()), 1 / self.shard.num_replicas, group=self.shard.replica_group)
+        else:
+            self._compressor.average_(named)
+
+    @property
+    def _is_warming_up(self) -> bool:
+        return self._traffic.steps < self._warmup_steps
 
     def _end_pass(self) -> None:
         self._compressor.skip([name for name, param in self.shard.trainable.items() if param.grad is None])
