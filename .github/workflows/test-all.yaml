@@ -32,6 +32,7 @@ jobs:
           - state
           - sharding
           - storage
+          - hub
           - verify
           - scripts
           - gpu-recovery

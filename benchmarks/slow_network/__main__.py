@@ -17,6 +17,8 @@ SEEDS = (1, 2, 3)
 """The settings were chosen with the seed 0."""
 STEPS, LOSSY_STEPS = 400, 600
 """A lossy step achieves less, and the schedule of the learning rate needs the number of steps in advance."""
+LONG_SEEDS, LONG_STEPS = (4, 5, 6), 800
+"""`LOSSY_STEPS` were too few for two of the `SEEDS`. The longer schedule was chosen afterwards, so it has new seeds."""
 LOSSY_METHODS = ("topK,ratio=0.01", "modelAveraging,everySteps=20", "diLoCo,everySteps=20,outerLearningRate=0.3")
 PRETRAINED = "distilbert/distilgpt2"
 
@@ -31,7 +33,11 @@ def list_jobs() -> list[Job]:
     each_method = jobs[:2] + others
     unlimited = [replace(job, megabits=0) for job in each_method]
     pretrained = [replace(job, steps=20, megabits=1000, pretrained=PRETRAINED) for job in each_method]
-    return jobs + others + unlimited + pretrained
+    jobs += others + unlimited + pretrained
+    for seed in LONG_SEEDS:
+        trial = [Job(TORCHRUN, STEPS, seed, 100), Job(POWER_SGD, LONG_STEPS, seed, 100)]
+        jobs += trial if seed % 2 else trial[::-1]
+    return jobs
 
 
 def main() -> None:
@@ -46,7 +52,7 @@ def main() -> None:
             results.append(result := run_job(job))
             print(f"{job}: seconds and loss {result.curve[-1]}, {result.step_seconds} s per step", flush=True)
             RESULT_FILE.write_text("[\n" + ",\n".join(json.dumps(asdict(each)) for each in results) + "\n]\n")
-    publish(results)
+    publish(results, LONG_SEEDS)
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ LINKS = {100: "100 Mbit/s", 0: "No limit"}
 _COMMAND = "make bench NAME=slow-network"
 
 
-def publish(results: Sequence[Result]) -> None:
+def publish(results: Sequence[Result], long_seeds: Sequence[int]) -> None:
     """Record a complete run. Tables and figure show the first seed, which is the only one that each method has."""
     slow = [each for each in results if each.job.megabits == 100]
     losses = {each.job.seed: each.final_loss for each in slow if each.job.method == TORCHRUN}
@@ -25,10 +25,14 @@ def publish(results: Sequence[Result]) -> None:
     def find_time(result: Result) -> float:
         return result.find_time_to(losses[result.job.seed])
 
-    whole = _compare(slow, TORCHRUN, lambda each: each.startup_seconds + find_time(each))[2]
+    short = [each for each in slow if each.job.seed not in long_seeds]
+    long = [each for each in slow if each.job.seed in long_seeds]
+    earlier = _format_ratios(_compare(short, TORCHRUN, find_time)[2])
+    whole = _compare(long, TORCHRUN, lambda each: each.startup_seconds + find_time(each))[2]
     note = f" With the start of the processes, the median is {median(whole):.2f}."
-    _record("script_time_to_loss", "<= 0.35", slow, TORCHRUN, find_time, "s", note)
-    _record("script_strategy_step", "<= 1.05", slow, TORCH_HOOK, lambda each: 1000 * each.step_seconds, "ms")
+    note += f" Our schedule has twice the steps. An earlier trial with 1.5 times the steps and other seeds: {earlier}."
+    _record("script_time_to_loss", "<= 0.35", long, TORCHRUN, find_time, "s", note)
+    _record("script_strategy_step", "<= 1.05", short, TORCH_HOOK, lambda each: 1000 * each.step_seconds, "ms")
 
     shown = [each for each in results if each.job.seed == min(losses) and each.job.method != TORCH_HOOK]
     small = {rate: [each for each in shown if each.job.megabits == rate] for rate in LINKS}
@@ -37,8 +41,9 @@ def publish(results: Sequence[Result]) -> None:
         times = (_format_time(find_time(each), each) for each in (limited, unlimited))
         lines.append(_format_row(limited, *times))
     replace_block(GUIDE, "small", "\n" + "\n".join(lines) + "\n\n")
-    lines = ["| Method | Steps | Final loss | Traffic | Time |", "|---" * 5 + "|"]
-    lines += [_format_row(each, f"{each.curve[-1][0]:.0f} s") for each in shown if each.job.pretrained]
+    lines = ["| Method | Steps | Final loss | Traffic | Time | Mean of steps 12 to 19 |", "|---" * 6 + "|"]
+    pretrained = (each for each in shown if each.job.pretrained)
+    lines += [_format_row(each, f"{each.curve[-1][0]:.0f} s", f"{each.step_seconds:.1f} s") for each in pretrained]
     replace_block(GUIDE, "pretrained", "\n" + "\n".join(lines) + "\n\n")
     _draw_curves(small, losses[min(losses)])
 
@@ -56,11 +61,15 @@ def _record(
     note: str = "",
 ) -> None:  # fmt: skip
     ours, theirs, ratios = _compare(results, rival, measure)
-    note = f"The ratios of the seeds are {', '.join(f'{ratio:.2f}' for ratio in ratios)}.{note}"
+    note = f"The ratios of the seeds are {_format_ratios(ratios)}.{note}"
     print(f"{name}: {median(ratios):.3f} (target {target}). {note}")
     figures = {"ours": f"{ours:.0f} {unit} ({POWER_SGD})", "baseline": f"{theirs:.0f} {unit} ({rival})"}
     details = {"n": len(ratios), "note": note, "commit": results[0].commit, "command": _COMMAND}
     record_target(name, median(ratios), target, **figures, **details)
+
+
+def _format_ratios(ratios: Sequence[float]) -> str:
+    return ", ".join(f"{ratio:.2f}" if math.isfinite(ratio) else "not reached" for ratio in ratios)
 
 
 def _format_time(seconds: float, result: Result) -> str:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -21,7 +23,6 @@ from support.scenarios.reference import Weights, copy_weights, find_differences,
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
-# With much noise, the comparison would say little about the gradients.
 PRIVACY = Privacy(noise_multiplier=0.3, max_grad_norm=1.0, delta=1e-3)
 STRATEGIES = {
     "all-reduce": {},
@@ -48,19 +49,19 @@ def read_cells() -> list[tuple[str, str, str]]:
     return [(row[0], column, row[header.index(column)]) for row in rows for column in STRATEGIES]
 
 
-def train_private_reference(task: Task, ledger: LedgerState) -> tuple[Weights, Weights]:
-    """Train by the formula of DP-SGD with the job's samples and noise. Return the state dict before and after."""
-    (span,), initial = ledger.spans, copy_weights(task)
+def train_private_reference(task: Task, ledger: LedgerState, *, has_samples: bool) -> Weights:
+    """Train by the formula of DP-SGD with the job's samples and noise, or with only its noise."""
+    (span,), task = ledger.spans, replace(task, model=deepcopy(task.model))
     parameters = [parameter for parameter in task.model.train().parameters() if parameter.requires_grad]
     optimizer = task.optimizer(parameters)
     for step in range(task.total_steps):
-        indices = sample_poisson(ledger.secret, span, step, len(task.train_data))
+        indices = sample_poisson(ledger.secret, span, step, len(task.train_data)) if has_samples else []
         sums = sum_clipped_gradients(task, indices, PRIVACY.max_grad_norm)
         std, key = PRIVACY.noise_multiplier * PRIVACY.max_grad_norm, derive_noise_key(ledger.secret, span, step)
         for parameter, total in zip(parameters, add_noise(sums, std, key), strict=True):
             parameter.grad = total / task.batch_size
         optimizer.step()
-    return initial, copy_weights(task)
+    return copy_weights(task)
 
 
 @pytest.mark.parametrize(("row", "column", "result"), read_cells())
@@ -83,7 +84,9 @@ def test_cell(tmp_path: Path, row: str, column: str, result: str) -> None:
     reseed(0, RngStream.BUILD, 0, 0)
     task = pretrained.build(row, str(folder))
     if column == "DP-SGD":
-        reference = train_private_reference(task, LedgerState.decode((run.job_dir / "privacy.json").read_bytes()))
+        ledger = LedgerState.decode((run.job_dir / "privacy.json").read_bytes())
+        # The noise moves the weights much further than the gradients, so it must not count for the tolerance.
+        reference = [train_private_reference(task, ledger, has_samples=each) for each in (False, True)]
         epsilon = compute_opacus_epsilon(PRIVACY, task.batch_size / len(task.train_data), task.total_steps)
         assert float(status["progress"]["metrics"]["epsilon"]) == pytest.approx(epsilon, rel=1e-3)
     elif row == "ResNet":  # Batch normalization depends on how a batch is split.
