@@ -83,3 +83,17 @@ def test_blocking_snapshots_after_a_copy(outcomes: list, counts: list) -> None:
         mode.add_background(blocker, is_discarded=is_discarded)
         found.append(count_blocking(mode))
     assert found == counts
+
+
+def test_transfer_on_a_shared_link_is_measured():
+    """Steps take 4 s, and 5 s more if a snapshot uses their link. The first one also pays for the start."""
+    meter, steps, elapsed, seconds = CostMeter(), [], 0, 12
+    meter.history = SnapshotHistory(transfer_seconds=5)
+    for step in range(1, 200):
+        meter.add_step(seconds, is_busy=False)
+        elapsed, seconds = elapsed + seconds, 4
+        if step == 1 or elapsed >= choose_interval(meter.history, is_blocking=False, has_baseline=meter.has_baseline):
+            meter.add_snapshot(1 if step == 1 else 0.05, is_blocking=step == 1, is_busy=True)
+            steps.append(step)
+            elapsed, seconds = 0, 9
+    assert steps == [1, 5] and meter.history.background_costs == (5.05,)

@@ -26,6 +26,7 @@ RETRY_SNAPSHOTS = 16
 """After this many blocking snapshots, the cause of blocking may have passed."""
 _PRIOR_SECONDS = 60.0
 _NUM_COSTS, _MIN_COMPARED_COSTS, _NUM_QUIET_STEPS = 5, 3, 15
+_MIN_QUIET_STEPS = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,11 +65,13 @@ class SnapshotHistory:
         return replace(self, blocking_costs=costs) if is_blocking else replace(self, background_costs=costs)
 
 
-def choose_interval(history: SnapshotHistory, *, is_blocking: bool, generations: int = 2) -> float:
+def choose_interval(
+    history: SnapshotHistory, *, is_blocking: bool, generations: int = 2, has_baseline: bool = True
+) -> float:
     """Return the seconds from the end of one snapshot's pause to the next snapshot.
 
     With a cost of c and a failure every M seconds, it is the shorter of 200 c and the optimum of Young (1974), which is
-    the square root of 2 c M.
+    the square root of 2 c M. For `has_baseline`, see `CostMeter`.
     """
     cost = history.get_cost(is_blocking=is_blocking)
     if is_blocking:
@@ -78,7 +81,9 @@ def choose_interval(history: SnapshotHistory, *, is_blocking: bool, generations:
     interval = cost / MAX_COST_FRACTION
     if history.failures:
         interval = min(interval, math.sqrt(2 * cost * (_PRIOR_SECONDS + history.trained_seconds) / history.failures))
-    return max(interval, history.transfer_seconds / MAX_TRANSFER_FRACTIONS[generations])
+    # Without a baseline, transfers seem to cost nothing. If they followed each other closely, there would never be one.
+    fraction = MAX_TRANSFER_FRACTIONS[generations] if has_baseline else min(MAX_TRANSFER_FRACTIONS.values())
+    return max(interval, history.transfer_seconds / fraction)
 
 
 @dataclass(slots=True)
@@ -109,6 +114,11 @@ class CostMeter:
         self.history = SnapshotHistory()
         self._quiet: deque[float] = deque(maxlen=_NUM_QUIET_STEPS)
         self._open: _OpenCost | None = None
+
+    @property
+    def has_baseline(self) -> bool:
+        """Whether enough steps have run without a snapshot to tell by how much one slows them."""
+        return len(self._quiet) >= _MIN_QUIET_STEPS
 
     def add_snapshot(self, pause: float, *, is_blocking: bool, is_busy: bool) -> None:
         """Record the pause of a snapshot, and whether any of its work goes on."""

@@ -299,7 +299,12 @@ class Snapshots:
     def _choose_interval(self) -> float:
         self._record_transfer()
         is_blocking = self._is_postponed or bool(self._describe_blocking())
-        return choose_interval(self._costs.history, is_blocking=is_blocking, generations=1 if self.shortage else 2)
+        return choose_interval(
+            self._costs.history,
+            is_blocking=is_blocking,
+            generations=1 if self.shortage else 2,
+            has_baseline=self._costs.has_baseline,
+        )
 
     def read_transfer_seconds(self) -> float:
         """Return how long the last snapshot took to reach the buddies in the background, or 0."""
