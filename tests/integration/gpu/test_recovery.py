@@ -52,8 +52,8 @@ def test_two_ranks_per_pod_recover_exactly(gpus, program):
     ids=["powerSGD", "diLoCo"],
 )
 def test_script_with_strategy_recovers_exactly(gpus, strategy):
-    options = {"strategy": strategy, "env": {"TEST_STEPS": "24"}, **ONE_POD}
-    run = gpus.run("own_loop", "kill:1:7 kill-rank-zero:0:16", snapshot_steps=3, **options)
+    options = {"strategy": strategy, **ONE_POD}
+    run = gpus.run("own_loop", "kill:1:7 kill-rank-zero:0:19", snapshot_steps=3, **options)
     assert_exact_recovery(run, gpus.run_undisturbed("own_loop", **options), repeated_steps=0)
     assert run.status["progress"]["strategy"]["savedBytesPerStep"] > 0
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
+from disttrain_contract import labels
 from tests.support.cases import more
 from tests.support.harness.local_run import LocalRun, with_fault
 
@@ -67,7 +70,11 @@ def test_killed_rank(tmp_path, program, method):
     ("program", "method"), [("loop", "modelAveraging"), ("trainer", "diLoCo with topK"), ("lightning", "powerSGD")]
 )
 def test_lost_pod(tmp_path, program, method):
-    with start(tmp_path / "lost", program, [*METHODS[method], "--checkpoint-every-steps=23"], "hang") as run:
+    # An asynchronous save may need a later step for its commit, and then the hang is healed before the pod is lost.
+    spec = {"checkpoint": {"volume": {"size": "1Gi"}, "everySteps": 23, "async": False}}
+    job = {"apiVersion": labels.API_VERSION, "kind": labels.KIND, "metadata": {"name": "job"}, "spec": spec}
+    (file := tmp_path / "job.json").write_text(json.dumps(job))
+    with start(tmp_path / "lost", program, [*METHODS[method], f"--filename={file}"], "hang") as run:
         run.wait_for_log("fault: hang")
         run.wait_until(lambda: run.status.get("checkpoint", {}).get("lastCommitted"))
         run.kill_worker(0)
