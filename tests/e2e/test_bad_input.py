@@ -74,6 +74,7 @@ def test_crash_loop_exhausts_budget(cluster: Cluster) -> None:
     assert failed["reason"] == "BudgetExhausted" and "KeyError: 'learning_rate'" in failed["message"]
     last = crashes.status["recovery"]["last"]
     assert "in load" in last["traceback"] and last["class"] == "CodeError"
+    assert "disttrain_runtime/" not in last["traceback"]
     assert crashes.status["attempts"] == 3
     cluster.wait_event("crashes", "BudgetExhausted")
 

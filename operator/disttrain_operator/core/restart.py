@@ -51,6 +51,7 @@ from disttrain_operator.core.model import (
     Symptom,
 )
 from disttrain_operator.core.status import set_job_condition
+from disttrain_operator.core.tracebacks import shorten_traceback
 from disttrain_operator.core.warnings import clear_warnings
 from disttrain_operator.core.wording import format_count, keep_last_lines
 
@@ -365,7 +366,7 @@ def _build_recovery(status: Status, cause: MemberFailure, now: datetime) -> Reco
         oom_kill=cause.is_oom_kill,
         step=cause.step if cause.step is not None else reported_step,
         step_is_lower_bound=not cause.is_step_exact and (cause.rank is None or reported_step is not None),
-        traceback=keep_last_lines(cause.traceback, MAX_TRACEBACK_LENGTH) if cause.traceback else None,
+        traceback=shorten_traceback(cause.traceback, MAX_TRACEBACK_LENGTH) if cause.traceback else None,
     )
 
 

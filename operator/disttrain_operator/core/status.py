@@ -45,8 +45,9 @@ from disttrain_operator.core.members import find_remote_copy, list_current_repor
 from disttrain_operator.core.model import ImageVersion, ObservedJob, Pod, PreflightState, Status
 from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage
 from disttrain_operator.core.stragglers import describe_straggler
+from disttrain_operator.core.tracebacks import shorten_traceback
 from disttrain_operator.core.warnings import clear_warnings, find_warning, set_warning
-from disttrain_operator.core.wording import format_count, keep_last_lines
+from disttrain_operator.core.wording import format_count
 
 Blocker = tuple[str, str]
 """The reason and message that explain why pods are not ready."""
@@ -851,7 +852,9 @@ def _update_stuck(observed: ObservedJob, status: Status, now: datetime) -> Statu
     """Report a group that makes no steps, with the stack of the most likely cause if an agent has found a stall."""
     kind = WarningType.STUCK
     if (hang := hangs.find_stall(observed)) is not None:
-        stack = f"\n{keep_last_lines(hang.stall.traceback, MAX_STACK_LENGTH).rstrip()}" if hang.stall.traceback else ""
+        stack = (
+            f"\n{shorten_traceback(hang.stall.traceback, MAX_STACK_LENGTH).rstrip()}" if hang.stall.traceback else ""
+        )
         why = findings.explain_inaction(observed, status, FailureClass.HANG)
         message = f"rank {hang.stall.rank} on {hang.pod.name}: {hang.message}{why}{stack}"
         return set_warning(status, kind, "Hang" if hang.is_hung else "NoSteps", message, now)
