@@ -105,6 +105,7 @@ def package_chart(helm: Path, output: Path, registry: str, version: str) -> Path
     """Package the chart with the images of `registry` as its defaults, and return the archive's path."""
     with tempfile.TemporaryDirectory() as scratch:
         chart = shutil.copytree(REPOSITORY / CHART, Path(scratch, CHART.name))
+        (chart / "templates/unpublished.yaml").unlink()
         values = chart / "values.yaml"
         values.write_text(set_chart_registry(values.read_text(), registry))
         subprocess.run([helm, "lint", "--strict", "--quiet", chart], check=True)

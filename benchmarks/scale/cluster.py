@@ -21,7 +21,7 @@ from dev.cluster.versions import JOBSET
 from dev.ports import allocate_port, allocate_ports
 from support.harness.agent_server import make_certificates
 from support.harness.apiserver import ApiServer, run_empty_server
-from support.helm import CHART, Helm
+from support.helm import CHART, IMAGE, Helm
 
 SYSTEM_NAMESPACE = "disttrain-system"
 RATE_LIMITS = ("--kube-api-qps=2000", "--kube-api-burst=4000")
@@ -61,7 +61,7 @@ class Cluster:
     def start_operator(self, program: Sequence[str] = ("-m", "disttrain_operator")) -> None:
         """Install the chart with its defaults, and run the operator with the Deployment's settings and account."""
         helm = Helm(self.server.kubeconfig("admin"), SYSTEM_NAMESPACE)
-        helm("install", "disttrain", str(CHART), "--create-namespace")
+        helm("install", "disttrain", str(CHART), IMAGE, "--create-namespace")
         deployment = helm.request("GET", f"/apis/apps/v1/namespaces/{SYSTEM_NAMESPACE}/deployments/disttrain")
         pod = deployment["spec"]["template"]["spec"]
         self.tls_dir.mkdir()

@@ -17,6 +17,8 @@ from disttrain.sdk.connection import connect
 from disttrain.sdk.transport import Request
 
 CHART = REPOSITORY / "helm" / "disttrain"
+IMAGE = "--set=image.tag=dev"
+"""The chart cannot be installed without an image, even where no pod will run."""
 
 Objects = list[dict[str, Any]]
 Render = Callable[..., Objects]

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from support.harness import apiserver
-from support.helm import CHART, Helm
+from support.helm import CHART, IMAGE, Helm
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 
@@ -24,7 +24,7 @@ def helm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Helm]:
 
 
 def test_release_lifecycle_keeps_crd_jobs_and_certificate(helm: Helm) -> None:
-    helm("install", "first", str(CHART), "--create-namespace")
+    helm("install", "first", str(CHART), IMAGE, "--create-namespace")
     job = {
         "apiVersion": "disttrain.dev/v1alpha1",
         "kind": "DistTrainJob",
@@ -36,7 +36,7 @@ def test_release_lifecycle_keeps_crd_jobs_and_certificate(helm: Helm) -> None:
 
     version = {"name": "v1alpha1", "served": True, "storage": True, "schema": {"openAPIV3Schema": {"type": "object"}}}
     helm.request("PATCH", CRD, body={"spec": {"versions": [version]}}, content_type="application/merge-patch+json")
-    helm("upgrade", "first", str(CHART), "--force-conflicts")
+    helm("upgrade", "first", str(CHART), IMAGE, "--force-conflicts")
     schema = helm.request("GET", CRD)["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
     assert "workers" in schema["properties"]["spec"]["properties"], "an upgrade updates the CRD"
     assert helm.read_secret("first-disttrain-tls") == certificate, "an upgrade keeps the certificate"
@@ -44,12 +44,12 @@ def test_release_lifecycle_keeps_crd_jobs_and_certificate(helm: Helm) -> None:
     helm("uninstall", "first")
     assert helm.request("GET", f"{JOBS}/kept")["metadata"]["uid"] == uid, "an uninstall keeps the CRD and the jobs"
 
-    helm("install", "first", str(CHART))
+    helm("install", "first", str(CHART), IMAGE)
     assert helm.read_secret("first-disttrain-tls") == certificate, "running workers still trust the operator"
     helm("uninstall", "first")
 
-    assert "invalid ownership metadata" in helm("install", "second", str(CHART), fails=True)
-    helm("install", "second", str(CHART), "--take-ownership")
+    assert "invalid ownership metadata" in helm("install", "second", str(CHART), IMAGE, fails=True)
+    helm("install", "second", str(CHART), IMAGE, "--take-ownership")
     assert helm.request("GET", f"{JOBS}/kept")["metadata"]["uid"] == uid
     helm("uninstall", "second")  # Only one release can watch all namespaces.
 
@@ -57,4 +57,8 @@ def test_release_lifecycle_keeps_crd_jobs_and_certificate(helm: Helm) -> None:
 def test_api_server_accepts_all_objects(helm: Helm) -> None:
     for values in ("replicaCount=3", "watchNamespaces={default}", "tls.existingSecret=x", "runAsUser=null"):
         options = ("--create-namespace", "--set", f"crds.enabled=false,{values}", "--dry-run=server")
-        helm("install", "dry-run", str(CHART), *options)
+        helm("install", "dry-run", str(CHART), IMAGE, *options)
+
+
+def test_install_without_image_says_what_to_build(helm: Helm) -> None:
+    assert "docker build --target operator" in helm("install", "no-image", str(CHART), fails=True)
