@@ -73,7 +73,7 @@ lock: .venv/.demo-ready ## update uv.lock and dev/locks/ (OPTIONS='--upgrade-pac
 	@$(PY) -m dev.lock $(OPTIONS)
 
 .PHONY: demo
-demo: .venv/.demo-ready ## train a model and kill a worker, on a new cluster or, where containers cannot start, as local processes
+demo: .venv/.demo-ready ## train a model through a NaN and a lost worker, on a new cluster or, where containers cannot start, as local processes
 	@$(PY) -m dev.demo
 
 .PHONY: deploy

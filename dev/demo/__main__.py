@@ -21,18 +21,18 @@ from dev.cluster.progress import format_elapsed, print_line, step
 from dev.cluster.provider import Provider
 from dev.demo.local import run_local_demo
 from dev.demo.report import print_report
-from dev.demo.watcher import DemoOutcome, JobWatcher
+from dev.demo.watcher import ENTRYPOINT, DemoOutcome, JobWatcher
 from dev.install import install
 
 NAMESPACE = "disttrain-demo"
 JOB = "digits"
 MANIFEST = "examples/digits/job.yaml"
-EPOCHS = 25
+EPOCHS = 20
 """Fewer than the example's. With much fewer, a fast machine could finish before the kubelet has killed the worker."""
 
 
 def main() -> int:
-    """Return 0 only if the job recovered from the kill, succeeded and reached the expected accuracy."""
+    """Return 0 only if the job recovered from both faults, succeeded and reached the expected accuracy."""
     started = time.monotonic()
     obstacle = find_reason_for_local_demo()
     is_local = bool(obstacle)
@@ -71,7 +71,8 @@ def run_cluster_demo() -> DemoOutcome:
 def set_up_cluster(target: str) -> None:
     """Start the cluster, build and load the images and install the operator. Finished steps are skipped."""
     print_line(
-        "disttrain demo: 1. start Kubernetes, 2. build images, 3. install the operator, 4. train, 5. kill a worker\n"
+        "disttrain demo: 1. start Kubernetes, 2. build images, 3. install the operator, "
+        "4. train through a NaN and a kill\n"
     )
     command = [sys.executable, "-m", "dev.cluster"]
     # The cluster starts while the images are built. Its output is shown afterwards so that the two do not mix.
@@ -99,14 +100,14 @@ def submit_job(env: dict[str, str], job_image: str) -> None:
         run(["kubectl", "create", "namespace", NAMESPACE], env, quiet=True)
     run([*kubectl, "delete", "dtj", JOB, "--ignore-not-found", "--timeout=60s"], env, quiet=True)
     run([*kubectl, "delete", "pvc", f"{JOB}-checkpoints", "--ignore-not-found", "--timeout=60s"], env, quiet=True)
-    print_line(f"\n$ kubectl --namespace {NAMESPACE} apply -f {MANIFEST}    # with --epochs {EPOCHS}")
+    print_line(f"\n$ kubectl --namespace {NAMESPACE} apply -f {MANIFEST}    # with --epochs {EPOCHS} and one NaN")
     run([*kubectl, "apply", "-f", "-"], env, text=render_manifest(job_image))
 
 
 def render_manifest(job_image: str, epochs: int = EPOCHS) -> str:
-    """Return the example's manifest with another image and a shorter training."""
+    """Return the example's manifest with another image, a NaN and a shorter training."""
     job = yaml.safe_load((REPOSITORY / MANIFEST).read_text())
-    job["spec"]["image"] = job_image
+    job["spec"] |= {"image": job_image, "entrypoint": ENTRYPOINT}
     arguments = job["spec"]["args"]
     arguments[arguments.index("--epochs") + 1] = str(epochs)
     return yaml.safe_dump(job, sort_keys=False)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from dev.access import REPOSITORY
 from dev.cluster.progress import print_line
-from dev.demo.watcher import DemoOutcome, JobWatcher
+from dev.demo.watcher import ENTRYPOINT, DemoOutcome, JobWatcher
 from disttrain.local.directory import DEFAULT_PARENT, read_events, read_job, read_pods
 from disttrain.local.kubelet import get_pod_pid
 from disttrain.sdk import Event, EventOccurred, Job, JobUpdated, Update
@@ -25,7 +25,7 @@ LOG_FILE = "demo.log"
 POLL_SECONDS = 0.1
 ANNOUNCEMENT = (
     "This demo therefore uses `disttrain run --local`, which runs the same operator and agents as local processes.\n\n"
-    "disttrain demo: 1. install PyTorch, 2. train, 3. kill a worker\n"
+    "disttrain demo: 1. install PyTorch, 2. train through a NaN and a kill\n"
 )
 
 
@@ -36,7 +36,7 @@ def run_local_demo(manifest: str, name: str, obstacle: str) -> DemoOutcome:
     directory = REPOSITORY / OUTPUT_DIR
     shutil.rmtree(directory, ignore_errors=True)  # Otherwise the job would resume from an earlier demo.
     directory.mkdir(parents=True)
-    arguments = ["run", "--local", "-f", manifest, "--output-dir", str(OUTPUT_DIR)]
+    arguments = ["run", "--local", "-f", manifest, "--entrypoint", ENTRYPOINT, "--output-dir", str(OUTPUT_DIR)]
     print_line(f"$ PYTHONPATH=examples disttrain {' '.join(arguments)}")
     with (
         (directory / LOG_FILE).open("w") as log,

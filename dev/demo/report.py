@@ -6,6 +6,7 @@ from rich.console import Console
 from rich.table import Table
 
 from dev.demo.watcher import DemoOutcome
+from disttrain.api.status import RecoveryEvent
 from disttrain.sdk import Job
 
 EXPECTED_ACCURACY = 0.95
@@ -36,7 +37,7 @@ def print_report(outcome: DemoOutcome, namespace: str | None) -> bool:
     if outcome.killed is None:
         console.print("The job ended before a worker could be killed, so recovery was not tested.", markup=False)
     elif not _has_recovered(job):
-        console.print("No recovery is recorded in the job's status, so recovery was not tested.", markup=False)
+        console.print("No recovery from one of the two faults is recorded in the job's status.", markup=False)
     return accuracy is not None and accuracy >= EXPECTED_ACCURACY and outcome.killed is not None and _has_recovered(job)
 
 
@@ -52,35 +53,39 @@ def _get_accuracy(job: Job) -> float | None:
     return (progress.metrics or {}).get("accuracy") if progress is not None else None
 
 
-def _has_recovered(job: Job) -> bool:
+def _list_recoveries(job: Job) -> list[RecoveryEvent]:
     recovery = job.status.recovery
+    events = [*(recovery.history or ()), recovery.last] if recovery is not None else []
+    restored = (event for event in events if event is not None and event.restored_step is not None)
+    return sorted(restored, key=lambda event: event.incarnation or 0)
+
+
+def _has_recovered(job: Job) -> bool:
+    """Return whether the job has recovered from the NaN and from the kill, whose class depends on who notices it."""
+    return {event.failure_class == "NonFinite" for event in _list_recoveries(job)} == {True, False}
+
+
+def _describe_recovery(event: RecoveryEvent) -> str:
+    """Take all figures from one record. The progress that a client sees at the kill is several seconds old."""
+    seconds = f" in {event.recover_seconds:.1f} s" if event.recover_seconds is not None else ""
     return (
-        recovery is not None
-        and recovery.count >= 1
-        and recovery.last is not None
-        and recovery.last.restored_step is not None
+        f"training stopped after step {event.step}\n"
+        f"resumed from step {event.restored_step} ({event.source}){seconds}\n"
+        f"repeated steps: {event.lost_steps}"
     )
 
 
 def _build_rows(outcome: DemoOutcome, job: Job, accuracy: float | None, *, is_local: bool) -> list[tuple[str, str]]:
     status = job.status
-    last = status.recovery.last if status.recovery is not None else None
     saved = status.checkpoint.last_committed if status.checkpoint is not None else None
     rows = [
         ("accuracy", f"{accuracy:.4f} (expected at least {EXPECTED_ACCURACY})" if accuracy is not None else "unknown"),
         ("steps", str(status.progress.step if status.progress is not None else 0)),
         ("training time", f"{outcome.seconds:.0f} s since {'the start' if is_local else 'kubectl apply'}"),
-        ("killed", f"{outcome.killed} at step {outcome.killed_at_step}"),
     ]
-    if last is not None:
-        rows += [
-            ("restored from", f"step {last.restored_step} ({last.source})"),
-            ("lost steps", f"{last.lost_steps} (repeated)"),
-            (
-                "recovery time",
-                f"{last.recover_seconds} s (operator), {outcome.resumed_seconds or 0:.1f} s (client)",
-            ),
-        ]
+    for event in _list_recoveries(job):
+        fault = "NaN weights" if event.failure_class == "NonFinite" else f"lost {event.pod}"
+        rows.append((fault, _describe_recovery(event)))
     if saved is not None:
         job_dir = str(saved.path).split("/checkpoints/step")[0]
         claim = "" if is_local else f"claim {job.name}-checkpoints: "

@@ -14,6 +14,8 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
 from disttrain.sdk import EventOccurred, Job, JobDeleted, JobUpdated, Update
 
+ENTRYPOINT = "digits.with_nan:build"
+"""Its NaN is healed before the first checkpoint, and so before the kill."""
 TIMEOUT_SECONDS = 600.0
 UNBOUND_CLAIM_MESSAGE = "unbound immediate PersistentVolumeClaims"
 """The scheduler reports this briefly while the job's volume is provisioned. The demo hides it."""
@@ -29,8 +31,6 @@ class DemoOutcome:
 
     job: Job | None = None
     killed: str | None = None
-    killed_at_step: int = 0
-    resumed_seconds: float | None = None
     abort_reason: str | None = None
     """Why the demo stopped waiting before the job finished."""
     seconds: float = 0.0
@@ -67,7 +67,6 @@ class JobWatcher:
         )
         self._task = self._bar.add_task("starting", total=None, note="")
         self._outcome = DemoOutcome()
-        self._killed_at = 0.0
         self._last_logged_at = 0.0
 
     def run(self) -> DemoOutcome:
@@ -101,22 +100,18 @@ class JobWatcher:
         step, total = (progress.step, progress.total_steps) if progress is not None else (0, None)
         self._show_progress(job, step, total)
         if self._outcome.killed is None and _is_ready_for_kill(job):
-            self._kill_worker(job, step)
-        elif self._killed_at and self._outcome.resumed_seconds is None and _has_recovered(job):
-            self._outcome.resumed_seconds = time.monotonic() - self._killed_at
+            self._kill_worker(job)
 
     def _is_done(self) -> bool:
         return self._outcome.abort_reason is not None or (self._outcome.job is not None and self._outcome.job.finished)
 
-    def _kill_worker(self, job: Job, step: int) -> None:
+    def _kill_worker(self, job: Job) -> None:
         pod = f"{job.name}-{job.workers - 1}"
         self._console.print(
-            f"\n  ✂ step {step}: killing worker pod {pod} ({self._method})\n",
+            f"\n  ✂ killing worker pod {pod} ({self._method})\n",
             markup=False,
         )
         self._outcome.killed = pod
-        self._outcome.killed_at_step = step
-        self._killed_at = time.monotonic()
         self._kill(pod)
 
     def _show_progress(self, job: Job, step: int, total: int | None) -> None:
@@ -138,12 +133,6 @@ def _is_ready_for_kill(job: Job) -> bool:
     """
     saved = job.status.checkpoint is not None and job.status.checkpoint.last_committed is not None
     return saved and job.state == "Running"
-
-
-def _has_recovered(job: Job) -> bool:
-    """Return whether the job has advanced beyond the step at which it failed."""
-    last = job.status.recovery.last if job.status.recovery is not None else None
-    return last is not None and last.recover_seconds is not None
 
 
 def _find_abort_reason(job: Job) -> str | None:

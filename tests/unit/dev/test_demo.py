@@ -14,7 +14,9 @@ from dev.demo.watcher import DemoOutcome, JobWatcher
 from disttrain.sdk import Client, Job, JobDeleted, JobUpdated
 from support.api_objects import condition, job
 
-RECOVERY = {"count": 1, "last": {"restoredStep": 180, "source": "memory", "lostSteps": 0, "recoverSeconds": 1.5}}
+NAN = {"class": "NonFinite", "step": 24, "restoredStep": 1, "source": "memory", "lostSteps": 23}
+KILL = {"pod": "digits-2", "step": 188, "restoredStep": 180, "source": "memory", "lostSteps": 8, "recoverSeconds": 1.5}
+RECOVERY = {"count": 2, "history": [NAN], "last": KILL}
 
 
 def make_job(
@@ -31,7 +33,7 @@ def make_succeeded_job(**status: Any) -> Job:
 
 
 def make_outcome(current: Job | None, killed: str | None = "digits-2") -> DemoOutcome:
-    return DemoOutcome(job=current, killed=killed, killed_at_step=181, resumed_seconds=1.7, seconds=40.0)
+    return DemoOutcome(job=current, killed=killed, seconds=40.0)
 
 
 def test_manifest_has_demo_image_and_epochs() -> None:
@@ -42,7 +44,7 @@ def test_manifest_has_demo_image_and_epochs() -> None:
 def test_recovered_job_passes_and_shows_figures(capsys: pytest.CaptureFixture[str]) -> None:
     assert print_report(make_outcome(make_succeeded_job()), "demo") is True
     output = capsys.readouterr().out
-    for figure in ("0.9800", "450", "digits-2 at step 181", "step 180 (memory)", "0 (repeated)", "1.5 s (operator)"):
+    for figure in ("0.9800", "450", "NaN", "lost digits-2", "after step 188", "180 (memory) in 1.5 s", "steps: 8"):
         assert figure in output
     assert "disttrain describe digits -n demo" in output
     assert "was not tested" not in output
@@ -68,7 +70,9 @@ def test_run_without_kill_fails(capsys: pytest.CaptureFixture[str]) -> None:
     assert "before a worker could be killed, so recovery was not tested" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("recovery", [None, {"count": 0}, {"count": 1, "last": {"class": "PodLost"}}])
+@pytest.mark.parametrize(
+    "recovery", [None, {"count": 0}, {"count": 1, "last": {"class": "PodLost"}}, {"last": NAN}, {"last": KILL}]
+)
 def test_run_without_recorded_recovery_fails(
     recovery: dict[str, Any] | None, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -114,8 +118,8 @@ def test_last_worker_is_killed_once_after_first_checkpoint() -> None:
         make_succeeded_job(),
     )
     assert killed == ["digits-2"]
-    assert (outcome.killed, outcome.killed_at_step) == ("digits-2", 200)
-    assert outcome.resumed_seconds is not None
+    assert outcome.killed == "digits-2"
+    assert run_watcher(make_job(100), make_succeeded_job())[1] == []
     assert outcome.job is not None and outcome.job.succeeded
 
 
