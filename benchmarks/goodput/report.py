@@ -16,12 +16,10 @@ from benchmarks.goodput.analysis import Counts
 from benchmarks.goodput.jobs import OURS, REFERENCE, TORCHFT, TUNED, WARM_UP_STEPS
 from benchmarks.report import RESULTS
 from benchmarks.scripts.results import TargetResult
-from dev.access import REPOSITORY
 
 Results = Mapping[str, Mapping[str, Any]]
 """The measurements of each finished job, by its name."""
 FILE = RESULTS / "goodput.json"
-README = REPOSITORY / "README.md"
 PAIRS = (1, 2, 3)
 JOB_SECONDS = 1200
 SATURATED = "saturated-"
@@ -186,8 +184,7 @@ def read_recorded_results() -> Results:
 
 
 def write_pages(results: Results) -> None:
-    """Write the tables into the README and the benchmarks page."""
-    targets.replace_block(README, "goodput", format_shares(results))
+    """Write the tables into the benchmarks page."""
     targets.replace_block(targets.PAGE, "goodput", format_shares(results) + format_losses(results))
 
 

@@ -116,5 +116,4 @@ def test_jobs_are_selected_by_pattern():
 def test_pages_have_the_recorded_results():
     results = report.read_recorded_results()
     table, fix = report.format_shares(results), "run `python -m benchmarks.goodput.report`"
-    assert table in report.README.read_text(), fix
     assert table + report.format_losses(results) in targets.PAGE.read_text(), fix
