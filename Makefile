@@ -37,9 +37,10 @@ help: ## list the targets
 COMPILE = @$(PY) -W ignore -m compileall -qq -j 0 -x '/(tests?|testing|transformers/models|kubernetes)/' .venv/lib || true
 
 # Installs the given extras at the versions and checksums in uv.lock. Unlike `uv sync`, this uses the machine's package index.
+# Inside the project, uv would replace the locked versions with the ranges of `override-dependencies`.
 define install_locked
 @.venv/bin/uv export --quiet --frozen --no-emit-project $(1) --output-file .venv/requirements.txt
-@cd .venv && bin/uv pip install --quiet --python bin/python --no-deps --require-hashes --requirements requirements.txt
+@.venv/bin/uv pip install --quiet --directory / --python "$(CURDIR)/$(PY)" --no-deps --require-hashes --requirements "$(CURDIR)/.venv/requirements.txt"
 @.venv/bin/uv pip install --quiet --python $(PY) --no-deps --editable .
 $(2)
 @touch $@
