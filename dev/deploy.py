@@ -96,7 +96,7 @@ def deploy(options: argparse.Namespace) -> None:
     helm = ["helm", "upgrade", "--install", *target, str(REPOSITORY / release.CHART), "--create-namespace"]
     helm += ["--reset-then-reuse-values", *(f"--values={file}" for file in ("-", *options.values))]
     with step("checking the chart's values"):
-        run([*helm, "--dry-run=server"], stdin=defaults)
+        run([*helm, "--dry-run=server", f"--set-string=image.repository={options.registry}/operator"], stdin=defaults)
 
     tag = publish_image("operator", options.registry, platforms, docker=docker)
     helm.append(f"--set-string=image.repository={options.registry}/operator,image.tag={tag},image.digest=")
