@@ -60,5 +60,5 @@ def test_api_server_accepts_all_objects(helm: Helm) -> None:
         helm("install", "dry-run", str(CHART), IMAGE, *options)
 
 
-def test_install_without_image_says_what_to_build(helm: Helm) -> None:
+def test_install_without_image_fails(helm: Helm) -> None:
     assert "docker build --target operator" in helm("install", "no-image", str(CHART), fails=True)
