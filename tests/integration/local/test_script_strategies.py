@@ -102,6 +102,7 @@ def test_nan_is_healed(tmp_path, method):
     run = finish(start(tmp_path / "damaged", "loop", METHODS[method], "nan"))
     assert_same_result(run, finish(start(tmp_path / "undisturbed", "loop", METHODS[method])), method)
     assert run.status["recovery"]["last"]["class"] == "NonFinite"
+    assert "resuming at step 21 from a snapshot in memory" in run.log
 
 
 @pytest.mark.more
