@@ -27,18 +27,20 @@ class Benchmark:
 BENCHMARKS = {
     "goodput": Benchmark("goodput", "Useful steps with and without kills, against tuned torchrun and torchft"),
     "faults": Benchmark("faults", "Healing of twelve faults, and false actions without any", nodes=3, image="trainer"),
+    "rivals": Benchmark(
+        "faults.compare", "The cost of those faults, against JobSet and NVRx", nodes=3, image="trainer"
+    ),
     "slow-network": Benchmark("slow_network", "Time to the same loss with each method for scripts (needs root)"),
-    "first-run": Benchmark("first_run", "The first `make demo` and `make test`, against version 0.3.0"),
+    "first-run": Benchmark("first_run", "The first `make demo` and `make test`, against version 0.4.0"),
     "data-position": Benchmark("data_position", "Loaded batches of a recovery late in an epoch"),
     "snapshots": Benchmark("snapshots", "Pause, step time and memory of snapshots"),
     "protect": Benchmark("protect", "Recovery of four libraries with `protect`, and its cost for a step"),
     "torn-snapshots": Benchmark("snapshots.torn", "Snapshots that a write during their copy has made wrong"),
     "lost-snapshots": Benchmark("snapshots.lost", "Complete snapshots that random stops, kills and lost pods destroy"),
     "large-state": Benchmark("snapshots.large", "Time and memory per GB of a job that loses a pod (needs 24 GiB)"),
-    "pods": Benchmark("recovery.pods", "Recovery from a deleted pod, against JobSet and an Indexed Job"),
     "no-harm": Benchmark("no_harm", "Results, files and growing resources without faults, against torchrun"),
     "fsdp-throughput": Benchmark("scripts.throughput", "Speed of a Trainer with FSDP2, against torchrun"),
-    "storm": Benchmark("recovery.storm", "Identical weights after random faults", nodes=2),
+    "storm": Benchmark("recovery.storm", "Identical weights after random faults", nodes=3),
     "partition": Benchmark("recovery.partition", "Fencing of a partitioned node", nodes=2),
     "bucket-run-time": Benchmark("scripts.bucket_run_time", "A bucket against a volume", nodes=2),
     "edit-to-step": Benchmark("startup.edit_to_step", "Time from an edit to the first step", nodes=2),

@@ -31,11 +31,17 @@ _DRAIN_LOCK = threading.Lock()
 
 @dataclass(frozen=True)
 class Victim:
-    """The worker at which a fault is aimed. `folder` is the host's path of the scripts' BENCH_FOLDER."""
+    """The worker at which a fault is aimed.
+
+    Attributes:
+        folder: The host's path of the scripts' BENCH_FAULTS.
+        pid: The process ID of the rank inside its pod.
+    """
 
     job: Job
     folder: Path
     rank: int
+    pid: int
     pod: str
     uid: str
     node: str
@@ -76,9 +82,9 @@ def imitate_on_node(fault: str, victim: Victim) -> Iterator[None]:
 @contextmanager
 def kill_rank(victim: Victim) -> Iterator[None]:
     """Send SIGKILL to the rank."""
-    with faults.kill_rank(victim.job, victim.pod):
-        victim.record_occurrence()
-        yield
+    victim.job.cluster.kubectl("exec", victim.pod, "--", "sh", "-c", f"kill -KILL {victim.pid}")
+    victim.record_occurrence()
+    yield
 
 
 @contextmanager
@@ -117,9 +123,7 @@ def cut_link(victim: Victim) -> Iterator[None]:
 @contextmanager
 def freeze_volume(victim: Victim) -> Iterator[None]:
     """Freeze the file system of the job's checkpoints, kill the rank meanwhile, and thaw the file system."""
-    cluster = victim.job.cluster
-    (claim,) = cluster.list("pvc", f"disttrain.dev/job={victim.job.name}")
-    path = find_volume_path(cluster, claim["metadata"]["name"])
+    path = find_volume_path(victim.job.cluster, f"{victim.job.name}-checkpoints")
     if not run(["findmnt", "-no", "SOURCE", "--mountpoint", str(path)], check=False).startswith("/dev/loop"):
         raise faults.InjectionError(f"{path} is not a loop mount, so freezing it would freeze the host's disk")
     try:

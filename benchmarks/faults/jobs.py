@@ -9,9 +9,10 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import Protocol
 
 from benchmarks.faults import injection
 from benchmarks.faults.cases import Case
@@ -28,6 +29,13 @@ SHARED_CLAIM = "bench"
 """The claim with the step log and the marker files. It stays writable while the job's own volume is frozen."""
 TIMEOUT_SECONDS = 900
 POLL_SECONDS = 3.0
+POD_ENV = [
+    {"name": "BENCH_NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}},
+    {"name": "BENCH_POD_UID", "valueFrom": {"fieldRef": {"fieldPath": "metadata.uid"}}},
+]
+ENV = [{"name": "BENCH_FAULTS", "value": "/bench"}, *POD_ENV]
+VOLUMES = [*CODE_VOLUME["volumes"], {"name": "bench", "persistentVolumeClaim": {"claimName": SHARED_CLAIM}}]
+MOUNTS = [*CODE_VOLUME["volumeMounts"], {"name": "bench", "mountPath": "/bench"}]
 
 
 def upload_scripts(cluster: Cluster) -> None:
@@ -42,19 +50,14 @@ def clear_node_records(node: str = "--all") -> None:
     access.run(command, access.environment(), quiet=True)
 
 
-def build_arguments(case: Case) -> tuple[str, ...]:
-    """Return the script with the arguments on which its result depends."""
-    return f"/code/{case.client}_script.py", case.program, f"--steps={case.steps}"
+def build_options(name: str, case: Case) -> list[str]:
+    """Return the script's arguments that do not affect its result."""
+    return [f"--compute-seconds={case.compute_seconds}", f"--output-dir={CHECKPOINT_MOUNT}/{name}/out"]
 
 
-def run_control(cluster: Cluster, case: Case) -> str:
-    """Return the digest of the program under plain torchrun, without faults and sleeps."""
-    return run_torchrun(cluster, trainer_image(), *build_arguments(case), ranks=case.workers)
-
-
-def build_manifests(name: str, case: Case, nodes: Sequence[str]) -> list[Wire]:
-    """Return the shared claim and the job, whose only recovery setting is `resumeLoops` for a loop."""
-    term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {labels.JOB: name}}}
+def build_placement(pod_labels: Mapping[str, str], case: Case, nodes: Sequence[str]) -> Wire:
+    """Return the fields of a pod spec that spread the pods with these labels over `nodes`, or over all nodes."""
+    term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": pod_labels}}
     spread = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "podAffinityTerm": term}]}
     pod: Wire = {"affinity": {"podAntiAffinity": spread}}
     if nodes:
@@ -63,36 +66,68 @@ def build_manifests(name: str, case: Case, nodes: Sequence[str]) -> list[Wire]:
         pod["affinity"]["nodeAffinity"] = {"requiredDuringSchedulingIgnoredDuringExecution": required}
     if case.inject is not injection.drain_node:
         pod["tolerations"] = [{"key": "node.kubernetes.io/unschedulable", "operator": "Exists"}]
-    storage_class = {"storageClassName": SIZED_CLASS} if case.inject is injection.freeze_volume else {}
-    options = [f"--compute-seconds={case.compute_seconds}", f"--output-dir={CHECKPOINT_MOUNT}/{name}/out"]
-    manifest = job(
-        name,
-        workers=case.workers,
-        command=["python", *build_arguments(case), *options],
-        recovery={"resumeLoops": True} if case.client == "loop" else {},
-        checkpoint={"volume": {"size": "256Mi", **storage_class}},
-        env=[
-            {"name": "BENCH_FOLDER", "value": "/bench"},
-            {"name": "BENCH_NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}},
-            {"name": "BENCH_POD_UID", "valueFrom": {"fieldRef": {"fieldPath": "metadata.uid"}}},
-        ],
-        volumes=[*CODE_VOLUME["volumes"], {"name": "bench", "persistentVolumeClaim": {"claimName": SHARED_CLAIM}}],
-        volumeMounts=[*CODE_VOLUME["volumeMounts"], {"name": "bench", "mountPath": "/bench"}],
-        template={"spec": pod},
-    )
-    spec = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "16Mi"}}}
-    claim = {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": SHARED_CLAIM}, "spec": spec}
-    return [claim, manifest]
+    return pod
 
 
-def choose_victim(train: Job, folder: Path, node: str | None) -> injection.Victim:
+def build_checkpoint_volume(case: Case) -> dict[str, str]:
+    """Return `spec.checkpoint.volume`. Only a volume with a file system of its own can be frozen."""
+    return {"size": "256Mi"} | ({"storageClassName": SIZED_CLASS} if case.inject is injection.freeze_volume else {})
+
+
+def build_claim(name: str, size: str, **fields: str) -> Wire:
+    """Return a claim that several pods can mount."""
+    spec = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": size}}, **fields}
+    return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": spec}
+
+
+class System(Protocol):
+    """A way to run a case on the cluster."""
+
+    def build_arguments(self, case: Case) -> tuple[str, ...]:
+        """Return the script with the arguments on which its result depends."""
+
+    def submit(self, cluster: Cluster, case: Case, nodes: Sequence[str]) -> Job:
+        """Create the job. It is named after the namespace, because a drain selects pods in all namespaces."""
+
+
+class Disttrain:
+    """A DistTrainJob, whose only recovery setting is `resumeLoops` for a loop."""
+
+    def build_arguments(self, case: Case) -> tuple[str, ...]:
+        return f"/code/{case.client}_script.py", case.program, f"--steps={case.steps}"
+
+    def submit(self, cluster: Cluster, case: Case, nodes: Sequence[str]) -> Job:
+        name = cluster.namespace
+        manifest = job(
+            name,
+            workers=case.workers,
+            command=["python", *self.build_arguments(case), *build_options(name, case)],
+            recovery={"resumeLoops": True} if case.client == "loop" else {},
+            checkpoint={"volume": build_checkpoint_volume(case)},
+            env=ENV,
+            volumes=VOLUMES,
+            volumeMounts=MOUNTS,
+            template={"spec": build_placement({labels.JOB: name}, case, nodes)},
+        )
+        cluster.apply(manifest)
+        return cluster.job(name)
+
+
+def run_control(cluster: Cluster, system: System, case: Case) -> str:
+    """Return the digest of the system's script under plain torchrun, without faults and sleeps."""
+    return run_torchrun(cluster, trainer_image(), *system.build_arguments(case), ranks=case.workers)
+
+
+def choose_victim(train: Job, folder: Path, steps: step_log.StepLog, node: str | None) -> injection.Victim:
     """Return a worker that has a node to itself: the worker on `node` if that is given, and preferably rank 1."""
-    pods = [train.pods()[f"{train.name}-{index}"] for index in train.status["members"]]
+    pods = train.list_members()
     nodes = [pod["spec"]["nodeName"] for pod in pods]
     for rank in (*range(1, len(pods)), 0):
         if nodes.count(nodes[rank]) == 1 and node in (None, nodes[rank]):
             metadata = pods[rank]["metadata"]
-            return injection.Victim(train, folder, rank, metadata["name"], metadata["uid"], nodes[rank])
+            return injection.Victim(
+                train, folder, rank, steps.pid(rank), metadata["name"], metadata["uid"], nodes[rank]
+            )
     raise InjectionError(f"the workers are on {nodes}. Check that the other nodes are ready and not avoided.")
 
 
@@ -136,6 +171,7 @@ class JobWatcher:
 
 def run_case(
     cluster: Cluster,
+    system: System,
     case: Case,
     control: str,
     output: Path,
@@ -146,22 +182,22 @@ def run_case(
 
     Args:
         cluster: A namespace with the scripts.
+        system: Creates the job.
         case: The program and its fault.
         control: The result of `run_control`.
         output: An empty directory for the status, the events and the logs.
         nodes: The nodes that the job may use, of which the first gets the fault. By default, any node may get it.
         cancelled: Ends the wait early, so that an interrupted run still reverts its fault.
     """
-    name = cluster.namespace  # A drain selects pods by the job's name in all namespaces.
-    cluster.apply(*build_manifests(name, case, nodes))
-    train, folder = cluster.job(name), injection.find_volume_path(cluster, SHARED_CLAIM)
+    cluster.apply(build_claim(SHARED_CLAIM, "16Mi"))
+    train, folder = system.submit(cluster, case, nodes), injection.find_volume_path(cluster, SHARED_CLAIM)
     steps, victim = step_log.StepLog(folder / "steps.log"), None
     with ExitStack() as stack:
         watcher = JobWatcher(train, output, cancelled or threading.Event())
         stack.callback(shutil.copytree, folder, output / SHARED_CLAIM)
         stack.callback(watcher.close)
         if case.inject and watcher.wait(lambda: steps.refresh().latest_step >= case.fault_step):
-            victim = choose_victim(train, folder, nodes[0] if nodes else None)
+            victim = choose_victim(train, folder, steps, nodes[0] if nodes else None)
             stack.enter_context(case.inject(victim))
         watcher.wait()
     digests = {digest for log in output.glob("*.log") for digest in re.findall(r"digest=(\w+)", log.read_text())}

@@ -15,9 +15,8 @@ from typing import Any
 
 from benchmarks.goodput import analysis
 from benchmarks.goodput.analysis import RANKS, Kill
-from benchmarks.recovery.session import POLL_SECONDS, START_SECONDS, wait_until
 from benchmarks.recovery.step_log import NO_DIGEST, StepLog, StepRecord, complete_steps, find_recovery
-from benchmarks.recovery.systems.base import Run, RunningJob, System
+from benchmarks.recovery.systems.base import POLL_SECONDS, START_SECONDS, Run, RunningJob, System, wait_until
 from benchmarks.recovery.systems.torchft import Torchft
 from benchmarks.recovery.systems.torchrun import Torchrun
 from benchmarks.scripts.results import create_work_directory, read_commit

@@ -11,7 +11,7 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -28,15 +28,17 @@ from tests.support.harness.cluster import PYTHON, SIGNAL_RANK, Job
 
 RECOVERY_TIMEOUT = 180.0
 """How long a recovery is watched. One that is not seen in this time is listed as unconfirmed."""
-DISK_FULL_SECONDS = 20.0
-"""How long a disk stays full. Several checkpoints are due in that time."""
+NEXT_SAVE_SECONDS = 600.0
+"""How long a full disk waits for a save, which is minutes away with the default interval."""
+DISK_FULL_SECONDS = 10.0
+"""How long a disk stays full after a save has failed."""
 SILENT_SECONDS = 60.0
 """The longest time for which a pod is frozen or a node disconnected. It far exceeds the operator's lease timeout."""
 EVICTION_SECONDS = 30.0
 """How long an eviction waits for the job's disruption budget, which allows none until a recovery has ended."""
 POLL_SECONDS = 0.25
 FILL_SCRIPT = """
-import errno, os, shutil, sys, tempfile, time
+import errno, os, select, shutil, sys, tempfile, time
 folder, seconds = sys.argv[1], float(sys.argv[2])
 if shutil.disk_usage(folder).total > 2**30:
     sys.exit("the file system is larger than 1 GiB, so other volumes may share it")
@@ -55,6 +57,8 @@ with tempfile.TemporaryFile(dir=folder) as file:  # The kernel frees it however 
     end = time.monotonic() + seconds
     while time.monotonic() < end:
         time.sleep(0.1)
+        if not select.select([sys.stdin], [], [], 0)[0]:
+            end = time.monotonic() + seconds
         fill(file.fileno())  # Retention frees space.
 """
 CORRUPT_SCRIPT = """
@@ -133,15 +137,18 @@ def kill_operator(job: Job, pod: str) -> Iterator[str]:
 
 @contextmanager
 def fill_disk(job: Job, pod: str) -> Iterator[str]:
-    """Keep the checkpoint volume full for `DISK_FULL_SECONDS`."""
+    """Keep the checkpoint volume full until a save has failed, and for `DISK_FULL_SECONDS` more."""
     if _fails_to_save(job):
         raise InjectionError("the job is already failing to write checkpoints")
     script = (PYTHON, "-c", FILL_SCRIPT, f"{CHECKPOINT_MOUNT}/{job.name}", str(DISK_FULL_SECONDS))
-    command = job.cluster.build_command("exec", pod, "--", *script)
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
-        assert process.stdout is not None
+    command = job.cluster.build_command("exec", "--stdin", pod, "--", *script)
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as process:
+        assert process.stdin is not None and process.stdout is not None
         if not (folder := process.stdout.readline().strip()):
             raise InjectionError(process.communicate()[1].strip())
+        _wait_until(job, lambda: _fails_to_save(job), time.monotonic() + NEXT_SAVE_SECONDS)
+        process.stdin.close()
         yield f"{folder} from {pod}"
 
 
@@ -151,7 +158,7 @@ def freeze_pod(job: Job, pod: str) -> Iterator[str]:
 
     The signals come from the host, because the agent is PID 1 and cannot be stopped from inside its container.
     """
-    namespace = _run_script(job, pod, "import os; print(os.readlink('/proc/self/ns/pid'))")
+    namespace = _run_kubectl(job, "exec", pod, "--", "readlink", "/proc/self/ns/pid")
     processes = _list_processes(namespace)
     if not processes:
         raise InjectionError(f"the processes of pod {pod} are not visible on this machine")
@@ -171,9 +178,9 @@ def drain_node(job: Job, pod: str) -> Iterator[str]:
     if len(job.cluster.list("node")) < 2:
         raise InjectionError("the cluster has only one node")
     node = job.pods()[pod]["spec"]["nodeName"]
-    options = ("--delete-emptydir-data", f"--pod-selector={labels.JOB}={job.name}")
+    options = ("--delete-emptydir-data", f"--pod-selector={job.selector}")
     try:
-        job.cluster.kubectl("drain", node, *options, timeout=len(job.status["members"]) * RECOVERY_TIMEOUT)
+        job.cluster.kubectl("drain", node, *options, timeout=len(job.pods()) * RECOVERY_TIMEOUT)
         yield node
     finally:
         job.cluster.kubectl("uncordon", node)
@@ -201,7 +208,8 @@ def corrupt_checkpoint(job: Job, pod: str) -> Iterator[str]:
     yield checkpoint
 
 
-FAULTS: dict[str, Callable[[Job, str], AbstractContextManager[str]]] = {
+Faults = Mapping[str, Callable[[Job, str], AbstractContextManager[str]]]
+FAULTS: Faults = {
     "kill-rank": kill_rank,
     "stop-rank": stop_rank,
     "kill-pod": kill_pod,
@@ -215,8 +223,8 @@ FAULTS: dict[str, Callable[[Job, str], AbstractContextManager[str]]] = {
 }
 
 
-def inject_fault(job: Job, fault: str, pod: str) -> dict[str, Any]:
-    """Inject one of `FAULTS` into a job that is training, and wait for the recovery.
+def inject_fault(job: Job, fault: str, pod: str, faults: Faults = FAULTS) -> dict[str, Any]:
+    """Inject one of `faults` into a job that is training, and wait for the recovery.
 
     Returns:
         The target, the step, whether the job recovered within `RECOVERY_TIMEOUT`, and what is known of the recovery.
@@ -227,7 +235,7 @@ def inject_fault(job: Job, fault: str, pod: str) -> dict[str, Any]:
     if job.condition("Running").get("status") != "True":
         raise InjectionError("the job is not running")
     step, recoveries = _get_step(job), _count_recoveries(job)
-    with FAULTS[fault](job, pod) as where:
+    with faults[fault](job, pod) as where:
         deadline = time.monotonic() + RECOVERY_TIMEOUT
         if fault == "kill-operator":
             result = _wait_for_progress(job, deadline)

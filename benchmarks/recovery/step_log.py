@@ -82,11 +82,6 @@ class StepLog:
         return next(m.pid for m in reversed(self.records) if m.rank == rank)
 
     @property
-    def active_ranks(self) -> set[int]:
-        """The ranks that logged one of the last few steps."""
-        return {m.rank for m in self.records[-10:]}
-
-    @property
     def latest_step(self) -> int:
         """The step of the latest record, or 0 if there is none."""
         return self.records[-1].step if self.records else 0

@@ -2,10 +2,11 @@
 
     make bench NAME=storm OPTIONS='--workload loop --seconds 600'
 
-Two jobs with the same spec run one after the other. The first suffers killed and stopped ranks, killed, evicted and
-frozen pods, drained and disconnected nodes, killed operators, full disks and corrupt checkpoints. The second runs
-undisturbed. The exit code is 0 if the faults continued for the full duration and the results have equal digests. The
-printed seed reproduces the sequence of faults. The results go to storm.json, .md and .png, or to storm_WORKLOAD.*.
+Two jobs with the same program run one after the other. The first suffers killed and stopped ranks, killed, evicted and
+frozen pods, drained and disconnected nodes, killed operators, full disks and corrupt checkpoints. The workload `loop`
+also gets the hangs, NaN and bad nodes of `benchmarks.faults`. The second job runs undisturbed. The exit code is 0 if
+the faults continued for the full duration, the results have equal digests and the memory has not grown. The printed
+seed reproduces the sequence of faults. The results go to storm.json, .md and .png, or to storm_WORKLOAD.*.
 
 The default workload is a `Task`, whose result is every file of its last checkpoint. `ddp` and `fsdp` are an unchanged
 Trainer script, and `loop` is a plain DDP loop with `resumeLoops`. A script stops soon after the last fault, and its
@@ -22,16 +23,22 @@ import re
 import statistics
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from shutil import which
 from typing import Any
 
 from benchmarks import report
-from benchmarks.recovery.faults import RECOVERY_TIMEOUT, InjectionError, inject_fault
+from benchmarks.faults import storm as loop_faults
+from benchmarks.faults.injection import find_volume_path
+from benchmarks.faults.jobs import POD_ENV, build_claim, clear_node_records
+from benchmarks.recovery.faults import FAULTS, RECOVERY_TIMEOUT, InjectionError, inject_fault
+from benchmarks.recovery.memory import MAX_GROWTH, compare_memory, list_oldest, sample_memory
 from benchmarks.recovery.status_check import find_false_statements
 from benchmarks.recovery.step_log import StepLog, StepRecord
 from benchmarks.scripts.cluster import LOOP_SCRIPT, build_script_spec, upload_script
+from benchmarks.scripts.results import read_commit
 from dev.access import environment, run
 from dev.cluster.progress import print_line, step
 from disttrain.sdk import errors
@@ -46,7 +53,7 @@ WORKERS = 3
 STEPS_CLAIM = "steps"
 """The step logs have their own volume, because the faults fill the job's."""
 WEIGHTS = {
-    "kill-rank": 6, "stop-rank": 3, "kill-pod": 4, "evict": 2, "kill-operator": 2, "fill-disk": 2, "partition": 2,
+    "kill-rank": 6, "stop-rank": 3, "kill-pod": 4, "evict": 2, "kill-operator": 2, "fill-disk": 0.5, "partition": 2,
     "drain": 2, "disconnect-node": 2, "corrupt-checkpoint": 1,
 }  # fmt: skip
 PAUSES = (0.0, 0.5, 2.0, 6.0)
@@ -59,7 +66,9 @@ STEPS_PER_SECOND = 40
 """Steps to train per second of faults, so that training outlasts them. Two cores ran 57 without faults, 20 with."""
 SCRIPT_MEGABYTES = 16
 """Shards of this state are large enough to be sent to their buddies in the background."""
-FINAL_STEPS = {"ddp": 1000, "fsdp": 150, "loop": 1000}
+LOOP_PASS_SECONDS = 0.05
+"""The loop sleeps only in the storm, which shortens the undisturbed run."""
+FINAL_STEPS = {"ddp": 1000, "fsdp": 150, "loop": 200}
 """Steps of a script after the last fault. They must outlast the delay of the status."""
 
 
@@ -71,30 +80,35 @@ def main() -> int:
     parser.add_argument("--steps", type=int, help=f"steps of the Task (default: {STEPS_PER_SECOND} per second)")
     parser.add_argument("--standby", type=int, default=0)
     parser.add_argument("--workload", choices=("task", *FINAL_STEPS), default="task")
-    parser.add_argument("--faults", nargs="+", choices=list(WEIGHTS), default=[], help="the first faults")
+    parser.add_argument("--faults", nargs="+", help="the first faults (default: each kind once)")
     args = parser.parse_args()
+    weights = WEIGHTS | (loop_faults.WEIGHTS if args.workload == "loop" else {})
+    if unknown := set(args.faults or ()) - set(weights):
+        parser.error(f"This workload has no fault {unknown.pop()}. Choose from {', '.join(weights)}.")
     seed = args.seed if args.seed is not None else random.SystemRandom().randrange(1_000_000)
     steps = args.steps or round(args.seconds * STEPS_PER_SECOND)
     is_script = args.workload != "task"
     print_line(f"seed {seed}: reproduce this run by adding `--seed {seed}`")
-    env = environment()
+    env, commit = environment(), read_commit()
     os.environ["KUBECONFIG"] = env["KUBECONFIG"]
     reset_namespace(env)
+    clear_node_records()
     client = ClusterClient(kubeconfig=env["KUBECONFIG"], namespace=NAMESPACE)
     cluster = Cluster(Path(env["KUBECONFIG"]), NAMESPACE, which("kubectl", path=env["PATH"]) or "kubectl")
     upload_script(cluster)
-    create_steps_claim(cluster)
+    cluster.apply(build_claim(STEPS_CLAIM, "64Mi"))
     client.submit(build_job("stormy", args.workload, steps, args.standby))
-    with step("stormy: the first checkpoint"):  # A full disk would go unnoticed before the first checkpoint.
+    with step("stormy: the first checkpoint"):
         client.wait_until(
             "stormy",
             until=lambda j: j.finished or bool(j.status.checkpoint and j.status.checkpoint.last_committed),
             timeout=JOB_TIMEOUT,
         )
     start = time.monotonic()
-    faults = []
+    faults, memory = [], []
     failures: dict[int, dict[str, Any]] = {}
-    for fault in inject_faults(client, cluster, random.Random(seed), args.seconds, args.faults):
+    for fault in inject_faults(client, cluster, random.Random(seed), args.seconds, weights, args.faults):
+        memory.append(list(sample_memory(cluster.job("stormy"))))
         faults.append(fault)
         failures |= index_failures(cluster.job("stormy").status)  # The status keeps only the latest ones.
     lasted = time.monotonic() - start
@@ -112,7 +126,9 @@ def main() -> int:
         {n: read_weight_digests(cluster, n) for n in ("stormy", "quiet")} if is_script else read_final_digests(env)
     )
     results = {"seed": seed, "seconds": args.seconds, "lasted": lasted, "steps": steps, "faults": faults,
-             "files": digests, "stormy": stormy, "quiet": quiet, "false_statements": false_statements}  # fmt: skip
+             "files": digests, "stormy": stormy, "quiet": quiet, "false_statements": false_statements,
+             "kinds": list(weights), "commit": commit, "memory": compare_memory(memory),
+             "oldest_processes": list_oldest(memory)}  # fmt: skip
     report.write(f"storm_{args.workload}" if is_script else "storm", results, build_report(results))
     return print_verdict(results)
 
@@ -123,18 +139,9 @@ def reset_namespace(env: dict[str, str]) -> None:
     run(["kubectl", "create", "namespace", NAMESPACE], env, quiet=True)
 
 
-def create_steps_claim(cluster: Cluster) -> None:
-    """Create the claim to which a script logs its steps."""
-    spec = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "64Mi"}}}
-    cluster.apply(
-        {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": STEPS_CLAIM}, "spec": spec}
-    )
-
-
 def read_step_logs(cluster: Cluster) -> dict[int, list[StepRecord]]:
     """Return the steps of the stormy job by incarnation. The local cluster's volumes are folders of this machine."""
-    volume = cluster.kubectl("get", "pvc", STEPS_CLAIM, "-o=jsonpath={.spec.volumeName}").stdout
-    folder = Path(cluster.kubectl("get", "pv", volume, "-o=jsonpath={.spec.hostPath.path}").stdout)
+    folder = find_volume_path(cluster, STEPS_CLAIM)
     return {int(file.name.removeprefix("stormy-")): StepLog(file).refresh().records for file in folder.glob("stormy-*")}
 
 
@@ -161,8 +168,11 @@ def build_job(name: str, workload: str, steps: int, standby: int) -> dict[str, A
             "LAST_STEP_FILE": f"{CHECKPOINT_MOUNT}/{name}/last-step",
         }  # fmt: skip
         checkpoint = {"volume": volume | {"size": "256Mi"}}
-        if workload == "loop":  # It never saves by itself, and a full disk is noticed only in a save.
-            program = build_script_spec(name, settings, LOOP_SCRIPT) | {"checkpoint": checkpoint | {"everySteps": 50}}
+        if workload == "loop":
+            if name == "stormy":
+                settings |= {"FAULTS": "/steps/faults", "PASS_SECONDS": LOOP_PASS_SECONDS}
+            program = build_script_spec(name, settings, LOOP_SCRIPT) | {"checkpoint": checkpoint}
+            program["env"] += POD_ENV
             recovery["resumeLoops"] = True
         else:
             program = build_script_spec(name, settings) | {"checkpoint": checkpoint}
@@ -200,19 +210,26 @@ def read_weight_digests(cluster: Cluster, name: str) -> dict[str, str]:
 
 
 def inject_faults(
-    client: ClusterClient, cluster: Cluster, rng: random.Random, seconds: float, first: list[str]
+    client: ClusterClient,
+    cluster: Cluster,
+    rng: random.Random,
+    seconds: float,
+    weights: Mapping[str, float],
+    first: list[str] | None,
 ) -> Iterator[dict[str, Any]]:
     """Inject the `first` faults and then random ones until `seconds` have passed, and yield the result of each."""
     end = time.monotonic() + seconds
-    pending = list(first)
-    while pending or time.monotonic() < end:
-        fault = pending.pop(0) if pending else rng.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
+    volume = find_volume_path(cluster, STEPS_CLAIM) if weights.keys() - FAULTS.keys() else None
+    faults = {name: FAULTS.get(name) or partial(loop_faults.inject_until_healed, name, volume) for name in weights}
+    pending = list(first or rng.sample(list(weights), len(weights)))
+    while (first and pending) or time.monotonic() < end:
+        fault = pending.pop(0) if pending else rng.choices(list(weights), list(weights.values()))[0]
         target = rng.randrange(WORKERS)
         worker = wait_for_training(client).members[target]  # A pod that has moved has a new index.
         pause = rng.choice(PAUSES)
         with step(f"{fault} {target}") as current:
             try:
-                result = inject_fault(cluster.job("stormy"), fault, f"stormy-{worker}")
+                result = inject_fault(cluster.job("stormy"), fault, f"stormy-{worker}", faults)
             except (InjectionError, errors.DisttrainError) as error:
                 if (job := client.get_job("stormy")).finished:
                     if job.failed:
@@ -326,7 +343,7 @@ def print_verdict(results: dict[str, Any]) -> int:
     print_line(f"{injected} faults, {stormy['recovery']['count']} recoveries, goodput {stormy['goodput']['ratio']:.2f}")
     if unconfirmed := [f["fault"] for f in results["faults"] if f["made"] and not f["recovered"]]:
         print_line(f"no recovery was seen within {RECOVERY_TIMEOUT:g} s of: {', '.join(unconfirmed)}")
-    if missing := set(WEIGHTS) - {f["fault"] for f in results["faults"] if f["made"]}:
+    if missing := set(results["kinds"]) - {f["fault"] for f in results["faults"] if f["made"]}:
         print_line(f"never injected: {', '.join(sorted(missing))}")
     same = files["stormy"] == files["quiet"]
     ran_to_end = results["lasted"] >= results["seconds"]
@@ -335,7 +352,10 @@ def print_verdict(results: dict[str, Any]) -> int:
         print_line(f"the faults lasted only {results['lasted']:.0f} s")
     if (wrong := results["false_statements"]) is not None:
         print_line("\n".join(["THE STATUS IS WRONG:", *wrong]) if wrong else "the status agrees with the script's log")
-    return 0 if same and ran_to_end and not wrong else 1
+    grown = [role for role, (early, late) in results["memory"].items() if late > MAX_GROWTH * early]
+    for role, (early, late) in results["memory"].items():
+        print_line(f"{role}: {early:.0f} MB at first, {late:.0f} MB at the end{', WHICH IS GROWTH' * (role in grown)}")
+    return 0 if same and ran_to_end and not wrong and not grown else 1
 
 
 if __name__ == "__main__":

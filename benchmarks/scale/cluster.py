@@ -14,12 +14,11 @@ from pathlib import Path
 import psutil
 import yaml
 
+from benchmarks.jobset import configure_jobset
 from dev.access import REPOSITORY
 from dev.cluster import kwok, toolchain
 from dev.cluster.paths import current_paths
-from dev.cluster.versions import JOBSET
-from dev.ports import allocate_port, allocate_ports
-from support.harness.agent_server import make_certificates
+from dev.ports import allocate_ports
 from support.harness.apiserver import ApiServer, run_empty_server
 from support.helm import CHART, IMAGE, Helm
 
@@ -86,35 +85,12 @@ class Cluster:
         self.start("operator", [sys.executable, *program], env)
 
     def start_jobset(self) -> None:
-        """Run JobSet with its CRD and webhooks, as its release installs them, and with its rate limits raised."""
-        program = current_paths().tool(JOBSET.name, JOBSET.version)
+        """Run JobSet with its rate limits raised."""
         folder = self.server.folder / "jobset"
         folder.mkdir()
-        certificates = make_certificates(folder)
-        port = allocate_port()
-        for name in ("tls.crt", "tls.key"):
-            (folder / name).symlink_to(certificates.chain)
-        crds, webhooks = (program.parent / name for name in JOBSET.files)
-        self.server.kubectl("apply", "--server-side", "-f", str(crds))
-        for configuration in yaml.safe_load_all((webhooks / "manifests.yaml").read_text()):
-            for webhook in configuration["webhooks"]:
-                path = webhook["clientConfig"]["service"]["path"]
-                ca = base64.b64encode(certificates.ca.encode()).decode()
-                webhook["clientConfig"] = {"url": f"https://127.0.0.1:{port}{path}", "caBundle": ca}
-                if path.endswith("-pod"):
-                    is_jobset_pod = {"key": "jobset.sigs.k8s.io/jobset-name", "operator": "Exists"}
-                    webhook["objectSelector"] = {"matchExpressions": [is_jobset_pod]}
-            self.server.apply(configuration)
-        config = {
-            "apiVersion": "config.jobset.x-k8s.io/v1alpha1",
-            "kind": "Configuration",
-            "internalCertManagement": {"enable": False},
-            "webhook": {"host": "127.0.0.1", "port": port, "certDir": str(folder)},
-        }
-        (folder / "config.json").write_text(json.dumps(config))
-        flags = ("--leader-elect=false", "--metrics-bind-address=0", "--health-probe-bind-address=0", *RATE_LIMITS)
-        argv = [str(program), self._kubeconfig, f"--config={folder / 'config.json'}", "--zap-log-level=info", *flags]
-        self.start("JobSet", argv)
+        objects, command = configure_jobset(folder)
+        self.server.apply(*objects)
+        self.start("JobSet", [*command, self._kubeconfig, *RATE_LIMITS])
 
     def read_cpu_seconds(self) -> dict[str, float]:
         """Return the CPU time that each program has used so far."""

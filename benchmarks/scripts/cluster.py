@@ -17,6 +17,7 @@ from tests.support.harness.cluster import Cluster
 FILES = ("benchmarks/scripts/trainer_script.py", "benchmarks/scripts/workload.py", "benchmarks/recovery/step_log.py")
 """The Trainer script and the modules that it imports."""
 LOOP_SCRIPT = "benchmarks/scripts/storm_loop_script.py"
+_ALL_FILES = (*FILES, LOOP_SCRIPT, "benchmarks/faults/scripts/imitation.py")
 
 
 @contextmanager
@@ -37,13 +38,13 @@ def create_namespace(name: str) -> Iterator[Cluster]:
 
 def upload_script(cluster: Cluster) -> None:
     """Create the ConfigMap that `build_script_spec` mounts."""
-    options = (f"--from-file={access.REPOSITORY / file}" for file in (*FILES, LOOP_SCRIPT))
+    options = (f"--from-file={access.REPOSITORY / file}" for file in _ALL_FILES)
     cluster.kubectl("create", "configmap", "code", *options)
 
 
 def build_script_spec(name: str, settings: Mapping[str, object], script: str = FILES[0]) -> dict[str, Any]:
     """Return the fields with which the job `name` runs a script. The settings become BENCH_* variables."""
-    items = [{"key": Path(file).name, "path": file} for file in (*FILES, LOOP_SCRIPT)]
+    items = [{"key": Path(file).name, "path": file} for file in _ALL_FILES]
     variables = {"PYTHONPATH": "/code", "BENCH_FOLDER": f"{CHECKPOINT_MOUNT}/{name}"}
     variables |= {f"BENCH_{key}": str(value) for key, value in settings.items()}
     return {

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+import time
 from pathlib import Path
 
 import torch
@@ -15,13 +16,22 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
+from benchmarks.faults.scripts import imitation
 from benchmarks.scripts import workload
 
 
 def augment(samples: list[tuple[torch.Tensor, ...]]) -> torch.Tensor:
     """Return a batch that depends on the random state of the loader worker."""
+    imitation.read_data()
     tokens = torch.stack([sample[0] for sample in samples])
     return (tokens + torch.randint(workload.VOCABULARY, ())) % workload.VOCABULARY
+
+
+def imitate_device(layer: nn.Module, _: object) -> None:
+    """Sleep where a GPU would compute, and imitate its faults."""
+    time.sleep(2 * workload.PASS_SECONDS)
+    imitation.check_device()
+    imitation.damage_weight(layer.weight)
 
 
 def train(model: nn.Module, average: AveragedModel, last_step_file: Path) -> None:
@@ -39,6 +49,7 @@ def train(model: nn.Module, average: AveragedModel, last_step_file: Path) -> Non
         for tokens in loader:
             optimizer.zero_grad()
             loss = nn.functional.cross_entropy(wrapper(tokens[:, :-1]).transpose(1, 2), tokens[:, 1:])
+            loss.register_hook(imitation.damage_gradient)
             loss.backward()
             optimizer.step()
             scheduler.step()
@@ -59,6 +70,7 @@ def main() -> None:
     model = nn.Sequential(nn.Embedding(workload.VOCABULARY, width), *blocks, nn.Linear(width, workload.VOCABULARY))
     # The decay is so slow that an early error in the average still shows at the end.
     average = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.9999))
+    model[-1].register_forward_pre_hook(imitate_device)
     train(model, average, Path(workload.LAST_STEP_FILE))
     weights = b"".join(
         parameter.detach().numpy().tobytes() for parameter in (*model.parameters(), *average.parameters())

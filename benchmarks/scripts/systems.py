@@ -81,8 +81,5 @@ class _RunningJob:
         names = ("detectSeconds", "recoverSeconds", "lostSteps", "source", "class", "method", "fallback")
         return {name: recovery.get("last", {}).get(name) for name in names} | {"snapshot": recovery.get("snapshot")}
 
-    def delete_pod(self, rank: int, pid: int) -> None:
-        raise NotImplementedError("these benchmarks kill only ranks")
-
     def is_alive(self) -> bool:
         return self._child.poll() is None

@@ -13,9 +13,8 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import Any
 
-from benchmarks.recovery.session import START_SECONDS, wait_until
 from benchmarks.recovery.step_log import StepLog, complete_steps
-from benchmarks.recovery.systems.base import Run, System
+from benchmarks.recovery.systems.base import START_SECONDS, Run, System, wait_until
 from benchmarks.recovery.systems.torchrun import Torchrun
 from benchmarks.report import Report
 from benchmarks.scripts.results import TargetResult, create_work_directory, publish

@@ -23,7 +23,7 @@ IS_ZERO = os.environ.get("BENCH_WRAPPER") == "zero"
 MODEL = os.environ.get("BENCH_MODEL")
 """The folder of a pretrained model for the Trainer script."""
 PASS_SECONDS = float(os.environ.get("BENCH_PASS_SECONDS", "0"))
-"""A sleep that the Trainer script adds for each of its two passes."""
+"""A sleep that a script adds for each of its two passes."""
 LAST_STEP_FILE = os.environ.get("BENCH_LAST_STEP_FILE")
 """A file that may appear during training, with the step at which the Trainer script stops and prints a digest."""
 STEPS = int(os.environ.get("BENCH_STEPS", "1000000"))

@@ -20,9 +20,8 @@ from benchmarks import targets
 from benchmarks.checkout import export_commit
 from benchmarks.goodput import jobs
 from benchmarks.goodput.analysis import RANKS, list_pauses
-from benchmarks.recovery.session import START_SECONDS, wait_until
 from benchmarks.recovery.step_log import StepLog
-from benchmarks.recovery.systems.base import Run, System, source_path
+from benchmarks.recovery.systems.base import START_SECONDS, Run, System, source_path, wait_until
 from benchmarks.report import RESULTS
 from benchmarks.scripts.results import TargetResult, create_work_directory, read_commit, record_result
 from benchmarks.scripts.systems import SHARED_ENV, TRAINER_SCRIPT, LocalDisttrain

@@ -36,10 +36,11 @@ def test_job_survives_fault(cluster: Cluster, fault: str, tmp_path: Path) -> Non
     if cluster.kubeconfig != paths.kubeconfig or len(local.node_names(paths)) < 2:
         pytest.skip("two nodes of the local cluster are needed: make cluster-up NODES=2")
     case = replace(FAULTS[fault], steps=40, fault_step=10) if fault == "nan-node" else FAULTS[fault]
+    system = jobs.Disttrain()
     jobs.upload_scripts(cluster)
     jobs.clear_node_records()
     try:
-        outcome = jobs.run_case(cluster, case, jobs.run_control(cluster, case), tmp_path)
+        outcome = jobs.run_case(cluster, system, case, jobs.run_control(cluster, system, case), tmp_path)
     finally:
         jobs.clear_node_records()
 

@@ -10,6 +10,7 @@ from functools import partial
 
 import torch
 import torch.distributed as dist
+from imitation import record_occurrence
 from torch import nn
 from torch.distributed.algorithms.model_averaging.utils import average_parameters
 from torch.nn.parallel import DistributedDataParallel
@@ -24,7 +25,6 @@ from workload import (
     Rows,
     log_step,
     print_digest,
-    record_occurrence,
 )
 
 PERIOD = 40

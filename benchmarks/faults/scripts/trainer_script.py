@@ -5,9 +5,10 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import torch.distributed as dist
+from imitation import record_occurrence
 from torch import Tensor
 from transformers import Trainer, TrainerCallback, TrainingArguments
-from workload import OPTIONS, PAUSE_SECONDS, RANK, WORLD_SIZE, Model, Rows, log_step, print_digest, record_occurrence
+from workload import OPTIONS, PAUSE_SECONDS, RANK, WORLD_SIZE, Model, Rows, log_step, print_digest
 
 
 class StepLogger(TrainerCallback):

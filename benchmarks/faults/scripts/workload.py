@@ -1,21 +1,18 @@
-"""The model and the data of both scripts, with the faults that must be imitated inside a process.
+"""The model and the data of the scripts.
 
-The files of this folder run in pods, beside a copy of `step_log.py`, and import nothing of disttrain. They share the
-folder BENCH_FOLDER with the benchmark, which starts a fault by creating the file `FAULT@SCOPE` there. The control run
-has no such folder, and skips all waits.
+The files of this folder run in pods, beside a copy of `step_log.py`, and import nothing of disttrain. The control run
+skips all waits.
 """
 
 import argparse
-import errno
 import hashlib
 import os
-import threading
 import time
 from functools import cache
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from imitation import FOLDER, check_device, damage_gradient, damage_weight, read_data
 from step_log import StepLogWriter
 from torch import Tensor, nn
 
@@ -24,38 +21,15 @@ parser.add_argument("program")
 parser.add_argument("--steps", type=int, required=True)
 parser.add_argument("--compute-seconds", type=float, default=0.0, help="the CPU time of a forward pass")
 parser.add_argument("--output-dir", required=True)
+parser.add_argument("--timeout-seconds", type=float, default=1800.0, help="the rivals' timeout of a collective")
+parser.add_argument("--heartbeats", action="store_true", help="whether the rivals' script reports to NVRx")
 OPTIONS = parser.parse_args()
 
-FOLDER = os.environ.get("BENCH_FOLDER")
 RANK, WORLD_SIZE = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 PASS_SECONDS = 0.25 if FOLDER else 0.0
 PAUSE_SECONDS = 150.0 if FOLDER else 0.0
 """The length of a healthy program's pause, which exceeds the two minutes after which a hang is restarted."""
 FEATURES, WIDTH = 32, 64
-
-
-def record_occurrence() -> None:
-    """Tell the benchmark that the fault or the unusual behavior has occurred. A recovery keeps empty files."""
-    if FOLDER:
-        Path(FOLDER, "occurred").touch()
-
-
-def has_fault(name: str) -> bool:
-    """Return whether a fault strikes now. The fault of a node or a pod stays, and the fault of a rank strikes once."""
-    if not FOLDER:
-        return False
-    scopes = [os.environ["BENCH_NODE"], os.environ["BENCH_POD_UID"]]
-    if not Path(FOLDER, "occurred").exists():
-        scopes.append(f"rank-{RANK}")
-    if is_active := any(Path(FOLDER, f"{name}@{scope}").exists() for scope in scopes):
-        record_occurrence()
-    return is_active
-
-
-def check_device() -> None:
-    """Raise torch's error on a node that has lost its device."""
-    if has_fault("no-device"):
-        raise RuntimeError("No CUDA GPUs are available")
 
 
 class Rows(torch.utils.data.Dataset):
@@ -65,10 +39,7 @@ class Rows(torch.utils.data.Dataset):
         return OPTIONS.steps * WORLD_SIZE
 
     def __getitem__(self, index: int) -> dict[str, Tensor]:
-        if has_fault("hang"):
-            threading.Event().wait()
-        if has_fault("dead-mount"):
-            raise OSError(errno.ENOTCONN, os.strerror(errno.ENOTCONN), "/data/shard.tar")
+        read_data()
         inputs = torch.randn(8, FEATURES, generator=torch.Generator().manual_seed(index))
         return {"inputs": inputs, "labels": inputs[:, :1]}
 
@@ -90,8 +61,7 @@ class Model(nn.Module):
         end = time.thread_time() + OPTIONS.compute_seconds
         while time.thread_time() < end:
             torch.ones(256, 256) @ torch.ones(256, 256)
-        if has_fault("flip"):
-            self.hidden.weight.data[3, 5] *= 256
+        damage_weight(self.hidden.weight)
         outputs = self.head(self.hidden(inputs).tanh() * self.gates.sigmoid())
         if outputs.requires_grad:
             outputs.register_hook(_run_backward)
@@ -100,7 +70,7 @@ class Model(nn.Module):
 
 def _run_backward(gradient: Tensor) -> Tensor:
     time.sleep(PASS_SECONDS)
-    return gradient * float("nan") if has_fault("nan") else gradient
+    return damage_gradient(gradient)
 
 
 def log_step(step: int) -> None:

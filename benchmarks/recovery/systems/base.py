@@ -6,7 +6,8 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +17,8 @@ from dev.access import REPOSITORY
 from disttrain_runtime.agent.launch import MALLOC_ENV
 
 RANKS = 3
+START_SECONDS = 180.0
+POLL_SECONDS = 0.05
 STOP_SECONDS = 30
 """Long enough for a job with a large state to save on SIGTERM."""
 
@@ -29,7 +32,6 @@ class Run:
     every_steps: int
     """Steps between checkpoints."""
     ranks: int = RANKS
-    """Only torchrun, torchft and the systems of `benchmarks.scripts` support another number."""
 
     @property
     def step_log(self) -> Path:
@@ -40,7 +42,7 @@ class Run:
         """Return the environment variables that the ranks of every system get."""
         settings = {
             "FOLDER": self.folder, "MEGABYTES": self.megabytes, "EVERY_STEPS": self.every_steps,
-            "STEP_LOG": self.step_log, "DIGEST_EVERY": self.every_steps,
+            "STEP_LOG": self.step_log,
         }  # fmt: skip
         return RANK_ENV | {"PYTHONPATH": source_path()} | {f"BENCH_{k}": str(v) for k, v in settings.items()}
 
@@ -53,9 +55,6 @@ class RunningJob(Protocol):
 
     def last_recovery(self) -> Mapping[str, Any]:
         """Return what the system itself reports about its latest recovery."""
-
-    def delete_pod(self, rank: int, pid: int) -> None:
-        """Force-delete the pod of a rank and its process. Systems without pods raise NotImplementedError."""
 
     def is_alive(self) -> bool:
         """Return False if the system has given up on the job."""
@@ -71,6 +70,20 @@ class System(Protocol):
 
     def train(self, run: Run) -> AbstractContextManager[RunningJob]:
         """Start a job, and stop all of its processes on exit."""
+
+
+def wait_until(
+    condition: Callable[[], bool], seconds: float, job: RunningJob, run: Run, every: float = POLL_SECONDS
+) -> None:
+    """Poll `condition`, and exit if it times out or the job has failed."""
+    end = time.monotonic() + seconds
+    last_check = time.monotonic()
+    while not condition():
+        now = time.monotonic()
+        if now > end or (now - last_check > 10 and not job.is_alive()):
+            raise SystemExit(f"the job stopped training; its logs are in {run.folder}")
+        last_check = now if now - last_check > 10 else last_check
+        time.sleep(every)
 
 
 def source_path() -> str:

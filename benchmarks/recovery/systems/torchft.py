@@ -104,8 +104,5 @@ class _RunningJob:
     def last_recovery(self) -> Mapping[str, Any]:
         return {}
 
-    def delete_pod(self, rank: int, pid: int) -> None:
-        raise NotImplementedError("torchft runs without pods")
-
     def is_alive(self) -> bool:
         return True

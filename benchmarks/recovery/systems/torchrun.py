@@ -51,8 +51,5 @@ class _RunningJob:
     def last_recovery(self) -> Mapping[str, Any]:
         return {}
 
-    def delete_pod(self, rank: int, pid: int) -> None:
-        raise NotImplementedError("torchrun runs without pods")
-
     def is_alive(self) -> bool:
         return self._child.poll() is None

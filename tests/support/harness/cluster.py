@@ -31,6 +31,7 @@ Wire = dict[str, Any]
 PYTHON = str(BUNDLE_PYTHON)
 API_PATHS = {
     "dtj": "/apis/disttrain.dev/v1alpha1/namespaces/{namespace}/disttrainjobs",
+    "jobset": "/apis/jobset.x-k8s.io/v1alpha2/namespaces/{namespace}/jobsets",
     "lease": "/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases",
     "node": "/api/v1/nodes",
     "pdb": "/apis/policy/v1/namespaces/{namespace}/poddisruptionbudgets",
@@ -287,8 +288,17 @@ class Job:
             self.cluster.kubectl("uncordon", node)
         return node
 
+    @property
+    def selector(self) -> str:
+        return f"{labels.JOB}={self.name}"
+
     def pods(self) -> dict[str, Wire]:
-        return self.cluster.pods(self.name)
+        return {pod["metadata"]["name"]: pod for pod in self.cluster.list("pods", self.selector)}
+
+    def list_members(self) -> list[Wire]:
+        """Return the pods that train, in the order of their ranks."""
+        pods = self.pods()
+        return [pods[f"{self.name}-{index}"] for index in self.status["members"]]
 
     def uids(self) -> dict[str, str]:
         return {n: p["metadata"]["uid"] for n, p in self.pods().items()}

@@ -1,0 +1,73 @@
+"""Turns the outcomes of the three systems into one table and the target `fault_cost_vs_jobset`. Does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from statistics import median
+
+from benchmarks.faults.outcomes import MAX_SLOWDOWN, Outcome
+from benchmarks.scripts.results import TargetResult
+from benchmarks.targets import is_met
+
+COMMAND = "make bench NAME=rivals"
+TARGET = "<= 0.5"
+SYSTEM_LABELS = {"disttrain": "disttrain", "torchrun": "JobSet with torchrun", "nvrx": "JobSet with NVRx"}
+FAULT_LABELS = {
+    "killed-rank": "Killed rank",
+    "lost-pod": "Lost pod",
+    "drain": "Drained node",
+    "hang": "Hang†",
+    "cut-link": "Cut link",
+    "frozen-volume": "Frozen volume and a kill",
+    "dead-mount": "Dead mount†",
+    "no-device": "Node without its GPU†",
+    "one-nan": "One NaN†",
+    "nan-node": "Node that computes NaN†",
+    "damaged-replica": "Damaged replica†",
+    "throttled-node": "Slow node",
+}
+"""A dagger marks the faults that the script imitates."""
+Outcomes = Mapping[str, Mapping[str, Outcome]]
+"""The outcomes by fault and then by system."""
+
+
+def judge_outcome(outcome: Outcome) -> float | str:
+    """Return the seconds that a job has lost, or how it has not survived its fault."""
+    if not outcome.has_occurred or outcome.lost_seconds is None:
+        return "invalid run"
+    if outcome.state != "Succeeded":
+        return "fails" if outcome.state == "Failed" else "does not finish"
+    if not outcome.has_same_weights:
+        return "ends wrong"
+    return "stays slow" if (outcome.slowdown or 0) > MAX_SLOWDOWN else outcome.lost_seconds
+
+
+def format_table(outcomes: Outcomes) -> str:
+    """Return a Markdown table in which the smallest loss of each row is bold."""
+    lines = [f"| Fault | {' | '.join(SYSTEM_LABELS.values())} |", "|---" * (len(SYSTEM_LABELS) + 1) + "|"]
+    for fault, by_system in outcomes.items():
+        results = [judge_outcome(by_system[system]) for system in SYSTEM_LABELS]
+        best = min((round(result) for result in results if not isinstance(result, str)), default=None)
+        cells = [result if isinstance(result, str) else f"{round(result)} s" for result in results]
+        cells = [f"**{cell}**" if cell == f"{best} s" else cell for cell in cells]
+        lines.append(f"| {FAULT_LABELS[fault]} | {' | '.join(cells)} |")
+    return "\n".join(lines) + "\n"
+
+
+def compute_target(outcomes: Outcomes) -> TargetResult:
+    """Return the median ratio of lost seconds over the faults that disttrain and torchrun both survive."""
+    results = [(judge_outcome(each["disttrain"]), judge_outcome(each["torchrun"])) for each in outcomes.values()]
+    pairs = [(ours, theirs) for ours, theirs in results if not isinstance(ours, str) and not isinstance(theirs, str)]
+    value = median(ours / theirs for ours, theirs in pairs)
+    survived = [sum(not isinstance(result, str) for result in column) for column in zip(*results, strict=True)]
+    return TargetResult(
+        value=value,
+        target=TARGET,
+        met=is_met(value, TARGET),
+        ours=f"{sum(ours for ours, _ in pairs):.0f} s in all",
+        baseline=f"{sum(theirs for _, theirs in pairs):.0f} s ({SYSTEM_LABELS['torchrun']})",
+        n=1,
+        note=f"The median of the ratios of the {len(pairs)} faults that both survive. Of {len(results)} faults, "
+        f"disttrain survives {survived[0]} and the rival {survived[1]}.",
+        command=COMMAND,
+    )

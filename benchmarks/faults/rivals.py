@@ -1,0 +1,168 @@
+"""Runs a case as a JobSet, with torchrun or NVRx's launcher in each pod. README.md explains the settings."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from benchmarks.faults import jobs
+from benchmarks.faults.cases import Case
+from benchmarks.jobset import NAME_LABEL, configure_jobset
+from benchmarks.recovery.systems.torchrun import SEPARATE_STORES
+from benchmarks.scripts.cluster import create_namespace
+from dev.cluster import addresses, network, toolchain
+from dev.cluster.paths import current_paths
+from dev.cluster.versions import JOBSET
+from disttrain_contract.paths import CHECKPOINT_MOUNT
+from disttrain_operator.manifests.pod import DEFAULT_REQUESTS
+from tests.support.harness.cluster import Cluster, Job, Wire, trainer_image
+
+HANG_SECONDS = 120
+"""disttrain's default limit for a rank that waits."""
+MAX_RESTARTS = 3
+"""JobSet's limit. More restarts would only repeat a fault that stays."""
+NVRX_VERSION = "0.7.1"
+NVRX_FOLDER = Path("/var/tmp/disttrain-bench-nvrx")
+_NVRX_DEPENDENCIES = ("defusedxml", "grpcio", "httpx", "nvidia-ml-py", "protobuf")
+_INDEX = "batch.kubernetes.io/job-completion-index"
+
+
+class JobSetJob(Job):
+    """A JobSet, with as much of the status of a DistTrainJob as it has."""
+
+    @property
+    def selector(self) -> str:
+        return f"{NAME_LABEL}={self.name}"
+
+    @property
+    def status(self) -> Wire:
+        status = (self.cluster.get("jobset", self.name) or {}).get("status", {})
+        state = {"Completed": "Succeeded", "Failed": "Failed"}.get(status.get("terminalState"), "Running")
+        return status | {"state": state, "incarnation": status.get("restarts", 0) + 1}
+
+    def list_members(self) -> list[Wire]:
+        return sorted(self.pods().values(), key=lambda pod: int(pod["metadata"]["labels"][_INDEX]))
+
+
+@dataclass(frozen=True)
+class JobSet:
+    """JobSet, which recreates all pods as soon as one has failed.
+
+    Attributes:
+        uses_nvrx: Whether the launcher is NVRx's `ft_launcher` instead of torchrun.
+        launcher_restarts: How often the launcher restarts the ranks before it lets its pod fail.
+    """
+
+    uses_nvrx: bool = False
+    launcher_restarts: int = 1
+
+    def build_arguments(self, case: Case) -> tuple[str, ...]:
+        return "/code/rival_script.py", "plain", f"--steps={case.steps}"
+
+    def submit(self, cluster: Cluster, case: Case, nodes: Sequence[str]) -> Job:
+        name = cluster.namespace
+        volume, claim = jobs.build_checkpoint_volume(case), f"{name}-checkpoints"
+        cluster.apply(jobs.build_claim(claim, **volume), self._build_manifest(name, case, nodes, claim))
+        return JobSetJob(cluster, name)
+
+    def _build_command(self, name: str, case: Case) -> list[str]:
+        launcher = ["torch.distributed.run"]
+        if self.uses_nvrx:
+            launcher = [
+                "nvidia_resiliency_ext.fault_tolerance.launcher", f"--ft-rank-heartbeat-timeout={HANG_SECONDS}",
+                "--ft-workload-check-interval=1", "--workers-stop-timeout=1",
+            ]  # fmt: skip
+        options = [
+            f"--nnodes={case.workers}", "--nproc-per-node=1", f"--max-restarts={self.launcher_restarts}",
+            "--monitor-interval=0.1", "--rdzv-backend=c10d", f"--rdzv-endpoint={name}-w-0-0.{name}:29400",
+            "--rdzv-conf=is_host=$((GROUP_RANK == 0)),read_timeout=30",
+        ]  # fmt: skip
+        script = [*self.build_arguments(case), *jobs.build_options(name, case), f"--timeout-seconds={HANG_SECONDS}"]
+        script += ["--heartbeats"] if self.uses_nvrx else []
+        return ["sh", "-c", " ".join(["exec python -m", *launcher, *options, *script])]
+
+    def _build_manifest(self, name: str, case: Case, nodes: Sequence[str], claim: str) -> Wire:
+        variables = {"OMP_NUM_THREADS": "1", **({"PYTHONPATH": "/nvrx"} if self.uses_nvrx else SEPARATE_STORES)}
+        index = {"name": "GROUP_RANK", "valueFrom": {"fieldRef": {"fieldPath": f"metadata.labels['{_INDEX}']"}}}
+        container = {
+            "name": "trainer",
+            "image": trainer_image(),
+            "command": self._build_command(name, case),
+            "env": [*jobs.ENV, index, *({"name": key, "value": value} for key, value in variables.items())],
+            "resources": {"requests": DEFAULT_REQUESTS},
+            "volumeMounts": [
+                *jobs.MOUNTS,
+                {"name": "checkpoints", "mountPath": str(CHECKPOINT_MOUNT)},
+                {"name": "nvrx", "mountPath": "/nvrx", "readOnly": True},
+            ],
+        }
+        pod = jobs.build_placement({NAME_LABEL: name}, case, nodes) | {
+            "containers": [container],
+            "restartPolicy": "Never",
+            "terminationGracePeriodSeconds": 2,  # The script has nothing left to save.
+            "volumes": [
+                *jobs.VOLUMES,
+                {"name": "checkpoints", "persistentVolumeClaim": {"claimName": claim}},
+                {"name": "nvrx", "hostPath": {"path": str(NVRX_FOLDER)}},
+            ],
+        }
+        job = {"parallelism": case.workers, "completions": case.workers, "backoffLimit": 0, "template": {"spec": pod}}
+        spec = {
+            "failurePolicy": {"maxRestarts": MAX_RESTARTS},
+            "replicatedJobs": [{"name": "w", "template": {"spec": job}}],
+        }
+        return {"apiVersion": "jobset.x-k8s.io/v1alpha2", "kind": "JobSet", "metadata": {"name": name}, "spec": spec}
+
+
+def _run_in_image(cluster: Cluster, *command: str) -> str:
+    """Return the output of a command that runs as root in the trainer image, with `NVRX_FOLDER` at /nvrx."""
+    container = {"name": "install", "image": trainer_image(), "command": command, "securityContext": {"runAsUser": 0}}
+    container["volumeMounts"] = [{"name": "nvrx", "mountPath": "/nvrx"}]
+    volumes = [{"name": "nvrx", "hostPath": {"path": str(NVRX_FOLDER)}}]
+    spec = {"restartPolicy": "Never", "containers": [container], "volumes": volumes}
+    cluster.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "install"}, "spec": spec})
+    cluster.until(f"{command} succeeds", lambda: cluster.get("pod", "install")["status"]["phase"] == "Succeeded", 120)
+    output = cluster.kubectl("logs", "install").stdout
+    cluster.kubectl("delete", "pod", "install")
+    return output.strip()
+
+
+def _install_nvrx(cluster: Cluster) -> None:
+    """Install and compile NVRx in a folder that the pods mount, so that all systems run in the same image."""
+    shutil.rmtree(NVRX_FOLDER, ignore_errors=True)
+    NVRX_FOLDER.mkdir()
+    version = _run_in_image(cluster, "python", "-c", "import platform; print(platform.python_version())")
+    uv = [str(Path(sys.executable).with_name("uv")), "pip", "install", "--quiet", "--directory=/"]
+    uv += [f"--python={sys.executable}", f"--target={NVRX_FOLDER}"]
+    subprocess.run([*uv, f"--python-version={version}", *_NVRX_DEPENDENCIES], check=True)
+    # No wheel matches the image, but the launcher uses none of the compiled modules.
+    wheel = ("--no-deps", "--python-version=3.12", "--python-platform=x86_64-manylinux_2_39")
+    subprocess.run([*uv, *wheel, f"nvidia-resiliency-ext=={NVRX_VERSION}"], check=True)
+    _run_in_image(cluster, "python", "-m", "compileall", "-q", "/nvrx")
+
+
+@contextmanager
+def install_rivals(log: Path) -> Iterator[None]:
+    """Add JobSet and NVRx to the local cluster, and remove them afterwards. JobSet's output goes to `log`."""
+    toolchain.ensure(current_paths(), (JOBSET,))
+    with ExitStack() as stack:
+        cluster = stack.enter_context(create_namespace("bench-rivals"))
+        objects, command = configure_jobset(Path(stack.enter_context(tempfile.TemporaryDirectory())))
+        manifests = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects})
+        cluster.kubectl("apply", "--server-side", "-f", "-", text=manifests)
+        stack.callback(cluster.kubectl, "delete", "--wait=false", "-f", "-", text=manifests)
+        cluster.until("JobSets are served", lambda: cluster.kubectl("get", "jobsets", check=False).returncode == 0)
+        command = [*network.inside(addresses.CONTROL_PLANE_NAMESPACE), *command, f"--kubeconfig={cluster.kubeconfig}"]
+        output = stack.enter_context(log.open("w"))
+        controller = stack.enter_context(subprocess.Popen(command, stdout=output, stderr=output))
+        stack.callback(controller.kill)
+        stack.callback(shutil.rmtree, NVRX_FOLDER, ignore_errors=True)
+        _install_nvrx(cluster)
+        yield

@@ -1,0 +1,94 @@
+"""Runs many jobs on the local cluster, each in a namespace of its own."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import threading
+import traceback
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, nullcontext
+from queue import SimpleQueue
+
+from benchmarks.faults import jobs
+from benchmarks.faults.cases import Case
+from benchmarks.faults.outcomes import Outcome, format_cells
+from benchmarks.scripts.cluster import create_namespace
+from dev.access import REPOSITORY
+
+OUTPUT = REPOSITORY / "build" / "faults"
+NODES = ("node-1", "node-2", "node-3")
+Runs = Mapping[str, tuple[jobs.System, Case]]
+
+
+def run_controls(runs: Runs) -> dict[str, str]:
+    """Return the digest that each job must end with. Jobs with the same program share a control run."""
+    keys = {name: (case.workers, *system.build_arguments(case)) for name, (system, case) in runs.items()}
+    digests = {}
+    with create_namespace("faults-controls") as cluster:
+        jobs.upload_scripts(cluster)
+        for name, key in keys.items():
+            if key not in digests:
+                digests[key] = jobs.run_control(cluster, *runs[name])
+                cluster.kubectl("delete", "pods", "--all")
+    return {name: digests[key] for name, key in keys.items()}
+
+
+class CaseRunner:
+    """Runs cases from several threads. They start one at a time, because most of their CPU time is imports."""
+
+    def __init__(self, controls: Mapping[str, str], stagger_seconds: float) -> None:
+        self.cancelled = threading.Event()
+        self._controls = controls
+        self._stagger_seconds = stagger_seconds
+        self._start_lock = threading.Lock()
+        self._free_nodes: SimpleQueue[str] = SimpleQueue()
+        for node in NODES:
+            self._free_nodes.put(node)
+
+    def run(self, name: str, system: jobs.System, case: Case) -> Outcome:
+        """Run one case and print its row. An error of the benchmark counts against this case only."""
+        try:
+            with self._reserve_faulty_node() if case.is_node_faulty else nullcontext(()) as nodes:
+                outcome = self._run_in_namespace(name, system, case, nodes)
+        except (Exception, SystemExit) as error:
+            traceback.print_exc()
+            outcome = Outcome(state=f"{type(error).__name__} in the benchmark")
+        cells = format_cells(name, outcome).items()
+        print("; ".join(f"{column}: {cell}" for column, cell in cells if cell != ""), flush=True)
+        return outcome
+
+    @contextmanager
+    def _reserve_faulty_node(self) -> Iterator[tuple[str, str]]:
+        """Yield a node for a fault and a healthy one. If two jobs blamed the same node, all jobs would avoid it."""
+        node = self._free_nodes.get()
+        try:
+            yield node, NODES[NODES.index(node) - 1]
+            jobs.clear_node_records(node)
+        finally:
+            self._free_nodes.put(node)
+
+    def _run_in_namespace(self, name: str, system: jobs.System, case: Case, nodes: Sequence[str]) -> Outcome:
+        output = OUTPUT / name
+        shutil.rmtree(output, ignore_errors=True)
+        output.mkdir(parents=True)
+        with self._start_lock:
+            if self.cancelled.wait(self._stagger_seconds):
+                return Outcome(state="Cancelled")
+        with create_namespace(f"faults-{name.replace('/', '-')}") as cluster:
+            jobs.upload_scripts(cluster)
+            return jobs.run_case(cluster, system, case, self._controls[name], output, nodes, self.cancelled)
+
+
+def run_cases(runs: Runs, concurrency: int, stagger_seconds: float) -> dict[str, Outcome]:
+    """Run the controls, and then the jobs in their order. Each job's logs are kept below `OUTPUT`."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # A frozen volume must be thawed.
+    jobs.clear_node_records()
+    runner, pool = CaseRunner(run_controls(runs), stagger_seconds), ThreadPoolExecutor(concurrency)
+    try:
+        futures = {name: pool.submit(runner.run, name, *run) for name, run in runs.items()}
+        return {name: future.result() for name, future in futures.items()}
+    finally:
+        runner.cancelled.set()
+        pool.shutdown(cancel_futures=True)
