@@ -1,7 +1,7 @@
 """The agent's WebSocket connection to the operator, which carries reports out and assignments in.
 
 The client reconnects indefinitely, and training never waits for it. The other end is the operator's `agent_server`.
-docs/design/0002-agent-stream-library.md explains the choice of library.
+It uses `websockets`, because importing aiohttp alone would take the 300 ms in which the agent must be ready.
 """
 
 from __future__ import annotations

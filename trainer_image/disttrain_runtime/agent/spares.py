@@ -8,7 +8,7 @@ No measurement predicts a higher peak that comes later, so they are also killed 
 Snapshots come first. Under a memory limit, spares wait for the first one. It is part of the peak that must fit twice,
 which leaves room for a second generation.
 
-Scripts have no spares. See docs/design/0076-no-script-spares.md.
+Scripts have no spares. See docs/design/0007-fork-server.md.
 """
 
 from __future__ import annotations

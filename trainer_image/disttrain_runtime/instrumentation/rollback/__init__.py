@@ -1,4 +1,4 @@
-"""Returns the script's files to the restored step. See docs/design/0074-files-of-repeated-steps.md.
+"""Returns the script's files to the restored step. See docs/design/0067-script-files.md.
 
     torch.save(model.state_dict(), f"best-{epoch}.pt")
     os.remove(previous)  # A repeated step must find this file again.

@@ -1,4 +1,4 @@
-"""Lets a script's set-up, which is its code before training, run again. See docs/design/0071-repeated-set-up.md.
+"""Lets a script's set-up, which is its code before training, run again. See docs/design/0067-script-files.md.
 
 This script works once, but each marked line would harm or prevent a restart without the named modules:
 

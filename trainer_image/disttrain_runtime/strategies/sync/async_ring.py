@@ -14,7 +14,8 @@ into the next round. At a sync point the remainder is sent uncompressed.
 
 Li et al. 2018, "Pipe-SGD", and Zhou et al. 2020, "DaSGD: delayed averaging", apply the same idea to gradients and to
 local SGD. The ring belongs to the collective library's all-reduce, which runs on gloo's threads or NCCL's stream. A
-round needs all replicas, so a permanently slow one still sets the pace (docs/design/0017).
+round needs all replicas, so a permanently slow one still sets the pace. Forwarding messages ourselves would use one
+link at a time, or send more bytes and sum them in a different order on each rank.
 """
 
 from __future__ import annotations
