@@ -22,11 +22,12 @@ def main() -> None:
     """Run each fault on each system, and record the table after a full run."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
-    parser.add_argument("--jobs", type=int, default=3, help="how many jobs run at the same time")
-    parser.add_argument("--stagger", type=float, default=25, help="the least number of seconds between two starts")
+    parser.add_argument("--jobs", type=int, default=8, help="how many jobs run at the same time")
+    # By then, the previous job has had its fault.
+    parser.add_argument("--stagger", type=float, default=38, help="the least number of seconds between two starts")
     options = parser.parse_args()
     commit, names, runs = read_commit(), list(SYSTEMS), {}
-    for fault in options.faults:
+    for fault in sorted(options.faults, key=lambda name: -FAULTS[name].minutes):
         runs |= {f"{name}/{fault}": (SYSTEMS[name], FAULTS[fault]) for name in names}
         names.append(names.pop(0))  # No system is always the first.
     OUTPUT.mkdir(parents=True, exist_ok=True)

@@ -26,6 +26,8 @@ from tests.support.harness.cluster import Cluster, Job, Wire, trainer_image
 
 HANG_SECONDS = 120
 """disttrain's default limit for a rank that waits."""
+JOIN_SECONDS = 30
+"""How long a launcher waits for the other pods. By default, it would wait for five or ten minutes."""
 MAX_RESTARTS = 3
 """JobSet's limit. More restarts would only repeat a fault that stays."""
 NVRX_VERSION = "0.7.1"
@@ -53,15 +55,13 @@ class JobSetJob(Job):
 
 @dataclass(frozen=True)
 class JobSet:
-    """JobSet, which recreates all pods as soon as one has failed.
+    """JobSet, which recreates all pods if one is lost, or if a restart by the launcher has not helped.
 
     Attributes:
         uses_nvrx: Whether the launcher is NVRx's `ft_launcher` instead of torchrun.
-        launcher_restarts: How often the launcher restarts the ranks before it lets its pod fail.
     """
 
     uses_nvrx: bool = False
-    launcher_restarts: int = 1
 
     def build_arguments(self, case: Case) -> tuple[str, ...]:
         return "/code/rival_script.py", "plain", f"--steps={case.steps}"
@@ -80,9 +80,9 @@ class JobSet:
                 "--ft-workload-check-interval=1", "--workers-stop-timeout=1",
             ]  # fmt: skip
         options = [
-            f"--nnodes={case.workers}", "--nproc-per-node=1", f"--max-restarts={self.launcher_restarts}",
+            f"--nnodes={case.workers}", "--nproc-per-node=1", "--max-restarts=1",
             "--monitor-interval=0.1", "--rdzv-backend=c10d", f"--rdzv-endpoint={name}-w-0-0.{name}:29400",
-            "--rdzv-conf=is_host=$((GROUP_RANK == 0)),read_timeout=30",
+            f"--rdzv-conf=is_host=$((GROUP_RANK == 0)),read_timeout={JOIN_SECONDS},join_timeout={JOIN_SECONDS}",
         ]  # fmt: skip
         script = [*self.build_arguments(case), *jobs.build_options(name, case), f"--timeout-seconds={HANG_SECONDS}"]
         script += ["--heartbeats"] if self.uses_nvrx else []

@@ -5,11 +5,14 @@ from __future__ import annotations
 import shutil
 import signal
 import threading
+import time
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from queue import SimpleQueue
+
+import psutil
 
 from benchmarks.faults import jobs
 from benchmarks.faults.cases import Case
@@ -19,6 +22,9 @@ from dev.access import REPOSITORY
 
 OUTPUT = REPOSITORY / "build" / "faults"
 NODES = ("node-1", "node-2", "node-3")
+IDLE_PERCENT = 45
+MAX_START_DELAY = 90.0
+"""For how many seconds a job waits until the use of the CPUs is below `IDLE_PERCENT`, so that it slows no recovery."""
 Runs = Mapping[str, tuple[jobs.System, Case]]
 
 
@@ -76,6 +82,9 @@ class CaseRunner:
         with self._start_lock:
             if self.cancelled.wait(self._stagger_seconds):
                 return Outcome(state="Cancelled")
+            deadline = time.monotonic() + MAX_START_DELAY
+            while psutil.cpu_percent(4) > IDLE_PERCENT and time.monotonic() < deadline and not self.cancelled.is_set():
+                pass
         with create_namespace(f"faults-{name.replace('/', '-')}") as cluster:
             jobs.upload_scripts(cluster)
             return jobs.run_case(cluster, system, case, self._controls[name], output, nodes, self.cancelled)
