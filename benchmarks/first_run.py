@@ -1,8 +1,8 @@
-"""`first_test_04`: the README's two commands from a bare clone, against version 0.3.0 (`make bench NAME=first-run`).
+"""`first_test_05`: the README's two commands from a bare clone, against version 0.4.0 (`make bench NAME=first-run`).
 
 Each commit is cloned into a new folder and runs with an empty HOME, so no download or build is cached. Debian packages
 that are already installed stay installed. Run this as root on an idle machine with no local cluster. It takes up to
-30 minutes. `make test` follows `make demo`, as in the README, and its time is the result.
+30 minutes. `make test` follows `make demo`, as in the README, and the sum of their times is the result.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from benchmarks.targets import record_target
 from dev.cluster.paths import REPOSITORY
 from dev.cluster.progress import format_elapsed
 
-BASELINE = "123cfcef"
+BASELINE = "ea9eff8a"
 RESULTS = Path(__file__).parent / "results" / "first_run.json"
 TEMPORARY_CACHES = ("disttrain-reference-runs", "disttrain-simgpu")
 """What the tests keep in the temporary directory, with the user ID appended."""
@@ -90,12 +90,12 @@ def main() -> None:
         return
     ours, baseline = (results[side]["seconds"] for side in ("ours", "baseline"))
     record_target(
-        "first_test_04",
-        ours["make test"] / baseline["make test"],
-        "<= 1.0",
-        ours=format_elapsed(ours["make test"]),
-        baseline=f"{format_elapsed(baseline['make test'])} ({BASELINE})",
-        note=f"It followed `make demo`, which took {format_elapsed(ours['make demo'])} against "
+        "first_test_05",
+        sum(ours.values()) / sum(baseline.values()),
+        "<= 0.8",
+        ours=format_elapsed(sum(ours.values())),
+        baseline=f"{format_elapsed(sum(baseline.values()))} ({BASELINE})",
+        note=f"Of that time, `make demo` took {format_elapsed(ours['make demo'])} against "
         f"{format_elapsed(baseline['make demo'])}. Both download from a nearby package cache. The baseline runs "
         "first, and installs any Debian packages that the host lacks.",
         n=1,

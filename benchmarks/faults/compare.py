@@ -7,7 +7,7 @@ import json
 from dataclasses import asdict
 
 from benchmarks.faults.cases import FAULTS
-from benchmarks.faults.comparison import compute_target, format_table
+from benchmarks.faults.comparison import INVALID, compute_target, format_table, judge_outcome
 from benchmarks.faults.jobs import Disttrain, System
 from benchmarks.faults.rivals import JobSet, install_rivals
 from benchmarks.faults.runner import OUTPUT, run_cases
@@ -38,6 +38,8 @@ def main() -> None:
     if outcomes.keys() != FAULTS.keys():
         print("This was not a full run, so nothing was recorded.")
         return
+    if invalid := [name for name, outcome in finished.items() if judge_outcome(outcome) == INVALID]:
+        raise SystemExit(f"Nothing was recorded, because these jobs never had their fault: {', '.join(invalid)}.")
     (RESULTS / "rivals.json").write_text(json.dumps(outcomes, default=asdict, indent=1) + "\n")
     record_result("fault_cost_vs_jobset", compute_target(outcomes), commit)
     replace_block(PAGE, "rivals", f"\n{format_table(outcomes)}\n")

@@ -10,6 +10,7 @@ from benchmarks.scripts.results import TargetResult
 from benchmarks.targets import is_met
 
 COMMAND = "make bench NAME=rivals"
+INVALID = "invalid run"
 TARGET = "<= 0.5"
 SYSTEM_LABELS = {"disttrain": "disttrain", "torchrun": "JobSet with torchrun", "nvrx": "JobSet with NVRx"}
 FAULT_LABELS = {
@@ -34,7 +35,7 @@ Outcomes = Mapping[str, Mapping[str, Outcome]]
 def judge_outcome(outcome: Outcome) -> float | str:
     """Return the seconds that a job has lost, or how it has not survived its fault."""
     if not outcome.has_occurred or outcome.lost_seconds is None:
-        return "invalid run"
+        return INVALID
     if outcome.state != "Succeeded":
         return "fails" if outcome.state == "Failed" else "does not finish"
     if not outcome.has_same_weights:

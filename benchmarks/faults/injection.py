@@ -106,9 +106,10 @@ def drain_node(victim: Victim) -> Iterator[None]:
 
 @contextmanager
 def cut_link(victim: Victim) -> Iterator[None]:
-    """Drop all packets between the addresses of the job's present pods."""
+    """Drop all packets between the victim's address and the job's other present pods."""
     iptables = [*network.inside(addresses.CONTROL_PLANE_NAMESPACE), "iptables", "--wait"]
-    pairs = list(permutations((pod["status"]["podIP"] for pod in victim.job.pods().values()), 2))
+    ips = {name: pod["status"]["podIP"] for name, pod in victim.job.pods().items()}
+    pairs = [pair for pair in permutations(ips.values(), 2) if ips[victim.pod] in pair]
     with ExitStack() as stack:
         for source, destination in pairs:
             rule = ["FORWARD", "-s", source, "-d", destination, "-j", "DROP"]

@@ -55,11 +55,16 @@ def build_options(name: str, case: Case) -> list[str]:
     return [f"--compute-seconds={case.compute_seconds}", f"--output-dir={CHECKPOINT_MOUNT}/{name}/out"]
 
 
-def build_placement(pod_labels: Mapping[str, str], case: Case, nodes: Sequence[str]) -> Wire:
-    """Return the fields of a pod spec that spread the pods with these labels over `nodes`, or over all nodes."""
+def build_spread(pod_labels: Mapping[str, str]) -> Wire:
+    """Return the fields of a pod spec with which the pods that have these labels prefer separate nodes."""
     term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": pod_labels}}
     spread = {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 1, "podAffinityTerm": term}]}
-    pod: Wire = {"affinity": {"podAntiAffinity": spread}}
+    return {"affinity": {"podAntiAffinity": spread}}
+
+
+def build_placement(pod_labels: Mapping[str, str], case: Case, nodes: Sequence[str]) -> Wire:
+    """Return the fields of a pod spec that spread the pods of a case over `nodes`, or over all nodes."""
+    pod = build_spread(pod_labels)
     if nodes:
         selector = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": nodes}]}
         required = {"nodeSelectorTerms": [selector]}

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from benchmarks.faults.cases import FAULTS
 from benchmarks.faults.injection import Victim
-from benchmarks.faults.jobs import TIMEOUT_SECONDS
+from benchmarks.recovery.faults import InjectionError
 from benchmarks.recovery.step_log import StepLog
 from tests.support.harness.cluster import Job
 
@@ -18,6 +18,7 @@ WEIGHTS = {
 }  # fmt: skip
 """Faults that take minutes are rare, so that there is time for many."""
 HEALTHY_STEPS = 30
+TIMEOUT_SECONDS = 600
 
 
 @contextmanager
@@ -30,21 +31,32 @@ def inject_until_healed(fault: str, volume: Path, job: Job, pod: str) -> Iterato
         job: The job, which is training.
         pod: The name of the victim.
     """
-    case, members, incarnation = FAULTS[fault], job.list_members(), job.status["incarnation"]
+    case, folder = FAULTS[fault], volume / "faults"
     assert case.inject is not None
-    rank = [member["metadata"]["name"] for member in members].index(pod)
-    uid, node = members[rank]["metadata"]["uid"], members[rank]["spec"]["nodeName"]
-    pid = StepLog(volume / f"{job.name}-{incarnation}").refresh().pid(rank)
-    (folder := volume / "faults").mkdir(exist_ok=True)
+    folder.mkdir(exist_ok=True)
     folder.chmod(0o777)
+    first_step = job.wait_step(job.wait_step(1) + 1)  # The step in the status may be from the previous start.
+    members, incarnation = job.list_members(), job.status["incarnation"]
+    names, nodes = [each["metadata"]["name"] for each in members], [each["spec"]["nodeName"] for each in members]
+    if pod not in names:
+        raise InjectionError(f"{pod} has moved")
+    rank = names.index(pod)
+    uid, node = members[rank]["metadata"]["uid"], nodes[rank]
+    if fault == "throttled-node" and nodes.count(node) > 1:
+        raise InjectionError(f"most workers are on {node}, so none of them would be slower than its peers")
+    pid = StepLog(volume / f"{job.name}-{incarnation}").refresh().pid(rank)
 
     def is_healed() -> bool:
         status = job.status
         if status["state"] == "Failed":
             raise SystemExit(f"the job has failed: {job.condition('Failed')}")
-        if status["incarnation"] == incarnation or status["state"] != "Running":
+        if status["incarnation"] == incarnation or status["state"] != "Running" or "replacement" in status["recovery"]:
             return False
-        return bool(status["progress"]["step"] > status["recovery"]["last"].get("step", 0) + HEALTHY_STEPS)
+        if case.is_node_faulty and uid in job.uids().values():
+            return False
+        return bool(
+            status["progress"]["step"] > max(first_step, status["recovery"]["last"].get("step", 0)) + HEALTHY_STEPS
+        )
 
     try:
         with case.inject(Victim(job, folder, rank, pid, pod, uid, node)):

@@ -37,6 +37,7 @@ SILENT_SECONDS = 60.0
 EVICTION_SECONDS = 30.0
 """How long an eviction waits for the job's disruption budget, which allows none until a recovery has ended."""
 POLL_SECONDS = 0.25
+UNKNOWN_RECOVERY = dict.fromkeys(("class", "seconds", "source", "lost_steps", "method", "fallback", "restored_step"))
 FILL_SCRIPT = """
 import errno, os, select, shutil, sys, tempfile, time
 folder, seconds = sys.argv[1], float(sys.argv[2])
@@ -240,11 +241,10 @@ def inject_fault(job: Job, fault: str, pod: str, faults: Faults = FAULTS) -> dic
         if fault == "kill-operator":
             result = _wait_for_progress(job, deadline)
         elif fault == "fill-disk":
-            result = _wait_for_checkpoint(job, deadline)
+            result = _wait_for_checkpoint(job, time.monotonic() + NEXT_SAVE_SECONDS)
         else:
             result = _wait_for_recovery(job, recoveries, deadline)
-    unknown = dict.fromkeys(("class", "seconds", "source", "lost_steps", "method", "fallback", "restored_step"))
-    return {"where": where, "step": step} | unknown | result
+    return {"where": where, "step": step} | UNKNOWN_RECOVERY | result
 
 
 def _wait_for_recovery(job: Job, recoveries: int, deadline: float) -> dict[str, Any]:

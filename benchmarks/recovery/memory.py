@@ -14,6 +14,7 @@ import psutil
 from tests.support.harness.cluster import Job
 
 MAX_GROWTH = 1.1
+ROLES = frozenset({"operator", "agent", "snapshots", "fork-server", "rank"})
 
 
 @dataclass(frozen=True)

@@ -20,9 +20,11 @@ import json
 import os
 import random
 import re
+import signal
 import statistics
 import subprocess
 import time
+import traceback
 from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
@@ -32,9 +34,9 @@ from typing import Any
 from benchmarks import report
 from benchmarks.faults import storm as loop_faults
 from benchmarks.faults.injection import find_volume_path
-from benchmarks.faults.jobs import POD_ENV, build_claim, clear_node_records
-from benchmarks.recovery.faults import FAULTS, RECOVERY_TIMEOUT, InjectionError, inject_fault
-from benchmarks.recovery.memory import MAX_GROWTH, compare_memory, list_oldest, sample_memory
+from benchmarks.faults.jobs import POD_ENV, build_claim, build_spread, clear_node_records
+from benchmarks.recovery.faults import FAULTS, RECOVERY_TIMEOUT, UNKNOWN_RECOVERY, InjectionError, inject_fault
+from benchmarks.recovery.memory import MAX_GROWTH, ROLES, compare_memory, list_oldest, sample_memory
 from benchmarks.recovery.status_check import find_false_statements
 from benchmarks.recovery.step_log import StepLog, StepRecord
 from benchmarks.scripts.cluster import LOOP_SCRIPT, build_script_spec, upload_script
@@ -89,6 +91,7 @@ def main() -> int:
     steps = args.steps or round(args.seconds * STEPS_PER_SECOND)
     is_script = args.workload != "task"
     print_line(f"seed {seed}: reproduce this run by adding `--seed {seed}`")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # The present fault must be reverted.
     env, commit = environment(), read_commit()
     os.environ["KUBECONFIG"] = env["KUBECONFIG"]
     reset_namespace(env)
@@ -178,6 +181,7 @@ def build_job(name: str, workload: str, steps: int, standby: int) -> dict[str, A
             program = build_script_spec(name, settings) | {"checkpoint": checkpoint}
         program["volumes"].append({"name": "steps", "persistentVolumeClaim": {"claimName": STEPS_CLAIM}})
         program["volumeMounts"].append({"name": "steps", "mountPath": "/steps"})
+    program["template"] = {"spec": build_spread({labels.JOB: name})}
     return {
         "apiVersion": "disttrain.dev/v1alpha1", "kind": "DistTrainJob",
         "metadata": {"name": name, "namespace": NAMESPACE},
@@ -223,6 +227,7 @@ def inject_faults(
     faults = {name: FAULTS.get(name) or partial(loop_faults.inject_until_healed, name, volume) for name in weights}
     pending = list(first or rng.sample(list(weights), len(weights)))
     while (first and pending) or time.monotonic() < end:
+        clear_node_records()  # An administrator would repair a bad node. Otherwise the job would run out of nodes.
         fault = pending.pop(0) if pending else rng.choices(list(weights), list(weights.values()))[0]
         target = rng.randrange(WORKERS)
         worker = wait_for_training(client).members[target]  # A pod that has moved has a new index.
@@ -239,7 +244,12 @@ def inject_faults(
                     return
                 current.note = f"could not be injected: {error}"
                 yield {"fault": fault, "made": False, "why": str(error)}
+                if pending and not first:
+                    pending.append(fault)
                 continue
+            except Exception as error:  # The run fails, but its weights are still compared.
+                traceback.print_exc()
+                result = UNKNOWN_RECOVERY | {"where": f"stormy-{worker}", "recovered": False, "error": str(error)[:200]}
             current.note = _describe(result)
             yield {"fault": fault, "made": True} | result
             if not result["recovered"]:
@@ -355,7 +365,10 @@ def print_verdict(results: dict[str, Any]) -> int:
     grown = [role for role, (early, late) in results["memory"].items() if late > MAX_GROWTH * early]
     for role, (early, late) in results["memory"].items():
         print_line(f"{role}: {early:.0f} MB at first, {late:.0f} MB at the end{', WHICH IS GROWTH' * (role in grown)}")
-    return 0 if same and ran_to_end and not wrong and not grown else 1
+    if unsampled := ROLES - results["memory"].keys():
+        print_line(f"the memory was never sampled for: {', '.join(sorted(unsampled))}")
+    has_error = any("error" in fault for fault in results["faults"])
+    return 0 if same and ran_to_end and not (wrong or grown or unsampled or has_error) else 1
 
 
 if __name__ == "__main__":
