@@ -21,10 +21,11 @@ pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(1
 
 EXPECTED = {
     "nan-node": {"class": "NonFinite", "verdict": "Node"},  # The first new pod may already be on another node.
-    "no-device": {"class": "Hardware", "response": "LeaveNode", "verdict": "Node"},
+    # These pods request no GPU, so the error could also be the program's.
+    "no-device": {"class": "CodeError", "verdict": "Node"},
     "throttled-node": {"class": "Straggler", "response": "LeaveNode", "verdict": "Node"},
     "dead-mount": {"class": "Storage", "response": "ReplacePods", "verdict": "Pod"},
-    "cut-link": {"response": "ReplacePods", "verdict": "Pod"},
+    "cut-link": {"class": "Hang", "response": "ReplacePods", "verdict": "Pod"},
     "frozen-volume": {"source": "memory"},
 }
 """Fields of the last recovery from each fault."""

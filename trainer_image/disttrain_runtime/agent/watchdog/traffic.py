@@ -19,6 +19,8 @@ def may_be_transferring(timer: StallTimer) -> bool:
     heartbeat = timer.sample.heartbeat
     if heartbeat is None or uses_storage(heartbeat) or heartbeat.phase is Phase.LOADING:
         return timer.stalled_seconds >= SAMPLE_SECONDS
+    if heartbeat.phase is Phase.RENDEZVOUS:
+        return False  # Polling the store carries as many bytes as a slow download.
     is_outside_step = heartbeat.phase in (Phase.BETWEEN_STEPS, Phase.EVALUATING, Phase.STATE_TRANSFER)
     return (is_outside_step or heartbeat.is_observed) and timer.stalled_seconds >= WAITING_SECONDS
 
