@@ -129,7 +129,8 @@ class Recovery(ApiModel):
     require_exact: bool | None = Field(
         None,
         description="If true, the job fails with the reason InexactRecovery when a recovery or a resume does not "
-        "restore some state, or as soon as a test shows that it would not. By default it continues, and the condition "
+        "restore some state, when repeated steps differ, "
+        "or as soon as a test shows that state would be lost. By default it continues, and the condition "
         "RecoveryExact or Recoverable is False. State that could not be checked, for which RecoveryExact is Unknown, "
         "never fails the job, and neither does a program without protection. Existing pods keep their value.",
     )

@@ -116,7 +116,9 @@ class ProgressStatus(ApiModel):
     )
     total_steps: int | None = Field(None, description="Total number of steps to train.")
     epoch: int | None = Field(None, description="The current epoch, counted from 0.")
-    loss: float | None = Field(None, description="Training loss.")
+    loss: float | None = Field(
+        None, description="Mean training loss of the steps since the previous report, whose number varies."
+    )
     first_spike_step: int | None = Field(
         None, description="The step of the first loss spike of the current training that no recovery has undone."
     )
@@ -266,7 +268,8 @@ class RecoveryEvent(ApiModel):
     recover_seconds: float | None = Field(
         None,
         description="Time from the failure to the first new step or, for a script that is only observed, to its first "
-        "completed step. Absent if the program reports no steps.",
+        "completed step. If the fault has returned before that step, the time counts from its first occurrence. Absent "
+        "if the program reports no steps.",
     )
     lost_steps: int | None = Field(None, description="Completed steps that had to be repeated. Absent if unknown.")
     method: Annotated[str, Field(max_length=64)] | None = Field(

@@ -186,6 +186,19 @@ def _find_hang(observed: ObservedJob, now: datetime) -> MemberFailure | None:
     return replace(hang, symptom=Symptom.LONG_PAUSE) if deadline is not None and deadline <= now else None
 
 
+def announce_restart(observed: ObservedJob, found: hangs.GroupStall) -> str:
+    """Return a clause that begins with "; " if the job will act on a stall that becomes a hang, or an empty string."""
+    job = observed.job
+    is_tolerated = any(each.failure_class is FailureClass.HANG for each in job.status.tolerances)
+    if found.is_hung or is_tolerated or job.status.finished or job.spec.has_rule_for(FailureClass.HANG):
+        return ""
+    if job.spec.only_warns_of(FailureClass.HANG) or not any(
+        map(memory.has_snapshot, group.member_pods(observed).values())
+    ):
+        return ""
+    return "; if this turns out to be a hang, the ranks restart from their snapshot"
+
+
 def compute_pause_deadline(status: Status) -> datetime | None:
     """Return when the escalation continues unless the allowed pause has ended, or None if it has ended before."""
     stuck = find_warning(status, WarningType.STUCK)

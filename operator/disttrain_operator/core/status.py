@@ -42,7 +42,7 @@ from disttrain_operator.core.conditions import (
     set_condition,
 )
 from disttrain_operator.core.members import find_remote_copy, list_current_reports, member_indices
-from disttrain_operator.core.model import ImageVersion, ObservedJob, Pod, PreflightState, Status
+from disttrain_operator.core.model import ImageVersion, ObservedJob, Pod, PreflightState, Status, Verdict
 from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage
 from disttrain_operator.core.stragglers import describe_straggler
 from disttrain_operator.core.tracebacks import shorten_traceback
@@ -243,9 +243,22 @@ def list_events(old: Status, new: Status) -> tuple[Event, ...]:
     if new.restore_reason and new.restore_message and new.restore_message != old.restore_message:
         events.append(Event(new.restore_reason, new.restore_message))
         changed = [c for c in changed if c.reason != "Running"]  # The restore implies it.
+    events += _list_verdict_events(old, new)
     events += _list_warning_events(old, new)
     events += (Event(c.reason, c.message, warning=is_problem(c.type, c.status, c.reason)) for c in changed)
     return tuple(events)
+
+
+def _list_verdict_events(old: Status, new: Status) -> Iterator[Event]:
+    before, last = old.last_recovery, new.last_recovery
+    if before is None or last is None or before.incarnation != last.incarnation or before.verdict is last.verdict:
+        return
+    if last.verdict is Verdict.NODE:
+        nodes = sorted({failure.node for failure in new.node_failures if failure not in old.node_failures})
+        place = f"node {', '.join(nodes)}" if nodes else "the suspect node"
+        yield Event("FaultEnded", f"the fault ({last.failure_class}) has ended since the job has left {place}")
+    elif last.verdict is Verdict.POD:
+        yield Event("FaultEnded", f"the fault ({last.failure_class}) has ended in new pods")
 
 
 def _list_warning_events(old: Status, new: Status) -> Iterator[Event]:
@@ -855,7 +868,9 @@ def _update_stuck(observed: ObservedJob, status: Status, now: datetime) -> Statu
         stack = (
             f"\n{shorten_traceback(hang.stall.traceback, MAX_STACK_LENGTH).rstrip()}" if hang.stall.traceback else ""
         )
-        why = findings.explain_inaction(observed, status, FailureClass.HANG)
+        why = findings.explain_inaction(observed, status, FailureClass.HANG) or findings.announce_restart(
+            observed, hang
+        )
         message = f"rank {hang.stall.rank} on {hang.pod.name}: {hang.message}{why}{stack}"
         return set_warning(status, kind, "Hang" if hang.is_hung else "NoSteps", message, now)
     if (delay := first_step.describe_delay(observed, status, now)) is not None:

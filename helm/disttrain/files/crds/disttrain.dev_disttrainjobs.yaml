@@ -1707,9 +1707,10 @@ spec:
                   requireExact:
                     type: boolean
                     description: If true, the job fails with the reason InexactRecovery when a recovery or a resume does not
-                      restore some state, or as soon as a test shows that it would not. By default it continues, and the condition
-                      RecoveryExact or Recoverable is False. State that could not be checked, for which RecoveryExact is Unknown,
-                      never fails the job, and neither does a program without protection. Existing pods keep their value.
+                      restore some state, when repeated steps differ, or as soon as a test shows that state would be lost.
+                      By default it continues, and the condition RecoveryExact or Recoverable is False. State that could not
+                      be checked, for which RecoveryExact is Unknown, never fails the job, and neither does a program without
+                      protection. Existing pods keep their value.
                   spares:
                     type: boolean
                     description: Whether each pod builds the Task for its next ranks in advance, if there is memory for them
@@ -2151,7 +2152,7 @@ spec:
                     description: The current epoch, counted from 0.
                   loss:
                     type: number
-                    description: Training loss.
+                    description: Mean training loss of the steps since the previous report, whose number varies.
                   firstSpikeStep:
                     type: integer
                     description: The step of the first loss spike of the current training that no recovery has undone.
@@ -2468,7 +2469,8 @@ spec:
                       recoverSeconds:
                         type: number
                         description: Time from the failure to the first new step or, for a script that is only observed, to
-                          its first completed step. Absent if the program reports no steps.
+                          its first completed step. If the fault has returned before that step, the time counts from its first
+                          occurrence. Absent if the program reports no steps.
                       lostSteps:
                         type: integer
                         description: Completed steps that had to be repeated. Absent if unknown.
@@ -2560,7 +2562,8 @@ spec:
                         recoverSeconds:
                           type: number
                           description: Time from the failure to the first new step or, for a script that is only observed,
-                            to its first completed step. Absent if the program reports no steps.
+                            to its first completed step. If the fault has returned before that step, the time counts from
+                            its first occurrence. Absent if the program reports no steps.
                         lostSteps:
                           type: integer
                           description: Completed steps that had to be repeated. Absent if unknown.
