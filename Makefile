@@ -63,8 +63,13 @@ endef
 .venv/.ready: pyproject.toml uv.lock | .venv/bin/uv
 	$(STEP) "virtual environment (.venv) with torch and the test tools (6 GB)"
 	@test -e $@ || $(PY) -m dev.disk_check
-	$(call install_locked,--all-extras,$(COMPILE))
+	$(call install_locked,--all-extras)
 	@touch .venv/.demo-ready .venv/.docs-ready
+
+# `make test` imports less than half of that code, and is faster if Python compiles it on demand.
+.venv/.compiled: .venv/.ready
+	$(COMPILE)
+	@touch $@
 
 .PHONY: setup
 setup: .venv/.ready ## create the virtual environment with everything, including torch
@@ -86,11 +91,11 @@ test: setup ## run the checks, the unit tests and a few cases on each real layer
 	@$(PY) -m dev.suite --jobs $(JOBS) quick $(PARTS)
 
 .PHONY: test-integration
-test-integration: setup ## run one case of each further feature; CI runs this after make test (PARTS='server local cluster')
+test-integration: .venv/.compiled ## run one case of each further feature; CI runs this after make test (PARTS='server local cluster')
 	@$(PY) -m dev.suite --jobs $(JOBS) integration $(PARTS)
 
 .PHONY: test-all
-test-all: setup ## run every test that has not passed on this code, which takes hours (PARTS='unit gpu'); deletes the local cluster
+test-all: .venv/.compiled ## run every test that has not passed on this code, which takes hours (PARTS='unit gpu'); deletes the local cluster
 	@$(PY) -m dev.suite --jobs $(JOBS) all $(PARTS)
 
 .PHONY: test-newest
@@ -184,7 +189,7 @@ install: cluster-up image-load ## install the operator into the development clus
 	@$(PY) -m dev.install
 
 .PHONY: bench
-bench: setup ## run a benchmark (NAME=storm OPTIONS='--seconds 60'), or list them
+bench: .venv/.compiled ## run a benchmark (NAME=storm OPTIONS='--seconds 60'), or list them
 	@$(PY) -m benchmarks $(NAME) $(OPTIONS)
 
 .PHONY: crd

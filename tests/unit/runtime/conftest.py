@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 from collections.abc import Iterator
 
@@ -15,3 +16,16 @@ def restore_signal_handlers() -> Iterator[None]:
     yield
     for number, handler in handlers.items():
         signal.signal(number, handler or signal.SIG_DFL)
+
+
+@pytest.fixture(autouse=True)
+def _freeze_objects() -> None:
+    """Each rank lists all objects of the process. As in the fork server, the objects of imports are left out."""
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.fixture
+def without_library_search(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep ranks from searching the modules of all unit tests. `test_library_generators.py` tests that search."""
+    monkeypatch.setattr("disttrain_runtime.recovery.tracking.library_generators.find_generators", lambda ignored: [])

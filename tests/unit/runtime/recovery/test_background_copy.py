@@ -25,7 +25,7 @@ from tests.support.cases import more
 from tests.support.scenarios import early_writers
 from tests.support.scenarios.early_writers import MOMENTS, WRITERS, Counts, Rank, count_outcomes, open_rank
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("without_library_search")]
 CPU = torch.device("cpu")
 FIRST_WRITERS = ("update_normally", "perturb_and_restore", "free_storage", "share_and_write", "flip_last_value")
 needs_protection = pytest.mark.skipif(not early_writers.can_protect_pages(), reason="needs userfaultfd of Linux 6.7")

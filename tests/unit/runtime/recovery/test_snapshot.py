@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import gc
 import io
 import itertools
 import random
@@ -34,17 +33,9 @@ from disttrain_runtime.recovery.tracking.records import MIN_FROZEN_BYTES, Checke
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from support.packing import pack_checked
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("without_library_search")]
 CPU = torch.device("cpu")
 ALONE = SoloGroup(0, 1, CPU)
-
-
-@pytest.fixture(autouse=True, scope="module")
-def _freeze_objects():
-    """Each rank lists all objects of the process. As in the fork server, those of the imports are left out."""
-    gc.freeze()
-    yield
-    gc.unfreeze()
 
 
 class Callback:
