@@ -13,6 +13,8 @@ import pytest
 import typer
 import yaml
 
+from benchmarks.faults.comparison import format_table
+from benchmarks.faults.outcomes import Outcome
 from disttrain.api.crd import structural
 from disttrain.api.spec import DistTrainJobSpec
 from disttrain.cli.main import app
@@ -103,11 +105,17 @@ def test_commands_use_existing_options() -> None:
 
 def test_readme_has_the_latest_results() -> None:
     targets = json.loads((ROOT / "benchmarks/results/targets.json").read_text())
-    for name in ("lost_time_vs_torchrun", "quiet_goodput", "snapshot_memory", "script_time_to_loss"):
+    for name in ("quiet_goodput", "snapshot_memory", "script_time_to_loss"):
         if name not in targets or targets[name]["note"].startswith("*Measured with"):
             continue  # The README has no figures of older versions.
         cells = f"| {targets[name]['ours']} | {targets[name]['baseline']} |"
         assert cells in (ROOT / "README.md").read_text(), f"copy the result of {name} into the README's table"
+
+
+def test_readme_has_the_latest_comparison() -> None:
+    stored = json.loads((ROOT / "benchmarks/results/rivals.json").read_text())
+    outcomes = {fault: {system: Outcome(**fields) for system, fields in row.items()} for fault, row in stored.items()}
+    assert format_table(outcomes) in (ROOT / "README.md").read_text()
 
 
 def test_every_quickstart_command_is_tested() -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Finding, Instrumentation, Progress, RecoveryMode, Report, Restore
-from disttrain_contract.stall import Phase, Stall
+from disttrain_contract.stall import Phase, Severity, Stall
 from disttrain_contract.step_times import StepTimes, Straggler
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
@@ -114,6 +114,33 @@ def test_error_is_located(kind: FailureClass, times: int, verdict: str, evidence
     assert (job.list_responses(), job.recovery.verdict, job.list_evidence()) == (STAGES[:times], verdict, evidence)
     assert [each.lost_steps for each in (*job.status.earlier_recoveries, job.recovery)] == [None] * (times - 1) + [5]
     assert job.recovery.recover_seconds == 20 * times + 1
+
+
+@pytest.mark.parametrize(("times", "ends"), [(1, []), (2, ["in new pods"]), (3, ["since the job has left node b"])])
+def test_event_says_where_the_fault_has_ended(times: int, ends: list[str]) -> None:
+    job = LoopJob()
+    for _ in range(times):
+        job.find(NAN)
+    for step in (41, 42):
+        job.report(step, verified_step=step)
+    messages = [event.message for event in job.events if event.reason == "FaultEnded"]
+    assert messages == [f"the fault (NonFinite) has ended {end}" for end in ends]
+
+
+@pytest.mark.parametrize(
+    ("spec", "mode", "is_announced"),
+    [
+        ({}, RecoveryMode.MEMORY, True),
+        ({"warn_only": True}, RecoveryMode.MEMORY, False),
+        ({}, RecoveryMode.RESTART, False),
+    ],
+)
+def test_stall_announces_the_restart(spec: dict[str, Any], mode: RecoveryMode, is_announced: bool) -> None:
+    job = LoopJob(**spec)
+    job.attached = replace(LOOP, recovery=mode)
+    stall = Stall(step=30, phase=Phase.BETWEEN_STEPS, seconds=30.0, observed=True, rank=1, severity=Severity.WARNING)
+    stuck = warning(job.report(30, None, {"stall": stall}), WarningType.STUCK)
+    assert ("the ranks restart from their snapshot" in stuck.message) is is_announced
 
 
 def test_nan_of_the_program_continues_and_blames_no_node() -> None:
