@@ -42,6 +42,7 @@ class Clone:
         env = {name: value for name, value in os.environ.items() if not name.startswith(REMOVED_VARIABLES)}
         start = time.monotonic()
         env["HOME"] = str(self.folder)
+        env["UV_NO_CONFIG"] = "1"  # The baseline would apply its overrides to the lock, and fail the check of hashes.
         if command == "make demo":
             env["DISTTRAIN_CLUSTER"] = "local"  # Fail instead of running without containers.
         process = subprocess.run(command.split(), cwd=self.folder / "repo", env=env, check=False)

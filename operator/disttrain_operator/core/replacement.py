@@ -296,7 +296,7 @@ class _Round:
             snapshot_use=status.snapshot_use if keeps_use else None,
         )
         changes = [
-            f"pod {new.name} on {new.node} takes the place of {pod.name} on {pod.node}"
+            f"pod {new.describe()} takes the place of {pod.describe()}"
             if (new := self.successors.get(pod.uid))
             else f"pod {pod.name} is deleted and created again"
             for pod in leaving

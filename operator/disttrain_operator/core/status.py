@@ -254,7 +254,10 @@ def _list_verdict_events(old: Status, new: Status) -> Iterator[Event]:
     if before is None or last is None or before.incarnation != last.incarnation or before.verdict is last.verdict:
         return
     if last.verdict is Verdict.NODE:
-        nodes = sorted({failure.node for failure in new.node_failures if failure not in old.node_failures})
+        targets = (
+            target for each in old.occurrences if each.incarnation == last.incarnation for target in each.targets
+        )
+        nodes = sorted({target.node for target in targets if target.node})
         place = f"node {', '.join(nodes)}" if nodes else "the suspect node"
         yield Event("FaultEnded", f"the fault ({last.failure_class}) has ended since the job has left {place}")
     elif last.verdict is Verdict.POD:

@@ -96,7 +96,7 @@ def test_successors_copy_all_snapshots_before_old_pods_are_deleted() -> None:
     assert [port for _, (_, port) in sorted(list_transfers(decision).items())] == [0, 0, 4001, 4000]
     assert not list_deleted(decision)
     pods = old(0), old(1), new(2, "node-1", transfer=result(1)), new(3, "node-0", transfer=result(0))
-    job.plan(6, *pods)
+    assert "pod mnist-3 (node node-0) takes the place of mnist-0 (node node-0)" in job.plan(6, *pods).reason
     assert (job.status.members, job.status.replacement) == ((3, 2), None)
     decision = job.plan(6, *pods)
     assert list_deleted(decision) == ["uid-0", "uid-1"]
