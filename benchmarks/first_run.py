@@ -36,13 +36,15 @@ class Clone:
     """A checkout with a home folder of its own."""
 
     folder: Path
+    commit: str
 
     def time_command(self, command: str) -> float:
         """Run a command in the checkout and return its duration in seconds."""
         env = {name: value for name, value in os.environ.items() if not name.startswith(REMOVED_VARIABLES)}
         start = time.monotonic()
         env["HOME"] = str(self.folder)
-        env["UV_NO_CONFIG"] = "1"  # The baseline would apply its overrides to the lock, and fail the check of hashes.
+        if self.commit == BASELINE:  # Its overrides would replace locked versions, which fails the check of hashes.
+            env["UV_NO_CONFIG"] = "1"
         if command == "make demo":
             env["DISTTRAIN_CLUSTER"] = "local"  # Fail instead of running without containers.
         process = subprocess.run(command.split(), cwd=self.folder / "repo", env=env, check=False)
@@ -56,7 +58,7 @@ class Clone:
 def make_clone(commit: str) -> Iterator[Clone]:
     """Clone a commit. On exit, stop its cluster and delete it."""
     # /var/tmp is on a disk that can hold container images, and the path is short enough for Unix sockets.
-    clone = Clone(Path(tempfile.mkdtemp(prefix="dt-", dir="/var/tmp")))
+    clone = Clone(Path(tempfile.mkdtemp(prefix="dt-", dir="/var/tmp")), commit)
     clone.folder.chmod(0o755)  # some tests run code as another user
     subprocess.run(["git", "clone", "--quiet", "--no-checkout", REPOSITORY, clone.folder / "repo"], check=True)
     subprocess.run(["git", "checkout", "--quiet", commit], cwd=clone.folder / "repo", check=True)
