@@ -117,7 +117,7 @@ def test_error_is_located(kind: FailureClass, times: int, verdict: str, evidence
 
 
 @pytest.mark.parametrize(("times", "ends"), [(1, []), (2, ["in new pods"]), (3, ["since the job has left node b"])])
-def test_event_says_where_the_fault_has_ended(times: int, ends: list[str]) -> None:
+def test_verdict_has_an_event(times: int, ends: list[str]) -> None:
     job = LoopJob()
     for _ in range(times):
         job.find(NAN)
