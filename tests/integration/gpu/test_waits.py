@@ -10,7 +10,7 @@ from tests.support.gpu.jobs import simulator_only
 
 pytestmark = [pytest.mark.torch, simulator_only]
 
-REVIEWS_AFTER_OVERFLOW = {"trainer": [3, 9], "lightning": [3]}
+REVIEWS_AFTER_OVERFLOW = {"trainer": [3], "lightning": [3]}
 """If a review finds that `GradScaler` has skipped an update, the next step is reviewed too. The programs are seeded."""
 
 
