@@ -117,7 +117,7 @@ class ProgressStatus(ApiModel):
     total_steps: int | None = Field(None, description="Total number of steps to train.")
     epoch: int | None = Field(None, description="The current epoch, counted from 0.")
     loss: float | None = Field(
-        None, description="Mean training loss of the steps since the previous report, whose number varies."
+        None, description="Mean training loss since the previous report. The number of steps in it varies."
     )
     first_spike_step: int | None = Field(
         None, description="The step of the first loss spike of the current training that no recovery has undone."

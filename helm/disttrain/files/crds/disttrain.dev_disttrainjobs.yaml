@@ -2152,7 +2152,7 @@ spec:
                     description: The current epoch, counted from 0.
                   loss:
                     type: number
-                    description: Mean training loss of the steps since the previous report, whose number varies.
+                    description: Mean training loss since the previous report. The number of steps in it varies.
                   firstSpikeStep:
                     type: integer
                     description: The step of the first loss spike of the current training that no recovery has undone.
