@@ -57,6 +57,15 @@ def test_return_to_checkpoint_before_spike(tmp_path: Path, kind: str) -> None:
 
 
 @pytest.mark.more
+@pytest.mark.parametrize("kind", JOBS)
+def test_save_at_spike_keeps_earlier_checkpoint(tmp_path: Path, kind: str) -> None:
+    with start(tmp_path, kind, {"SPIKE_STEP": "40"}, keep=1) as run:
+        job = run.wait()
+    assert re.search(r"at step 40,.* --from-step 20$", find_warning(job, "Loss")["message"])
+    assert list(run.job_dir.glob("checkpoints/**/step-00000020"))
+
+
+@pytest.mark.more
 def test_missing_step_fails_at_once(tmp_path: Path) -> None:
     line = ["--resume-loops", "--", "python", str(CLIENTS / "with_loop.py")]
     for options in ([], ["--from-step", "7"]):

@@ -17,7 +17,7 @@ from typing import Any
 from torch import Tensor
 
 from disttrain_contract.history import SENT_BYTES_METRIC
-from disttrain_contract.messages import PROGRESS_SECONDS, Progress
+from disttrain_contract.messages import PROGRESS_SECONDS, LossSpike, Progress
 from disttrain_contract.step_times import RankTimes, select_shown
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.traffic import GroupSockets
@@ -123,6 +123,12 @@ class ProgressTracker:
         yield
         self._last_report = StepTime(step, now)
         self._report_seconds = self._clock() - start
+
+    def collect_losses(self) -> tuple[float | None, LossSpike | None]:
+        """Return the mean of the losses that no report has covered, and their first spike, on rank zero. Collective."""
+        self._read_scalars(waits=True)
+        own = self._losses.pop_message()
+        return self._curve.add(self._group.gather_bytes(own) or [own])
 
     def start_collecting(self, *, waits: bool = True) -> Callable[[Progress], Progress]:
         """Return a function that adds the mean loss, the throughput and the straggler on rank zero. Collective.

@@ -6,7 +6,14 @@ import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
-from disttrain_contract.messages import Instrumentation, Progress, RecoveryMode, SnapshotReport, StrategyReport
+from disttrain_contract.messages import (
+    Instrumentation,
+    LossSpike,
+    Progress,
+    RecoveryMode,
+    SnapshotReport,
+    StrategyReport,
+)
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.background import BackgroundTransfer
@@ -108,6 +115,17 @@ class CallStatus:
         if self._group.is_rank_zero:
             self._runtime.reporter.report_metrics(step, values)
 
+    def check_losses(self) -> None:
+        """Look for a spike before a save, whose retention could delete the checkpoint before the spike. Collective."""
+        if self._sending is not None:
+            self._sending.finish()
+        self._record_losses(*self.progress.collect_losses())
+
+    def _record_losses(self, mean: float | None, spike: LossSpike | None) -> None:
+        self._loss = mean if mean is not None else self._loss
+        if spike is not None and self._group.is_rank_zero:
+            self._checkpoints.record_spike(spike)
+
     def report(self, step: int, *, is_final: bool = False, waits: bool = True) -> None:
         """Report the progress. Collective. Without `waits`, a thread collects the values of the other ranks."""
         self._connection.heartbeat.enter(Phase.REPORTING)
@@ -128,10 +146,8 @@ class CallStatus:
 
         def send() -> None:
             progress = add_measurements(known)
-            self._loss = progress.loss if progress.loss is not None else self._loss
+            self._record_losses(progress.loss, progress.loss_spike)
             if self._group.is_rank_zero:
-                if progress.loss_spike is not None:
-                    self._checkpoints.record_spike(progress.loss_spike)
                 progress = replace(progress, loss=self._loss, loss_spike=self._checkpoints.loss_spike)
                 self._runtime.reporter.report_progress(progress, is_final=is_final)
 

@@ -434,7 +434,9 @@ class SyncPoints:
         self._is_commit_requested = self._is_save_put_off = False
         if can_save := self.client.prepare_save(self._saver, reason):
             self._is_snapshot_lent = False
-            self._write_checkpoint(reason, self._take_snapshot() if reason is not SaveReason.RESULT else None)
+            taken = self._take_snapshot() if reason is not SaveReason.RESULT else None
+            self._status.check_losses()
+            self._write_checkpoint(reason, taken)
         elif reason is not SaveReason.RESULT:
             self._is_snapshot_lent = bool(self._group.all_reduce_max([self._saver.is_reading])[0])
             self._take_snapshot()
@@ -474,6 +476,7 @@ class SyncPoints:
         if self.count:  # The script's save may delete its last intact one.
             self._group.wait_for_device()
             self._reviewer.check_state(self.client, self.step)
+            self._status.check_losses()
         if not self._reviewer.is_finite:
             yield None
             return
