@@ -1,4 +1,5 @@
 import io
+import re
 
 import pytest
 
@@ -9,7 +10,7 @@ def test_finished_step_prints_duration_and_note():
     out = io.StringIO()
     with progress.step("building", out) as current:
         current.note = "144 MB"
-    assert out.getvalue().startswith("  ✓ building  0.0 s  144 MB")
+    assert re.match(r"  ✓ building  \d+\.\d s  144 MB", out.getvalue())
 
 
 def test_failed_step_is_marked():

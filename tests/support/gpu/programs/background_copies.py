@@ -79,6 +79,9 @@ def check_waits_in_the_pause():
     """The number does not depend on the size of the state, unlike the number for a blocking snapshot."""
     with open_rank(DEVICE) as rank:
         rank.train()
+        rank.sync()  # The first one also uploads the factors of the hash.
+        rank.train()
+        rank.snapshots.finish_copy()
         blocking = count_waits(lambda: rank.sync(is_blocking=True))
         rank.train()
         background = count_waits(rank.sync)
