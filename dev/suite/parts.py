@@ -1,7 +1,7 @@
 """The three levels of tests, and their parts: which tests each part runs, and what it needs.
 
-`make test` runs the unit tests and those marked `quick`. `make test-integration` runs one case of every other feature,
-and the two together are what CI runs. `make test-all` runs every case.
+`make test` runs the unit tests and those marked `quick`. `make test-integration` runs one case of every other feature
+and the unit tests marked `exhaustive`. The two together are what CI runs. `make test-all` runs every case.
 
 A part should take at most 35 minutes on two cores. Each folder has one part that takes the files that no other part
 names, so a new test file needs no entry here.
@@ -98,6 +98,7 @@ _SERVER = find_files("integration/apiserver") | find_files("integration/release"
 _LOCAL = find_files(".") - _CLUSTER - _SERVER
 _FIRST_CASES = "not more and not accuracy"
 _UNIT = find_files("unit")
+_EXHAUSTIVE = frozenset(path for path in _UNIT if "mark.exhaustive" in path.read_text())
 _QUICK_CASES = f"quick and {_FIRST_CASES}"
 _OTHER_CASES = f"not quick and {_FIRST_CASES}"
 
@@ -129,7 +130,7 @@ QUICK_PARTS = {
 INTEGRATION_PARTS = {
     # Each pytest worker would start an API server of its own.
     "server": Part([Selection(_SERVER, _OTHER_CASES, ("-n0",))], "server"),
-    "local": Part([Selection(_LOCAL - _UNIT, _OTHER_CASES)]),
+    "local": Part([Selection(_LOCAL - _UNIT | _EXHAUSTIVE, _OTHER_CASES)]),
     "cluster": Part(_select_all_cluster(_OTHER_CASES), "cluster"),
 }
 """The parts of `make test-integration`."""

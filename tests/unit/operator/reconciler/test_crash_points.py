@@ -147,6 +147,7 @@ def test_scenario_without_faults() -> None:
 
 @pytest.mark.matrix
 @pytest.mark.parametrize("fault_name", FAULTS, ids=FAULTS)
+@pytest.mark.exhaustive
 def test_fault_in_each_write(fault_name: str) -> None:
     for number in range(len(run_without_faults()[0].kube.writes)):
         sim, last = run_with_faults(frozenset({number}), FAULTS[fault_name])
