@@ -112,6 +112,7 @@ def test_several_models_are_named_after_their_variables() -> None:
 
 
 @pytest.mark.parametrize("keeps_original", [True, False])
+@pytest.mark.skipif(not hasattr(torch.jit, "trace"), reason="torch 2.16 cannot trace")
 def test_traced_model_is_exported_once(keeps_original: bool) -> None:
     model = nn.Sequential(nn.Linear(2, 2))
     traced = torch.jit.trace(model, torch.ones(1, 2))
