@@ -41,10 +41,11 @@ def test_each_test_is_in_one_part(runs_all: bool) -> None:
     files = {*TESTS.rglob("test_*.py"), *TESTS.rglob("*_test.py")}
     unit = {file for file in files if file.is_relative_to(TESTS / "unit")}
     marked = {file for file in files if re.search(r"\bmark\.quick\b", file.read_text())}
+    exhaustive = {file for file in unit if "exhaustive\n" in file.read_text()}
     for values in itertools.product([False, True], repeat=4):
         markers = dict(zip(("quick", "disruptive", "more", "accuracy"), values, strict=True))
         if runs_all or not (markers["more"] or markers["accuracy"]):
-            possible = unit | marked if markers["quick"] else files - unit
+            possible = unit | marked if markers["quick"] else files - unit | exhaustive
             selected = [
                 file for s in selections if eval(s.markers or "True", {}, markers) for file in s.files & possible
             ]

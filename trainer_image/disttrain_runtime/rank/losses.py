@@ -67,24 +67,32 @@ class LossCurve:
         self._incomplete: dict[int, tuple[float, float]] = {}
         self._recent: deque[float] = deque(maxlen=RECENT_STEPS)
         self._next_spike_step = 0
+        self._total = self._total_weight = 0.0
 
     def add(self, messages: Sequence[bytes]) -> tuple[float | None, LossSpike | None]:
-        """Add one message of each rank, and return their mean loss and the first new spike."""
+        """Add one message of each rank, and return the mean loss since the last call and the first new spike."""
+        spike = self.accumulate(messages)
+        mean = self._total / self._total_weight if self._total_weight else None
+        self._total = self._total_weight = 0.0
+        return mean, spike
+
+    def accumulate(self, messages: Sequence[bytes]) -> LossSpike | None:
+        """Add one message of each rank to the next mean, and return the first new spike."""
         sources, unread_steps = zip(*map(_HEADER.unpack_from, messages), strict=True)
         if max(sources) > self._source:
             self._source = LossSource(max(sources))
             self._incomplete.clear()
             self._recent.clear()
+            self._total = self._total_weight = 0.0
         rows = (each[_HEADER.size :] for each, source in zip(messages, sources, strict=True) if source == self._source)
-        total = total_weight = 0.0
         for step, loss, weight in _ROW.iter_unpack(b"".join(rows)):
             known_loss, known_weight = self._incomplete.get(step, (0.0, 0.0))
             self._incomplete[step] = known_loss + loss, known_weight + weight
-            total += loss
-            total_weight += weight
+            self._total += loss
+            self._total_weight += weight
         end = min(unread_steps)
         spikes = [self._complete_step(step) for step in sorted(self._incomplete) if step < end]
-        return total / total_weight if total_weight else None, next(filter(None, spikes), None)
+        return next(filter(None, spikes), None)
 
     def _complete_step(self, step: int) -> LossSpike | None:
         total, weight = self._incomplete.pop(step)

@@ -124,11 +124,11 @@ class ProgressTracker:
         self._last_report = StepTime(step, now)
         self._report_seconds = self._clock() - start
 
-    def collect_losses(self) -> tuple[float | None, LossSpike | None]:
-        """Return the mean of the losses that no report has covered, and their first spike, on rank zero. Collective."""
+    def find_spike(self) -> LossSpike | None:
+        """Return the first spike among the losses that have not been gathered yet, on rank zero. Collective."""
         self._read_scalars(waits=True)
         own = self._losses.pop_message()
-        return self._curve.add(self._group.gather_bytes(own) or [own])
+        return self._curve.accumulate(self._group.gather_bytes(own) or [own])
 
     def start_collecting(self, *, waits: bool = True) -> Callable[[Progress], Progress]:
         """Return a function that adds the mean loss, the throughput and the straggler on rank zero. Collective.

@@ -119,10 +119,9 @@ class CallStatus:
         """Look for a spike before a save, whose retention could delete the checkpoint before the spike. Collective."""
         if self._sending is not None:
             self._sending.finish()
-        self._record_losses(*self.progress.collect_losses())
+        self._record_spike(self.progress.find_spike())
 
-    def _record_losses(self, mean: float | None, spike: LossSpike | None) -> None:
-        self._loss = mean if mean is not None else self._loss
+    def _record_spike(self, spike: LossSpike | None) -> None:
         if spike is not None and self._group.is_rank_zero:
             self._checkpoints.record_spike(spike)
 
@@ -146,7 +145,8 @@ class CallStatus:
 
         def send() -> None:
             progress = add_measurements(known)
-            self._record_losses(progress.loss, progress.loss_spike)
+            self._loss = progress.loss if progress.loss is not None else self._loss
+            self._record_spike(progress.loss_spike)
             if self._group.is_rank_zero:
                 progress = replace(progress, loss=self._loss, loss_spike=self._checkpoints.loss_spike)
                 self._runtime.reporter.report_progress(progress, is_final=is_final)

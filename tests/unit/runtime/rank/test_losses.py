@@ -55,3 +55,14 @@ def test_logged_loss_of_one_rank_wins():
     curve = LossCurve()
     assert curve.add([encode([1.0] * 30, source=LossSource.BACKWARD_PASS)] * 2) == (1.0, None)
     assert curve.add([encode([64.0], 31), encode([1.0], 31, LossSource.BACKWARD_PASS)]) == (64.0, None)
+
+
+def test_mean_includes_losses_before_a_save() -> None:
+    rank, curve = RankLosses(), LossCurve()
+    messages = []
+    for step, loss in enumerate([1.0, 3.0, 7.0]):
+        rank.expect(step, 1.0, LossSource.PROGRAM)
+        rank.add(loss)
+        messages.append([rank.pop_message()])
+    assert curve.accumulate(messages[0]) is None
+    assert [curve.add(each)[0] for each in messages[1:]] == [2.0, 7.0]
