@@ -62,7 +62,7 @@ ATTACHMENTS = (
     Attachment(Feature.STEP_COUNTING, "torch", f"{__name__}.observer"),
     Attachment(Feature.UNPROTECTED_WARNING, "torch", f"{__name__}.unprotected"),
     Attachment(Feature.SAVE_PROTECTION, "torch", f"{__name__}.atomic_save", part="by torch.save and safetensors"),
-    Attachment(Feature.SAVE_PROTECTION, "torch", f"{__name__}.saves.repair"),
+    Attachment(Feature.SAVE_PROTECTION, "torch", f"{__name__}.files.repair"),
     Attachment(Feature.FILE_ROLLBACK, "torch", f"{__name__}.rollback.calls", True),
     Attachment(Feature.TRACKERS, "mlflow.tracking.client", f"{__name__}.trackers.mlflow", True, "in MLflow"),
     Attachment(Feature.TRACKERS, "wandb", f"{__name__}.trackers.wandb", True, "in Weights & Biases"),

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from disttrain_runtime.instrumentation import records
-from disttrain_runtime.instrumentation.replacement import can_replace, copy_permissions
+from disttrain_runtime.instrumentation.files.replacement import can_replace, copy_permissions
 from disttrain_runtime.rank.features import guarded, switch_off
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
@@ -42,8 +42,8 @@ def install() -> None:
     import torch
 
     from disttrain_runtime.checkpoint.script_saves import retry_when_full
+    from disttrain_runtime.instrumentation.files.recorder import RECORDER
     from disttrain_runtime.instrumentation.observer import check_before_save
-    from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 
     def save(original: Handler, obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
         is_path = isinstance(f, str | os.PathLike)

@@ -30,9 +30,9 @@ from disttrain_contract.step_times import MIN_STEPS
 from disttrain_runtime.errors import FAILED
 from disttrain_runtime.instrumentation import activity, records, unprotected, weights
 from disttrain_runtime.instrumentation.exits import exit_rank, print_message
+from disttrain_runtime.instrumentation.files import repair
+from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.instrumentation.resume import ResumeEvidence, StepRecords, infer_restore
-from disttrain_runtime.instrumentation.saves import repair
-from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 from disttrain_runtime.instrumentation.steps import PartialUpdates, StepCounter
 from disttrain_runtime.rank import training_start
 from disttrain_runtime.rank.connection import AgentConnection, connect, get_connection

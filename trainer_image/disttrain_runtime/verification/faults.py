@@ -22,8 +22,8 @@ from disttrain_contract.messages import Progress
 from disttrain_contract.stall import Phase
 from disttrain_contract.verification import PlannedFault, RankRecord, RecordKind, VerificationPlan
 from disttrain_runtime.agent.rank_lookup import find_ranks
+from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.instrumentation.records import get_incarnation, get_rank
-from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.import_hooks import when_imported

@@ -7,9 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from disttrain_contract import env
-from disttrain_runtime.instrumentation.saves import journal
-from disttrain_runtime.instrumentation.set_up import cleared
-from disttrain_runtime.instrumentation.set_up.cleared import ClearedFiles
+from disttrain_runtime.instrumentation.files import cleared, journal
+from disttrain_runtime.instrumentation.files.cleared import ClearedFiles
 from disttrain_runtime.instrumentation.set_up.record import SetUpRecord
 from disttrain_runtime.integrations.loops.outputs import _is_dated
 

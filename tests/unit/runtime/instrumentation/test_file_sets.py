@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from disttrain_runtime.instrumentation.saves.journal import (
+from disttrain_runtime.instrumentation.files.journal import (
     Action,
     Entry,
     find_damage,

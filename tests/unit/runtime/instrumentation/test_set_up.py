@@ -16,8 +16,8 @@ from types import SimpleNamespace
 import pytest
 
 from disttrain_contract import env
-from disttrain_runtime.instrumentation.set_up import folders
-from disttrain_runtime.instrumentation.set_up.probes import PathProbes
+from disttrain_runtime.instrumentation.files import folders
+from disttrain_runtime.instrumentation.files.probes import PathProbes
 from disttrain_runtime.instrumentation.set_up.record import ProgramStart, SetUpRecord
 from disttrain_runtime.instrumentation.set_up.seeds import SetUpSeeds
 from disttrain_runtime.rank.training_start import StartKind

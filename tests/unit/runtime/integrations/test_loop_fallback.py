@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from disttrain_runtime.instrumentation.files.recorder import SaveRecorder
 from disttrain_runtime.instrumentation.loops.rewrite import rewrite_loops
-from disttrain_runtime.instrumentation.saves.recorder import SaveRecorder
 from disttrain_runtime.integrations.loops import fallback
 from disttrain_runtime.integrations.loops.fallback import EpochRestart, advance_counters, plan_restart, skip_items
 from disttrain_runtime.integrations.loops.position import CursorPosition, LoaderPosition, LoopPosition, OpenLoopPosition

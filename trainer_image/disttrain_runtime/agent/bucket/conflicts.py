@@ -13,7 +13,7 @@ from disttrain_runtime.agent.bucket.cut import find_cut, has_one_writer
 from disttrain_runtime.agent.bucket.kinds import is_output, is_record
 from disttrain_runtime.checkpoint.remote.index import Index, StoredFile
 from disttrain_runtime.errors import StaleFileError
-from disttrain_runtime.instrumentation.saves.journal import get_kind
+from disttrain_runtime.instrumentation.files.journal import get_kind
 
 ORDER_TOLERANCE_NS = 10_000_000
 """A read that seems to precede a change by less than this may have followed it, as after a barrier."""

@@ -14,7 +14,7 @@ from dataclasses import replace
 
 from disttrain_runtime.agent.bucket.kinds import is_output
 from disttrain_runtime.checkpoint.remote.index import Index, StoredFile, merge_indexes
-from disttrain_runtime.instrumentation.saves.journal import get_kind, is_state
+from disttrain_runtime.instrumentation.files.journal import get_kind, is_state
 
 MAX_CLOCK_SKEW_NS = 250_000_000
 """How far the clocks of two nodes may differ."""

@@ -57,7 +57,7 @@ from disttrain_runtime.checkpoint.remote.store import Store, StoreError
 from disttrain_runtime.checkpoint.remote.view import list_checkpoint_files
 from disttrain_runtime.checkpoint.script_record import list_older_checkpoints
 from disttrain_runtime.errors import FencedError
-from disttrain_runtime.instrumentation.saves import journal
+from disttrain_runtime.instrumentation.files import journal
 from disttrain_runtime.run_record import Action, RunRecord
 from disttrain_runtime.system.durable import CHUNK, Signature, read_signature, write_file
 from disttrain_runtime.system.procfs import list_written_files

@@ -6,7 +6,7 @@ import re
 
 from disttrain_contract import paths
 from disttrain_runtime.checkpoint.script_record import SCRIPT_RECORD
-from disttrain_runtime.instrumentation.saves.journal import is_log_or_cache
+from disttrain_runtime.instrumentation.files.journal import is_log_or_cache
 
 ARCHIVE = f"{paths.PREVIOUS_RUNS}/files-before"
 """The start of the folders with the files of an earlier run, or of an incomplete save."""

@@ -18,9 +18,9 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from disttrain_contract import paths
+from disttrain_runtime.instrumentation.files import journal
 from disttrain_runtime.instrumentation.rollback.restore import is_folder, is_table, list_tree
 from disttrain_runtime.instrumentation.rollback.tracker import TRACKER, TrackerPhase
-from disttrain_runtime.instrumentation.saves import journal
 from disttrain_runtime.rank import script_files
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
@@ -40,7 +40,7 @@ _FORWARDERS = tuple(
     for name in (
         "system.patching", "instrumentation.rollback.calls", "instrumentation.atomic_save", "checkpoint.script_saves",
         "recovery.collective_save", "verification.write_guard", "instrumentation.trackers.tensorboard",
-        "instrumentation.set_up.folders._remove_tree", "integrations.lightning.files",
+        "instrumentation.files.folders._remove_tree", "integrations.lightning.files",
         "integrations.lightning.fit._save_script_checkpoint",
     )
 )  # fmt: skip

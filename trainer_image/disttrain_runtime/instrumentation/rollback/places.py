@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from disttrain_contract import env, paths
 from disttrain_runtime.instrumentation import records
+from disttrain_runtime.instrumentation.files import journal
 from disttrain_runtime.instrumentation.rollback.undo_log import UndoLog
-from disttrain_runtime.instrumentation.saves import journal
 from disttrain_runtime.system.mounts import find_mount
 from disttrain_runtime.system.volume_state import is_volume_hanging
 

@@ -14,8 +14,8 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from disttrain_runtime.instrumentation.files import backups, journal
 from disttrain_runtime.instrumentation.rollback.undo_log import LENGTHS, NEW, Entry, measure
-from disttrain_runtime.instrumentation.saves import backups, journal
 
 _MAX_FLAG_BYTES = 1024
 

@@ -21,10 +21,10 @@ from weakref import WeakSet
 from typing_extensions import override
 
 from disttrain_contract import env
+from disttrain_runtime.instrumentation.files import backups, journal
 from disttrain_runtime.instrumentation.rollback import restore, undo_log
 from disttrain_runtime.instrumentation.rollback.places import Places, TimedCalls
 from disttrain_runtime.instrumentation.rollback.undo_log import LENGTHS, MAX_ENTRIES, NEW, Entry, Kind
-from disttrain_runtime.instrumentation.saves import backups, journal
 from disttrain_runtime.rank.exit_state import flush_writers
 from disttrain_runtime.rank.features import guard, guarded
 from disttrain_runtime.rank.script_files import ScriptFiles

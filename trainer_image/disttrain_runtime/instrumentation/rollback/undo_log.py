@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Literal
 
-from disttrain_runtime.instrumentation.saves import backups, journal
+from disttrain_runtime.instrumentation.files import backups, journal
 
 MAX_ENTRIES = 8192
 """The limit for scripts that write a file for each sample."""

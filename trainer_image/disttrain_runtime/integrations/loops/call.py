@@ -28,10 +28,10 @@ from typing_extensions import override
 from disttrain_contract.paths import parse_call_number
 from disttrain_contract.stall import Phase
 from disttrain_runtime.errors import PositionError, TrainingStopped, WorkerError
+from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.instrumentation.loops.marks import Loop
 from disttrain_runtime.instrumentation.observer import read_optimizer_step
 from disttrain_runtime.instrumentation.records import get_incarnation
-from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 from disttrain_runtime.integrations.deepspeed.support import describe_overridden_settings
 from disttrain_runtime.integrations.frames import find_iteration
 from disttrain_runtime.integrations.loops import cursor, fallback, files, outputs

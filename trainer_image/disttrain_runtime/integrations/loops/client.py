@@ -34,7 +34,7 @@ from disttrain_runtime.checkpoint.sharing import CheckpointFile
 from disttrain_runtime.checkpoint.tensor_source import TensorSource
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.linked_group import link_ranks
-from disttrain_runtime.instrumentation.saves.recorder import RECORDER
+from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.integrations.deepspeed.state import ZeroState
 from disttrain_runtime.integrations.loops import files, pacing
 from disttrain_runtime.integrations.loops.partition import (

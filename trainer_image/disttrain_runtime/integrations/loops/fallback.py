@@ -27,8 +27,8 @@ from torch.optim.lr_scheduler import OneCycleLR
 from disttrain_contract.failures import FailureClass
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry
 from disttrain_runtime.errors import WorkerError, classify_failure
+from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.instrumentation.observer import count_updates
-from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 from disttrain_runtime.integrations.loops.position import LoopPosition
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, override_value
 

@@ -24,11 +24,11 @@ from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
-from disttrain_runtime.instrumentation.saves import journal
-from disttrain_runtime.instrumentation.saves.recorder import RECORDER
-from disttrain_runtime.instrumentation.set_up import folders, record
-from disttrain_runtime.instrumentation.set_up.cleared import ClearedFiles
-from disttrain_runtime.instrumentation.set_up.probes import PathProbes
+from disttrain_runtime.instrumentation.files import folders, journal
+from disttrain_runtime.instrumentation.files.cleared import ClearedFiles
+from disttrain_runtime.instrumentation.files.probes import PathProbes
+from disttrain_runtime.instrumentation.files.recorder import RECORDER
+from disttrain_runtime.instrumentation.set_up import record
 from disttrain_runtime.integrations.loops.position import OutputPosition
 from disttrain_runtime.rank import training_start
 from disttrain_runtime.rank.features import guard, is_enabled

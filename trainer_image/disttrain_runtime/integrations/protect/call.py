@@ -19,9 +19,9 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry, hash_description
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.errors import EntrypointError, InexactRecoveryError, RecoveryError, UsageError
+from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.instrumentation.loops import marks
 from disttrain_runtime.instrumentation.observer import resume_saves
-from disttrain_runtime.instrumentation.saves.recorder import RECORDER
 from disttrain_runtime.integrations.frames import find_iteration
 from disttrain_runtime.integrations.loops import files
 from disttrain_runtime.integrations.loops.client import LoopClient, get_config

@@ -22,8 +22,8 @@ from itertools import islice
 from pathlib import Path, PurePath
 from typing import Any
 
-from disttrain_runtime.instrumentation.saves import journal
-from disttrain_runtime.instrumentation.set_up.cleared import ClearedFiles, list_files, lock_archive
+from disttrain_runtime.instrumentation.files import journal
+from disttrain_runtime.instrumentation.files.cleared import ClearedFiles, list_files, lock_archive
 from disttrain_runtime.rank.identity import remove_times
 from disttrain_runtime.system.patching import Feature, Patch, Scope
 

@@ -23,9 +23,9 @@ from disttrain_contract.failures import FailureClass
 from disttrain_runtime.errors import FAILED
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.instrumentation.exits import exit_rank
-from disttrain_runtime.instrumentation.saves import backups, journal
-from disttrain_runtime.instrumentation.saves.journal import Save, get_kind, read_version
-from disttrain_runtime.instrumentation.saves.recorder import RECORDER
+from disttrain_runtime.instrumentation.files import backups, journal
+from disttrain_runtime.instrumentation.files.journal import Save, get_kind, read_version
+from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope

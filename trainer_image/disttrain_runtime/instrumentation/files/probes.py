@@ -27,8 +27,8 @@ from itertools import islice
 from types import FrameType
 from typing import Any
 
+from disttrain_runtime.instrumentation.files.refusals import is_refusal
 from disttrain_runtime.instrumentation.set_up.record import SetUpRecord
-from disttrain_runtime.instrumentation.set_up.refusals import is_refusal
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.system.user_code import is_user_frame

@@ -29,8 +29,8 @@ from pathlib import Path
 from typing import Any
 
 from disttrain_runtime.instrumentation import records
-from disttrain_runtime.instrumentation.saves import backups, journal
-from disttrain_runtime.instrumentation.saves.recorder import MAX_FILES, RECORDER
+from disttrain_runtime.instrumentation.files import backups, journal
+from disttrain_runtime.instrumentation.files.recorder import MAX_FILES, RECORDER
 from disttrain_runtime.instrumentation.set_up.record import SetUpRecord
 from disttrain_runtime.rank import audit
 from disttrain_runtime.rank.features import guarded

@@ -22,8 +22,8 @@ from typing import Any, Protocol
 
 from disttrain_contract import env
 from disttrain_runtime.instrumentation import records
-from disttrain_runtime.instrumentation.saves import backups, journal
-from disttrain_runtime.instrumentation.saves.journal import Action, get_kind, is_state
+from disttrain_runtime.instrumentation.files import backups, journal
+from disttrain_runtime.instrumentation.files.journal import Action, get_kind, is_state
 from disttrain_runtime.rank import audit
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.system.patching import Feature

@@ -9,8 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from disttrain_runtime.instrumentation import records
-from disttrain_runtime.instrumentation.replacement import can_replace, copy_permissions
-from disttrain_runtime.instrumentation.saves import journal
+from disttrain_runtime.instrumentation.files import journal
+from disttrain_runtime.instrumentation.files.replacement import can_replace, copy_permissions
 from disttrain_runtime.system.cache_copies import free_room_for
 
 SMALL_BYTES = 64 * 1024
