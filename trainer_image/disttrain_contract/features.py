@@ -143,10 +143,10 @@ class Feature(str, Enum):
         "Records a script's saves, checks the weights first, and undoes an interrupted save after a restart.",
         "A restarted script may load files of different steps or overwrite a later save",
     )  # fmt: skip
-    FILE_ROLLBACK = (
-        "file-rollback", "rollback of the script's files",
-        "Returns a program's files to the restored step, also in a task.",
-        "Repeated steps find the files of their first attempt, and logs may lose or repeat rows",
+    REPEATED_FILES = (
+        "repeated-files", "support for files in repeated steps",
+        "Flushes logs, takes a snapshot after a save, and lets a repeated step remove or create the same path again.",
+        "A repeated step may fail on the files of its first attempt, and logs may lose rows",
     )  # fmt: skip
     SEEDS = (
         "seeds", "repeating the script's seeds",
@@ -241,7 +241,8 @@ class Feature(str, Enum):
 DEPENDENTS = {
     Feature.RECOVERY: (Feature.EARLY_FETCH, Feature.TRAINER, Feature.LIGHTNING, Feature.LOOPS),
     # The records of saves tell a loop whether its script has resumed by itself, and which files its set-up has cleared.
-    Feature.SAVE_PROTECTION: (Feature.ATOMIC_SAVES, Feature.OUTPUT_FOLDERS, Feature.LOOPS),
+    Feature.SAVE_PROTECTION: (Feature.ATOMIC_SAVES, Feature.REPEATED_FILES, Feature.OUTPUT_FOLDERS, Feature.LOOPS),
+    Feature.REPEATED_FILES: (Feature.OUTPUT_FOLDERS,),
 }
 """The features that are switched off together with another, because they would not work or give a wrong result."""
 

@@ -85,6 +85,8 @@ UNCHANGED_STEPS_THRESHOLD = 100
 
 A few such steps are normal: learning rate warm-up starts at 0, and finding a loss scale takes about 15 steps.
 """
+FIRST_STEPS = 8
+"""A NaN that is found within this many steps of a script's model is the program's, as from a rate that is too high."""
 MIN_STEPS_BEFORE_SPIKE = 20
 """The number of losses that the ranks must have seen since their start to report a `LossSpike`."""
 
@@ -368,6 +370,10 @@ class Instrumentation:
     """What a recovery would not restore, each with its fix, or None until the ranks have tested their state."""
     is_unprotected: bool = False
     """Whether the program has trained outside any protected loop since the last such loop began."""
+    restart_obstacle: str = ""
+    """A clause that says why the program's set-up or data may not be repeatable, or an empty string."""
+    has_own_resume: bool = False
+    """Whether the script has asked to continue from a save that its own training has made."""
 
 
 def merge_not_recoverable(reported: Iterable[Instrumentation]) -> tuple[str, ...] | None:
@@ -398,6 +404,8 @@ class Finding:
     """Whether the ranks have an intact state to return to, and wait for a restart or for `Assignment.tolerated`."""
     may_be_harmless: bool = False
     """Whether a NON_FINITE finding is only about infinite weights or the optimizer state."""
+    follows_rising_loss: bool = False
+    """Whether the mean loss was diverging before a NON_FINITE finding."""
     is_resolved: bool = False
     """Set by a rank whose state is finite again. The agent then drops the finding, so no report has this set."""
 
@@ -617,6 +625,8 @@ class Membership:
     """Whether the snapshot has been given up, so that it is dropped from memory and skipped on the volume."""
     uses_plain_resume: bool = False
     """Whether the ranks leave resuming to the framework or the script, or else start the interrupted epoch again."""
+    skips_restore: bool = False
+    """Whether the ranks run without the feature `recovery`, and so start as they would under torchrun."""
     damaged_step: int = 0
     """The step of the `Finding` whose steps the ranks repeat, or 0. They then look for the rank on which a NaN begins,
     and trust neither the earlier losses nor the script's own saves up to that step."""
@@ -825,6 +835,7 @@ def _truncate_agent_errors(report: Report) -> Report:
             integration=attached.integration[:MAX_METRIC_NAME],
             message=attached.message[:MAX_TEXT],
             not_recoverable=merge_not_recoverable([attached]),
+            restart_obstacle=attached.restart_obstacle[:MAX_LOSS],
         )
         report = replace(report, instrumentation=attached)
     if (preparation := report.preparation) is not None:

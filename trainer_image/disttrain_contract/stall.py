@@ -109,6 +109,8 @@ class Stall:
     """A collective that a rank of the pod has entered and not completed, according to torch's flight recorder."""
     is_absent: bool = False
     """Whether the flight recorder shows that this rank is in no collective. In a rendezvous, it cannot connect."""
+    needs_waiting_peer: bool = False
+    """Whether the stall is overdue only if another rank waits. A script without one may wait for a service."""
     message: str = ""
     """One line that describes the stall of an observed script or of a hung rank."""
 

@@ -292,6 +292,9 @@ class RecoveryEvent(ApiModel):
     obstacle: Annotated[str, Field(max_length=1024)] | None = Field(
         None, description="Why the pods were not replaced although the response asked for it."
     )
+    pause_location: Annotated[str, Field(max_length=1024)] | None = Field(
+        None, description="For a hang, the line of code on which the rank was waiting."
+    )
     verdict: Annotated[str, Field(max_length=64)] | None = Field(
         None, description="Where the fault was, once that is known: Transient, Pod, Node or Program."
     )
@@ -345,6 +348,25 @@ class Tolerance(ApiModel):
         None, description="The code that pauses, or the values."
     )
     factor: float | None = Field(None, description="How many times slower the rank was than the others.")
+    step: int | None = Field(None, description="Until training has passed this step, a pause may last for 30 minutes.")
+
+
+class RestartSafety(ApiModel):
+    """Whether the program may be restarted while it still runs."""
+
+    safe: bool = Field(
+        description="If false, a hang, NaN, differing replicas and a straggler only cause a warning, unless "
+        "spec.recovery.rules has a rule for them. A program that has failed is restarted in any case."
+    )
+    message: Text | None = Field(None, description="Why a restart is not known to be safe.")
+
+
+class TorchrunFallback(ApiModel):
+    """The decision to start a script as torchrun would, because it kept failing after its state was restored."""
+
+    incarnation: int = Field(description="The first incarnation without a restore.")
+    step: int = Field(description="The step at which the script kept failing.")
+    cause: Text = Field(description="The failure that would have ended the job.")
 
 
 class NodeFailure(ApiModel):
@@ -454,6 +476,12 @@ class RecoveryStatus(ApiModel):
         None, max_length=32, description="The history from which the operator chooses the next stage of the escalation."
     )
     replacement: Replacement | None = Field(None, description="The replacement of pods that is in progress.")
+    restart_safety: RestartSafety | None = Field(
+        None, description="Whether the program is restarted to heal a fault that has raised no error."
+    )
+    torchrun_fallback: TorchrunFallback | None = Field(
+        None, description="Present once the script runs without snapshots and checkpoints, as under torchrun."
+    )
     tolerances: list[Tolerance] | None = Field(
         None, max_length=32, description="Findings on which the operator does not act again."
     )

@@ -186,10 +186,19 @@ def _build_overview(job: Job, now: datetime, claim: Mapping[str, Any] | None) ->
         "volume": _format_volume(job, claim),
         "storage": f"{job.storage_url}; pods do not share their directory" if job.storage_url else "",
         "recoverable": formatting.format_recoverable(job),
+        "restartable": _format_restart_safety(job),
         "recoveries": formatting.format_recoveries(job) + _format_budget(job),
         "exact": formatting.format_exactness(job),
         "goodput": formatting.format_goodput(job, now),
     }
+
+
+def _format_restart_safety(job: Job) -> str:
+    if job.status.recovery is None or (safety := job.status.recovery.restart_safety) is None:
+        return ""
+    if safety.safe:
+        return "yes"
+    return f"only after a failure or by a rule in spec.recovery.rules, because {safety.message}"
 
 
 def _format_runtime(job: Job) -> str:

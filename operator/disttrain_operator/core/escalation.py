@@ -64,8 +64,7 @@ def choose_response(
     if current.symptom is Symptom.SLOWNESS:
         return Conclusion.TOLERATE if history else move
     same = [each for each in history if each.signature == current.signature]
-    # A mount or a device that stays broken stops the repeated steps earlier than the first time.
-    if current.symptom is Symptom.PAUSE and same and same[0].step == current.step:
+    if current.symptom is Symptom.PAUSE and same:  # The clock may bring the same wait to another step.
         return Conclusion.TOLERATE
     related = [each for each in history if each in same or _get_places(each.suspects) & _get_places(current.suspects)]
     if current.is_ambiguous:  # A lost connection may only be the first sign of an error that is already known.

@@ -142,6 +142,12 @@ def choose_response(
 ) -> tuple[Occurrence, Experiment | Conclusion]:
     """Return the occurrence for a failure, and the decision of `escalation`."""
     current = build_occurrence(observed, status, cause, now)
+    if current.symptom is Symptom.PAUSE and not observed.job.spec.runs_task:
+        # A wait that comes back much later is the program's too. A second restart on its line shows that it has not
+        # ended by itself when it was allowed, so hangs on that line are real.
+        restarts = sum(each.pause_location == cause.pause_location for each in _list_recoveries(status))
+        if restarts == 1:
+            return current, Conclusion.TOLERATE
     nodes = {suspect.node for suspect in current.suspects}
     is_trusted = node_health.ALL_NODES in observed.trusted_nodes or nodes <= observed.trusted_nodes
     has_other_nodes = None not in nodes and not observed.is_local and len(observed.node_sizes) != 1

@@ -1,7 +1,7 @@
 """Decides which results of the health checks go to the escalation: hangs, NaN, differing replicas and stragglers.
 
-None of them is an error, so the program could continue. It does so, with a warning, if a restart would lose much, if
-the job asks for warnings only, or if the escalation has attributed the finding to the program.
+None of them is an error, so the program could continue. It does so, with a warning, if a restart is not known to be
+safe, if the job asks for warnings only, or if the finding is attributed to the program.
 """
 
 from __future__ import annotations
@@ -11,10 +11,20 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import Assignment, Finding
-from disttrain_operator.core import fallback, faults, group, hangs, memory, program, progress, relocation
+from disttrain_contract.messages import FIRST_STEPS, Assignment, Finding
+from disttrain_operator.core import (
+    fallback,
+    faults,
+    group,
+    hangs,
+    memory,
+    program,
+    progress,
+    relocation,
+    restart_safety,
+)
 from disttrain_operator.core.actions import Assign, Event, Plan
-from disttrain_operator.core.conditions import ConditionType, WarningType, find
+from disttrain_operator.core.conditions import WarningType
 from disttrain_operator.core.escalation import Conclusion, Experiment
 from disttrain_operator.core.failure import MemberFailure
 from disttrain_operator.core.model import (
@@ -52,6 +62,9 @@ def tolerate(status: Status, cause: MemberFailure, now: datetime, factor: float 
         why = "a move has not helped, so the slowness follows the rank's work or data, and no node is blamed"
     location = HARMLESS_LOCATION if cause.may_be_harmless else cause.pause_location
     new = Tolerance(failure_class=kind, message=why[:MAX_CAUSE_LENGTH], location=location, factor=factor)
+    if cause.symptom is Symptom.PAUSE:
+        why = "it has paused on this line before, so the pause is attributed to the program"
+        new = replace(new, message=why, step=max(cause.step or 0, status.progress.step if status.progress else 0))
     kept = (each for each in status.tolerances if (each.failure_class, each.location) != (kind, new.location))
     status = replace(faults.blame_program(status, kind), tolerances=(*kept, new)[-MAX_TOLERANCES:])
     if cause.symptom is not Symptom.PAUSE:  # The escalation continues if the pause does not end.
@@ -65,13 +78,17 @@ def explain_inaction(observed: ObservedJob, status: Status, failure_class: Failu
     """Return why the job only warns of a finding, as a clause that begins with "; ", or an empty string."""
     location, why = None, None
     if failure_class is FailureClass.HANG:
-        location = hang.pause_location if (hang := hangs.find_hang(observed)) is not None else None
-        if hang is not None and not _can_restart(observed, hang):
-            why = "there is no snapshot to return to, so the ranks are not restarted unless spec.recovery.rules says so"
-    elif status.find_tolerance(failure_class, HARMLESS_LOCATION) and (finding := find_damage(observed)) is not None:
-        location = HARMLESS_LOCATION if finding.may_be_harmless else None
-    elif failure_class is FailureClass.STRAGGLER and (obstacle := _describe_move_obstacle(observed)):
-        why = f"the worker is not moved, because {obstacle}"
+        if (hang := hangs.find_hang(observed)) is not None:
+            location, why = hang.pause_location, _describe_hang_obstacle(observed, hang)
+    elif failure_class is FailureClass.STRAGGLER:
+        if obstacle := _describe_move_obstacle(observed):
+            why = f"the worker is not moved, because {obstacle}"
+    elif (finding := find_damage(observed)) is not None:
+        why = _describe_damage_obstacle(observed, finding)
+        if finding.may_be_harmless and status.find_tolerance(failure_class, HARMLESS_LOCATION):
+            location = HARMLESS_LOCATION
+    if why and failure_class is not FailureClass.STRAGGLER:
+        why = f"the program is not restarted, because {why}. {restart_safety.describe_rule(failure_class)}"
     if (tolerance := status.find_tolerance(failure_class, location)) is not None:
         why = tolerance.message
     return f"; {why}" if why else ""
@@ -123,10 +140,10 @@ def _find_damage(observed: ObservedJob) -> MemberFailure | None:
     if finding.may_be_harmless and group.tolerates_harmless(observed.job):
         return None
     has_rule = observed.job.spec.has_rule_for(finding.failure_class)
-    # A script that lets all replicas differ is healthy, and a restart that loses state would change its result.
-    may_be_intended = finding.failure_class is FailureClass.DIVERGENCE and not finding.ranks
-    if not has_rule and (not finding.is_waiting or (may_be_intended and _would_lose_state(observed))):
+    if not has_rule and (not finding.is_waiting or _describe_damage_obstacle(observed, finding)):
         return None
+    # A script may let all replicas differ.
+    may_be_intended = finding.failure_class is FailureClass.DIVERGENCE and not finding.ranks
     members = list(group.member_pods(observed).values())
     pods = _list_pods(observed, finding)
     places = {pod.node or pod.uid for pod in pods}
@@ -163,9 +180,21 @@ def _list_pods(observed: ObservedJob, finding: Finding) -> list[Pod]:
     return list({pod.uid: pod for pod in pods if pod is not None}.values())
 
 
-def _would_lose_state(observed: ObservedJob) -> bool:
-    recoverable = find(observed.job.status.conditions, ConditionType.RECOVERABLE)
-    return recoverable is not None and recoverable.reason == "StateNotCarried"
+def _describe_damage_obstacle(observed: ObservedJob, finding: Finding) -> str | None:
+    """Return why damaged state is not healed, or None if it is."""
+    spec, status = observed.job.spec, observed.job.status
+    if spec.has_rule_for(finding.failure_class):
+        return None
+    # The few losses of repeated steps say nothing new about a NaN that was sudden the first time.
+    is_new_nan = finding.failure_class is FailureClass.NON_FINITE and not faults.list_history(
+        status, finding.failure_class
+    )
+    if is_new_nan and not spec.runs_task:
+        if finding.follows_rising_loss:
+            return "its loss had been rising, so training itself has diverged"
+        if finding.step <= FIRST_STEPS:
+            return "its settings are the likely cause in the first steps of a model"
+    return restart_safety.find_obstacle(observed, status)
 
 
 # Hangs
@@ -174,7 +203,7 @@ def _would_lose_state(observed: ObservedJob) -> bool:
 def _find_hang(observed: ObservedJob, now: datetime) -> MemberFailure | None:
     spec = observed.job.spec
     hang = hangs.find_hang(observed)
-    if hang is None or spec.only_warns_of(FailureClass.HANG) or not _can_restart(observed, hang):
+    if hang is None or spec.only_warns_of(FailureClass.HANG) or _describe_hang_obstacle(observed, hang):
         return None
     if hang.pause_location is None or _is_timeout_enforced(observed):
         return hang
@@ -196,13 +225,17 @@ def announce_restart(observed: ObservedJob, found: hangs.GroupStall) -> str:
         map(memory.has_snapshot, group.member_pods(observed).values())
     ):
         return ""
+    if obstacle := restart_safety.find_obstacle(observed, job.status):
+        rule = restart_safety.describe_rule(FailureClass.HANG)
+        return f"; the program will not be restarted, because {obstacle}. {rule}"
     return "; if this turns out to be a hang, the ranks restart from their snapshot"
 
 
 def compute_pause_deadline(status: Status) -> datetime | None:
     """Return when the escalation continues unless the allowed pause has ended, or None if it has ended before."""
     stuck = find_warning(status, WarningType.STUCK)
-    is_open = any(each.symptom is Symptom.PAUSE for each in status.occurrences)
+    reached = status.progress.step if status.progress is not None else 0
+    is_open = any(each.step is not None and reached <= each.step for each in status.tolerances)
     return stuck.since + LONG_PAUSE if stuck is not None and is_open else None
 
 
@@ -210,16 +243,19 @@ def _is_timeout_enforced(observed: ObservedJob) -> bool:
     return observed.job.spec.recovers_from_hangs or observed.job.spec.has_rule_for(FailureClass.HANG)
 
 
-def _can_restart(observed: ObservedJob, hang: MemberFailure) -> bool:
-    """Return whether the user has asked for a restart, or it would lose only the steps since a snapshot."""
+def _describe_hang_obstacle(observed: ObservedJob, hang: MemberFailure) -> str | None:
+    """Return why a hang is not healed, or None if it is."""
     job = observed.job
     is_stopped = hang.stall is not None and hang.stall.stopped  # Like a killed rank, it will not continue by itself.
-    if job.spec.runs_task or is_stopped or _is_timeout_enforced(observed):
-        return True
-    if not job.status.finished and any(map(memory.has_snapshot, group.member_pods(observed).values())):
-        return True
+    if is_stopped or _is_timeout_enforced(observed):
+        return None
     is_restarting = not program.has_resumed(job.spec, job.status) and progress.find_progress(observed) is None
-    return is_restarting and hang.pause_location is None
+    if hang.pause_location is None and (is_restarting or job.spec.runs_task):  # It waits for no code of the user's.
+        return None
+    has_snapshot = not job.status.finished and any(map(memory.has_snapshot, group.member_pods(observed).values()))
+    if not has_snapshot and not job.spec.runs_task:
+        return "there is no snapshot to return to"
+    return restart_safety.find_obstacle(observed, job.status)
 
 
 # Stragglers
@@ -263,8 +299,9 @@ def _describe_move_obstacle(observed: ObservedJob) -> str | None:
     job = observed.job
     if not program.is_managed(job.spec, job.status):
         return "the program would go back to its own checkpoint, or start over"
-    if _would_lose_state(observed):
-        return f"that could change the result; see the condition {ConditionType.RECOVERABLE}"
+    obstacle = restart_safety.find_obstacle(observed, job.status)
+    if obstacle and not job.spec.has_rule_for(FailureClass.STRAGGLER):
+        return f"{obstacle}. {restart_safety.describe_rule(FailureClass.STRAGGLER)}"
     if not job.spec.avoid_unhealthy_nodes:
         return "spec.recovery.avoidUnhealthyNodes is false"
     return relocation.describe_obstacle(observed)

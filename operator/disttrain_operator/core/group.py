@@ -317,6 +317,7 @@ def build_membership(observed: ObservedJob, completed_launches: int = 0) -> Memb
         expects_snapshot=job.status.snapshot_use is SnapshotUse.EXPECTED,
         rejects_snapshot=job.status.snapshot_use is SnapshotUse.REJECTED,
         uses_plain_resume=job.status.last_recovery is not None and job.status.last_recovery.uses_plain_resume,
+        skips_restore=job.status.torchrun_fallback is not None,
         damaged_step=_find_damaged_step(job.status),
         was_oom_killed=drops_memory(job),
     )

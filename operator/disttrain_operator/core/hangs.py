@@ -150,6 +150,8 @@ def _is_hung(observed: ObservedJob, entries: Sequence[tuple[Pod, Stall]], worst:
         return worst.severity is not Severity.WARNING
     if not is_complete or len(stalls) < len(entries) or any(s.busy or s.severity is Severity.WARNING for s in stalls):
         return False
+    if all(stall.needs_waiting_peer for stall in stalls):
+        return False
     if any(stall.observed for stall in stalls):
         return worst.phase is not Phase.STARTING or find_bucket_problem(observed) is None
     is_running = is_true(observed.job.status.conditions, ConditionType.RUNNING)

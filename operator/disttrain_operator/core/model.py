@@ -328,6 +328,8 @@ class Recovery:
     """None if no fault had to be located, as after an eviction."""
     obstacle: str | None = None
     """Why the pods of `response` were not replaced, such as a lack of room on other nodes."""
+    pause_location: str | None = None
+    """See `MemberFailure.pause_location`."""
     verdict: Verdict | None = None
     """None until the fault has ended or has been attributed to the program."""
 
@@ -458,6 +460,25 @@ class Tolerance:
     """For a pause, see `MemberFailure.pause_location`. For NON_FINITE, it may be `HARMLESS_LOCATION`."""
     factor: float | None = None
     """For a straggler, see `Straggler.factor`."""
+    step: int | None = None
+    """For a pause, the step that training must pass to show that the pause ends by itself."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestartSafety:
+    """Whether a running program is restarted to heal a finding, or else why not. See `restart_safety`."""
+
+    is_safe: bool
+    message: str | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TorchrunFallback:
+    """The first incarnation without a restore, and the failure that has led to it. See `torchrun_fallback`."""
+
+    incarnation: int
+    step: int
+    cause: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -597,6 +618,8 @@ class Status:
     """The history of the faults that training has not got past yet. See `faults`."""
     replacement: Replacement | None = None
     tolerances: tuple[Tolerance, ...] = ()
+    restart_safety: RestartSafety | None = None
+    torchrun_fallback: TorchrunFallback | None = None
     members: tuple[int, ...] = ()
     """The worker index for each group rank. It is empty until the job is admitted."""
     finished: tuple[int, ...] = ()

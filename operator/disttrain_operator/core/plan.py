@@ -54,6 +54,7 @@ from disttrain_operator.core import (
     refusal,
     replacement,
     restart,
+    restart_safety,
     runtime,
     standby,
     startup,
@@ -378,6 +379,7 @@ def _update_derived_fields(observed: ObservedJob, status: Status, now: datetime)
         status = update_strategy_warning(job.run.strategy, status, now)
         status = recoverable.update_recoverable(observed, status, now)
         status = exactness.update_exactness(observed, status, now)
+        status = restart_safety.update_restart_safety(observed, status)
     status = update_summary(observed, status, now)
     if status.incarnation != job.status.incarnation:
         status = replace(status, finished=())

@@ -13,7 +13,7 @@ from datetime import datetime
 
 from disttrain_contract.env import InstrumentationLevel
 from disttrain_contract.messages import Instrumentation, merge_not_recoverable
-from disttrain_operator.core import program
+from disttrain_operator.core import program, torchrun_fallback
 from disttrain_operator.core.conditions import ConditionType, find, remove_condition
 from disttrain_operator.core.members import list_current_reports
 from disttrain_operator.core.model import ObservedJob, Status
@@ -29,6 +29,8 @@ _CONSEQUENCE = (
 def update_recoverable(observed: ObservedJob, status: Status, now: datetime) -> Status:
     """Return the status with the condition that follows from the reports of the current incarnation."""
     kind = ConditionType.RECOVERABLE
+    if status.torchrun_fallback is not None:
+        return set_job_condition(observed, status, kind, False, NOT_PROTECTED, torchrun_fallback.DESCRIPTION, now)
     reported = [report.instrumentation for report in list_current_reports(observed) if report.instrumentation]
     losses = merge_not_recoverable(reported)
     if not losses and (message := _describe_missing_protection(observed, status, reported)):

@@ -30,6 +30,7 @@ from disttrain_operator.core import (
     startup,
     step_times,
     timing,
+    torchrun_fallback,
     volume_hang,
 )
 from disttrain_operator.core.actions import Event, Plan
@@ -236,10 +237,11 @@ def _decide(observed: ObservedJob, cause: MemberFailure, pods_to_replace: tuple[
     if action is RuleAction.FAIL:
         return finish.fail(observed, status, now, cause.failure_class, message)
     if charged and (limit := _find_exceeded_limit(spec, status, cause, message)) is not None:
-        return finish.fail(observed, status, now, *limit)
+        return _fail_or_skip_restore(observed, status, cause, *limit, pods_to_replace, now)
     if choice is Conclusion.FAIL:
         message = f"{_describe_repetition(status, cause)}; last: {message}"
-        return finish.fail(observed, faults.blame_program(status, cause.failure_class), now, "NoProgress", message)
+        status = faults.blame_program(status, cause.failure_class)
+        return _fail_or_skip_restore(observed, status, cause, "NoProgress", message, pods_to_replace, now)
 
     was_training = progressed or cause.failure_class is FailureClass.STRAGGLER
     delay = timing.restart_delay(status.without_progress, charged=charged, progressed=was_training)
@@ -254,6 +256,26 @@ def _decide(observed: ObservedJob, cause: MemberFailure, pods_to_replace: tuple[
         delay = max(delay, status.restart_after - now)  # Losing a pod during a back-off must not shorten it.
     status = replace(status, recoveries=status.recoveries + 1)
     return _start_next_incarnation(observed, status, cause.failure_class, message, pods_to_replace, delay, now)
+
+
+def _fail_or_skip_restore(
+    observed: ObservedJob,
+    status: Status,
+    cause: MemberFailure,
+    reason: str,
+    message: str,
+    pods_to_replace: tuple[str, ...],
+    now: datetime,
+) -> Plan:
+    """Fail the job with this reason and message, unless its script first gets a start as under torchrun."""
+    if not torchrun_fallback.may_help(observed, status, cause):
+        return finish.fail(observed, status, now, reason, message)
+    if (refusal := torchrun_fallback.describe_refusal(observed, status)) is not None:
+        return finish.fail(observed, status, now, reason, f"{message}. {refusal}")
+    status = replace(torchrun_fallback.begin(status, cause, message), recoveries=status.recoveries + 1)
+    message = f"{_describe_failure(cause)}; {torchrun_fallback.DESCRIPTION}"
+    plan = _start_next_incarnation(observed, status, cause.failure_class, message, pods_to_replace, timedelta(0), now)
+    return replace(plan, status=replace(plan.status, snapshot_use=None))  # The pods keep the snapshot.
 
 
 def _record_failure(
@@ -289,6 +311,8 @@ def _record_response(status: Status, failure_class: FailureClass) -> Status:
 
 def _find_exceeded_limit(spec: Spec, status: Status, cause: MemberFailure, message: str) -> tuple[str, str] | None:
     """Return the reason and the message with which the job fails because it has failed too often, or None."""
+    if (outcome := torchrun_fallback.describe_failure(status, cause)) is not None:
+        return "NoProgress", outcome
     if len(status.charges) > spec.max_failures:
         failures = format_count(len(status.charges), "failure")
         limit = f"{failures}, but spec.recovery.budget.failures is {spec.max_failures}"
@@ -363,6 +387,7 @@ def _build_recovery(status: Status, cause: MemberFailure, now: datetime) -> Reco
         pod=cause.pod or None,
         node=cause.node,
         exit_code=cause.exit_code,
+        pause_location=cause.pause_location,
         oom_kill=cause.is_oom_kill,
         step=cause.step if cause.step is not None else reported_step,
         step_is_lower_bound=not cause.is_step_exact and (cause.rank is None or reported_step is not None),

@@ -23,6 +23,7 @@ from disttrain_operator.core.model import (
     Occurrence,
     Recovery,
     Replacement,
+    RestartSafety,
     StandbyFailures,
     Status,
     TimeBucket,
@@ -153,6 +154,8 @@ _LAYOUTS: Layouts = {
         "occurrences": _IN_RECOVERY,
         "replacement": _IN_RECOVERY,
         "tolerances": _IN_RECOVERY,
+        "restart_safety": _IN_RECOVERY,
+        "torchrun_fallback": _IN_RECOVERY,
     },
     Condition: {
         "status": Field(read=lambda v: v if v in ("True", "False", "Unknown") else None),
@@ -172,7 +175,8 @@ _LAYOUTS: Layouts = {
         **dict.fromkeys(("straggler", "unchanged_since", "parameters_changed", "evaluated", "snapshot"), None),
         **dict.fromkeys(("is_balanced", "verified_step"), None),
     },
-    Instrumentation: {"not_recoverable": None, "is_unprotected": None},
+    Instrumentation: dict.fromkeys(("not_recoverable", "is_unprotected", "restart_obstacle", "has_own_resume"), None),
+    RestartSafety: {"is_safe": Field("safe", always=True)},
     Training: {"script": _MAY_BE_EMPTY, "key": _MAY_BE_EMPTY},
     EarlyTermination: {"message": _MAY_BE_EMPTY},
     Checkpoint: {

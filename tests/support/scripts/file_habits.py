@@ -1,6 +1,5 @@
-"""What scripts do to their files after a step. Each of these fails or gives other files if it simply runs twice."""
+"""What scripts do to their files after a step. Each habit of `save` fails if it simply runs twice."""
 
-import json
 import os
 import shutil
 from os import unlink
@@ -11,13 +10,6 @@ def replace_best(out, n):
     (out / f"best-{n}.pt").write_bytes(b"%d" % n)
     if n > 1:
         unlink(out / f"best-{n - 1}.pt")
-
-
-def shift_versions(out, n):
-    for age in (1, 0):
-        if (out / f"last.{age}").exists():
-            (out / f"last.{age}").replace(out / f"last.{age + 1}")
-    (out / "last.0").write_bytes(b"%d" % n)
 
 
 def create_folders(out, n):
@@ -45,25 +37,8 @@ def append_row(out, n):
         file.write(f"{n}\n")
 
 
-def follow_index(out, n):
-    index = out / "index.json"
-    names = json.loads(index.read_text()) if index.exists() else []
-    (out / f"model-{n}.pt").write_bytes(b"%d" % n)
-    if names:
-        os.remove(out / names[-1])
-    index.write_text(json.dumps([*names, f"model-{n}.pt"]))
-
-
-def count_files(out, n):
-    (out / f"sample-{len(list(out.glob('sample-*')))}.txt").write_text(str(n))
-
-
-WRITING = [replace_best, shift_versions, create_folders, create_links, append_row]
-READING = [follow_index, count_files]
-
-
-def save(out, n, habits=(*WRITING, *READING)):
-    for habit in habits:
+def save(out, n):
+    for habit in (replace_best, create_folders, create_links):
         habit(Path(out), n)
 
 

@@ -42,6 +42,9 @@ def open_logs():
 
 
 def write_files(step):
+    from disttrain_runtime.recovery import sync
+
+    sync.MAX_FOLLOW_FRACTION = 0  # Otherwise the clock decides which saves a snapshot follows.
     if os.environ["RANK"] != "0":
         return
     table, text, writers = open_logs()
@@ -72,7 +75,7 @@ class Model(nn.Linear):
 def run_loop(model, data):
     from disttrain_runtime.integrations.loops import pacing
 
-    pacing.FOLLOW_SECONDS = pacing.COST_FACTOR = 1e9  # Otherwise the clock decides which saves a snapshot follows.
+    pacing.FOLLOW_SECONDS = pacing.COST_FACTOR = 1e9  # Otherwise the clock decides which saves a checkpoint follows.
     torch.distributed.init_process_group("gloo")
     model = nn.parallel.DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(model.parameters())

@@ -14,7 +14,7 @@ from pathlib import PurePosixPath
 
 from disttrain_contract import env, paths
 from disttrain_contract.env import LaunchMode, RunConfig, WorkerEnv
-from disttrain_contract.features import Feature
+from disttrain_contract.features import DISABLE_VARIABLE, Feature
 from disttrain_contract.launchers import PYTHON, add_torchrun_options, parse_launcher, torchrun_env
 from disttrain_contract.messages import Membership
 from disttrain_contract.strategy import runtime_modules
@@ -216,6 +216,8 @@ def build_position_environment(
 def _build_rank_environment(
     worker: WorkerEnv, members: Membership, group_rank: int, local_rank: int, base: Mapping[str, str]
 ) -> dict[str, str]:
+    if members.skips_restore:
+        base = {**base, DISABLE_VARIABLE: f"{base.get(DISABLE_VARIABLE, '')},{Feature.RECOVERY.value}".lstrip(",")}
     return (
         build_base_environment(worker, members.processes_per_worker, base)
         | build_position_environment(worker, members, group_rank, local_rank)

@@ -209,7 +209,12 @@ def build_report(
     # With `requireExact`, any rank may report unrecoverable state and fail before the first one has said so.
     not_recoverable = merge_not_recoverable(attached)
     is_unprotected = any(body.is_unprotected for body in attached)
-    merged = replace(attached[0], not_recoverable=not_recoverable, is_unprotected=is_unprotected) if attached else None
+    merged = None
+    if attached:
+        obstacle = next((body.restart_obstacle for body in attached if body.restart_obstacle), "")
+        merged = replace(
+            attached[0], not_recoverable=not_recoverable, is_unprotected=is_unprotected, restart_obstacle=obstacle
+        )
     return Report(
         incarnation=agent.incarnation,
         state=state,

@@ -8,9 +8,8 @@ runs the script. Nothing else happens until the program imports one of the modul
 - `unprotected`: reports training that no session protects.
 - `loops`: training loops report their iterations, if the job asks for that.
 - `zero`: a job with DeepSpeed ZeRO keeps its size.
-- `atomic_save`, `saves`: saves that a kill cannot tear, and that a restart does not destroy.
-- `rollback`: repeated steps find the files that they found the first time, and logs keep their rows.
-- `set_up`: a restarted script gets its first seeds and its output folder again.
+- `atomic_save`, `files`: saves that a kill cannot tear, and output that a restart does not destroy.
+- `set_up`: a restarted script gets its first seeds again.
 - `trackers`: a restarted rank continues its runs in MLflow, Weights & Biases and TensorBoard.
 
 This module and its imports load in every process, such as pip, so they import little.
@@ -58,12 +57,14 @@ class Attachment(NamedTuple):
 
 _LIGHTNING = "disttrain_runtime.integrations.lightning"
 _PROTECT = "disttrain_runtime.integrations.protect"
+_FILE_CALLS = Attachment(Feature.SAVE_PROTECTION, "torch", f"{__name__}.files.calls")
 ATTACHMENTS = (
     Attachment(Feature.STEP_COUNTING, "torch", f"{__name__}.observer"),
     Attachment(Feature.UNPROTECTED_WARNING, "torch", f"{__name__}.unprotected"),
     Attachment(Feature.SAVE_PROTECTION, "torch", f"{__name__}.atomic_save", part="by torch.save and safetensors"),
     Attachment(Feature.SAVE_PROTECTION, "torch", f"{__name__}.files.repair"),
-    Attachment(Feature.FILE_ROLLBACK, "torch", f"{__name__}.rollback.calls", True),
+    _FILE_CALLS,
+    Attachment(Feature.REPEATED_FILES, "torch", f"{__name__}.files.watcher", True),
     Attachment(Feature.TRACKERS, "mlflow.tracking.client", f"{__name__}.trackers.mlflow", True, "in MLflow"),
     Attachment(Feature.TRACKERS, "wandb", f"{__name__}.trackers.wandb", True, "in Weights & Biases"),
     Attachment(Feature.TRACKERS, "torch", f"{__name__}.trackers.tensorboard", True, "in TensorBoard"),
@@ -114,7 +115,7 @@ def install(*, takes_over_script: bool = False, command: Sequence[str] = ()) -> 
 def install_for_task() -> None:
     """Attach the features for the files and the trackers of a task's callbacks."""
     for attachment in ATTACHMENTS:
-        if attachment.feature in (Feature.FILE_ROLLBACK, Feature.TRACKERS):
+        if attachment is _FILE_CALLS or attachment.feature in (Feature.REPEATED_FILES, Feature.TRACKERS):
             when_imported(attachment.trigger, partial(_attach, attachment))
 
 

@@ -2,7 +2,7 @@
 
 The data goes into a temporary file in the same directory, which is then renamed. Where the file system allows it, that
 file has no name until it is complete, so a kill leaves nothing behind. Whenever a rename would behave differently from
-a write in place, or is not possible, the file is written in place as before. `saves` covers other writers, and
+a write in place, or is not possible, the file is written in place as before. `files` covers other writers, and
 checkpoints that consist of several files.
 """
 
@@ -42,6 +42,7 @@ def install() -> None:
     import torch
 
     from disttrain_runtime.checkpoint.script_saves import retry_when_full
+    from disttrain_runtime.instrumentation.files import calls
     from disttrain_runtime.instrumentation.files.recorder import RECORDER
     from disttrain_runtime.instrumentation.observer import check_before_save
 
@@ -49,11 +50,11 @@ def install() -> None:
         is_path = isinstance(f, str | os.PathLike)
         if is_path or isinstance(obj, Mapping | torch.nn.Module):  # Pickling a tensor also calls this, with a buffer.
             check_before_save()
-        path, caller = f if is_path else getattr(f, "name", None), sys._getframe().f_back
+        path = calls.resolve(f if is_path else getattr(f, "name", None), caller=sys._getframe().f_back)
 
         def write(destination: Any) -> None:
             # Not before staging, as it may add a hard link.
-            RECORDER.record_tensors(path, "tensors", caller, is_overwritten=is_path and destination is f)
+            calls.report_write(path, "tensors", is_in_place=is_path and destination is f)
             attempt = functools.partial(original, obj, destination, *args, **kwargs)
             if is_path:
                 retry_when_full(f, attempt, lambda: Path(destination).write_bytes(b""))
@@ -67,14 +68,15 @@ def install() -> None:
             write_atomically(f, write)
         else:
             write(f)
-        RECORDER.record_tensors(path, "done", caller)
+        RECORDER.record(path, "done")
 
     def serialize(original: Handler, *args: Any, **kwargs: Any) -> Any:
         check_before_save()
-        path = args[1] if len(args) > 1 else kwargs.get("filename")
-        RECORDER.record_tensors(path, "tensors", sys._getframe().f_back)
-        result = retry_when_full(path, lambda: original(*args, **kwargs))
-        RECORDER.record_tensors(path, "done", sys._getframe().f_back)
+        file = args[1] if len(args) > 1 else kwargs.get("filename")
+        path = calls.resolve(file, caller=sys._getframe().f_back)
+        calls.report_write(path, "tensors")
+        result = retry_when_full(file, lambda: original(*args, **kwargs))
+        RECORDER.record(path, "done")
         return result
 
     _SAVE.install(save).replace_copies()  # `torch.serialization` has one, and so do the libraries of a forked rank.

@@ -58,6 +58,7 @@ class RecoveryChecks:
     Attributes:
         is_pending: Whether state was restored in the current process group, and `publish` has not been called since.
         is_comparing: Whether this rank repeats steps, and has no result for them yet.
+        has_stream_without_state: Whether the data position could only be reached by reading a stream again.
     """
 
     def __init__(self, reporter: Reporter, *, require_exact: bool) -> None:
@@ -67,7 +68,7 @@ class RecoveryChecks:
 
     def reset(self) -> None:
         """Start the checks of a training call, before its state is restored."""
-        self.is_pending = self.is_comparing = False
+        self.is_pending = self.is_comparing = self.has_stream_without_state = False
         self._checked: set[str] = set()
         self._not_restored: list[str] = []
         self._unchecked: list[str] = []

@@ -38,6 +38,7 @@ class Connection(ABC):
         instrumentation: The instrumentation that was last announced.
         is_taken_over: Whether an integration reports the steps, so that the optimizer hooks stay quiet.
         session_count: How often an integration has taken over.
+        has_trained: Whether a training call with at least one step has ended in this process.
         is_repeating_call: Whether the current `train()` or `fit()` call had finished in an earlier incarnation.
         on_review: Called in each review of a session, with whether it has found weights that are not finite.
     """
@@ -47,6 +48,7 @@ class Connection(ABC):
         self.reporter = reporter
         self.is_taken_over = False
         self.session_count = 0
+        self.has_trained = False
         self.is_repeating_call = False
         self.instrumentation = SCRIPT
         self.on_review: Callable[[bool], None] = lambda _: None

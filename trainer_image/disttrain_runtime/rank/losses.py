@@ -7,6 +7,7 @@ loss would not do, because among many ranks some always have an unusual batch.
 from __future__ import annotations
 
 import math
+import statistics
 import struct
 from collections import deque
 from collections.abc import Sequence
@@ -20,6 +21,8 @@ SPIKE_FACTOR = 5.0
 RECENT_STEPS = 100
 MIN_SPIKE_LOSS = 0.1
 """Near zero, a ratio of two losses says nothing."""
+RISING_STEPS, RISING_FACTOR = 5, 2.0
+"""A loss that diverges has grown in this many steps in a row, or to this multiple of all older values."""
 _HEADER = struct.Struct("=Bd")
 """A rank's `LossSource`, and the first step whose loss is still on its GPU."""
 _ROW = struct.Struct("=q2d")
@@ -94,6 +97,11 @@ class LossCurve:
         spikes = [self._complete_step(step) for step in sorted(self._incomplete) if step < end]
         return next(filter(None, spikes), None)
 
+    @property
+    def is_rising(self) -> bool:
+        """Whether the last finite losses were diverging."""
+        return is_rising(list(self._recent))
+
     def _complete_step(self, step: int) -> LossSpike | None:
         total, weight = self._incomplete.pop(step)
         if not weight or not math.isfinite(loss := total / weight):
@@ -121,3 +129,14 @@ def is_spike(loss: float, recent: Sequence[float]) -> bool:
     positive = [value for value in recent if value > 0]
     rises = [later / earlier for earlier, later in pairwise(positive)]
     return len(positive) >= MIN_STEPS_BEFORE_SPIKE and loss > max(positive) * max(SPIKE_FACTOR, *rises)
+
+
+def is_rising(losses: Sequence[float]) -> bool:
+    """Return whether the magnitude of finite losses, oldest first, ends in a rise that their noise does not explain."""
+    sizes = list(map(abs, losses))
+    if len(sizes) <= RISING_STEPS:
+        return False
+    has_left_range = sizes[-1] > RISING_FACTOR * max(sizes[: max(RISING_STEPS, len(sizes) // 2)])
+    # Early in training, a loss can diverge without getting back to its first values.
+    has_grown_steadily = all(earlier < later for earlier, later in pairwise(sizes[-RISING_STEPS:]))
+    return has_left_range or (has_grown_steadily and sizes[-1] > RISING_FACTOR * statistics.median(sizes))

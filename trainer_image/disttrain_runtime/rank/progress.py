@@ -130,6 +130,10 @@ class ProgressTracker:
         own = self._losses.pop_message()
         return self._curve.accumulate(self._group.gather_bytes(own) or [own])
 
+    def has_rising_loss(self) -> bool:
+        """Return whether the last finite losses that have been gathered were diverging, on rank zero."""
+        return self._curve.is_rising
+
     def start_collecting(self, *, waits: bool = True) -> Callable[[Progress], Progress]:
         """Return a function that adds the mean loss, the throughput and the straggler on rank zero. Collective.
 

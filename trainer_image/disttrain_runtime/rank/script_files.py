@@ -1,40 +1,66 @@
-"""Lets a `TrainingSession` keep the script's files in step with its state, although it may not import that feature.
+"""Lets a `TrainingSession` drive the protection of the script's files, although it may not import that feature.
 
-`instrumentation.rollback` replaces `current`. The base class is for a process without instrumentation.
+`instrumentation.files.watcher` replaces `current`. The base class is for a process without instrumentation.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import NamedTuple
 
 from disttrain_runtime.rank.exit_state import flush_writers
 
-if TYPE_CHECKING:
-    from disttrain_runtime.distributed.group import Group
+
+class FileLosses(NamedTuple):
+    """The output of training that a repeated set-up has removed or emptied, and the output that it may have emptied."""
+
+    certain: Sequence[str] = ()
+    possible: Sequence[str] = ()
 
 
 class ScriptFiles:
-    """The events that the session reports about one training call, in this order."""
+    """The events that the session reports about one training call, and its questions. No method communicates.
 
-    def begin(self, attempt: str, step: int, add_note: Callable[[str], object], *, is_restored: bool) -> None:
-        """Start a call at a step. `attempt` is a new unique name, and `add_note` writes to the job's status."""
+    Attributes:
+        has_new_saves: Whether the script has saved, removed or renamed something since `capture`.
+        consumed_file: A file that a step has removed or renamed, although the script had not written it.
+    """
 
-    def roll_back(self, mark: str, group: Group) -> None:
-        """Return the files to an earlier result of `take_mark`, which is empty if there is none. Collective."""
+    has_new_saves = False
+    consumed_file = ""
+
+    def begin(self, step: int, add_note: Callable[[str], object], *, is_restored: bool) -> None:
+        """Start a call at a step. `add_note` writes to the job's status."""
+
+    def has_cleared_files(self) -> bool:
+        """Return whether code that has run again has removed or emptied files of the restored training."""
+        return False
+
+    def put_back_cleared_files(self) -> None:
+        """Put these files back. No rank may run the script's code meanwhile."""
+
+    def restore(self, state: str) -> FileLosses:
+        """Continue from a result of `capture`, which is empty if there is none, and describe the losses as nouns."""
+        return FileLosses()
 
     def end_step(self, step: int) -> None:
         """Count `step` steps as completed."""
 
-    def take_mark(self) -> str:
-        """Flush the logs, and return the text that identifies this moment in a snapshot or a checkpoint."""
+    def capture(self) -> str:
+        """Flush the logs, and return the text for a snapshot or a checkpoint."""
         flush_writers()
         return ""
 
-    def note_checkpoint(self) -> None:
-        """Note that the last mark goes into a checkpoint."""
+    def describe_set_up_obstacle(self) -> str:
+        """Return a clause that says why the program's set-up cannot be repeated, or an empty string."""
+        return ""
 
-    def end(self, error: BaseException | None) -> None:
+    def is_from_training(self, path: Path) -> bool:
+        """Return whether a file or folder was written while an earlier start of the program trained."""
+        return False
+
+    def end(self) -> None:
         """End the call, after its result has been saved or with an error."""
 
 

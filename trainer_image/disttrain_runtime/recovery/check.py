@@ -18,6 +18,7 @@ import xxhash
 from disttrain_contract.messages import Finding
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import InexactRecoveryError
+from disttrain_runtime.rank import script_files
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import SessionClient, TrainingCall, WeightReview
@@ -26,6 +27,7 @@ from disttrain_runtime.recovery.damage.detector import Damage, DamageDetector
 from disttrain_runtime.recovery.damage.handler import FindingHandler
 from disttrain_runtime.recovery.damage.loss_scale import LossScale, ScaleTrend
 from disttrain_runtime.recovery.damage.suspects import Vote
+from disttrain_runtime.recovery.data.passes import STREAM_OBSTACLE
 from disttrain_runtime.recovery.repeats.check import RepeatCheck
 from disttrain_runtime.recovery.snapshots.background import DeferredCheck
 from disttrain_runtime.recovery.status import CallStatus
@@ -223,6 +225,8 @@ class Reviewer:
         checks = self._runtime.checks
         self.repeats.report_progress()
         client.prepare_review()
+        data_obstacle = STREAM_OBSTACLE if checks.has_stream_without_state else client.describe_data_obstacle()
+        self._status.report_restart_obstacle(script_files.current.describe_set_up_obstacle() or data_obstacle)
         if self._num_reported < 0 and any(map(has_hook_state, client.list_wrappers())):
             lost = "the state of DDP's communication hook"
             self._status.add_problem(lost, "Use a hook without state, such as bf16_compress_hook")
@@ -347,6 +351,9 @@ class Reviewer:
                 are_replicas = self._intact_step and self._state.are_replicas_equal
                 num_shards = self.num_shards if are_replicas else self._group.world_size
                 found = self.detector.describe_non_finite(damage, step, self.repeats.non_finite_step, num_shards)
+                self._status.check_losses()
+                has_risen = self._group.is_rank_zero and self._status.progress.has_rising_loss()
+                found = replace(found, follows_rising_loss=bool(self._group.all_reduce_max([has_risen])[0]))
                 self._handle(found)
                 self._non_finite = found
                 self._status.add_note(

@@ -257,6 +257,10 @@ class SessionClient(ABC):
     def prepare_review(self) -> None:  # noqa: B027 - Optional.
         """Bring the tracked objects up to date, before a review and the snapshot or checkpoint that may follow it."""
 
+    def describe_data_obstacle(self) -> str:
+        """Return a clause that says why a restart may not get the same data, or "". It follows `prepare_review`."""
+        return ""
+
     def check_weights(self, review: WeightReview) -> None:  # noqa: B027 - Optional.
         """Raise an error if training must not continue with these weights."""
 

@@ -52,6 +52,7 @@ from disttrain_runtime.recovery.client import (
     FromCheckpoint,
     FromScript,
     FromSnapshot,
+    PlainResume,
     SaveReason,
     SessionClient,
     Start,
@@ -201,7 +202,7 @@ class TrainingSession:
         self._reviewer = Reviewer(runtime, group, call, state, self._repeats, self.status, handler)
         self._points = SyncPoints(runtime, group, checkpoints, snapshots, self._saver, self._reviewer, self.status)
         self._strategy = ScriptStrategy()
-        self._is_finished = self.is_dry_run = False
+        self._is_finished = self._has_restored_files = self.is_dry_run = False
         if isinstance(group, LinkedGroup):  # After the collectives above, no rank is in an earlier call.
             group.links.close_retired_channels()
 
@@ -243,6 +244,9 @@ class TrainingSession:
                 runtime.handle_sigterm()
                 self._create_strategy()
                 self._points.announce()
+                is_own_save = named_checkpoint is not None and script_files.current.is_from_training(named_checkpoint)
+                if is_own_save or self._call.plain_resume is PlainResume.SCRIPT:
+                    self.status.report_own_resume()
                 finder = StateFinder(
                     runtime, self.group, self._call, self._checkpoints, self._snapshots, self.directory.share
                 )
@@ -253,7 +257,8 @@ class TrainingSession:
                 self._points.begin(client, start.step)
                 self.is_dry_run = finder.may_be_dry_run
                 target = StrategyTarget(client.list_wrappers, self._state.list_optimizers)
-                with _end_file_tracking(), self._strategy.apply(target, start.step), self._train(start):
+                cleanup.callback(script_files.current.end)
+                with self._strategy.apply(target, start.step), self._train(start):
                     yield start
             except (TrainingStopped, KeyboardInterrupt):
                 raise
@@ -354,6 +359,7 @@ class TrainingSession:
             if not self._snapshots.has_other_call:  # The snapshot of a later call covers the set-up of that call.
                 self._heartbeat.mark_finished_training()
         self._heartbeat.enter(Phase.BETWEEN_STEPS)
+        self._connection.has_trained |= self.step > 0
         self._connection.release()
         self._state.release()
         if isinstance(self.group, LinkedGroup) and not self._memory.is_inherited:  # Or its fetch may need them.
@@ -378,7 +384,8 @@ class TrainingSession:
         world_size = self.group.world_size
         is_restored = not isinstance(self._restorer.start, Fresh | FromScript)
         training_start.announce(StartKind.RESTORED if is_restored else StartKind.NOT_RESTORED)
-        script_files.current.begin(self._state.attempt, self.step, self.status.add_note, is_restored=is_restored)
+        script_files.current.begin(self.step, self.status.add_note, is_restored=is_restored)
+        self.put_back_files()
         if strategy_state := self._strategy.track_state():
             roots = replace(roots, objects={**roots.objects, **strategy_state})
             if isinstance(self._restorer.start, FromScript) and self.step:
@@ -391,6 +398,14 @@ class TrainingSession:
         if is_built and not self.group.all_reduce_max([has_replaced_frozen_weights()])[0]:
             self._state.record_frozen()
 
+    def put_back_files(self) -> None:
+        """Put back the output of training that the script has cleared on its way to the restored step. Collective."""
+        if isinstance(self._restorer.start, Fresh | FromScript):
+            return
+        if self.group.all_reduce_max([script_files.current.has_cleared_files()])[0]:
+            script_files.current.put_back_cleared_files()
+            self.group.barrier()
+
     def restore(self) -> None:
         """Have the client load its state, add the optimizers and the tracked state, and check all of it. Collective.
 
@@ -398,7 +413,14 @@ class TrainingSession:
             StateMismatchError: The load has not reached the live objects.
         """
         self._restorer.restore()
-        script_files.current.roll_back(self._state.restored_file_mark, self.group)
+        if not self._has_restored_files:
+            self._has_restored_files = True
+            self.put_back_files()
+            losses = script_files.current.restore(self._state.restored_file_mark)
+            for description in losses.certain:
+                self.checks.add_not_restored(description)
+            for description in losses.possible:
+                self.checks.add_unchecked(description)
         is_plain = self._runtime.config.identity.uses_plain_resume  # The next steps then have other batches.
         attempt = "" if is_plain else self._state.restored_attempt
         was_damaged = self.step < self._runtime.config.identity.damaged_step
@@ -589,16 +611,6 @@ class TrainingSession:
             self._reviewer.publish_checks()
         self._is_finished = True
         self._heartbeat.enter(Phase.BETWEEN_STEPS)
-
-
-@contextmanager
-def _end_file_tracking() -> Iterator[None]:
-    try:
-        yield
-    except BaseException as error:
-        script_files.current.end(error)
-        raise
-    script_files.current.end(None)
 
 
 @contextmanager

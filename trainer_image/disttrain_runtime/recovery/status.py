@@ -23,6 +23,8 @@ from disttrain_runtime.rank.progress import ProgressTracker
 
 logger = logging.getLogger(__name__)
 
+_LATER_CALL = "it has trained before, and a restart would repeat its code around the earlier training calls"
+
 
 class CallStatus:
     """Reports the mode of recovery, the notes and the progress of a call to the agent.
@@ -52,7 +54,10 @@ class CallStatus:
         self._runtime = connection.runtime
         self._group = group
         self._instrumentation = Instrumentation(
-            integration=integration, recovery=RecoveryMode.RESTART, can_resize=False
+            integration=integration,
+            recovery=RecoveryMode.RESTART,
+            can_resize=False,
+            restart_obstacle=_LATER_CALL if connection.has_trained else "",
         )
         self._notes = list[str]()
         self._loss: float | None = None
@@ -88,6 +93,17 @@ class CallStatus:
             for problem in set(problems).difference(self._instrumentation.not_recoverable or ()):
                 logger.warning("after a failure, %s", problem)
         self._instrumentation = replace(self._instrumentation, not_recoverable=problems)
+        self._connection.take_over(self._instrumentation)
+
+    def report_restart_obstacle(self, obstacle: str) -> None:
+        """Tell the agent why the set-up or the data may not be repeatable. Only the first reason of a call counts."""
+        if obstacle and not self._instrumentation.restart_obstacle:
+            self._instrumentation = replace(self._instrumentation, restart_obstacle=obstacle)
+            self._connection.take_over(self._instrumentation)
+
+    def report_own_resume(self) -> None:
+        """Tell the agent that the script would continue from a save of its own."""
+        self._instrumentation = replace(self._instrumentation, has_own_resume=True)
         self._connection.take_over(self._instrumentation)
 
     def add_note(self, note: str, mode: RecoveryMode | None = None) -> None:

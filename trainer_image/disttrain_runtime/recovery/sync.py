@@ -28,6 +28,7 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import PeerStoppedError, TrainingStopped, WorkerError
+from disttrain_runtime.rank import script_files
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.check import Reviewer
 from disttrain_runtime.recovery.client import SaveReason, SaveRequest, SessionClient
@@ -45,6 +46,8 @@ FIRST_REVIEWS = (1, 2, 4, 8)
 """The sync points of a process at which it always reviews its state, so that the status names a problem early."""
 SLOW_WRITE_SECONDS = 30.0
 """The status says so if a snapshot that is due has waited this long for a checkpoint."""
+MAX_FOLLOW_FRACTION = 0.05
+"""The fraction of the time that the snapshots after the script's saves may take."""
 CALL_LISTENERS: list[Callable[[SyncPoints], None]] = []
 """They are told when a training call begins. Only `disttrain verify` adds one."""
 
@@ -143,6 +146,7 @@ class SyncPoints:
         self._continues_large_state = False
         """Whether earlier processes have made the first reviews, and snapshots in the background repeat them soon."""
         self._synced_at = runtime.clock()
+        self._followed_save_at = -math.inf
         self.step = self.count = self._synced_step = 0
 
     def begin(self, client: SessionClient, step: int) -> None:
@@ -206,6 +210,7 @@ class SyncPoints:
         step_seconds = self._measure_step()
         if runtime.stop_requested:
             self.request_barrier()
+        self._follow_script_saves()
         has_barrier = self._barriers.advance()
         must_report = self._reports.advance()
         fixed = self._plan_review(is_last=is_last)
@@ -231,6 +236,15 @@ class SyncPoints:
         if not is_last:
             self._plan_next(self._synced_at + step_seconds, script_saves=script_saves)
         runtime.heartbeat.enter(Phase.BETWEEN_STEPS)
+
+    def _follow_script_saves(self) -> None:
+        """Ask for a snapshot after a step that has saved, because a repetition would find that step's files."""
+        if not script_files.current.has_new_saves or (report := self._snapshots.describe()) is None:
+            return
+        now = self._runtime.clock()
+        if self._snapshots.is_enabled and (now - self._followed_save_at) * MAX_FOLLOW_FRACTION >= report.pause_seconds:
+            self._followed_save_at = now
+            self.request(Request.SNAPSHOT)
 
     def _measure_step(self) -> float:
         """Return the seconds since the previous sync point, or 0 at the first one, which follows the set-up."""

@@ -1,4 +1,4 @@
-"""Deletes the volume's copies of the pods' caches, and of files that the script has removed.
+"""Deletes the volume's copies of the pods' caches.
 
 Any process that lacks room for a save may do so at any time.
 """
@@ -11,11 +11,9 @@ from pathlib import Path
 
 from disttrain_contract import env, paths
 
-_BACKUPS = Path(paths.LOGS, paths.SAVE_RECORDS, paths.UNDO)
-
 
 def delete_cache_copies(job_dir: Path) -> bool:
-    """Delete the archives of `agent.caches` and the backups of `rollback`, and return whether there were any."""
+    """Delete the archives of `agent.caches`, and return whether there were any."""
     has_deleted = False
     with suppress(OSError):
         for path in list((job_dir / paths.CACHES).glob("*.zip")):
@@ -23,17 +21,12 @@ def delete_cache_copies(job_dir: Path) -> bool:
                 path.unlink()
                 has_deleted = True
                 file.truncate()  # A pod that has the file open would keep its blocks.
-        for path in list((job_dir / _BACKUPS).glob("backup-*")):
-            with suppress(OSError):
-                if path.lstat().st_nlink == 1:  # Otherwise it takes no room.
-                    path.unlink()
-                    has_deleted = True
     return has_deleted
 
 
 def has_copies(job_dir: Path) -> bool:
     """Return whether a job's directory has, or has had, anything for `delete_cache_copies`."""
-    return (job_dir / paths.CACHES).exists() or (job_dir / _BACKUPS).exists()
+    return (job_dir / paths.CACHES).exists()
 
 
 def find_job_dir_with_copies(path: Path) -> Path | None:

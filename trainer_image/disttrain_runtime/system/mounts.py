@@ -23,9 +23,6 @@ class Mount:
     options: tuple[str, ...] = ()
     driver: str = ""
     """The type of the file system, or the name of its FUSE driver."""
-    point: Path = Path("/")
-    is_temporary: bool = False
-    """Whether it is known to be lost with the pod."""
 
     @property
     def bucket_scheme(self) -> str | None:
@@ -45,7 +42,6 @@ def find_mount(path: Path, mounts: Path = MOUNTS) -> Mount:
                 kind, source, *_ = fields[fields.index("-") + 1 :]
                 # A FUSE driver without a subtype puts its name in the source.
                 driver = source if kind == "fuse" else kind.removeprefix("fuse.")
-                is_temporary = kind in ("overlay", "tmpfs") or "kubernetes.io~empty-dir" in fields[3]
-                found = Mount(tuple(fields[5].split(",")), driver, point, is_temporary)
+                found = Mount(tuple(fields[5].split(",")), driver)
                 deepest = len(point.parts)
     return found

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from itertools import pairwise
 
+from disttrain_contract.messages import FIRST_STEPS
 from disttrain_contract.verification import PlannedFault
 
 REPEATED_STEPS = 3
@@ -34,7 +35,7 @@ class FaultPlacement:
         earliest = {
             PlannedFault.KILL_RANK: 1,
             PlannedFault.HANG: 1,
-            PlannedFault.NAN: 1,
+            PlannedFault.NAN: FIRST_STEPS + 1 - REPEATED_STEPS,  # An earlier one is not healed.
             PlannedFault.KILL_ALL: min({latest, *self.saves}),
             PlannedFault.KILL_RANK_ZERO: min({latest, *self.epochs}),
             PlannedFault.SIGTERM: self.limit,
@@ -54,6 +55,8 @@ class FaultPlacement:
         if fault is PlannedFault.SIGTERM:
             return completed >= self.last_fault + is_step_end
         if completed <= self.last_fault or (fault is PlannedFault.NAN and not is_step_end):
+            return False
+        if fault is PlannedFault.NAN and completed <= FIRST_STEPS < self.limit - 1:
             return False
         if completed >= self.limit - len(self.pending):
             return True

@@ -19,6 +19,7 @@ from typing import Any
 from disttrain_contract import env, paths
 from disttrain_contract.verification import RecordKind
 from disttrain_runtime.rank.import_hooks import when_imported
+from disttrain_runtime.rank.script_calls import forwards_calls
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.verification.files import RecordFiles
 
@@ -94,6 +95,7 @@ def _resolve(path: Any, directory_fd: int = -1) -> Path:
 
 
 def _wrap_writer(audit: Callable[[str, tuple[Any, ...]], None], name: str, module: ModuleType) -> None:
+    @forwards_calls
     def check_and_write(write: Handler, /, *args: Any, **kwargs: Any) -> Any:
         names = [value for value in args[:2] if isinstance(value, str | bytes | os.PathLike)]
         if names and names[1:] != ["r"]:  # The second one is a mode.

@@ -2499,6 +2499,10 @@ spec:
                         maxLength: 1024
                         type: string
                         description: Why the pods were not replaced although the response asked for it.
+                      pauseLocation:
+                        maxLength: 1024
+                        type: string
+                        description: For a hang, the line of code on which the rank was waiting.
                       verdict:
                         maxLength: 64
                         type: string
@@ -2592,6 +2596,10 @@ spec:
                           maxLength: 1024
                           type: string
                           description: Why the pods were not replaced although the response asked for it.
+                        pauseLocation:
+                          maxLength: 1024
+                          type: string
+                          description: For a hang, the line of code on which the rank was waiting.
                         verdict:
                           maxLength: 64
                           type: string
@@ -2839,6 +2847,38 @@ spec:
                       rank:
                         type: integer
                         description: The rank that is moved because it is slow.
+                  restartSafety:
+                    description: Whether the program is restarted to heal a fault that has raised no error.
+                    required:
+                    - safe
+                    type: object
+                    properties:
+                      safe:
+                        description: If false, a hang, NaN, differing replicas and a straggler only cause a warning, unless
+                          spec.recovery.rules has a rule for them. A program that has failed is restarted in any case.
+                        type: boolean
+                      message:
+                        maxLength: 32768
+                        type: string
+                        description: Why a restart is not known to be safe.
+                  torchrunFallback:
+                    description: Present once the script runs without snapshots and checkpoints, as under torchrun.
+                    required:
+                    - incarnation
+                    - step
+                    - cause
+                    type: object
+                    properties:
+                      incarnation:
+                        description: The first incarnation without a restore.
+                        type: integer
+                      step:
+                        description: The step at which the script kept failing.
+                        type: integer
+                      cause:
+                        description: The failure that would have ended the job.
+                        maxLength: 32768
+                        type: string
                   tolerances:
                     maxItems: 32
                     type: array
@@ -2865,6 +2905,9 @@ spec:
                         factor:
                           type: number
                           description: How many times slower the rank was than the others.
+                        step:
+                          type: integer
+                          description: Until training has passed this step, a pause may last for 30 minutes.
                   waiver:
                     maxLength: 64
                     type: string

@@ -30,8 +30,8 @@ LOG_FILE = "output.log"
 _NEVER = 1_000_000
 """An interval in steps. The ranks ask for the snapshots and checkpoints that the faults need."""
 _NOT_RESTARTED = (
-    "the ranks were not restarted, because there was no snapshot or the job asks for warnings only; add "
-    "--resume-loops, or change spec.recovery"
+    "the ranks were not restarted, because there was no snapshot, a restart is not known to be safe, or the job asks "
+    "for warnings only; add --resume-loops, or a rule to spec.recovery.rules"
 )
 _REMOVED_FIELDS = ("suspend", "ttlSecondsAfterFinished", "elastic")
 

@@ -56,7 +56,7 @@ before = list_functions()
 owners = {owner for owner, _ in before} - {id(sys.modules["__main__"])}
 os.environ["DISTTRAIN_INSTRUMENTATION"] = "Full"
 instrumentation.install(command=["python", "train.py"])
-script_files.current.begin("attempt", 0, print, is_restored=False)
+script_files.current.begin(0, print, is_restored=False)
 step_timer.TIMER.start(torch.device("cpu"))
 if "disttrain_runtime.integrations.loops" in sys.modules:
     hook_iterators(lambda *_: None)
@@ -141,7 +141,7 @@ def test_only_one_process_is_rank_and_reports_features_off(tmp_path: Path) -> No
 
 
 @pytest.mark.torch
-def test_audit_hook_is_only_for_own_saves(tmp_path: Path) -> None:
+def test_saves_need_no_audit_hook(tmp_path: Path) -> None:
     page = HeartbeatPage()
     variables = {
         env.HEARTBEAT_FILE: page.path,
@@ -151,7 +151,7 @@ def test_audit_hook_is_only_for_own_saves(tmp_path: Path) -> None:
     }
     output, _ = run(COUNTS_HOOKS, tmp_path, variables)
     page.close()
-    assert output.splitlines() == ["Trainer 0 0", "Lightning 0 0", "Loop 0 1", "Script 0 1"]
+    assert output.splitlines() == ["Trainer 0 0", "Lightning 0 0", "Loop 0 0", "Script 0 0"]
 
 
 def test_observe_leaves_out_frameworks_and_trackers(tmp_path: Path) -> None:
@@ -165,7 +165,7 @@ def test_observe_leaves_out_frameworks_and_trackers(tmp_path: Path) -> None:
     full, observed = (
         set(run(code, tmp_path, {env.INSTRUMENTATION: "", "LEVEL": level})[0].split()) for level in ("Full", "Observe")
     )
-    assert full - observed == {"calls", "transformers", "lightning", "script_group", "mlflow", "wandb", "tensorboard"}
+    assert full - observed == {"watcher", "transformers", "lightning", "script_group", "mlflow", "wandb", "tensorboard"}
 
 
 def list_changes(folder: Path, disabled: str) -> dict[str, str]:

@@ -62,9 +62,9 @@ TABLE = {
         [link("1b 0a"), link("1b 0a"), link("1b+ 0a"), link("1b+ 0c"), link("1d 0c")],
         "restart, replace 1, leave a, leave b, retry"),
     "pause at the same step": ([pause("0a"), pause("1b")], "restart, tolerate"),
-    "pause at an earlier step": ([pause("1b"), pause("1b", step=25)], "restart, replace 1"),
+    "pause at an earlier step": ([pause("1b"), pause("1b", step=25)], "restart, tolerate"),
     "read hangs on one node": (
-        [pause("1b"), pause("1b", step=25), pause("1b+", step=25), pause("1c", step=25)],
+        [pause("1b"), long_pause("1b", step=25), long_pause("1b+", step=25), long_pause("1c", step=25)],
         "restart, replace 1, leave b, tolerate"),
     "pause that never ends": (
         [pause("1b"), long_pause("1b"), long_pause("1b+"), long_pause("1c")], "restart, replace 1, leave b, tolerate"),

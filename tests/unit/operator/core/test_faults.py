@@ -8,13 +8,22 @@ from typing import Any
 import pytest
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Finding, Instrumentation, Progress, RecoveryMode, Report, Restore
+from disttrain_contract.messages import (
+    AgentState,
+    Finding,
+    Instrumentation,
+    Progress,
+    RecoveryMode,
+    RecoveryReport,
+    Report,
+    Restore,
+)
 from disttrain_contract.stall import Phase, Severity, Stall
 from disttrain_contract.step_times import StepTimes, Straggler
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
-from disttrain_operator.core.model import ClaimSpec, Rule, RuleAction, SnapshotUse
-from support.snapshots import CommandJob, condition, failed, get_assignments, make_pod, warning
+from disttrain_operator.core.model import ClaimSpec, RestartSafety, Rule, RuleAction, SnapshotUse
+from support.snapshots import CommandJob, condition, failed, get_assignments, idle, make_pod, warning
 
 LOOP = Instrumentation(integration="Loop", recovery=RecoveryMode.MEMORY)
 NAN = Finding(
@@ -349,3 +358,120 @@ def test_lost_connection_waits_for_the_known_error() -> None:
     for kind in (FailureClass.CODE, FailureClass.CODE, FailureClass.NETWORK):
         job.crash(30, kind)
     assert job.list_responses() == STAGES[:2]
+
+
+# Restarts of a program that still runs
+
+
+UNSAFE = {
+    "its data is a stream": {"instrumentation": replace(LOOP, restart_obstacle="its data is a stream")},
+    "would lose state": {"instrumentation": replace(LOOP, not_recoverable=("the position would be lost",))},
+    "was not exact": {"recovery": RecoveryReport(step=25, not_restored=("the data position",))},
+    "have differed": {"recovery": RecoveryReport(step=25, difference="repeated step 26 has another loss")},
+}
+
+
+@pytest.mark.parametrize("why", UNSAFE)
+@pytest.mark.parametrize("has_rule", [False, True])
+@pytest.mark.parametrize("kind", ["Hang", "NonFinite", "Divergence", "Straggler"])
+def test_unsafe_restart_needs_a_rule(kind: str, why: str, has_rule: bool) -> None:
+    job = LoopJob(rules=(Rule(action=RuleAction.RESTART_GROUP, reason=FailureClass(kind)),) * has_rule)
+    job.report(27)
+    assert job.status.restart_safety == RestartSafety(is_safe=True)
+    job.attached = UNSAFE[why].get("instrumentation", LOOP)
+    job.report(28, second=UNSAFE[why])
+    assert not job.status.restart_safety.is_safe and why in job.status.restart_safety.message
+    if kind == "Hang":
+        job.pause(30)
+    elif kind == "Straggler":
+        job.compare_times(30, 1, 3)
+    else:
+        job.find(replace(NAN, failure_class=FailureClass(kind)))
+    assert bool(job.status.occurrences) == has_rule
+    rule = f"{{onReason: {kind}, action: RestartGroup}}"
+    assert has_rule or any(why in each.message and rule in each.message for each in job.status.warnings)
+
+
+@pytest.mark.parametrize("finding", [replace(NAN, follows_rising_loss=True), replace(NAN, step=8, verified_step=4)])
+def test_diverging_script_continues(finding: Finding) -> None:
+    script, task = LoopJob(), LoopJob(runs_task=True)
+    released = get_assignments(script.find(finding)).values()
+    assert [each.tolerated for each in released] == [(FailureClass.NON_FINITE,)] * 2
+    task.find(finding)
+    assert (script.status.incarnation, task.status.incarnation) == (1, 2)
+
+
+def test_short_pause_is_a_hang_only_if_a_peer_waits() -> None:
+    asleep = Stall(step=30, phase=Phase.BETWEEN_STEPS, seconds=130.0, observed=True, rank=1, needs_waiting_peer=True)
+    job = LoopJob()
+    job.report(30, {"stall": replace(asleep, rank=0)}, {"stall": asleep})
+    assert job.status.incarnation == 1
+    job.report(30, {"stall": replace(asleep, rank=0, in_collective=True, needs_waiting_peer=False)}, {"stall": asleep})
+    assert job.status.incarnation == 2
+
+
+@pytest.mark.parametrize("steps", [(26, 90), (90, 500)])
+def test_pause_on_one_line_costs_one_restart(steps: tuple[int, ...]) -> None:
+    job = LoopJob()
+    job.pause(30)
+    for step in steps:
+        job.report(step)
+        job.pause(step)
+        job.pause(step)
+    assert job.list_responses() == ["RestartRanks"]
+
+
+def test_hang_that_never_ends_is_not_allowed_again() -> None:
+    job = LoopJob()
+    job.pause(30)
+    job.report(80)
+    for _ in range(3):
+        job.pause(90)
+        job.seconds += 1800
+    assert job.status.incarnation == 3
+    job.report(200)
+    job.pause(210)
+    assert job.status.incarnation == 4
+
+
+# A start as under torchrun
+
+
+def fail_after_restores(job: LoopJob, steps_per_second: float = 1.0) -> Plan:
+    """Fail at step 30 on both pods until the job gives up its restores."""
+    error = {"state": AgentState.FAILED, "failure": replace(failed("a bug", ago=1.0), step=30)}
+    for _ in range(min(3, job.job.spec.max_failures + 1)):
+        decision = job.report(30, error, error, steps_per_second=steps_per_second)
+    return decision
+
+
+@pytest.mark.parametrize(("has_own_resume", "steps_per_second"), [(False, 1.0), (True, 1e-4)])
+@pytest.mark.parametrize("max_failures", [1, 5])
+def test_script_starts_without_restore(has_own_resume: bool, steps_per_second: float, max_failures: int) -> None:
+    job = LoopJob(max_failures=max_failures)
+    job.attached = replace(LOOP, has_own_resume=has_own_resume)
+    decision = fail_after_restores(job, steps_per_second)
+    assert "as it would under torchrun" in condition(decision, ConditionType.RECOVERABLE).message
+    members = [each.membership for each in get_assignments(job.plan(100, idle(0, 2), idle(1, 2))).values()]
+    assert [(each.skips_restore, each.rejects_snapshot) for each in members] == [(True, False)] * 2
+
+
+@pytest.mark.parametrize(
+    ("step", "message", "has_failed"), [(30, "a bug", True), (0, "exists", True), (35, "a bug", False)]
+)
+def test_start_without_restore_must_get_further(step: int, message: str, has_failed: bool) -> None:
+    job = LoopJob()
+    fail_after_restores(job)
+    decision = job.crash(step, FailureClass.CODE, message)
+    assert (job.status.state == "Failed") == has_failed
+    assert not has_failed or all(
+        text in condition(decision, ConditionType.FAILED).message for text in ("a bug", message)
+    )
+
+
+@pytest.mark.parametrize(("why", "steps_per_second"), [("would start over", 1e-4), ("requireExact", 1.0)])
+def test_user_decides_on_costly_start_without_restore(why: str, steps_per_second: float) -> None:
+    job = LoopJob()
+    job.job = replace(job.job, run=replace(job.job.run, require_exact=why == "requireExact"))
+    message = condition(fail_after_restores(job, steps_per_second), ConditionType.FAILED).message
+    assert why in message and "DISTTRAIN_DISABLE=recovery" in message and job.status.torchrun_fallback is None

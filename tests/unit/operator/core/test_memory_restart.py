@@ -253,7 +253,9 @@ def test_repeated_steps_are_no_progress(restored_steps: tuple[int, ...]) -> None
     for step in restored_steps:
         assert job.status.state != "Failed"
         fail_all_ranks(job, error, step=step + 1 if step < 30 else None, restore=replace(FROM_MEMORY, step=step))
-    assert (job.status.state, job.events[-1].reason, job.status.attempts) == ("Failed", "NoProgress", 3)
+    assert job.status.torchrun_fallback is not None
+    fail_all_ranks(job, error, step=30, restore=Restore(step=0, source="none"))
+    assert (job.status.state, job.events[-1].reason, job.status.attempts) == ("Failed", "NoProgress", 4)
 
 
 def test_failure_at_a_new_step_is_progress() -> None:

@@ -21,6 +21,7 @@ from disttrain_runtime.instrumentation.files.probes import PathProbes
 from disttrain_runtime.instrumentation.set_up.record import ProgramStart, SetUpRecord
 from disttrain_runtime.instrumentation.set_up.seeds import SetUpSeeds
 from disttrain_runtime.rank.training_start import StartKind
+from disttrain_runtime.system.procfs import list_open_files
 
 
 def run_check(folder, source, earlier):
@@ -174,3 +175,24 @@ def test_own_resume_repeats_only_numbers_that_script_has_chosen(monkeypatch, hab
     first, second = start(), start()
     assert first[0] == second[0] and first[2] != second[2]
     assert len({*first[1], *second[1]}) == (3 if habit in ("seeds", "loads") else 6)
+
+
+@pytest.mark.torch
+def test_padded_step_is_not_a_date():
+    from disttrain_runtime.integrations.loops.outputs import _is_dated
+
+    assert not _is_dated(Path("step-00000200.pt"), Path("step-00000100.pt"))
+    assert _is_dated(Path("20300102-000100"), Path("20300101-235900"))
+
+
+def test_other_thread_closes_file_during_listing(tmp_path, monkeypatch):
+    read_link = os.readlink
+
+    def close_and_read(link):
+        if read_link(link) == other.name:
+            other.close()
+        return read_link(link)
+
+    with (tmp_path / "own").open("w") as own, (tmp_path / "other").open("w") as other, monkeypatch.context() as patches:
+        patches.setattr(os, "readlink", close_and_read)
+        assert {*list_open_files().values()} & {own.name, other.name} == {own.name}

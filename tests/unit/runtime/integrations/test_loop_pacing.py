@@ -9,18 +9,16 @@ pytestmark = pytest.mark.torch
 
 def test_first_save_is_followed_at_once():
     follower = SaveFollower()
-    assert not follower.pop_checkpoint(0) and not follower.pop_snapshot(0)
+    assert not follower.pop_checkpoint(0)
     follower.note_script_save()
     assert [follower.pop_checkpoint(0), follower.pop_checkpoint(0)] == [True, False]
 
 
-@pytest.mark.parametrize(("cost", "snapshot_at", "checkpoint_at"), [(0.1, 2, 10), (3, 10, 60)])
-def test_frequent_saves_are_followed_later(cost, snapshot_at, checkpoint_at):
+@pytest.mark.parametrize(("cost", "checkpoint_at"), [(0.1, 10), (3, 60)])
+def test_frequent_saves_are_followed_later(cost, checkpoint_at):
     follower = SaveFollower()
-    follower.note_snapshot(0, cost)
     follower.note_checkpoint(0, cost)
     follower.note_script_save()
-    assert list(filter(follower.pop_snapshot, range(100))) == [snapshot_at]
     assert list(filter(follower.pop_checkpoint, range(100))) == [checkpoint_at]
 
 

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from disttrain_runtime.rank.losses import LossCurve, LossSource, RankLosses
+from disttrain_runtime.rank.losses import LossCurve, LossSource, RankLosses, is_rising
 
 
 def encode(losses, first=1, source=LossSource.PROGRAM):
@@ -66,3 +66,26 @@ def test_mean_includes_losses_before_a_save() -> None:
         messages.append([rank.pop_message()])
     assert curve.accumulate(messages[0]) is None
     assert [curve.add(each)[0] for each in messages[1:]] == [2.0, 7.0]
+
+
+@pytest.mark.parametrize(
+    ("losses", "expected"),
+    [
+        ([1.0] * 50 + [1e10], True),
+        ([1.05**step for step in range(100)], True),
+        ([-(2.0**step) for step in range(10)], True),
+        ([10.0] + [0.1] * 30 + [0.2, 0.5, 1.0, 4.0], True),
+        ([1 / step for step in range(1, 100)], False),
+        ([1.0] * 50 + [1.01, 1.02, 1.03, 1.04], False),
+        ([1.0] * 50 + [9.0, 1.0, 1.0], False),
+        ([0.1, 1.0], False),
+    ],
+)
+def test_rising_loss(losses: list[float], expected: bool) -> None:
+    assert is_rising(losses) == expected
+
+
+def test_noise_is_rarely_a_rise() -> None:
+    draw = random.Random(0)
+    curves = ([draw.gammavariate(2, 1) for _ in range(40)] for _ in range(1000))  # The squared errors of four samples.
+    assert sum(map(is_rising, curves)) <= 10

@@ -377,6 +377,7 @@ def _select_stall(ranks: Mapping[int, RankProcess], stalls: Mapping[int, Stall])
         rank=ranks[pid].spec.rank,
         severity=min(stall.severity for stall in stalls.values()),
         busy=any(stall.busy for stall in stalls.values()),
+        needs_waiting_peer=all(stall.needs_waiting_peer for stall in stalls.values()),
         collective=next((stall.collective for stall in stalls.values() if stall.collective), ""),
     )
 
@@ -419,4 +420,4 @@ def _get_verdict(stall: Stall | None) -> tuple[object, ...] | None:
     """Return the parts of a stall whose change the operator must learn of."""
     if stall is None:
         return None
-    return (stall.severity, stall.observed and stall.busy, stall.is_waiting, stall.stopped)
+    return (stall.severity, stall.observed and stall.busy, stall.is_waiting, stall.stopped, stall.needs_waiting_peer)

@@ -30,7 +30,7 @@ from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 from disttrain_runtime.system.procfs import MIN_PROGRESS_BYTES
 
 WARNING_SECONDS, HANG_SECONDS, BUSY_SECONDS = 30.0, 120.0, 600.0
-"""The default limits for a warning, for an idle rank and for a busy rank."""
+"""The default limits for a warning, for an idle rank for which others wait, and for any other rank."""
 PAUSE_FACTOR = 3.0
 """The default limits rise to this multiple of a step, and of the longest pause after which the script has continued."""
 BUSY_FACTOR = 10.0
@@ -156,7 +156,10 @@ def detect_stall(policy: HangPolicy, timer: ScriptTimer) -> Stall | None:
     is_overdue = is_idle or timer.still_seconds - timer.volume_seconds >= busy_limit
     if heartbeat is not None and heartbeat.has_finished_training and policy.timeout is None:
         is_overdue = False  # No snapshot covers the script's present work.
-    return replace(stall, severity=Severity.OVERDUE) if is_overdue else replace(stall, busy=is_busy)
+    if not is_overdue:
+        return replace(stall, busy=is_busy)
+    is_short = policy.timeout is None and timer.still_seconds - timer.volume_seconds < BUSY_SECONDS
+    return replace(stall, severity=Severity.OVERDUE, needs_waiting_peer=is_short and not stall.in_collective)
 
 
 def build_stall(policy: HangPolicy, timer: ScriptTimer) -> Stall:

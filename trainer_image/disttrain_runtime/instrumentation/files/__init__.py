@@ -1,9 +1,11 @@
-"""Keeps a restart from destroying the files that a script has saved, whichever library or format it uses.
+"""Keeps a failure and a restart from destroying a script's files. See docs/design/0067-script-files.md.
 
-A save, here, is everything that the ranks do to files between two steps. See docs/design/0067-script-files.md.
+A recovery restores the state of training, and leaves the files as they are, because other programs may use them.
+`calls` intercepts the script's file operations for three policies, which keep files in `backups`:
 
-- `recorder`: records each change, and keeps the replaced file until the next step, or for good if that is a later save.
-- `backups`: keeps a version of a file, and puts it back.
-- `journal`: the records, and the analysis of an interrupted save.
-- `repair`: undoes such a save in the next incarnation, as far as the script cannot use it.
+- A save that a failure has torn is set aside: `recorder`, `journal` and `repair`.
+- A repeated set-up does not cost training its output: `cleared`, `probes`, `refusals` and `folders`.
+- A repeated step may repeat its operations, and logs keep their rows: `history` and `logs`.
+
+`watcher` applies the last two to each training call.
 """

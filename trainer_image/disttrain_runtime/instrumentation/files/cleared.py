@@ -1,4 +1,4 @@
-"""Keeps the results of training that a later set-up removes or empties, and puts them back if training continues.
+"""Keeps the output of training that a repeated set-up removes or empties, and puts it back if training continues.
 
 After a restart, this script would delete the samples and the log of the steps that it does not repeat:
 
@@ -16,98 +16,178 @@ from __future__ import annotations
 
 import fcntl
 import filecmp
-import gc
 import hashlib
-import io
+import logging
 import os
 import re
 import shutil
+import subprocess
 import time
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from disttrain_contract import env, paths
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.instrumentation.files import backups, journal
+from disttrain_runtime.instrumentation.files.history import Change, FileHistory, Position
+from disttrain_runtime.instrumentation.files.logs import TABLES, OpenLogs
 from disttrain_runtime.instrumentation.files.recorder import MAX_FILES, RECORDER
-from disttrain_runtime.instrumentation.set_up.record import SetUpRecord
-from disttrain_runtime.rank import audit
+from disttrain_runtime.instrumentation.set_up.record import ProgramStart, SetUpRecord
 from disttrain_runtime.rank.features import guarded
-from disttrain_runtime.system.patching import Feature
+from disttrain_runtime.rank.script_files import FileLosses
+from disttrain_runtime.serialization.digests import summarize_names
+from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.system.procfs import list_open_files
+from disttrain_runtime.system.volume_state import is_volume_hanging, run_or_defer
+
+logger = logging.getLogger(__name__)
+
+_MAX_TRIGGER_BYTES = 1024
+_MAX_PERIODS = 64
+_CLOCK_TICK_SECONDS = 0.05
+"""The times of files are coarse."""
+_NO_OUTPUT = re.compile(r"^/(dev|proc|sys)/|/tmp\w{8}[^/]*$|/(mlflow\.db|\.coverage)[^/]*$|\.disttrain-")
+
+_RUNTIME_FILE = re.compile(rf"{paths.CHECKPOINTS}/|{paths.FENCE}|{paths.PRIVACY}|\.")
+
+_COMMANDS = Patch("{os:system, subprocess:Popen.__init__}", feature=Feature.OUTPUT_FOLDERS, scope=Scope.PARENT)
 
 
 class ClearedFiles:
-    """Watches the set-up's changes to files, from its creation until `close`.
+    """Watches the changes to files before each training call of a process.
 
     Attributes:
-        began: When the set-up could first change a file.
-        written: The files that it has written.
+        began: When the latest set-up could first change a file.
+        is_watching: Whether a set-up is running.
+        is_repeated: Whether an earlier start may also have trained after it.
         exclusive: The paths that had to be new.
         lost: The results that could not be kept or put back.
+        obstacle: A clause that says why the set-up cannot be repeated, or an empty string.
     """
 
-    def __init__(self, earlier: SetUpRecord, *, may_reuse: bool) -> None:
-        self._earlier = earlier
-        self._reusable = set(earlier.created if may_reuse else ())
-        self._pid = os.getpid()
-        self.began = time.time()  # noqa: TID251 - it is compared with the times of files
-        self.written: set[str] = set()
+    def __init__(self, history: FileHistory, logs: OpenLogs) -> None:
+        self._history = history
+        self._logs = logs
+        self._start: ProgramStart | None = None
+        self._earlier = SetUpRecord(seed="")
+        self._patches = ExitStack()
+        self.began = 0.0
+        self.is_watching = self.is_repeated = self._may_have_archive = self._is_first_call = False
         self.exclusive: set[str] = set()
         self.lost: list[str] = []
-        RECORDER.on_change = self._note_change
-        RECORDER.listen()
-        audit.add_handler(["open", "os.system", "subprocess.Popen"], self._handle_event)
+        self.obstacle = ""
+        self._written: dict[str, str | None] = {}
+        """The version in which the set-up has left each file that it has written, once that is known."""
+        self._reset: set[str] = set()
+        """The files that it has started anew, without regard to their contents."""
+        self._read: set[str] = set()
+        self._native: set[str] = set()
+        """The files in which a library may change anything, such as a database."""
 
-    def close(self) -> None:
-        """Stop watching."""
-        RECORDER.on_change = None
-        self._pid = 0
+    # The set-up
 
     @guarded(Feature.OUTPUT_FOLDERS)
-    def _handle_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if not self._pid or self._pid != os.getpid():
+    def begin_set_up(self, start: ProgramStart | None, num_calls: int) -> None:
+        """Watch the code that follows this many training calls. A task has no `start`."""
+        self._start, self._earlier = start, start.record if start is not None else self._earlier
+        self._written, self._read, self._native = {}, set(), set()
+        self.began = time.time()  # noqa: TID251 - it is compared with the times of files
+        self.is_watching, self._is_first_call = True, not num_calls
+        if start is None:
+            self.is_repeated = self._is_first_call
+        elif num_calls < start.record.num_calls:
+            self.is_repeated = self._may_have_archive = True
+            self._patches.enter_context(_COMMANDS.install(self._run_command, owner=os, name="system"))
+            self._patches.enter_context(_COMMANDS.install(self._run_command, owner=subprocess.Popen, name="__init__"))
+
+    def stop_watching(self) -> None:
+        """Ignore the script's further changes."""
+        self.is_watching = self.is_repeated = False
+        self._patches.close()
+
+    def note_read(self, path: str) -> None:
+        """Note that the set-up reads a file. If it then writes the file, that is an update, as of a shared list."""
+        if self.is_repeated and len(self._read) < MAX_FILES and self.is_result(path):
+            self._read.add(path)
+
+    def note_native_file(self, path: str) -> None:
+        """Note that a library opens a file for changes that cannot be seen."""
+        if self.is_watching and len(self._native) < MAX_FILES:
+            self._native.add(path)
+
+    def note_consumed_file(self, path: str) -> None:
+        """Note the removal of a file that the script has not written, such as an item of a work queue."""
+        if self.is_watching and self._is_first_call and not self._earlier.num_calls and _may_be_output(path):
+            self.obstacle = f"its set-up has removed or renamed {path}, which it would not find again"
+
+    @guarded(Feature.OUTPUT_FOLDERS)
+    def prepare_write(self, path: str, *, is_in_place: bool) -> None:
+        """Keep the output of training in a file whose contents are about to be replaced."""
+        if self.is_repeated and path not in self._reset:
+            is_log = os.path.lexists(path) and self._history.find_writes(path) is Change.APPENDED
+            if is_log or path not in self._read:
+                self._reset.add(path)
+                if is_log or self.is_result(path):
+                    self.keep(path, is_overwritten=is_in_place)
+                elif path in self._earlier.written:
+                    run_or_defer(lambda: records.replace_record(_locate_mark(path), ""))
+        self.prepare_update(path)
+
+    def prepare_update(self, path: str) -> None:
+        """Note that the set-up writes to a file."""
+        if self.is_watching and len(self._written) < MAX_FILES:
+            self._written[path] = None
+            if self.is_repeated and not os.path.lexists(path):
+                self._reset.add(path)
+
+    @guarded(Feature.OUTPUT_FOLDERS)
+    def prepare_removal(self, path: str) -> None:
+        """Keep the output of training in a file that is about to be removed or renamed."""
+        is_earlier = self.is_repeated and path not in self._reset and os.path.lexists(path)
+        if is_earlier and (self._history.find_writes(path) or self.is_result(path)):
+            self.keep(path, is_overwritten=False)
+
+    @guarded(Feature.OUTPUT_FOLDERS)
+    def prepare_creation(self, path: str) -> None:
+        """Free a name that must be new, if the first start's set-up has taken it."""
+        if not (self.is_watching and self._is_first_call) or path in self.exclusive:
             return
-        if event != "open":
-            if re.search(r"\brm\b", repr(arguments[:2])):  # Another process raises no events.
-                inside = (str(file) for folder in self._earlier.created for file in list_files(Path(folder)))
-                for path in {*RECORDER.earlier_steps, *self._earlier.written, *map(os.path.realpath, inside)}:
-                    self._note_change(path, "remove", path in self._earlier.written)
-        elif arguments[2] & os.O_EXCL and (path := journal.resolve_path(arguments[0]) or "") in self.written:
-            if path in self._reusable and path not in self.exclusive and self.keep(path, is_overwritten=False):
+        if self._start is not None and self._start.may_reuse_names and path in self._earlier.created:
+            is_unchanged = journal.read_version(path) == self._earlier.written.get(path)
+            if is_unchanged or self.keep(path, is_overwritten=False):
                 Path(path).unlink(missing_ok=True)
+        if not os.path.lexists(path) and len(self.exclusive) < MAX_FILES:
             self.exclusive.add(path)
 
-    @guarded(Feature.OUTPUT_FOLDERS)
-    def _note_change(self, path: str, action: str, is_overwritten: bool) -> None:
-        if action == "mkdir" or path in self.written or "__pycache__" in path or self._pid != os.getpid():
-            return
-        if self.is_result(path):
-            self.keep(path, is_overwritten=is_overwritten)
-        elif action != "remove" and self._earlier.periods:
-            with suppress(OSError):
-                _get_marks().mkdir(parents=True, exist_ok=True)
-                _locate_mark(path).touch()
-        if action != "remove" and len(self.written) < MAX_FILES:
-            self.written.add(path)
+    def _run_command(self, original: Handler, /, *args: Any, **kwargs: Any) -> Any:
+        words = [each for each in args if isinstance(each, str | bytes | list | tuple)]
+        if re.search(r"\brm\b", repr(words)):  # The changes of another process cannot be seen.
+            inside = (os.path.realpath(file) for folder in self._earlier.created for file in list_files(Path(folder)))
+            for path in {*self._history.list_written(), *self._earlier.written, *inside}:
+                self.prepare_removal(path)
+        return original(*args, **kwargs)
+
+    def is_own(self, path: str) -> bool:
+        """Return whether the script is known to have written a file."""
+        is_from_set_up = path in self._written or path in self._earlier.written
+        return is_from_set_up or self._history.find_writes(path) is not None
 
     def is_result(self, path: str) -> bool:
-        """Return whether a file was last changed during training. An empty one may be a flag that asks for a stop."""
-        # Another rank, or a start that was killed, may have written half of the file. It has left its mark before.
-        return self._has_changed(path) and (path in RECORDER.earlier_steps or not os.path.lexists(_locate_mark(path)))
-
-    def remove_marks(self) -> None:
-        """Let the files that a set-up has written become results again, because training begins."""
-        shutil.rmtree(_get_marks(), ignore_errors=True)
-
-    def _has_changed(self, path: str) -> bool:
-        periods = self._earlier.periods
-        if not periods or journal.read_version(path) in ("", self._earlier.written.get(path)):
+        """Return whether a file was last changed during training."""
+        if journal.read_version(path) in ("", self._earlier.written.get(path)):
             return False
-        if path in RECORDER.earlier_steps or path in self._earlier.written:
+        if self._history.find_writes(path):
             return True
-        with suppress(OSError):
+        # Another rank, or a start that was killed, may have written half of the file. It has left its mark before.
+        has_changed = path in self._earlier.written or self.is_from_training(path)
+        return has_changed and not os.path.lexists(_locate_mark(path))
+
+    def is_from_training(self, path: str) -> bool:
+        """Return whether a path has contents, and was last changed while an earlier start trained."""
+        periods = self._earlier.periods
+        with suppress(OSError, IndexError):
             status = Path(path).lstat()
             is_from_set_up = any(began <= status.st_mtime <= ended for began, ended in periods)
             return bool(status.st_size) and periods[0][1] < status.st_mtime < self.began and not is_from_set_up
@@ -116,38 +196,156 @@ class ClearedFiles:
     def keep(self, path: str, *, is_overwritten: bool) -> bool:
         """Add a file to the archive unless that has a version of it, and return whether it is safe to replace."""
         kept = _locate(path)
+        self._may_have_archive = True
         with suppress(OSError), lock_archive():
-            if os.path.lexists(kept) or not os.path.lexists(path):
+            if not os.path.lexists(path):
+                return True
+            if is_overwritten and kept.exists() and kept.samefile(path):  # A hard link would be emptied too.
+                kept.unlink()
+            if os.path.lexists(kept):
                 return True
             if backups.keep(Path(path), kept, is_overwritten=is_overwritten, reserve=0, is_permanent=True):
                 return True
         self.lost.append(path)
         return False
 
+    @guarded(Feature.OUTPUT_FOLDERS)
+    def inspect_set_up(self) -> None:
+        """Find the files that the set-up has changed in a way that can be neither seen nor undone."""
+        if is_volume_hanging():
+            return
+        held = _list_written_descriptors() - {*self._logs.list_streams().values()}
+        self._native = {path for path in self._native | held if _may_be_output(path) and self._is_modified(path)}
+        if self._native and self._is_first_call:
+            self.obstacle = f"its set-up has changed {min(self._native)} in a way that may not be repeatable"
+
+    def _is_modified(self, path: str) -> bool:
+        with suppress(OSError):
+            return Path(path).is_file() and Path(path).stat().st_mtime >= self.began - _CLOCK_TICK_SECONDS
+        return False
+
+    @guarded(Feature.OUTPUT_FOLDERS)
+    def end_set_up(self, position: Position) -> None:
+        """Record the set-up for later starts, because training begins."""
+        if self.is_repeated and self._start is not None:
+            shutil.rmtree(_locate_mark("").parent, ignore_errors=True)
+        self.stop_watching()
+        for path in self._written.keys() & _list_written_descriptors():  # Training may write to them at any time.
+            self._history.add(Change.WRITTEN, path, position)
+        if self._start is None:
+            return
+        saved = self._start.record
+        self._read_versions()
+        written = {os.path.realpath(path): version for path, version in self._written.items() if version}
+        saved.written = dict([*(saved.written | written).items()][-MAX_FILES:])
+        if not saved.num_calls:
+            saved.created = sorted({*saved.created, *filter(os.path.lexists, self.exclusive)})  # Others were locks.
+        saved.num_calls = max(saved.num_calls, position[0])
+        saved.periods.append([self.began, time.time()])  # noqa: TID251 - it is compared with the times of files
+        del saved.periods[1:-_MAX_PERIODS]
+        self._start.save()
+
+    def _read_versions(self) -> None:
+        self._written = {p: journal.read_version(p) if v is None else v for p, v in list(self._written.items())}
+
+    # The archive
+
     def list_kept(self) -> list[str]:
         """Return the paths of the files in the archive."""
-        return [os.sep + str(file.relative_to(_get_archive())) for file in list_files(_get_archive())]
+        files = list_files(_get_archive()) if self._may_have_archive else ()
+        return [os.sep + str(file.relative_to(_get_archive())) for file in files]
 
-    def list_open(self) -> set[str]:
-        """Return the files that this process has open."""
-        return set(list_open_files().values())
+    @guarded(Feature.OUTPUT_FOLDERS)
+    def put_back(self) -> None:
+        """Return the files of the archive whose names are free, or that this rank's set-up has started anew."""
+        self._logs.flush()
+        self._read_versions()
+        reset = {os.path.realpath(path): path for path in self._reset}  # A new folder may have become a link.
+        with suppress(OSError), lock_archive():
+            kept = self.list_kept()
+            for path in [path for path in kept if not os.path.lexists(path) and self._is_missed(path)]:
+                with suppress(OSError):
+                    backups.put_back(_locate(path), Path(path))
+            for path in filter(os.path.lexists, kept):
+                with suppress(OSError):
+                    is_same = journal.read_version(path) == journal.read_version(_locate(path))
+                    if is_same or (path in reset and self._undo_reset(_locate(path), Path(path))):
+                        _locate(path).unlink(missing_ok=True)
+                        self._reset.discard(reset.get(path, ""))  # The start of an epoch may empty it once more.
+                        self._native.discard(path)
+        for stream, path in self._logs.list_streams().items():
+            if path in reset:
+                with suppress(OSError, ValueError):
+                    stream.seek(0, os.SEEK_END)
 
-    def put_back(self, paths: Collection[str]) -> None:
-        """Put these files back, as far as they are in the archive."""
-        for path in [path for path in paths if os.path.lexists(_locate(path))]:
-            try:
-                with lock_archive():
-                    if os.path.lexists(_locate(path)):
-                        _put_back(_locate(path), Path(path))
-            except OSError:
-                self.lost.append(path)
+    def _is_missed(self, path: str) -> bool:
+        """Return whether training needs a removed file back."""
+        writes = self._history.find_writes(path)
+        if RECORDER.loaded_step and self._is_first_call and RECORDER.earlier_steps.get(path, 0) > RECORDER.loaded_step:
+            # A script that loads its own saves may remove the incomplete ones.
+            return Path(path).parent.exists() and not journal.is_state(path)
+        if writes or not Path(path).parent.exists():
+            return True
+        # The writer is unknown. It may have asked for a stop, or be a logger that now has other columns.
+        return not may_be_trigger(str(_locate(path))) and not path.endswith(TABLES)
+
+    def _undo_reset(self, kept: Path, path: Path) -> bool:
+        """Give a file that only this job has started anew its earlier contents, and return whether it has them."""
+        writes = self._history.find_writes(str(path))
+        if filecmp.cmp(kept, path, shallow=False):
+            return True
+        if writes is Change.APPENDED:
+            _prepend(kept, path)
+            return True
+        is_open = str(path) in _list_written_descriptors()
+        is_mapped_array = (
+            kept.stat().st_size == path.stat().st_size and str(path) in Path("/proc/self/maps").read_text()
+        )
+        if writes is None or (is_open and not is_mapped_array):  # The library that has it open knows other contents.
+            self.lost.append(str(path))
+            return False
+        newer = backups.locate(backups.get_archive("replaced", journal.get_group()), str(path))
+        if path.stat().st_size and not backups.keep(path, newer, is_overwritten=is_open, reserve=0, is_permanent=True):
+            return False
+        if is_open:
+            with kept.open("rb") as source, path.open("r+b") as target:
+                shutil.copyfileobj(source, target)
+        else:
+            backups.put_back(kept, path)
+        return True
+
+    @guarded(Feature.OUTPUT_FOLDERS)
+    def finish_recovery(self) -> FileLosses:
+        """Describe the output of training that is not back in place, and set it aside."""
+        lost, self.lost = sorted(set(self.lost)), []
+        certain = [f"the earlier contents of {summarize_names(lost)}"] if lost else []
+        possible = []
+        if native := sorted(self._native.difference(lost)):
+            possible.append(f"the contents of {summarize_names(native)}, which the set-up may have emptied")
+        kept = self.list_kept()
+        if archive := self.set_aside():
+            names = summarize_names([Path(path).name for path in kept])
+            possible.append(f"files that the set-up has removed or emptied ({names}), which are kept in {archive}")
+        return FileLosses(certain, possible)
 
     def set_aside(self) -> Path | None:
-        """Move the files that remain in the archive to where no later start takes it from, and return that place."""
-        if self.list_kept():
+        """Move the files that remain in the archive to where no later start takes them from, and return that place."""
+        kept, self._may_have_archive = self.list_kept(), False
+        self._reset.clear()
+        if kept:
             with suppress(OSError):
-                return _get_archive().rename(backups.get_archive("cleared", journal.get_group()))
+                name = f"cleared-{len(self._earlier.periods)}"
+                archive = _get_archive().rename(backups.get_archive(name, journal.get_group()))
+                logger.warning("the files of training that the script's set-up has removed are kept in %s", archive)
+                return archive
         return None
+
+
+def may_be_trigger(path: str) -> bool:
+    """Return whether a file is small enough to be a request from outside, such as STOP."""
+    with suppress(OSError):
+        return Path(path).lstat().st_size <= _MAX_TRIGGER_BYTES
+    return False
 
 
 def list_files(folder: Path) -> Iterator[Path]:
@@ -175,51 +373,35 @@ def _locate(path: str) -> Path:
     return _get_archive() / path.lstrip(os.sep)
 
 
-def _get_marks() -> Path:
-    return records.get_records_directory() / "rewritten"
-
-
 def _locate_mark(path: str) -> Path:
-    return _get_marks() / hashlib.sha256(os.fsencode(path)).hexdigest()
+    return records.get_records_directory() / "rewritten" / hashlib.sha256(os.fsencode(path)).hexdigest()
 
 
-def _list_descriptors(path: Path) -> list[int]:
-    """Return the descriptors with which this process writes to a file."""
-    found = []
-    for fd, target in list_open_files().items():
+def _may_be_output(path: str) -> bool:
+    """Return False for the files of the system, of caches, of trackers and of the runtime."""
+    name = path.removeprefix(journal.get_root()) if env.JOB_DIR in os.environ else path
+    return not (_NO_OUTPUT.search(path) or journal.is_log_or_cache(name) or _RUNTIME_FILE.match(name))
+
+
+def _list_written_descriptors() -> set[str]:
+    """Return the files that this process has open to write anywhere but at their end, except for its output."""
+    files, found = list_open_files(), set()
+    for fd, target in files.items():
         with suppress(OSError):
-            if target == str(path) and fcntl.fcntl(fd, fcntl.F_GETFL) & (os.O_WRONLY | os.O_RDWR):
-                found.append(fd)
-    return found
+            flags = fcntl.fcntl(fd, fcntl.F_GETFL)
+            if flags & (os.O_WRONLY | os.O_RDWR) and not flags & os.O_APPEND and target.startswith(os.sep):
+                found.add(target)
+    return found - {files.get(1, ""), files.get(2, "")}
 
 
-def _put_back(kept: Path, path: Path) -> None:
-    if descriptors := _list_descriptors(path):
-        if not path.samefile(kept):
-            _prepend(kept, path, descriptors)
-    else:
-        if path.is_file() and path.stat().st_size and not (kept.is_file() and filecmp.cmp(kept, path)):
-            newer = backups.locate(backups.get_archive("replaced", journal.get_group()), str(path))
-            backups.keep(path, newer, is_overwritten=False, reserve=0, is_permanent=True)
-        backups.put_back(kept, path)
-    kept.unlink(missing_ok=True)
-
-
-def _prepend(kept: Path, path: Path, descriptors: Collection[int]) -> None:
-    """Put the earlier contents into a log that the script holds open, without repeating its header."""
-    for stream in gc.get_objects():
-        if type(stream) in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
-            with suppress(OSError, ValueError):
-                if stream.fileno() in descriptors:
-                    stream.flush()
+def _prepend(kept: Path, path: Path) -> None:
+    """Put the earlier rows into a log, without repeating its header. The script may hold the log open."""
     new = path.read_bytes()
     with kept.open("rb") as source, path.open("r+b") as target:
         start = source.read(len(new) + 1)
-        if new.startswith(start):  # The file was kept as a precaution, and the script has only appended to it.
+        if new.startswith(start):  # The script has written the rows again itself.
             return
         is_header = start.startswith(new)
         source.seek(0)
         shutil.copyfileobj(source, target)
         target.write(b"" if is_header else new)
-    for fd in descriptors:
-        os.lseek(fd, 0, os.SEEK_END)

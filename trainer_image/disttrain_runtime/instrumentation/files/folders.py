@@ -25,6 +25,7 @@ from typing import Any
 from disttrain_runtime.instrumentation.files import journal
 from disttrain_runtime.instrumentation.files.cleared import ClearedFiles, list_files, lock_archive
 from disttrain_runtime.rank.identity import remove_times
+from disttrain_runtime.rank.script_calls import forwards_calls
 from disttrain_runtime.system.patching import Feature, Patch, Scope
 
 _MAX_LENGTH = 512
@@ -103,7 +104,8 @@ def join(new: Path, old: Path, files: ClearedFiles) -> None:
         try:
             for source in list(list_files(new)) if new.is_dir() else [new] if new.exists() else []:
                 target = old / source.relative_to(new)
-                if files.is_result(str(target)) and not files.keep(str(target), is_overwritten=False):
+                files.prepare_write(str(target), is_in_place=False)
+                if str(target) in files.lost:
                     raise FileExistsError(target)
                 target.parent.mkdir(parents=True, exist_ok=True)
                 source.replace(target)
@@ -120,6 +122,7 @@ def allow_removal(links: Iterable[Path]) -> None:
     _REMOVE_TREE.install(functools.partial(_remove_tree, set(links)))
 
 
+@forwards_calls
 def _remove_tree(links: set[Path], original: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
     link = Path(os.fsdecode(path)).absolute()
     if link in links and link.is_symlink():

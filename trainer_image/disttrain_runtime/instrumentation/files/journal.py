@@ -132,6 +132,11 @@ def is_log_or_cache(path: str) -> bool:
     return _LOG_OR_CACHE.search(path) is not None
 
 
+def is_folder(path: str) -> bool:
+    """Return whether a path is a directory, and not a link to one."""
+    return os.path.isdir(path) and not os.path.islink(path)  # noqa: PTH112, PTH114 - they ignore all errors
+
+
 def read_version(path: str | Path) -> str:
     """Return the size and the modification time of a file, the target of a symbolic link, or else an empty string."""
     with suppress(OSError, ValueError):

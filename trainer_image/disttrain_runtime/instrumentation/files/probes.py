@@ -21,7 +21,7 @@ import errno
 import os
 import pathlib
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, suppress
 from itertools import islice
 from types import FrameType
@@ -30,6 +30,7 @@ from typing import Any
 from disttrain_runtime.instrumentation.files.refusals import is_refusal
 from disttrain_runtime.instrumentation.set_up.record import SetUpRecord
 from disttrain_runtime.rank.features import guarded
+from disttrain_runtime.rank.script_calls import forwards_calls
 from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.system.user_code import is_user_frame
 
@@ -64,6 +65,9 @@ class PathProbes:
         self.created: set[str] = set()
         self.requested: dict[str, list[str]] = {}
         self.inspected: set[str] = set()
+        self._tested: set[str] = set()
+        self._refused: dict[str, Callable[[str], object]] = {}
+        """The paths on which the set-up would fail, each with the test for that."""
         self._has_new_folders = False
         self._counts: dict[tuple[str, int], int] = {}
         patches = ExitStack()
@@ -76,6 +80,21 @@ class PathProbes:
             for name, handler in handlers.items():
                 patches.enter_context(_PROBES.install(handler, owner=owner, name=name))
 
+    def find_refused_path(self, cleared: Collection[str]) -> str | None:
+        """Return a path on which this set-up would fail if it ran again now, given the folders that it removes."""
+        for path, is_in_the_way in self._refused.items():
+            with suppress(OSError):
+                is_cleared = any(map(pathlib.Path(path).resolve().is_relative_to, cleared))
+                if not is_cleared and is_in_the_way(path):
+                    return path
+        return None
+
+    @guarded(Feature.OUTPUT_FOLDERS)
+    def _note_refusal(self, path: str, is_in_the_way: Callable[[str], object]) -> None:
+        frames = filter(is_user_frame, islice(_list_callers(), _MAX_DEPTH))
+        if not self._may_hide and any(is_refusal(frame, self._callers) for frame in frames):
+            self._refused[path] = is_in_the_way
+
     def _stat(self, original: Callable[..., Any], path: Any, **options: Any) -> Any:
         try:
             status = original(path, **options)
@@ -83,6 +102,9 @@ class PathProbes:
             name = _normalize(path, options)
             if not self._note(self.absent, name) or _is_creating_parent(name):
                 raise
+            # `exists(out) and listdir(out)` refuses only a folder with contents, but training will add some.
+            self._note_refusal(name, os.path.lexists)
+            self._tested.add(name)
             if str(pathlib.Path(name).parent) in self.created or _is_for_script():
                 self._on_new_path()
             status = None
@@ -94,7 +116,8 @@ class PathProbes:
 
     def _list(self, original: Callable[..., Any], path: Any = None) -> Any:
         names = original(path)
-        self._note(self.inspected if names else self.absent, _normalize(path))
+        if self._note(self.inspected if names else self.absent, _normalize(path)) and not names:
+            self._note_refusal(_normalize(path), original)
         return [] if self._is_hidden(_normalize(path)) else names
 
     def _scan(self, original: Callable[..., Any], path: Any = None) -> Any:
@@ -102,10 +125,13 @@ class PathProbes:
         if self._note(self.inspected, name := _normalize(path)):
             with suppress(OSError), original(path) as others:
                 self.absent.update(() if any(others) else [name])
+            if name in self.absent:
+                self._note_refusal(name, os.listdir)
         if self._is_hidden(name):
             entries.close()  # It then yields nothing.
         return entries
 
+    @forwards_calls
     def _create(self, original: Callable[..., None], path: Any, *args: Any, **options: Any) -> None:
         try:
             original(path, *args, **options)
@@ -116,11 +142,17 @@ class PathProbes:
         else:
             self._note_request(name := _normalize(path, options))
             self._has_new_folders |= self._note(self.created, name)
+            if name in self.created and not self._has_tested(name) and _is_for_script() and _needs_new_folder(name):
+                self._refused[name] = os.path.lexists
         finally:
             if self._has_new_folders and not _is_creating_parent(_normalize(path, options)):
                 self._has_new_folders = False
                 self._on_new_path()
         self._reusable.discard(name)
+
+    def _has_tested(self, path: str) -> bool:
+        """Return whether the set-up has found a path or a folder around it to be missing, and so may act on that."""
+        return any(map(pathlib.Path(path).is_relative_to, self._tested))
 
     def _note(self, paths: set[str], path: str) -> bool:
         """Add a path of the script. The limit for each line keeps a scan of the data from using up the room."""
@@ -164,6 +196,16 @@ def _is_creating_parent(path: str) -> bool:
             return True
         frame = frame.f_back
     return False
+
+
+def _needs_new_folder(path: str) -> bool:
+    """Return whether the script creates a folder without `exist_ok`."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and not is_user_frame(frame):
+        if frame.f_locals.get("exist_ok") or frame.f_locals.get("dirs_exist_ok"):
+            return False
+        frame = frame.f_back
+    return not _is_creating_parent(path)
 
 
 def _is_for_script() -> bool:

@@ -1,7 +1,6 @@
 """Records a rank's changes to files, and keeps the versions that it replaces or removes.
 
-The interpreter's audit events (PEP 578) show the changes, and `atomic_save` announces the writes of `torch.save` and
-safetensors. Appending, as to a log, is ignored. A step without a save writes nothing.
+`calls` reports the changes. Appending, as to a log, is ignored. A step without a save writes nothing.
 """
 
 from __future__ import annotations
@@ -15,16 +14,13 @@ import uuid
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import islice
 from pathlib import Path
-from types import FrameType
-from typing import Any, Protocol
+from typing import Protocol
 
 from disttrain_contract import env
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.instrumentation.files import backups, journal
 from disttrain_runtime.instrumentation.files.journal import Action, get_kind, is_state
-from disttrain_runtime.rank import audit
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.system.patching import Feature
 
@@ -36,15 +32,7 @@ MAX_STREAK = 3
 """A file without tensors that was written in this many steps in a row is a log."""
 SPARE_COPIES = 2
 """Files are kept only if the volume has room for this many times their size, besides once for each rank that writes."""
-_EVENTS = frozenset({"open", "os.rename", "os.remove", "os.mkdir", "os.link", "os.symlink"})
 _NO_FILE = re.compile(r"/(dev/|proc/|sys/|tmp/tmp\w{8}\b)")
-_WRITERS = frozenset({*sys.stdlib_module_names, "torch", "safetensors"})
-"""The packages that write files for their callers."""
-_REPLACED_WRITERS = frozenset(
-    f"disttrain_runtime.{name}"
-    for name in ("integrations.lightning.files", "instrumentation.rollback.calls", "system.patching")
-)
-"""The modules that write in place of a function of Lightning, also for `Fabric.save`, or of the standard library."""
 
 
 class SaveObserver(Protocol):
@@ -85,7 +73,6 @@ class SaveRecorder:
         saved_step: The last step that this rank has saved or resumed from, if that is known.
         observer: The observer of this rank's steps, once it trains.
         on_read: Is told which files the script reads before its first step.
-        on_change: Is told the path and the action of each change in the set-up, and whether it is made in place.
     """
 
     def __init__(self) -> None:
@@ -96,10 +83,8 @@ class SaveRecorder:
         self.has_loaded_state = False
         self.saved_step: int | None = None
         self.on_read: Callable[[str], object] | None = None
-        self.on_change: Callable[[str, Action, bool], object] | None = None
         self.observer: SaveObserver | None = None
         self._lock = threading.RLock()
-        self._is_listening = False
         self._count = self._step = self._entries = self._writers = 0
         self._thread = 0
         self._saves: dict[bool, _OpenSave] = {}
@@ -113,12 +98,6 @@ class SaveRecorder:
         """Whether a save has begun since the last step."""
         return False in self._saves
 
-    def listen(self) -> None:
-        """Start to receive the audit events."""
-        if not self._is_listening:
-            self._is_listening = True
-            audit.add_handler(_EVENTS, self._handle_event)
-
     @guarded(Feature.SAVE_PROTECTION)
     def begin(self, step: int | None, observer: SaveObserver) -> None:
         """Start to record, just before the first step. `step` is the one that the script resumes from, if known."""
@@ -127,7 +106,6 @@ class SaveRecorder:
         self.observer, self.on_read = observer, None
         self._thread = threading.get_ident()
         self._remove_kept(self._step)
-        self.listen()
 
     def resume(self) -> None:
         """Record from now on, after `begin`, because a loop that the runtime has restored may save before it steps."""
@@ -188,60 +166,18 @@ class SaveRecorder:
                     path.unlink(missing_ok=True)
 
     @guarded(Feature.SAVE_PROTECTION)
-    def record_tensors(
-        self, file: object, action: Action, caller: FrameType | None, *, is_overwritten: bool = False
-    ) -> None:
-        """Record the beginning or the end of a write by `torch.save` or safetensors."""
-        if self._is_listening and _is_script(caller):
-            self._record(journal.resolve_path(file), action, is_overwritten=is_overwritten)
-
-    @guarded(Feature.SAVE_PROTECTION)
-    def record_read(self, file: object) -> None:
+    def record_read(self, path: str) -> None:
         """Note that the script reads a file."""
-        if self.on_read is not None and (path := journal.resolve_path(file)) is not None:
+        if self.on_read is not None:
             self.loaded_step = max(self.loaded_step, self.earlier_steps.get(path, 0))
             self.has_loaded_state |= bool(self.earlier_steps.get(path)) and is_state(path)
             self.on_read(path)
 
-    def _handle_event(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "os.mkdir" and not self._count:  # It is no part of a save, and a delay could lose a race for it.
-            return
-        is_read = event == "open" and not arguments[2] & (os.O_WRONLY | os.O_TRUNC | os.O_EXCL)
-        if (not is_read or self.on_read is not None) and _is_script(sys._getframe(1).f_back):
-            self.record_read(arguments[0]) if is_read else self._handle_change(event, arguments)
-
     @guarded(Feature.SAVE_PROTECTION)
-    def _handle_change(self, event: str, arguments: tuple[Any, ...]) -> None:
-        if event == "open":
-            if arguments[2] & (os.O_TRUNC | os.O_EXCL):
-                self._record(journal.resolve_path(arguments[0]), "write", is_overwritten=not arguments[2] & os.O_EXCL)
-            return
-        is_single = event in ("os.remove", "os.mkdir")
-        if (path := journal.resolve_path(arguments[0 if is_single else 1], arguments[-1])) is None:
-            return
-        if event == "os.remove":
-            self._record(path, "remove")
-        elif event == "os.rename":
-            self._record_rename(journal.resolve_path(arguments[0], arguments[2]) or "", path)
-        elif not os.path.lexists(path):  # Otherwise the call fails.
-            self._record(path, "mkdir" if event == "os.mkdir" else "write")
-
-    def _record_rename(self, source: str, target: str) -> None:
-        names = [""] if journal.read_version(source) else []
-        if source and not names and os.path.isdir(source):  # noqa: PTH112 - it ignores all errors
-            if not any(Path(target).glob("*")):
-                self._record(target, "mkdir")
-            files = (f"{parent}/{name}" for parent, _, found in os.walk(source) for name in found)
-            names = [path.removeprefix(source) for path in islice(files, MAX_FILES)]
-        for name in names:
-            self._record(source + name, "remove")
-            self._record(target + name, "write")
-
-    def _record(self, path: str | None, action: Action, *, is_overwritten: bool = False) -> None:
-        name = (path or "").removeprefix(os.environ.get(env.JOB_DIR, os.sep) + os.sep)
-        if path is not None and self.on_change is not None and not _NO_FILE.match(name):
-            self.on_change(path, action, is_overwritten)
-        if path is None or _NO_FILE.match(name) or journal.is_log_or_cache(name):
+    def record(self, path: str, action: Action, *, is_overwritten: bool = False) -> None:
+        """Record a change to a real path before it happens. `is_overwritten` means that it happens in place."""
+        name = path.removeprefix(os.environ.get(env.JOB_DIR, os.sep) + os.sep)
+        if not path or _NO_FILE.match(name) or journal.is_log_or_cache(name):
             return
         if self.earlier_steps.get(path, 0) > self._step and journal.read_version(path):
             self._keep_later_save(path, is_overwritten=is_overwritten)
@@ -348,16 +284,6 @@ class SaveRecorder:
 
 def _count_ranks() -> int:
     return int(os.environ.get("WORLD_SIZE", "1"))
-
-
-def _is_script(frame: FrameType | None) -> bool:
-    """Return whether a call is made for the script, and not for the runtime."""
-    while frame is not None:
-        module = str(frame.f_globals.get("__name__"))
-        if (package := module.partition(".")[0]) not in _WRITERS and module not in _REPLACED_WRITERS:
-            return package != "disttrain_runtime"
-        frame = frame.f_back
-    return True
 
 
 RECORDER = SaveRecorder()

@@ -39,7 +39,7 @@ _guards: list[LoadGuard] = []
 
 _EXIT = Patch("sys:exit", feature=Feature.SAVE_PROTECTION, scope=Scope.PROCESS)
 _SAFE_OPEN = Patch("safetensors:safe_open", feature=Feature.SAVE_PROTECTION, scope=Scope.PROCESS)
-"""It raises no audit event."""
+"""It opens its file in native code."""
 
 
 def describe_repairs() -> tuple[str, ...]:
@@ -83,7 +83,6 @@ def install() -> None:
         RECORDER.earlier_steps.update(dict.fromkeys(paths, 0 if save.group == journal.get_group() else save.first.step))
         RECORDER.earlier_step_seconds = save.first.step_seconds or RECORDER.earlier_step_seconds
     RECORDER.on_read = _check_read
-    RECORDER.listen()
     when_imported("safetensors", lambda module: _SAFE_OPEN.install(_record_read, owner=module).replace_copies())
 
 
@@ -244,7 +243,8 @@ class LoadGuard:
 
 
 def _record_read(safe_open: Handler, filename: Any, *args: Any, **kwargs: Any) -> Any:
-    RECORDER.record_read(filename)
+    if path := journal.resolve_path(filename):
+        RECORDER.record_read(path)
     return safe_open(filename, *args, **kwargs)
 
 

@@ -1,4 +1,4 @@
-"""Lets `atomic_save` and `saves.backups` replace a file where the script would overwrite it."""
+"""Lets `atomic_save` and `backups` replace a file where the script would overwrite it."""
 
 from __future__ import annotations
 

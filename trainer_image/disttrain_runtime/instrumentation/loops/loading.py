@@ -12,7 +12,6 @@ from importlib.machinery import SourceFileLoader
 from types import CodeType
 from typing import Any
 
-from disttrain_runtime.rank import audit
 from disttrain_runtime.rank.features import guard, is_enabled
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.system.user_code import is_installed_file
@@ -114,8 +113,10 @@ def take_over_script() -> None:
     if not os.path.isfile(path) or (code := _compile_file(path)) is None:  # noqa: PTH113 - as above
         return
 
-    def run(*_: object) -> None:
-        audit.set_traceable(False)
+    def run(event: str, _: object) -> None:
+        if event != "cpython.run_file":
+            return
+        vars(run)["__cantrace__"] = False
         namespace = vars(sys.modules["__main__"])
         namespace.update(__file__=path, __cached__=None, __loader__=SourceFileLoader("__main__", path))
         try:
@@ -125,5 +126,5 @@ def take_over_script() -> None:
             raise
         raise SystemExit
 
-    audit.set_traceable(True)  # Otherwise no profiler or debugger would see the script.
-    audit.add_handler(["cpython.run_file"], run)
+    vars(run)["__cantrace__"] = True  # Otherwise no profiler or debugger would see the script.
+    sys.addaudithook(run)

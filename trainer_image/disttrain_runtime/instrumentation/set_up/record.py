@@ -39,6 +39,7 @@ class SetUpRecord:
         callers: The names of the functions around the training loop.
         written: The version in which the last set-up has left each file that it has written.
         periods: When each set-up began and ended.
+        num_calls: How many training calls the furthest start has begun.
         is_finished: Whether the first training loop has ended.
     """
 
@@ -50,6 +51,7 @@ class SetUpRecord:
     callers: list[str] = field(default_factory=list)
     written: dict[str, str] = field(default_factory=dict)
     periods: list[list[float]] = field(default_factory=list)
+    num_calls: int = 0
     is_finished: bool = False
 
 
@@ -83,6 +85,11 @@ class ProgramStart:
         if has_no_storage and is_agents_child and (secret := os.environ.get(env.JOB_SECRET)):
             self.record.seed = hashlib.sha256(f"{self._name} {secret}".encode()).hexdigest()  # A new pod has no record.
             self.is_repeated = records.get_incarnation() > 1
+
+    @property
+    def may_reuse_names(self) -> bool:
+        """Whether the set-up may take its first start's paths again. A refusal protects a finished job's results."""
+        return not (self.is_new_job and self.record.is_finished)
 
     def save(self) -> None:
         """Write the record. An error of the volume does not fail the script."""

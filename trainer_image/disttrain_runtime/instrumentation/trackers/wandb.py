@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from disttrain_runtime.instrumentation.rollback.tracker import TRACKER
+from disttrain_runtime.instrumentation.files.watcher import WATCHER
 from disttrain_runtime.instrumentation.trackers.runs import get_history
 from disttrain_runtime.rank.exit_state import flush_at_restart
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
@@ -48,14 +48,14 @@ class _OfflineRuns:
     def flush(self) -> None:
         """Wait until the service has received the rows so far, and has had time to write them."""
         steps = {run.id: run.step for run in self._list_active()}
-        if steps and steps != TRACKER.mark.tracker_steps:
-            TRACKER.mark.tracker_steps = steps
+        if steps and steps != WATCHER.state.tracker_steps:
+            WATCHER.state.tracker_steps = steps
             time.sleep(2 * _FLUSH_SECONDS)
 
     def restore_steps(self) -> None:
         """Continue each run at its step in the restored state."""
         for run in self._list_active():
-            if (step := TRACKER.mark.tracker_steps.get(run.id, 0)) and step > run.step:
+            if (step := WATCHER.state.tracker_steps.get(run.id, 0)) and step > run.step:
                 run.log({}, step=step, commit=False)
 
 
@@ -95,7 +95,7 @@ def install() -> None:
     offline = _OfflineRuns()
     _WATCH_RUN.install(offline.start)
     flush_at_restart(offline)
-    TRACKER.on_rollback.append(offline.restore_steps)
+    WATCHER.on_restore.append(offline.restore_steps)
 
 
 def _read_setting(given: Mapping[str, Any], name: str) -> Any:

@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from disttrain_runtime.rank.script_calls import forwards_calls
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 
 _ZIP_SIGNATURE = b"PK\x03\x04"
@@ -31,6 +32,7 @@ def make_saves_atomic(package: ModuleType) -> None:
     last.ckpt in place. It also ignores a PermissionError, so that `fit` succeeds without having saved anything.
     """
 
+    @forwards_calls
     def save(original: Handler, checkpoint: dict[str, Any], filepath: Any) -> None:
         if (path := to_local_path(filepath)) is None:
             original(checkpoint, filepath)
@@ -40,6 +42,7 @@ def make_saves_atomic(package: ModuleType) -> None:
     _SAVE.install(save, owner=sys.modules[package.plugins.io.TorchCheckpointIO.__module__])
 
 
+@forwards_calls
 def save_atomically(checkpoint: dict[str, Any], path: Path) -> None:
     """Write a file under another name and rename it. A later save replaces the leftover of a killed one."""
     # `write_atomically` would overwrite a file in place if it has other links or the volume is nearly full.

@@ -40,6 +40,7 @@ from disttrain_runtime.integrations.lightning.roots import InitialObjects, find_
 from disttrain_runtime.integrations.lightning.validation import ValidationLoaders, list_loaders
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.features import guard, switch_off
+from disttrain_runtime.rank.script_calls import forwards_calls
 from disttrain_runtime.recovery.client import (
     Capture,
     Finished,
@@ -629,6 +630,7 @@ class FitCall(SessionClient):
         is_listed = files.to_local_path(path) is not None and Path(path).parent == Path(callback.dirpath)
         return file_exists(path, trainer) and (path in self._files or not is_listed)
 
+    @forwards_calls
     def _save_script_checkpoint(
         self, save: Callable[..., None], filepath: Any, weights_only: bool | None = None, *args: Any, **kwargs: Any
     ) -> None:

@@ -27,7 +27,8 @@ position says how far each open loop is, and its state consists of the objects t
 - `layers`: the objects that the generators between a loop and its loader share with the loop.
 - `fallback`: where the loops continue if their exact position is lost.
 - `initial_values`: undoes the script's own resume if that has gone beyond the position.
-- `outputs`: gives the loop its files back after the set-up has cleared, numbered or dated their folder.
+- `outputs`: gives the loop its folder back after the set-up has refused, numbered or dated it.
+- `outside_input`: notices input that a restart could not get again.
 - `pacing`: when a checkpoint follows one of the script's, and how often a short outer loop has a sync point.
 """
 

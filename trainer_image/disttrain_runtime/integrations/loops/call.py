@@ -34,11 +34,12 @@ from disttrain_runtime.instrumentation.observer import read_optimizer_step
 from disttrain_runtime.instrumentation.records import get_incarnation
 from disttrain_runtime.integrations.deepspeed.support import describe_overridden_settings
 from disttrain_runtime.integrations.frames import find_iteration
-from disttrain_runtime.integrations.loops import cursor, fallback, files, outputs
+from disttrain_runtime.integrations.loops import cursor, fallback, files, outputs, streams
 from disttrain_runtime.integrations.loops.client import LoopClient, get_config
 from disttrain_runtime.integrations.loops.cursor import Cursor
 from disttrain_runtime.integrations.loops.engines import report_updates
 from disttrain_runtime.integrations.loops.entry import describe_entry, has_zero_rates, list_values
+from disttrain_runtime.integrations.loops.layers import list_layers
 from disttrain_runtime.integrations.loops.loss import StepLoss
 from disttrain_runtime.integrations.loops.nest import LoopNest, OpenLoop
 from disttrain_runtime.integrations.loops.pacing import SyncSchedule
@@ -51,6 +52,7 @@ from disttrain_runtime.integrations.loops.variables import read_scalars
 from disttrain_runtime.rank.connection import report_fixed_workers
 from disttrain_runtime.rank.losses import LossSource
 from disttrain_runtime.recovery.client import Finished, Fresh, FromScript, SaveReason, Start, is_from_memory
+from disttrain_runtime.recovery.data.passes import STREAM_OBSTACLE
 from disttrain_runtime.recovery.rank_state import capture_rng, to_bytes
 from disttrain_runtime.recovery.tracking.clocks import describe_clock
 from disttrain_runtime.recovery.tracking.kinds import add_trainer_package
@@ -130,6 +132,7 @@ class LoopCall(LoopClient):
             self._restore_outputs(start)
             stack.enter_context(override_value(cursor, "is_training", True))
             stack.callback(self._gradients.close)
+            stack.callback(self._outside_input.close)
             stack.callback(state.sources.clear)
             stack.callback(state.inference.close)
             stack.enter_context(report_split_backward())
@@ -435,6 +438,22 @@ class LoopCall(LoopClient):
             if each.start is not None and each.start.counters is None:  # It is longer than all earlier iterations.
                 each.start = replace(each.start, counters=self._session.pack_counters(), is_late=True)
         self._schedule.gap = self._session.group.all_reduce_max([self._schedule.propose_gap(time.monotonic())])[0]
+
+    @override
+    def describe_data_obstacle(self) -> str:
+        step_loop = self._nest.step_loop or self._nest.loops[-1]
+        named = [each for each in self._state.sources.cursors if each.has_advanced]
+        cursors = [*self._nest.list_loop_cursors(), *named]
+        if any(each.reads_stream_again for each in cursors):
+            return STREAM_OBSTACLE
+        if any(each.has_loaders or streams.has_stream(each.iterator) for each in cursors):
+            return ""
+        if step_loop.cursor is None:
+            return f"the while loop in line {step_loop.loop.line} has no DataLoader, so its data has no known position"
+        for each in [step_loop.cursor, *named]:
+            if not each.counts_upward and list_layers(each.iterator):
+                return f"the items of {each.name} come from no DataLoader, and may not be available a second time"
+        return self._outside_input.describe()
 
     @override
     def _capture_position(self) -> bytes:

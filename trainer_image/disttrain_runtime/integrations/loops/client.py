@@ -37,6 +37,7 @@ from disttrain_runtime.distributed.linked_group import link_ranks
 from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.integrations.deepspeed.state import ZeroState
 from disttrain_runtime.integrations.loops import files, pacing
+from disttrain_runtime.integrations.loops.outside_input import OutsideInput
 from disttrain_runtime.integrations.loops.partition import (
     describe_shard,
     find_partition,
@@ -109,7 +110,8 @@ class LoopClient(SessionClient):
         """False during a load that only some ranks may make, because their iterators need it."""
         self._follower = pacing.SaveFollower()
         self._num_written = RECORDER.num_written
-        self._has_captured = self._has_saved = False
+        self._has_saved = False
+        self._outside_input = OutsideInput()
 
     @abstractmethod
     def _capture_position(self) -> bytes:
@@ -133,7 +135,6 @@ class LoopClient(SessionClient):
 
     @override
     def capture(self) -> Capture:
-        self._has_captured = True
         return Capture(position={"loops": from_bytes(self._capture_position())}, state=self._list_local_weights())
 
     @override
@@ -211,7 +212,7 @@ class LoopClient(SessionClient):
         status.progress.read_later(values, report)
 
     def _sync(self, *, postpones: bool = False) -> None:
-        """Pass a sync point of the session, and let a snapshot and a checkpoint follow the script's own saves."""
+        """Pass a sync point of the session, and let a checkpoint follow the script's own saves."""
         follower = self._follower
         began = time.monotonic()
         if self._num_written != RECORDER.num_written:
@@ -219,13 +220,9 @@ class LoopClient(SessionClient):
             follower.note_script_save()
         if follower.pop_checkpoint(began):
             self._session.request_save()
-        if follower.pop_snapshot(began):
-            self._session.request_save(is_snapshot_enough=True)
-        self._has_captured = self._has_saved = False
+        self._has_saved = False
         self._session.sync(postpones=postpones)
         now = time.monotonic()
-        if self._has_captured:
-            follower.note_snapshot(now, now - began)
         if self._has_saved:
             follower.note_checkpoint(now, now - began)
 

@@ -38,7 +38,7 @@ from disttrain_runtime.integrations.loops.position import CursorPosition, Loader
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.recovery.data.digests import BatchDigests
-from disttrain_runtime.recovery.data.passes import Method, Shift, has_loader_state, is_stream
+from disttrain_runtime.recovery.data.passes import Method, Shift, is_stream_without_state
 from disttrain_runtime.recovery.data.recorder import (
     DataRecorder,
     EpochSource,
@@ -46,7 +46,6 @@ from disttrain_runtime.recovery.data.recorder import (
     Resumed,
     find_length,
 )
-from disttrain_runtime.recovery.data.states import has_state
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
@@ -517,8 +516,7 @@ class Cursor:
     @property
     def reads_stream_again(self) -> bool:
         """Whether a seek must read a stream from the start of its pass, because nothing else holds its position."""
-        loaders = [use.current.loader for use in self._uses.values()]
-        return any(is_stream(each) and not (has_loader_state(each) or has_state(each.dataset)) for each in loaders)
+        return any(is_stream_without_state(use.current.loader) for use in self._uses.values())
 
     @property
     def counts_upward(self) -> bool:

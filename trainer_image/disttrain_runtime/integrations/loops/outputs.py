@@ -1,8 +1,7 @@
-"""`OutputFiles`: gives a resumed loop the files that it had written, even if the set-up has changed their folder.
+"""`OutputFiles`: gives a resumed loop its output folder, even if the set-up refuses it or chooses a new name.
 
 ```python
-shutil.rmtree("out", ignore_errors=True)  # A restart runs this again.
-os.makedirs("out")
+os.makedirs("out")  # A restart runs this again.
 for epoch in range(10):
     train_epoch(epoch)
     torch.save(model.state_dict(), f"out/epoch-{epoch}.pt")
@@ -16,7 +15,6 @@ import logging
 import os
 import re
 import sys
-import time
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
@@ -24,10 +22,10 @@ from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
-from disttrain_runtime.instrumentation.files import folders, journal
-from disttrain_runtime.instrumentation.files.cleared import ClearedFiles
+from disttrain_runtime.instrumentation.files import folders
 from disttrain_runtime.instrumentation.files.probes import PathProbes
 from disttrain_runtime.instrumentation.files.recorder import RECORDER
+from disttrain_runtime.instrumentation.files.watcher import WATCHER
 from disttrain_runtime.instrumentation.set_up import record
 from disttrain_runtime.integrations.loops.position import OutputPosition
 from disttrain_runtime.rank import training_start
@@ -35,12 +33,10 @@ from disttrain_runtime.rank.features import guard, is_enabled
 from disttrain_runtime.rank.identity import remove_times
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.recovery.tracking.kinds import is_script_module
-from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import Feature
 
 logger = logging.getLogger(__name__)
 
-_MAX_PERIODS = 64
 _PADDED_STEP = re.compile(r"(?<!\d)00\d{6,}")
 _NUMBERING = re.compile(r"[-_.() \d]")
 _pending: OutputFiles | None = None
@@ -67,10 +63,9 @@ class OutputFiles:
 
     def __init__(self, start: record.ProgramStart) -> None:
         self._start = start
-        # A script's refusal protects the results of a finished job.
-        may_reuse = not (start.is_new_job and start.record.is_finished)
-        self._probes = PathProbes(start.record, may_hide=may_reuse, on_new_path=self._save_draft)
-        self._files = ClearedFiles(start.record, may_reuse=may_reuse)
+        self._is_first_start = not start.record.periods
+        self._probes = PathProbes(start.record, may_hide=start.may_reuse_names, on_new_path=self._save_draft)
+        self._files = WATCHER.cleared
         self._names: dict[str, str] = {}
         self._links: dict[str, str] = {}
         self._rank = 0
@@ -80,7 +75,6 @@ class OutputFiles:
     def _end_set_up(self) -> None:
         self.close()
         if _pending is self:
-            self._files.remove_marks()
             self._start.discard_draft()
 
     def _save_draft(self) -> None:
@@ -97,7 +91,6 @@ class OutputFiles:
     def close(self) -> None:
         """Stop watching the set-up."""
         self._probes.close()
-        self._files.close()
 
     def capture(self) -> OutputPosition:
         """Return the part of the loop's position that `restore` needs."""
@@ -112,7 +105,7 @@ class OutputFiles:
         *,
         is_continued: bool,
     ) -> None:
-        """Undo the set-up's changes to the files of training, and record them for the next start. Collective.
+        """Join the set-up's new folders with the folders of training, and record them for the next start. Collective.
 
         Args:
             session: The session of the loop.
@@ -138,19 +131,8 @@ class OutputFiles:
             group.barrier()
             with suppress(OSError):
                 os.chdir(directory)  # It may have been a new folder, as under Hydra.
-        files.written = set(map(os.path.realpath, files.written))
-        written = {path: version for path in files.written if (version := journal.read_version(path))}
-        if is_continued:  # A file that is open must be put back by the rank that writes it.
-            files.put_back(files.written | files.list_open())
-            group.barrier()
-            files.put_back(() if loaded_step else files.list_kept())
-            group.barrier()
-            if files.lost:
-                session.checks.add_not_restored(f"the earlier contents of {summarize_names(files.lost)}")
-        if archive := files.set_aside():
-            logger.warning("the files of training that the script's set-up has removed are kept in %s", archive)
-        files.remove_marks()
-        self._save_record(frame, written)
+            session.put_back_files()
+        self._save_record(frame)
 
     def finish(self) -> None:
         """Record that the loop has ended. The script's later files may tell it to skip the loop."""
@@ -199,15 +181,12 @@ class OutputFiles:
         is_numbered = _NUMBERING.sub("", str(new)) == _NUMBERING.sub("", str(old))
         return not is_given and ((has_searched and is_numbered) or _is_dated(new, old))
 
-    def _save_record(self, frame: FrameType, written: dict[str, str]) -> None:
+    def _save_record(self, frame: FrameType) -> None:
         saved = self._start.record
-        if not saved.periods:
+        if self._is_first_start:
             self._record_paths()
             saved.created = list(filter(os.path.lexists, saved.created))  # The others may be locks.
         saved.callers = [each.f_code.co_name for each, _ in walk_stack(frame)]
-        saved.written = written
-        saved.periods.append([self._files.began, time.time()])  # noqa: TID251 - it is compared with the times of files
-        del saved.periods[1:-_MAX_PERIODS]
         self._start.save()
 
 

@@ -4,7 +4,7 @@
 for epoch in range(100_000):  # Recording the start of each epoch would take longer than its two steps.
     for batch in (first, second):
         train_step(batch)
-    torch.save(model.state_dict(), "last.pt")  # A snapshot and a checkpoint follow only some of these saves.
+    torch.save(model.state_dict(), "last.pt")  # A checkpoint follows only some of these saves.
 ```
 """
 
@@ -25,32 +25,19 @@ MIN_MEASURED_STEPS = 32
 
 @dataclass(slots=True)
 class SaveFollower:
-    """Decides when a snapshot and a checkpoint follow a save of the script. The times are readings of one clock."""
+    """Decides when a checkpoint follows a save of the script. The times are readings of one clock."""
 
-    needs_snapshot: bool = False
     needs_checkpoint: bool = False
-    next_snapshot: float = -math.inf
     next_checkpoint: float = -math.inf
 
     def note_script_save(self) -> None:
         """Record that the script has a newer state than the runtime."""
-        self.needs_snapshot = self.needs_checkpoint = True
-
-    def note_snapshot(self, now: float, seconds: float) -> None:
-        """Record a snapshot that has just ended, for any reason."""
-        self.needs_snapshot = False
-        self.next_snapshot = now + min(FOLLOW_SECONDS, COST_FACTOR * seconds)
+        self.needs_checkpoint = True
 
     def note_checkpoint(self, now: float, seconds: float) -> None:
-        """Record a checkpoint likewise."""
+        """Record a checkpoint that has just ended, for any reason."""
         self.needs_checkpoint = False
         self.next_checkpoint = now + max(FOLLOW_SECONDS, COST_FACTOR * seconds)
-
-    def pop_snapshot(self, now: float) -> bool:
-        """Return whether to ask for a snapshot now."""
-        is_due = self.needs_snapshot and now >= self.next_snapshot
-        self.needs_snapshot &= not is_due
-        return is_due
 
     def pop_checkpoint(self, now: float) -> bool:
         """Return whether to ask for a checkpoint now."""

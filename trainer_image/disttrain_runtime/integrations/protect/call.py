@@ -201,6 +201,7 @@ class ProtectCall(LoopClient):
             self.usage.knows_position = any(map(may_hold_position, given.values()))
             self.usage.start()
             stack.callback(self.usage.stop)
+            stack.callback(self._outside_input.close)
             stack.callback(self._inference.close)
             stack.callback(add_backward_listener(self._begin_backward))
             stack.enter_context(_CREATE_DDP.apply(self._create_wrapper))
@@ -253,6 +254,10 @@ class ProtectCall(LoopClient):
         self._session.status.add_problem(lost, fix)
         if self._session.checks.has_restored:
             self._session.checks.add_not_restored(lost, *parts)
+
+    @override
+    def describe_data_obstacle(self) -> str:
+        return self._outside_input.describe() if self._loader is None else ""
 
     # Steps
 

@@ -37,6 +37,7 @@ from disttrain_runtime.recovery.tracking.kinds import Adapter
 from disttrain_runtime.serialization.records import check_version
 from disttrain_runtime.torch_compat import data as compat
 
+STREAM_OBSTACLE = "its data is a stream without state_dict(), which may not be available a second time"
 PASS_VERSION = 1
 """The version of `PassTracker.capture`. Increase it with any change to its fields, `_Point` or `WorkerState`."""
 _MAX_POINTS = 1024
@@ -128,6 +129,13 @@ def has_loader_state(loader: Any) -> bool:
     if compat.is_torchdata_loader(loader) and has_collective_state(loader.dataset):
         return False
     return has_state(loader) and unwrap_loader(loader) is loader
+
+
+def is_stream_without_state(loader: Any) -> bool:
+    """Return whether the only way to a position is to read a stream again, which a message queue does not allow."""
+    if isinstance(loader, Iterator):  # Lightning accepts a generator in place of a loader.
+        return not has_state(loader)
+    return is_stream(loader) and not (has_loader_state(loader) or has_state(loader.dataset))
 
 
 def list_nested_loaders(owner: object) -> list[Any]:

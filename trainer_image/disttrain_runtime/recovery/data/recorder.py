@@ -34,6 +34,7 @@ from disttrain_runtime.recovery.data.passes import (
     Shift,
     has_loader_state,
     is_dispatcher,
+    is_stream_without_state,
     unwrap_loader,
 )
 from disttrain_runtime.recovery.data.states import StateSchedule, decode_state, encode_state
@@ -231,6 +232,7 @@ class DataRecorder:
         self._attributes.find(loader)
         self._reads_ahead = unwrap_loader(loader) is not loader
         self._has_states = all(map(has_loader_state, self._loaders))
+        self._checks.has_stream_without_state |= any(map(is_stream_without_state, self._loaders))
         # Any other `state_dict` may communicate, so all ranks must call it for the same batches.
         self._schedule = StateSchedule() if all(map(is_torchdata_loader, self._loaders)) else None
 

@@ -68,7 +68,7 @@ class StateRecord:
         frozen: The weights that are still as the set-up has built them, and that a snapshot leaves out.
         attempt: See `CheckedState`.
         is_optimizer_complete: Whether all of the optimizers' state could be saved.
-        file_mark: The result of `ScriptFiles.take_mark`.
+        file_mark: The result of `ScriptFiles.capture`.
     """
 
     export: Export
@@ -269,7 +269,7 @@ class CheckedState:
             frozen=[name for name in self._unchanged if name in weights],
             attempt=self.attempt,
             is_optimizer_complete=not lost,
-            file_mark=script_files.current.take_mark(),
+            file_mark=script_files.current.capture(),
         )
         return record, partial(self._start_checksums, weights, client)
 
@@ -395,7 +395,6 @@ class CheckedState:
         with_client = group.rank < self._num_shards
         record = StateRecord.from_state_dict(packed["record"]) if packed else self._take_record(with_client=with_client)
         record = record if with_client else replace(record, client={}, is_client_plain=True)
-        script_files.current.note_checkpoint()
         checksums = checksum_entries(record.export.values)
         first = group.broadcast(_EntryChecksums(checksums)).values
         shared = [key for key in checksums if not group.is_rank_zero and checksums[key] == first.get(key)]

@@ -182,3 +182,9 @@ def test_only_own_pause_raises_limit_for_hang() -> None:
     later = replace(STEPPED, step=26, durations=(1.0,))
     assert not is_overdue(DEFAULT, pause(290, later, timer=pause(100)))
     assert is_overdue(DEFAULT, pause(121, later, timer=pause(100, WAITING)))
+
+
+def test_idle_rank_needs_waiting_peer_for_ten_minutes() -> None:
+    assert [stall_of(DEFAULT, pause(seconds)).needs_waiting_peer for seconds in (121, 599, 601)] == [True, True, False]
+    assert not stall_of(DEFAULT, pause(121, WAITING)).needs_waiting_peer
+    assert not stall_of(TIMEOUT, pause(11)).needs_waiting_peer

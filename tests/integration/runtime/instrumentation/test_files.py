@@ -1,0 +1,400 @@
+"""Repeats steps and set-ups in forked processes, which end as abruptly as a killed rank."""
+
+import fcntl
+import json
+import multiprocessing
+import os
+import random
+import shutil
+import sqlite3
+import subprocess
+import threading
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from disttrain_contract import env
+from disttrain_runtime.instrumentation.files import calls, history, logs, watcher
+from disttrain_runtime.instrumentation.files.watcher import WATCHER
+from disttrain_runtime.instrumentation.set_up import record
+from disttrain_runtime.rank import training_start
+from tests.support.scripts import file_habits
+from tests.support.scripts.file_habits import append_row, create_folders, read_tree, replace_best
+
+pytestmark = pytest.mark.torch
+
+
+def do_nothing(*_):
+    pass
+
+
+class Job:
+    """Runs a program once for each start, in the order in which a session reports its events."""
+
+    def __init__(self, folder):
+        self.folder, self.out = folder, folder / "out"
+        self.out.mkdir()
+        self.starts = 0
+        self.seen = SimpleNamespace(states={}, notes=[], certain=[], possible=[], obstacle="", followed=[])
+
+    def start(self, program):
+        """Return the traceback of the start, or an empty string."""
+        self.starts += 1
+        receiver, sender = multiprocessing.Pipe()
+        if not (pid := os.fork()):
+            problem = ""
+            try:
+                os.environ[env.INCARNATION] = str(self.starts)
+                record.current = record.ProgramStart(["python", "train.py"], is_agents_child=True)
+                calls.install()
+                watcher.install()
+                program()
+            except BaseException:
+                problem = traceback.format_exc()
+            finally:
+                sender.send((problem, self.seen))
+                os._exit(0)
+        sender.close()
+        problem, self.seen = receiver.recv()
+        os.waitpid(pid, 0)
+        return problem
+
+    def run(self, save, start, stop, set_up=do_nothing, seek=do_nothing):
+        return self.start(lambda: [set_up(self.out), self.train(save, start, stop, seek)])
+
+    def train(self, save, start, stop, seek=do_nothing):
+        """Call `save(out, step)` in each step, and take a snapshot after every third."""
+        seen = self.seen
+        training_start.announce(training_start.StartKind.NOT_RESTORED)
+        WATCHER.begin(start, seen.notes.append, is_restored=start > 0)
+        for action in (seek, do_nothing):
+            if WATCHER.has_cleared_files():
+                WATCHER.put_back_cleared_files()
+            action(self.out)
+        losses = WATCHER.restore(seen.states.get(start, ""))
+        seen.certain += losses.certain
+        seen.possible += losses.possible
+        for step in range(start + 1, stop + 1):
+            WATCHER.end_step(step)
+            save(self.out, step)
+            seen.followed += [step] * WATCHER.has_new_saves
+            if step % 3 == 0:
+                seen.states[step] = WATCHER.capture()
+        seen.obstacle = WATCHER.describe_set_up_obstacle()
+        WATCHER.end()
+
+    def assert_undisturbed(self, save, steps):
+        (expected := self.folder / "expected").mkdir()
+        for step in range(1, steps + 1):
+            save(expected, step)
+        assert read_tree(self.out) == read_tree(expected)
+        assert self.seen.certain == self.seen.possible == []
+
+
+@pytest.fixture
+def job(tmp_path, monkeypatch):
+    monkeypatch.setenv(env.JOB_DIR, str(tmp_path / "job"))
+    return Job(tmp_path)
+
+
+# Repeated steps
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_random_failures_leave_same_files(job, seed):
+    draw, start, furthest = random.Random(seed), 0, 0
+    for _ in range(5):
+        stop = max(10, start + draw.randrange(8))
+        assert not job.run(file_habits.save, start, stop)
+        snapshot, furthest = stop // 3 * 3, max(furthest, stop)
+        start = draw.choice([snapshot, max(start, snapshot - 3, 9), stop // 9 * 9])
+    assert not job.run(file_habits.save, start, furthest)
+    job.assert_undisturbed(file_habits.save, furthest)
+    assert not job.seen.notes
+
+
+def test_recovery_changes_no_file(job):
+    def save(out, step):
+        file_habits.save(out, step)
+        append_row(out, step)
+        (out / "board.json").write_text(str(step))
+
+    job.run(save, 0, 5)
+    append_row(job.out, 777)
+    (job.out / "board.json").write_text("other")
+    (job.out / "export-4/notes.txt").write_text("by hand")
+    before = read_tree(job.out)
+    assert not job.run(save, 3, 3) and read_tree(job.out) == before
+    assert not job.run(save, 3, 6)
+    assert (job.out / "export-4/notes.txt").read_text() == "by hand"
+    assert (job.out / "appended.csv").read_text().split() == [*"12345", "777", *"456"]
+
+
+@pytest.mark.parametrize(("habit", "error"), [(replace_best, "FileNotFoundError"), (create_folders, "FileExistsError")])
+def test_error_of_script_is_raised_again(job, habit, error):
+    def save(out, step):
+        for _ in range(2 if step == 5 else 1):
+            habit(out, step)
+
+    for start in (0, 3, 3):
+        problem = job.run(save, start, 6)
+        assert error in problem and "disttrain_runtime" not in problem
+
+
+def test_trigger_is_seen_once(job):
+    def save(out, step):
+        with suppress(FileNotFoundError):
+            if step >= 5:
+                (out / "STOP").unlink()
+                raise SystemExit(3)
+
+    (job.out / "STOP").write_text("now")
+    assert "SystemExit" in job.run(save, 0, 6) and not job.run(save, 3, 6)
+
+
+def test_lock_of_other_program_holds(job):
+    def save(out, step):
+        (out / "lock").mkdir()
+        (out / "lock").rmdir()
+
+    job.run(save, 0, 5)
+    (job.out / "lock").mkdir()
+    assert "FileExistsError" in job.run(save, 3, 6)
+
+
+def test_folder_from_before_snapshot_stays_taken(job):
+    def save(out, step):
+        for number in range(9):
+            with suppress(FileExistsError):
+                (out / str(number)).mkdir()
+                (out / f"{number}/step").write_text(str(step))
+                break
+
+    assert not job.run(save, 0, 5) and not job.run(save, 3, 6)
+    job.assert_undisturbed(save, 6)
+
+
+def test_file_that_was_lost_with_pod_can_be_removed(job):
+    job.run(replace_best, 0, 3)
+    shutil.rmtree(job.folder)
+    job.out.mkdir(parents=True)
+    assert not job.run(replace_best, 3, 5)
+    job.assert_undisturbed(replace_best, 5)
+    assert "are gone, such as" in job.seen.notes[0]
+
+
+def test_saves_of_thread_can_be_repeated(job):
+    def save(out, step):
+        with ThreadPoolExecutor() as pool:
+            pool.submit(file_habits.save, out, step).result()
+
+    assert not job.run(save, 0, 5) and not job.run(save, 3, 6)
+    job.assert_undisturbed(save, 6)
+
+
+def test_only_saves_ask_for_a_snapshot(job):
+    def save(out, step):
+        append_row(out, step)
+        (out / "status.json").write_text("{}")
+        if step == 6:
+            (out / "last.pt").write_text("weights")
+
+    assert not job.run(save, 0, 9) and job.seen.followed == [6]
+
+
+def test_history_does_not_grow_with_steps(job, monkeypatch):
+    monkeypatch.setattr(history, "MAX_PATHS", 16)
+    assert not job.run(replace_best, 0, 200) and not job.run(replace_best, 198, 201)
+    assert len(next(job.folder.rglob("changes-0.jsonl")).read_text().split("\n")) < 64
+
+
+@pytest.mark.parametrize(("name", "steps"), [("best.json", (3, 5)), ("best.txt", (2, 3, 5))])
+def test_unclosed_result_is_not_continued_as_a_log(job, name, steps):
+    held = {}
+
+    def save(out, step):
+        if step in steps:
+            held["file"] = (out / name).open("w")
+            print(step, file=held["file"], flush=True)
+
+    assert not job.run(save, 0, 4) and not job.run(save, 3, 6)
+    assert (job.out / name).read_text() == "5\n"
+
+
+def test_blocked_log_does_not_hold_up_snapshots(job, monkeypatch):
+    os.mkfifo(pipe := job.out / "train.log")
+    held = []
+
+    def save(out, step):
+        if not held:
+            descriptor = os.open(pipe, os.O_RDWR | os.O_NONBLOCK)
+            with suppress(BlockingIOError):
+                while os.write(descriptor, bytes(4096)):
+                    pass
+            held.append(pipe.open("w"))
+        held[0].write("row\n")
+        assert threading.active_count() <= 2
+
+    monkeypatch.setattr(logs, "FLUSH_SECONDS", 0.1)
+    assert not job.run(save, 0, 12)
+    assert 12 in job.seen.states and "could not be flushed" in job.seen.notes[0]
+
+
+# Repeated set-ups
+
+
+@pytest.mark.parametrize("place", ["set_up", "seek", "step"])
+@pytest.mark.parametrize("mode", ["w", "a", "x"])
+def test_open_log_keeps_its_rows(job, place, mode):
+    held = []
+
+    def open_log(out):
+        held.append((out / "rows.csv").open(mode))
+        print("header", file=held[0])
+
+    def save(out, step):
+        if not held:
+            open_log(out)
+        print(step, file=held[0])
+
+    for start in (0, 3, 6):
+        assert not job.run(save, start, start + 4, **({} if place == "step" else {place: open_log}))
+    rows = (job.out / "rows.csv").read_text().split()
+    assert [row for row in rows if row != "header"] == [*"123456789"]
+    assert rows.count("header") == (3 if mode == "a" or place == "step" else 1)
+
+
+@pytest.mark.parametrize("remove", [shutil.rmtree, lambda out: subprocess.run(["rm", "-r", out], check=True)])
+@pytest.mark.parametrize("is_killed_in_set_up", [False, True])
+def test_cleared_folder_gets_its_files_back(job, remove, is_killed_in_set_up):
+    def set_up(out):
+        remove(out)
+        out.mkdir()
+        (out / "appended.csv").write_text("")
+
+    def save(out, step):
+        replace_best(out, step)
+        append_row(out, step)
+
+    assert not job.run(save, 0, 3, set_up)
+    if is_killed_in_set_up:
+        job.start(lambda: set_up(job.out))
+    assert not job.run(save, 3, 6, set_up)
+    job.assert_undisturbed(save, 6)
+
+
+def test_sweep_keeps_the_output_of_each_call(job):
+    def sweep(*spans):
+        for number, span in enumerate(spans):
+            shutil.rmtree(folder := job.out / str(number), ignore_errors=True)
+            folder.mkdir()
+            job.train(lambda _, step, folder=folder: append_row(folder, step), *span)
+
+    assert not job.start(lambda: sweep((0, 6), (0, 6), (0, 3))) and not job.start(lambda: sweep((6, 6), (6, 6), (3, 6)))
+    assert [(job.out / f"{number}/appended.csv").read_text().split() for number in range(3)] == [[*"123456"]] * 3
+
+
+def test_trigger_that_set_up_removes_stays_away(job):
+    def set_up(out):
+        (out / "STOP").unlink(missing_ok=True)
+
+    job.run(do_nothing, 0, 3, set_up)
+    (job.out / "STOP").write_text("now")
+    assert not job.run(do_nothing, 3, 6, set_up) and not read_tree(job.out)
+
+
+def test_shared_file_that_set_up_updates_is_left_alone(job):
+    def publish(out, name="started"):
+        with (out / "lock").open("a") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            (out / "board.json").write_text(json.dumps([*json.loads((out / "board.json").read_text()), name]))
+
+    (job.out / "board.json").write_text("[]")
+    job.run(publish, 0, 3, publish)
+    publish(job.out, "other")
+    assert not job.run(publish, 3, 4, publish)
+    assert json.loads((job.out / "board.json").read_text()) == ["started", 1, 2, 3, "other", "started", 4]
+    assert job.seen.certain == job.seen.possible == []
+
+
+def test_reset_result_is_put_back_and_replaced_file_is_kept(job):
+    def save(out, step=0):
+        (out / "best.pt").write_text(f"step {step}" if step else "initial")
+
+    assert not job.run(save, 0, 3, save) and not job.run(save, 3, 3, save)
+    job.assert_undisturbed(save, 3)
+    assert [file.read_text() for file in job.folder.glob("**/replaced-*/**/best.pt")] == ["initial"]
+
+
+def test_half_written_file_of_other_set_up_is_ignored(job):
+    job.run(do_nothing, 0, 3, lambda out: (out / "config.yaml").write_text("header"))
+    job.start(lambda: (job.out / "config.yaml").write_text("he"))
+    job.run(do_nothing, 3, 6, lambda out: (out / "config.yaml").write_text("header"))
+    assert read_tree(job.out) == {"config.yaml": b"header"} and job.seen.certain == job.seen.possible == []
+
+
+def test_reset_file_of_unknown_writer_is_kept_and_named(job):
+    def set_up(out):
+        (out / "control.json").write_text("{}")
+
+    job.run(do_nothing, 0, 3, set_up)
+    (job.out / "control.json").write_text('{"stop": true}')
+    job.run(do_nothing, 3, 6, set_up)
+    assert read_tree(job.out) == {"control.json": b"{}"} and "control.json" in job.seen.certain[0]
+    assert "stop" in next(job.folder.glob("**/cleared-*/**/control.json")).read_text()
+
+
+def test_mapped_array_is_put_back(job):
+    held = []
+    for start in (0, 3):
+        assert not job.run(
+            lambda _, step: held[0].put(step - 1, step),
+            start,
+            start + 3,
+            lambda out: held.append(np.lib.format.open_memmap(out / "losses.npy", "w+", "i4", (6,))),
+        )
+    assert np.load(job.out / "losses.npy").tolist() == [1, 2, 3, 4, 5, 6]
+
+
+def test_database_that_set_up_changes_is_named(job):
+    def set_up(out):
+        with closing(sqlite3.connect(out / "losses.db")) as database:
+            database.executescript("drop table if exists losses; create table losses(step)")
+
+    assert not job.run(do_nothing, 0, 3, set_up) and "losses.db" in job.seen.obstacle
+    assert not job.run(do_nothing, 3, 6, set_up) and "losses.db, which the set-up may have" in job.seen.possible[0]
+
+
+@pytest.mark.parametrize(
+    ("source", "is_repeatable"),
+    [
+        ("os.makedirs(run)", False),
+        ("run.mkdir(parents=True)", False),
+        ("assert not run.exists()", False),
+        ("os.makedirs(run, exist_ok=True)\nif os.listdir(run): raise FileExistsError", False),
+        ("os.rename(out / 'item', out / 'taken')", False),
+        ("os.makedirs(run, exist_ok=True)", True),
+        ("run.mkdir(parents=True, exist_ok=True)", True),
+        ("if not run.exists(): os.makedirs(run / 'samples')", True),
+        ("shutil.rmtree(run, ignore_errors=True)\nos.makedirs(run)", True),
+        ("if (run / 'done').exists(): raise SystemExit", True),
+        ("os.symlink('item', out / 'latest')", True),
+        ("tempfile.mkdtemp(dir=out)", True),
+    ],
+)
+def test_obstacle_says_whether_set_up_can_run_again(job, source, is_repeatable):
+    (script := job.folder / "train.py").write_text(f"import os, shutil, tempfile\n{source}\n")
+    (job.out / "item").touch()
+
+    def set_up(out):
+        exec(compile(script.read_text(), script, "exec"), {"__name__": "train", "out": out, "run": out / "runs/a"})
+
+    def save(out, step):
+        (out / f"runs/a/{step}").mkdir(parents=True)
+
+    assert not job.run(save, 0, 3, set_up)
+    assert (not job.seen.obstacle, not job.run(save, 3, 6, set_up)) == (is_repeatable, is_repeatable)

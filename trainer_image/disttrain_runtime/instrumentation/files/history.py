@@ -1,0 +1,121 @@
+"""`FileHistory`: the changes that training has made to each path, so that a later start knows them instead of guessing.
+
+It holds only names and steps. A file that is written in every step costs one line.
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+from contextlib import suppress
+from functools import cached_property, partial
+from pathlib import Path
+
+from disttrain_contract.compat import StrEnum
+from disttrain_runtime.instrumentation import records
+from disttrain_runtime.system.volume_state import is_volume_hanging, run_or_defer
+
+MAX_PATHS = 4096
+"""The limit for each kind of change, for scripts that write a file for each sample. The oldest are forgotten."""
+
+Position = tuple[int, int]
+"""The number of the training call in its process, and the number of completed steps."""
+
+
+class Change(StrEnum):
+    """What the script has done to a path."""
+
+    WRITTEN = "written"
+    APPENDED = "appended"
+    CREATED = "created"
+    """By an operation that fails if the name is taken."""
+    RENAMED = "renamed"
+    """It is the new name of a folder."""
+    REMOVED = "removed"
+
+
+_NAME_CHANGES = (Change.CREATED, Change.RENAMED, Change.REMOVED)
+"""Only the last of these changes to a path counts."""
+
+
+class _Changes:
+    """The position of each change, by its kind and its path."""
+
+    def __init__(self, file: Path | None = None) -> None:
+        self.paths: dict[Change, dict[str, Position]] = {change: {} for change in Change}
+        with suppress(OSError):
+            for line in file.read_text(errors="replace").splitlines() if file else ():
+                with suppress(ValueError, TypeError):  # A kill may have cut the line short.
+                    change, path, call, step = json.loads(line)
+                    self.add(Change(change), path, (call, step))
+
+    def add(self, change: Change, path: str, position: Position) -> None:
+        if change in _NAME_CHANGES:
+            for other in _NAME_CHANGES:
+                self.paths[other].pop(path, None)
+        paths = self.paths[change]
+        paths[path] = position
+        if len(paths) > MAX_PATHS:
+            del paths[next(iter(paths))]
+
+
+class FileHistory:
+    """The history of one rank. It is read only when needed, and errors of the volume never reach the script."""
+
+    def __init__(self) -> None:
+        self._own = _Changes()
+        self._num_lines = 0
+        self._lock = threading.RLock()
+
+    def add(self, change: Change, path: str, position: Position) -> None:
+        """Record a change by this process."""
+        with self._lock:
+            if path in self._own.paths[change] and change not in _NAME_CHANGES:
+                return
+            self._own.add(change, path, position)
+        if not is_volume_hanging():  # The file may be elsewhere, and must not wait for the job's volume.
+            run_or_defer(partial(self._append, _encode(change, path, position)))
+
+    def find_earlier(self, change: Change, path: str) -> Position | None:
+        """Return where an earlier process has created or removed a path, unless this process has done either since."""
+        if any(path in self._own.paths[each] for each in _NAME_CHANGES) or is_volume_hanging():
+            return None
+        return self._stored.paths[change].get(path)
+
+    def find_writes(self, path: str) -> Change | None:
+        """Return how any rank has written a file during training, or None if none is known to have done so."""
+        known = [self._own] if is_volume_hanging() else [self._own, *self._all_ranks]
+        kinds = (Change.APPENDED, Change.WRITTEN)
+        return next((kind for kind in kinds if any(path in each.paths[kind] for each in known)), None)
+
+    def list_written(self) -> set[str]:
+        """Return the files that any rank has written during training."""
+        return {p for each in self._all_ranks for kind in (Change.APPENDED, Change.WRITTEN) for p in each.paths[kind]}
+
+    @cached_property
+    def _stored(self) -> _Changes:
+        return _Changes(_locate_file())
+
+    @cached_property
+    def _all_ranks(self) -> list[_Changes]:
+        with suppress(OSError):
+            return [_Changes(file) for file in _locate_file().parent.glob("changes-*.jsonl")]
+        return []
+
+    def _append(self, line: str) -> None:
+        file = _locate_file()
+        file.parent.mkdir(parents=True, exist_ok=True)
+        with file.open("a") as stream:
+            stream.write(line)
+        self._num_lines += 1
+        if self._num_lines % MAX_PATHS == 0:
+            kinds = _Changes(file).paths.items()
+            records.replace_record(file, "".join(_encode(c, *entry) for c, paths in kinds for entry in paths.items()))
+
+
+def _locate_file() -> Path:
+    return records.get_records_directory() / f"changes-{records.get_rank()}.jsonl"
+
+
+def _encode(change: Change, path: str, position: Position) -> str:
+    return "\n" + json.dumps([change, path, *position])

@@ -1,0 +1,280 @@
+"""`FileWatcher`: follows a script's files through its set-ups and training calls, for any client of the session.
+
+    torch.save(model.state_dict(), f"best-{epoch}.pt")
+    os.remove(previous)  # In a repeated step, this succeeds although the first attempt has removed the file.
+
+Nothing is undone. An operation is only skipped if the history shows that this rank has already carried it out.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, field, replace
+from enum import Enum, auto
+from functools import cache
+from pathlib import Path
+
+from typing_extensions import override
+
+from disttrain_contract import env
+from disttrain_runtime.instrumentation.files import journal
+from disttrain_runtime.instrumentation.files.cleared import ClearedFiles, may_be_trigger
+from disttrain_runtime.instrumentation.files.history import Change, FileHistory, Position
+from disttrain_runtime.instrumentation.files.logs import OpenLogs
+from disttrain_runtime.instrumentation.files.probes import PathProbes
+from disttrain_runtime.instrumentation.loops import loading
+from disttrain_runtime.instrumentation.set_up import record
+from disttrain_runtime.rank import script_files, training_start
+from disttrain_runtime.rank.features import guard, guarded, is_enabled
+from disttrain_runtime.rank.script_files import FileLosses, ScriptFiles
+from disttrain_runtime.rank.training_start import StartKind
+from disttrain_runtime.system.patching import Feature
+from disttrain_runtime.system.volume_state import is_volume_hanging
+
+logger = logging.getLogger(__name__)
+
+_MAX_SAVED_PATHS = 256
+
+
+class _Phase(Enum):
+    SET_UP = auto()
+    """Before or between training calls."""
+    SEEKING = auto()
+    """On the way to the restored step, where the script may run the beginning of an epoch again."""
+    TRAINING = auto()
+
+
+@dataclass(slots=True, kw_only=True)
+class FileState:
+    """The record in one rank's snapshot or checkpoint about the script's files.
+
+    Attributes:
+        saved: The paths that training has saved last outside the job's directory. They may be lost with the pod.
+        open_logs: See `OpenLogs.list_continued`.
+        tracker_steps: The next step of each run in an experiment tracker that counts its steps itself.
+    """
+
+    saved: dict[str, None] = field(default_factory=dict)
+    open_logs: list[str] = field(default_factory=list)
+    tracker_steps: dict[str, int] = field(default_factory=dict)
+
+
+class FileWatcher(ScriptFiles):
+    """The files of one rank. All paths are real paths.
+
+    Attributes:
+        on_restore: They are called when `state` has been restored.
+    """
+
+    def __init__(self, history: FileHistory, logs: OpenLogs) -> None:
+        self.logs = logs
+        self.cleared = ClearedFiles(history, logs)
+        self.state = FileState()
+        self.on_restore: list[Callable[[], object]] = []
+        self._history = history
+        self._probes: PathProbes | None = None
+        self._removed_folders: list[str] = []
+        self._phase = _Phase.SET_UP
+        self._position: Position = (0, 0)
+        self._restored: Position | None = None
+        self._lost_with_pod: set[str] = set()
+        self._add_note: Callable[[str], object] = logger.warning
+
+    def watch_set_up(self) -> None:
+        """Follow the first set-up of the process, until training begins."""
+        self.cleared.begin_set_up(record.current, num_calls=0)
+        if not loading.is_searching():  # Otherwise `OutputFiles` lets the set-up accept its folder again.
+            self._probes = PathProbes(record.SetUpRecord(seed=""), may_hide=False, on_new_path=lambda: None)
+        training_start.add_listener(self._stop_probing)
+
+    def _stop_probing(self, kind: StartKind) -> None:
+        if self._probes is not None:
+            self._probes.close()
+        if kind is StartKind.OBSERVED:
+            self.cleared.stop_watching()
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether a training call has begun in this process."""
+        return self._position[0] > 0
+
+    # The script's operations
+
+    @guarded(Feature.REPEATED_FILES)
+    def prepare_write(self, path: str, *, is_in_place: bool) -> None:
+        """Handle a file whose contents are about to be replaced."""
+        self.cleared.prepare_write(path, is_in_place=is_in_place)
+        if self._phase is _Phase.TRAINING:
+            self._record(Change.WRITTEN, path)
+
+    @guarded(Feature.REPEATED_FILES)
+    def prepare_update(self, path: str, change: Change) -> None:
+        """Handle a file that is about to be opened for writing, and keeps its contents."""
+        self.cleared.prepare_update(path)
+        if self._phase is _Phase.TRAINING:
+            self._history.add(change, path, self._position)
+
+    @guarded(Feature.REPEATED_FILES)
+    def prepare_removal(self, path: str) -> None:
+        """Record a removal or a rename before it happens, because a kill takes effect just when a slow call returns."""
+        if not os.path.lexists(path) or not (self.has_begun or self.cleared.is_watching):
+            return
+        if not journal.is_folder(path) and not self.cleared.is_own(path):
+            if self._phase is _Phase.TRAINING:
+                self.consumed_file = path
+            self.cleared.note_consumed_file(path)
+            if may_be_trigger(path):  # A script may poll by removing it, and must not see the request a second time.
+                return
+        self._record(Change.REMOVED, path)
+
+    def note_tree_removal(self, path: str) -> None:
+        """Note a folder that the first set-up removes if it exists, so that it can create the folder in each start."""
+        if path and self.cleared.is_watching and not self.has_begun:
+            self._removed_folders = [*self._removed_folders, path][-_MAX_SAVED_PATHS:]
+
+    @guarded(Feature.REPEATED_FILES)
+    def note_creation(self, path: str, change: Change = Change.CREATED) -> None:
+        """Record that an operation has taken a name that had to be free."""
+        self._record(change, path)
+
+    @guarded(Feature.REPEATED_FILES)
+    def is_already_done(self, path: str, change: Change) -> bool:
+        """Return whether an operation would fail only because an earlier attempt has done it. Each is excused once."""
+        if self._restored is None or not path or os.path.lexists(path) == (change is Change.REMOVED):
+            return False
+        if change is Change.REMOVED and path in self._lost_with_pod:
+            self._lost_with_pod.discard(path)
+            return True
+        if (done_at := self._history.find_earlier(change, path)) is None:
+            return False
+        # An operation of the restored step itself may lie on either side of the snapshot.
+        is_repeated = done_at > self._restored or done_at == self._position or self._phase is _Phase.SEEKING
+        if is_repeated:
+            self._history.add(change, path, max(done_at, self._position))
+        return is_repeated
+
+    def _record(self, change: Change, path: str) -> None:
+        if not self.has_begun:
+            return
+        self._history.add(change, path, self._position)
+        saved = self.state.saved
+        saved.pop(path, None)
+        is_part_of_save = (journal.is_state(path) or journal.is_folder(path)) and not journal.is_log_or_cache(path)
+        if is_part_of_save and self._phase is _Phase.TRAINING:
+            self.has_new_saves = True
+            if change is not Change.REMOVED and not path.startswith(os.environ.get(env.JOB_DIR, os.devnull) + os.sep):
+                saved[path] = None
+                for oldest in list(saved)[:-_MAX_SAVED_PATHS]:
+                    saved.pop(oldest, None)
+
+    # The training call
+
+    @override
+    def begin(self, step: int, add_note: Callable[[str], object], *, is_restored: bool) -> None:
+        if self._phase is not _Phase.SET_UP:
+            return
+        self._position = (self._position[0] + 1, step)
+        self._restored = self._position if is_restored else None
+        self._phase = _Phase.SEEKING
+        self._add_note = add_note
+        self.state = FileState()
+        self.cleared.inspect_set_up()
+        if not is_restored:
+            self._begin_training()
+
+    @override
+    def has_cleared_files(self) -> bool:
+        return self._phase is _Phase.SEEKING and bool(self.cleared.list_kept())
+
+    @override
+    def put_back_cleared_files(self) -> None:
+        self.cleared.put_back()
+
+    @override
+    def restore(self, state: str) -> FileLosses:
+        if self._phase is not _Phase.SEEKING:
+            return FileLosses()
+        losses = self.cleared.finish_recovery() or FileLosses()
+        with guard(Feature.REPEATED_FILES):
+            values = json.loads(state or "{}")
+            self.state = FileState(**{name: values[name] for name in FileState.__slots__ if name in values})
+            self.logs.expected = {*self.state.open_logs} - {*self.logs.list_streams().values()}
+            self._find_lost_files()
+            for listener in self.on_restore:
+                listener()
+        self._begin_training()
+        return losses
+
+    def _find_lost_files(self) -> None:
+        missing = {path for path in self.state.saved if not os.path.lexists(path)}
+        self._lost_with_pod = {path for path in missing if not self._was_removed(Path(path))}
+        if lost := list(filter(journal.is_state, self._lost_with_pod)):
+            self._add_note(
+                f"files that the script wrote before the restored step are gone, such as {min(lost)}. "
+                "Only files on a volume survive the loss of a pod"
+            )
+
+    def _was_removed(self, path: Path) -> bool:
+        return any(self._history.find_earlier(Change.REMOVED, str(each)) for each in (path, *path.parents))
+
+    def _begin_training(self) -> None:
+        self._phase = _Phase.TRAINING
+        self.logs.is_rewritten = dict.fromkeys(self.logs.is_rewritten, False)
+        self.cleared.end_set_up(self._position)
+
+    @override
+    def end_step(self, step: int) -> None:
+        if self._phase is _Phase.SEEKING:
+            self._begin_training()
+        self._position = (self._position[0], step)
+        self.cleared.set_aside()
+
+    @override
+    def capture(self) -> str:
+        self.has_new_saves = False
+        if not self.logs.flush():
+            self._add_note(
+                "the script's logs could not be flushed for a snapshot, because their volume was slow or full. "
+                "A failure at such a time can lose their last rows"
+            )
+        self.state.open_logs = self.logs.list_continued()
+        for path in self.state.open_logs:
+            self.prepare_update(path, Change.APPENDED)
+        return json.dumps(asdict(replace(self.state, saved=dict(self.state.saved))))  # Another thread may save.
+
+    @override
+    def describe_set_up_obstacle(self) -> str:
+        if self._probes is None or self.cleared.obstacle or is_volume_hanging():
+            return self.cleared.obstacle
+        if refused := self._probes.find_refused_path(self._removed_folders):
+            self.cleared.obstacle = f"its set-up would refuse {refused}, which exists by now"
+        return self.cleared.obstacle
+
+    @override
+    def is_from_training(self, path: Path) -> bool:
+        return self.cleared.is_from_training(str(path))
+
+    @override
+    def end(self) -> None:
+        if self._phase is _Phase.SET_UP:
+            return
+        self._phase = _Phase.SET_UP
+        self._add_note = logger.warning
+        self.logs.expected.clear()
+        if record.current is not None and record.current.is_new_job:
+            self._restored = None  # A script that insists on a new name protects the results of the earlier job.
+        self.cleared.begin_set_up(record.current, num_calls=self._position[0])
+
+
+WATCHER = FileWatcher(FileHistory(), OpenLogs())
+
+
+@cache
+def install() -> None:
+    """Let the training calls of this process drive `WATCHER`."""
+    script_files.current = WATCHER
+    if is_enabled(Feature.OUTPUT_FOLDERS):
+        WATCHER.watch_set_up()
