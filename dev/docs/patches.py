@@ -19,7 +19,7 @@ The runtime wraps or replaces these functions of other packages in a job's proce
 program behaves differently than under torchrun,
 [find the feature](../troubleshooting.md#a-program-behaves-differently-than-under-torchrun) by switching some off with
 the variable `{DISABLE_VARIABLE}`:"""
-_EXAMPLE = f"disttrain run --local --env {DISABLE_VARIABLE}=file-rollback,step-timing -- python train.py"
+_EXAMPLE = f"disttrain run --local --env {DISABLE_VARIABLE}=repeated-files,step-timing -- python train.py"
 _RULES = """\
 An unknown name is an error. `status.instrumentation.message` names each feature that is off, and what the job loses.
 A feature also switches itself off after an error of its own, and the same message gives the reason."""

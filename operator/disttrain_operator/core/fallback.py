@@ -48,7 +48,7 @@ def find_pending_method(observed: ObservedJob, status: Status) -> RecoveryMode |
     """
     last = status.last_recovery
     is_recovering = last is not None and last.recover_seconds is None
-    if status.snapshot_use is None and not is_recovering:
+    if status.torchrun_fallback is not None or (status.snapshot_use is None and not is_recovering):
         return None
     report = _get_first_report(observed)
     if observed.job.status.finished or (report is not None and _has_new_step(report, status)):
