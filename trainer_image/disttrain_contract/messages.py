@@ -372,8 +372,8 @@ class Instrumentation:
     """Whether the program has trained outside any protected loop since the last such loop began."""
     restart_obstacle: str = ""
     """A clause that says why the program's set-up or data may not be repeatable, or an empty string."""
-    has_own_resume: bool = False
-    """Whether the script has asked to continue from a save that its own training has made."""
+    own_resume_step: int = 0
+    """The step of a save from this training that the script has asked to continue from, or 0."""
 
 
 def merge_not_recoverable(reported: Iterable[Instrumentation]) -> tuple[str, ...] | None:

@@ -33,7 +33,7 @@ def merge_instrumentation(status: Status, reports: Iterable[Report], start: Rest
         known = None
     # The Recoverable condition keeps these two.
     selected = replace(_select_mode(known, reported), not_recoverable=None, is_unprotected=False)
-    selected = replace(selected, restart_obstacle="", has_own_resume=False)  # They hold for one incarnation.
+    selected = replace(selected, restart_obstacle="", own_resume_step=0)  # They hold for one incarnation.
     return replace(selected, fixed_workers=next(filter(None, sizes), None))
 
 

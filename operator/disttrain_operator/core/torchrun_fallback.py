@@ -44,7 +44,10 @@ def may_help(observed: ObservedJob, status: Status, cause: MemberFailure) -> boo
 
 def describe_refusal(observed: ObservedJob, status: Status) -> str | None:
     """Return a sentence that says why only the user may decide on such a start and how, or None if the job may."""
-    has_own_resume = any(r.instrumentation and r.instrumentation.has_own_resume for r in list_current_reports(observed))
+    attached = filter(None, (report.instrumentation for report in list_current_reports(observed)))
+    own_step = max((each.own_resume_step for each in attached), default=0)
+    # A script may resume from a best model that it has saved long ago.
+    has_own_resume = 2 * own_step > (status.progress.step if status.progress is not None else 0)
     if observed.job.run.require_exact:
         why = "spec.recovery.requireExact is set"
     elif not has_own_resume and not _has_trained_little(status):
@@ -82,11 +85,13 @@ def begin(status: Status, cause: MemberFailure, message: str) -> Status:
 
 
 def describe_failure(status: Status, cause: MemberFailure) -> str | None:
-    """Return the message with which the job fails because that start has got no further, or None."""
+    """Return the message with which the job fails because a start without a restore has not helped, or None."""
     tried = status.torchrun_fallback
-    if tried is None or tried.incarnation != status.incarnation or cause.failure_class not in _PROGRAM_ERRORS:
+    if tried is None or cause.failure_class not in _PROGRAM_ERRORS:
         return None
-    if (cause.step or 0) > tried.step:
+    if status.progress is not None and status.progress.saved_step == 0 and not _has_trained_little(status):
+        return f"{cause.message}. The job is not restarted, because it runs without restores and has no save of its own"
+    if tried.incarnation != status.incarnation or (cause.step or 0) > tried.step:
         return None
     error = "in the same way" if cause.message in tried.cause else f"too: {cause.message}"
     return f"{tried.cause}. A start without a restore, as under torchrun, has failed {error}"

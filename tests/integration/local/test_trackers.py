@@ -32,7 +32,6 @@ def test_each_fold_has_one_run(tmp_path: Path, framework: str, workers: int) -> 
     assert (status["state"], status["recovery"]["count"]) == ("Succeeded", workers + 1)
     assert "mlflow runs: FINISHED FINISHED\n" in run.log
     assert len({path.name for path in tmp_path.rglob("run-*.wandb")}) == 2
-    # The rows of a repeated step are moved to an archive, which is not a run.
     events = list(tmp_path.rglob("events.out.tfevents.*"))
     assert len({path.parent for path in events}) == 2
     assert "runs is off" not in run.log

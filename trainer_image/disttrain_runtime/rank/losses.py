@@ -23,6 +23,7 @@ MIN_SPIKE_LOSS = 0.1
 """Near zero, a ratio of two losses says nothing."""
 RISING_STEPS, RISING_FACTOR = 5, 2.0
 """A loss that diverges has grown in this many steps in a row, or to this multiple of all older values."""
+EXPLOSION_FACTOR = 100.0
 _HEADER = struct.Struct("=Bd")
 """A rank's `LossSource`, and the first step whose loss is still on its GPU."""
 _ROW = struct.Struct("=q2d")
@@ -139,4 +140,7 @@ def is_rising(losses: Sequence[float]) -> bool:
     has_left_range = sizes[-1] > RISING_FACTOR * max(sizes[: max(RISING_STEPS, len(sizes) // 2)])
     # Early in training, a loss can diverge without getting back to its first values.
     has_grown_steadily = all(earlier < later for earlier, later in pairwise(sizes[-RISING_STEPS:]))
-    return has_left_range or (has_grown_steadily and sizes[-1] > RISING_FACTOR * statistics.median(sizes))
+    has_exploded = sizes[-1] > EXPLOSION_FACTOR * max(sizes[:RISING_STEPS])  # It may have stayed high for long.
+    return (
+        has_left_range or has_exploded or (has_grown_steadily and sizes[-1] > RISING_FACTOR * statistics.median(sizes))
+    )

@@ -56,6 +56,10 @@ class ScriptFiles:
         """Return a clause that says why the program's set-up cannot be repeated, or an empty string."""
         return ""
 
+    def get_loaded_step(self) -> int:
+        """Return the step of the newest save of its own that the script has read in its set-up, or 0."""
+        return 0
+
     def is_from_training(self, path: Path) -> bool:
         """Return whether a file or folder was written while an earlier start of the program trained."""
         return False

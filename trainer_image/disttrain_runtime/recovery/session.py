@@ -52,7 +52,6 @@ from disttrain_runtime.recovery.client import (
     FromCheckpoint,
     FromScript,
     FromSnapshot,
-    PlainResume,
     SaveReason,
     SessionClient,
     Start,
@@ -244,9 +243,7 @@ class TrainingSession:
                 runtime.handle_sigterm()
                 self._create_strategy()
                 self._points.announce()
-                is_own_save = named_checkpoint is not None and script_files.current.is_from_training(named_checkpoint)
-                if is_own_save or self._call.plain_resume is PlainResume.SCRIPT:
-                    self.status.report_own_resume()
+                self._report_own_resume(named_checkpoint, read_step)
                 finder = StateFinder(
                     runtime, self.group, self._call, self._checkpoints, self._snapshots, self.directory.share
                 )
@@ -267,6 +264,15 @@ class TrainingSession:
                 raise
         if runtime.stop_requested:  # The next start finds the result, and runs the rest of the script.
             raise TrainingStopped
+
+    def _report_own_resume(self, named: Path | None, read_step: Callable[[Path], int]) -> None:
+        """Report a save of this training that the script resumes from, as opposed to a fixed starting point."""
+        step = script_files.current.get_loaded_step()
+        if named is not None and self.group.is_rank_zero and script_files.current.is_from_training(named):
+            with suppress(Exception):  # It may be torn.
+                step = read_step(named)
+        if step:
+            self.status.report_own_resume(step)
 
     def _create_strategy(self) -> None:
         self._strategy = create_script_strategy(self._runtime.config.run.strategy, self._call, self.group)

@@ -101,9 +101,9 @@ class CallStatus:
             self._instrumentation = replace(self._instrumentation, restart_obstacle=obstacle)
             self._connection.take_over(self._instrumentation)
 
-    def report_own_resume(self) -> None:
-        """Tell the agent that the script would continue from a save of its own."""
-        self._instrumentation = replace(self._instrumentation, has_own_resume=True)
+    def report_own_resume(self, step: int) -> None:
+        """Tell the agent that the script would continue from its own save of this step."""
+        self._instrumentation = replace(self._instrumentation, own_resume_step=step)
         self._connection.take_over(self._instrumentation)
 
     def add_note(self, note: str, mode: RecoveryMode | None = None) -> None:

@@ -166,7 +166,7 @@ def test_lock_of_other_program_holds(job):
     assert "FileExistsError" in job.run(save, 3, 6)
 
 
-def test_folder_from_before_snapshot_stays_taken(job):
+def test_search_for_a_free_name_sees_taken_ones(job):
     def save(out, step):
         for number in range(9):
             with suppress(FileExistsError):
@@ -175,7 +175,20 @@ def test_folder_from_before_snapshot_stays_taken(job):
                 break
 
     assert not job.run(save, 0, 5) and not job.run(save, 3, 6)
-    job.assert_undisturbed(save, 6)
+    assert [path.read_text() for path in sorted(job.out.glob("*/step"))] == [*"12345456"]
+
+
+@pytest.mark.parametrize("in_set_up", [False, True])
+def test_shared_table_is_not_created_again(job, in_set_up):
+    def create(out, step=4):
+        if step == 4:
+            with suppress(FileExistsError), (out / "appended.csv").open("x") as table:
+                table.write("header\n")
+
+    job.run(create, 0, 5, create if in_set_up else do_nothing)
+    append_row(job.out, 777)
+    assert not job.run(create, 3, 6, create if in_set_up else do_nothing)
+    assert (job.out / "appended.csv").read_text().split() == ["header", "777"]
 
 
 def test_file_that_was_lost_with_pod_can_be_removed(job):
@@ -307,6 +320,29 @@ def test_trigger_that_set_up_removes_stays_away(job):
     assert not job.run(do_nothing, 3, 6, set_up) and not read_tree(job.out)
 
 
+def test_flags_do_not_come_back_with_their_folder(job):
+    def save(out, step):
+        (out / "busy").write_text("1234")
+        (out / "best.pt").write_text("weights")
+
+    job.run(save, 0, 3)
+    (job.out / "STOP").write_text("now")
+    assert not job.run(save, 3, 3, lambda out: shutil.rmtree(out)) and list(read_tree(job.out)) == ["best.pt"]
+
+
+def test_log_that_set_up_rewrites_only_grows(job):
+    job.run(append_row, 0, 3)
+    assert not job.run(append_row, 3, 4, lambda out: (out / "appended.csv").write_text("1\nother\n"))
+    assert (job.out / "appended.csv").read_text().split() == ["1", "other", *"234"]
+
+
+def test_obstacle_outlasts_a_restart(job):
+    for start in (0, 3):
+        (job.out / "todo").mkdir()
+        assert not job.run(do_nothing, start, start + 3, lambda out: (out / "todo").rename(out / f"done-{job.starts}"))
+        assert "todo" in job.seen.obstacle
+
+
 def test_shared_file_that_set_up_updates_is_left_alone(job):
     def publish(out, name="started"):
         with (out / "lock").open("a") as lock:
@@ -377,6 +413,9 @@ def test_database_that_set_up_changes_is_named(job):
         ("assert not run.exists()", False),
         ("os.makedirs(run, exist_ok=True)\nif os.listdir(run): raise FileExistsError", False),
         ("os.rename(out / 'item', out / 'taken')", False),
+        ("(out / 'item').read_text()\nos.remove(out / 'item')", False),
+        ("(out / 'item').unlink(missing_ok=True)", True),
+        ("try:\n  os.makedirs(run)\nexcept OSError:\n  pass", True),
         ("os.makedirs(run, exist_ok=True)", True),
         ("run.mkdir(parents=True, exist_ok=True)", True),
         ("if not run.exists(): os.makedirs(run / 'samples')", True),

@@ -445,11 +445,11 @@ def fail_after_restores(job: LoopJob, steps_per_second: float = 1.0) -> Plan:
     return decision
 
 
-@pytest.mark.parametrize(("has_own_resume", "steps_per_second"), [(False, 1.0), (True, 1e-4)])
+@pytest.mark.parametrize(("own_step", "steps_per_second"), [(0, 1.0), (20, 1e-4)])
 @pytest.mark.parametrize("max_failures", [1, 5])
-def test_script_starts_without_restore(has_own_resume: bool, steps_per_second: float, max_failures: int) -> None:
+def test_script_starts_without_restore(own_step: int, steps_per_second: float, max_failures: int) -> None:
     job = LoopJob(max_failures=max_failures)
-    job.attached = replace(LOOP, has_own_resume=has_own_resume)
+    job.attached = replace(LOOP, own_resume_step=own_step)
     decision = fail_after_restores(job, steps_per_second)
     assert "as it would under torchrun" in condition(decision, ConditionType.RECOVERABLE).message
     members = [each.membership for each in get_assignments(job.plan(100, idle(0, 2), idle(1, 2))).values()]
@@ -472,6 +472,15 @@ def test_start_without_restore_must_get_further(step: int, message: str, has_fai
 @pytest.mark.parametrize(("why", "steps_per_second"), [("would start over", 1e-4), ("requireExact", 1.0)])
 def test_user_decides_on_costly_start_without_restore(why: str, steps_per_second: float) -> None:
     job = LoopJob()
+    job.attached = replace(LOOP, own_resume_step=1)
     job.job = replace(job.job, run=replace(job.job.run, require_exact=why == "requireExact"))
     message = condition(fail_after_restores(job, steps_per_second), ConditionType.FAILED).message
     assert why in message and "DISTTRAIN_DISABLE=recovery" in message and job.status.torchrun_fallback is None
+
+
+def test_late_bug_does_not_start_over_without_restores() -> None:
+    job = LoopJob()
+    fail_after_restores(job)
+    error = {"state": AgentState.FAILED, "failure": replace(failed("late", ago=1.0), step=500_000)}
+    decision = job.report(500_000, error, error, steps_per_second=2.0, saved_step=0)
+    assert "has no save of its own" in condition(decision, ConditionType.FAILED).message

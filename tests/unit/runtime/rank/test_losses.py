@@ -72,6 +72,7 @@ def test_mean_includes_losses_before_a_save() -> None:
     ("losses", "expected"),
     [
         ([1.0] * 50 + [1e10], True),
+        ([2.0] * 10 + [1e20] * 60, True),
         ([1.05**step for step in range(100)], True),
         ([-(2.0**step) for step in range(10)], True),
         ([10.0] + [0.1] * 30 + [0.2, 0.5, 1.0, 4.0], True),

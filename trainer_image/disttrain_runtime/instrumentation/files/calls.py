@@ -18,7 +18,7 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from disttrain_contract import paths
-from disttrain_runtime.instrumentation.files import journal
+from disttrain_runtime.instrumentation.files import backups, journal
 from disttrain_runtime.instrumentation.files.cleared import list_files
 from disttrain_runtime.instrumentation.files.history import Change
 from disttrain_runtime.instrumentation.files.recorder import MAX_FILES, RECORDER
@@ -114,6 +114,7 @@ def report_write(path: str, action: journal.Action = "write", *, is_in_place: bo
 
 
 def _report_read(file: object, directory_fd: int | None = None) -> None:
+    WATCHER.cleared.note_read_name(file)
     if (RECORDER.on_read is not None or WATCHER.cleared.is_repeated) and (path := resolve(file, directory_fd)):
         WATCHER.cleared.note_read(path)
         RECORDER.record_read(path)
@@ -124,10 +125,13 @@ def _report_removal(path: str) -> None:
     RECORDER.record(path, "remove")
 
 
-def _create(path: str, create: Callable[[], Any], repeat: Callable[[], Any] = lambda: None) -> Any:
+def _create(path: str, create: Callable[[], Any], repeat: Callable[[], Any] | None = None) -> Any:
     """Create a file or a link whose name must be free, or call `repeat` if the first attempt has taken the name."""
     if WATCHER.is_already_done(path, Change.CREATED):
-        result = repeat()
+        if repeat is None:
+            return None
+        # The script has not asked to overwrite anything, and another program may have written to the file.
+        result = repeat() if backups.keep_replaced(pathlib.Path(path), is_overwritten=True) else create()
     else:
         WATCHER.cleared.prepare_creation(path)
         if not os.path.lexists(path):  # Otherwise the call fails.
@@ -167,6 +171,8 @@ def _open_descriptor(original: Handler, /, path: Any, flags: int, *args: Any, **
             return _create(name, call, partial(original, path, (flags & ~os.O_EXCL) | os.O_TRUNC, *args, **kwargs))
         if flags & os.O_TRUNC:
             report_write(name, is_in_place=True)
+        elif flags & os.O_CREAT and not os.path.lexists(name):
+            WATCHER.prepare_update(name, Change.WRITTEN)
     return call()
 
 
@@ -235,7 +241,7 @@ def _rename(original: Handler, /, src: Any, dst: Any, **kwargs: Any) -> None:
             if not any(pathlib.Path(target).glob("*")):
                 RECORDER.record(target, "mkdir")
             suffixes = [str(file).removeprefix(source) for file in islice(list_files(pathlib.Path(source)), MAX_FILES)]
-        WATCHER.prepare_removal(source)
+        WATCHER.prepare_removal(source, is_renamed=True)
         for suffix in suffixes:
             _report_removal(source + suffix)
             report_write(target + suffix)

@@ -17,12 +17,14 @@ from __future__ import annotations
 import fcntl
 import filecmp
 import hashlib
+import io
 import logging
 import os
 import re
 import shutil
 import subprocess
 import time
+from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -34,6 +36,7 @@ from disttrain_runtime.instrumentation.files import backups, journal
 from disttrain_runtime.instrumentation.files.history import Change, FileHistory, Position
 from disttrain_runtime.instrumentation.files.logs import TABLES, OpenLogs
 from disttrain_runtime.instrumentation.files.recorder import MAX_FILES, RECORDER
+from disttrain_runtime.instrumentation.files.refusals import handles_taken_name
 from disttrain_runtime.instrumentation.set_up.record import ProgramStart, SetUpRecord
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.rank.script_files import FileLosses
@@ -83,6 +86,7 @@ class ClearedFiles:
         self._reset: set[str] = set()
         """The files that it has started anew, without regard to their contents."""
         self._read: set[str] = set()
+        self._read_names: deque[str] = deque(maxlen=MAX_FILES)
         self._native: set[str] = set()
         """The files in which a library may change anything, such as a database."""
 
@@ -92,6 +96,7 @@ class ClearedFiles:
     def begin_set_up(self, start: ProgramStart | None, num_calls: int) -> None:
         """Watch the code that follows this many training calls. A task has no `start`."""
         self._start, self._earlier = start, start.record if start is not None else self._earlier
+        self.obstacle = self._earlier.obstacle
         self._written, self._read, self._native = {}, set(), set()
         self.began = time.time()  # noqa: TID251 - it is compared with the times of files
         self.is_watching, self._is_first_call = True, not num_calls
@@ -117,10 +122,18 @@ class ClearedFiles:
         if self.is_watching and len(self._native) < MAX_FILES:
             self._native.add(path)
 
-    def note_consumed_file(self, path: str) -> None:
-        """Note the removal of a file that the script has not written, such as an item of a work queue."""
-        if self.is_watching and self._is_first_call and not self._earlier.num_calls and _may_be_output(path):
-            self.obstacle = f"its set-up has removed or renamed {path}, which it would not find again"
+    def note_read_name(self, file: object) -> None:
+        """Note the name of a file that any code of the set-up reads. This is cheap enough for a scan of a dataset."""
+        if self.is_watching and isinstance(file, str | os.PathLike):
+            self._read_names.append(os.fsdecode(file).rpartition(os.sep)[2])
+
+    def note_consumed_path(self, path: str, *, is_renamed: bool) -> None:
+        """Note whether the first set-up takes away an older path that it uses, such as an item of a work queue."""
+        if not self.is_watching or self._earlier.num_calls or not (is_renamed or Path(path).name in self._read_names):
+            return
+        with suppress(OSError):
+            if Path(path).lstat().st_ctime < self.began and path not in self._written and _may_be_output(path):
+                self.obstacle = f"its set-up has removed or renamed {path}, which it would not find again"
 
     @guarded(Feature.OUTPUT_FOLDERS)
     def prepare_write(self, path: str, *, is_in_place: bool) -> None:
@@ -154,7 +167,12 @@ class ClearedFiles:
         """Free a name that must be new, if the first start's set-up has taken it."""
         if not (self.is_watching and self._is_first_call) or path in self.exclusive:
             return
-        if self._start is not None and self._start.may_reuse_names and path in self._earlier.created:
+        if (
+            self._start is not None
+            and self._start.may_reuse_names
+            and path in self._earlier.created
+            and not handles_taken_name()
+        ):
             is_unchanged = journal.read_version(path) == self._earlier.written.get(path)
             if is_unchanged or self.keep(path, is_overwritten=False):
                 Path(path).unlink(missing_ok=True)
@@ -231,7 +249,9 @@ class ClearedFiles:
             shutil.rmtree(_locate_mark("").parent, ignore_errors=True)
         self.stop_watching()
         for path in self._written.keys() & _list_written_descriptors():  # Training may write to them at any time.
-            self._history.add(Change.WRITTEN, path, position)
+            self._history.add(
+                Change.APPENDED if path in self._logs.list_continued() else Change.WRITTEN, path, position
+            )
         if self._start is None:
             return
         saved = self._start.record
@@ -240,6 +260,7 @@ class ClearedFiles:
         saved.written = dict([*(saved.written | written).items()][-MAX_FILES:])
         if not saved.num_calls:
             saved.created = sorted({*saved.created, *filter(os.path.lexists, self.exclusive)})  # Others were locks.
+        saved.obstacle = self.obstacle
         saved.num_calls = max(saved.num_calls, position[0])
         saved.periods.append([self.began, time.time()])  # noqa: TID251 - it is compared with the times of files
         del saved.periods[1:-_MAX_PERIODS]
@@ -284,10 +305,14 @@ class ClearedFiles:
         if RECORDER.loaded_step and self._is_first_call and RECORDER.earlier_steps.get(path, 0) > RECORDER.loaded_step:
             # A script that loads its own saves may remove the incomplete ones.
             return Path(path).parent.exists() and not journal.is_state(path)
-        if writes or not Path(path).parent.exists():
+        has_lost_folder = not Path(path).parent.exists()
+        if writes is Change.APPENDED or _locate(path).is_symlink():
             return True
-        # The writer is unknown. It may have asked for a stop, or be a logger that now has other columns.
-        return not may_be_trigger(str(_locate(path))) and not path.endswith(TABLES)
+        if not may_be_trigger(str(_locate(path))):  # The logger of a framework may have other columns by now.
+            return bool(writes) or has_lost_folder or not path.endswith(TABLES)
+        # The set-up may have meant to remove a stale lock, or a request to stop.
+        is_flag = Path(path).suffix in ("", ".lock", ".pid") or not _locate(path).stat().st_size
+        return not is_flag and (bool(writes) or has_lost_folder)
 
     def _undo_reset(self, kept: Path, path: Path) -> bool:
         """Give a file that only this job has started anew its earlier contents, and return whether it has them."""
@@ -295,17 +320,18 @@ class ClearedFiles:
         if filecmp.cmp(kept, path, shallow=False):
             return True
         if writes is Change.APPENDED:
-            _prepend(kept, path)
+            _append_missing_rows(kept, path)
             return True
         is_open = str(path) in _list_written_descriptors()
         is_mapped_array = (
             kept.stat().st_size == path.stat().st_size and str(path) in Path("/proc/self/maps").read_text()
         )
-        if writes is None or (is_open and not is_mapped_array):  # The library that has it open knows other contents.
+        # With another size than after the last set-up, it may hold what another program has written since.
+        size = str(path.stat().st_size)
+        is_own = writes is not None and self._earlier.written.get(str(path), size).partition("-")[0] == size
+        # A library that has the file open would not notice other contents.
+        if not is_own or (is_open and not is_mapped_array) or not backups.keep_replaced(path, is_overwritten=is_open):
             self.lost.append(str(path))
-            return False
-        newer = backups.locate(backups.get_archive("replaced", journal.get_group()), str(path))
-        if path.stat().st_size and not backups.keep(path, newer, is_overwritten=is_open, reserve=0, is_permanent=True):
             return False
         if is_open:
             with kept.open("rb") as source, path.open("r+b") as target:
@@ -394,14 +420,16 @@ def _list_written_descriptors() -> set[str]:
     return found - {files.get(1, ""), files.get(2, "")}
 
 
-def _prepend(kept: Path, path: Path) -> None:
-    """Put the earlier rows into a log, without repeating its header. The script may hold the log open."""
+def _append_missing_rows(kept: Path, path: Path) -> None:
+    """Add the earlier rows to a log, except for the ones that it has again, such as its header."""
     new = path.read_bytes()
-    with kept.open("rb") as source, path.open("r+b") as target:
-        start = source.read(len(new) + 1)
-        if new.startswith(start):  # The script has written the rows again itself.
-            return
-        is_header = start.startswith(new)
-        source.seek(0)
-        shutil.copyfileobj(source, target)
-        target.write(b"" if is_header else new)
+    with kept.open("rb") as source, path.open("ab") as target:  # Another program may append at the same time.
+        present: Counter[bytes] = Counter()
+        if source.read(len(new)) != new:
+            source.seek(0)
+            present.update(io.BytesIO(new))
+        for row in source:
+            if present[row]:
+                present[row] -= 1
+            else:
+                target.write(row)

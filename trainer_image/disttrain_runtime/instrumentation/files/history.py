@@ -6,7 +6,9 @@ It holds only names and steps. A file that is written in every step costs one li
 from __future__ import annotations
 
 import json
+import os
 import threading
+from collections import deque
 from contextlib import suppress
 from functools import cached_property, partial
 from pathlib import Path
@@ -17,6 +19,9 @@ from disttrain_runtime.system.volume_state import is_volume_hanging, run_or_defe
 
 MAX_PATHS = 4096
 """The limit for each kind of change, for scripts that write a file for each sample. The oldest are forgotten."""
+
+_MAX_EAGER_WRITES = 32
+"""Further written files are stored with the next snapshot. No recovery skips their steps before that."""
 
 Position = tuple[int, int]
 """The number of the training call in its process, and the number of completed steps."""
@@ -64,17 +69,33 @@ class FileHistory:
 
     def __init__(self) -> None:
         self._own = _Changes()
-        self._num_lines = 0
+        self._num_lines = self._num_new = 0
+        self._unstored: deque[str] = deque(maxlen=MAX_PATHS)
         self._lock = threading.RLock()
+        self._pid = os.getpid()
 
     def add(self, change: Change, path: str, position: Position) -> None:
         """Record a change by this process."""
+        if self._pid != os.getpid():  # A forked child may have inherited the lock while it was held.
+            self._pid, self._lock = os.getpid(), threading.RLock()
         with self._lock:
             if path in self._own.paths[change] and change not in _NAME_CHANGES:
                 return
             self._own.add(change, path, position)
-        if not is_volume_hanging():  # The file may be elsewhere, and must not wait for the job's volume.
-            run_or_defer(partial(self._append, _encode(change, path, position)))
+            self._unstored.append(_encode(change, path, position))
+            self._num_new += 1
+        if change is not Change.WRITTEN or self._num_new <= _MAX_EAGER_WRITES:
+            self._store()
+
+    def flush(self) -> None:
+        """Store all changes, for a snapshot."""
+        self._num_new = 0
+        self._store()
+
+    def _store(self) -> None:
+        with self._lock:  # The script's file may be elsewhere, and must not wait for the job's volume.
+            if self._unstored and not is_volume_hanging():
+                run_or_defer(partial(self._append, [self._unstored.popleft() for _ in range(len(self._unstored))]))
 
     def find_earlier(self, change: Change, path: str) -> Position | None:
         """Return where an earlier process has created or removed a path, unless this process has done either since."""
@@ -84,8 +105,9 @@ class FileHistory:
 
     def find_writes(self, path: str) -> Change | None:
         """Return how any rank has written a file during training, or None if none is known to have done so."""
-        known = [self._own] if is_volume_hanging() else [self._own, *self._all_ranks]
         kinds = (Change.APPENDED, Change.WRITTEN)
+        is_own = any(path in self._own.paths[kind] for kind in kinds)
+        known = [self._own] if is_own or is_volume_hanging() else self._all_ranks
         return next((kind for kind in kinds if any(path in each.paths[kind] for each in known)), None)
 
     def list_written(self) -> set[str]:
@@ -102,13 +124,14 @@ class FileHistory:
             return [_Changes(file) for file in _locate_file().parent.glob("changes-*.jsonl")]
         return []
 
-    def _append(self, line: str) -> None:
+    def _append(self, lines: list[str]) -> None:
         file = _locate_file()
         file.parent.mkdir(parents=True, exist_ok=True)
         with file.open("a") as stream:
-            stream.write(line)
-        self._num_lines += 1
-        if self._num_lines % MAX_PATHS == 0:
+            stream.writelines(lines)
+        self._num_lines += len(lines)
+        if self._num_lines >= MAX_PATHS:
+            self._num_lines = 0
             kinds = _Changes(file).paths.items()
             records.replace_record(file, "".join(_encode(c, *entry) for c, paths in kinds for entry in paths.items()))
 

@@ -27,7 +27,7 @@ from itertools import islice
 from types import FrameType
 from typing import Any
 
-from disttrain_runtime.instrumentation.files.refusals import is_refusal
+from disttrain_runtime.instrumentation.files.refusals import handles_taken_name, is_refusal
 from disttrain_runtime.instrumentation.set_up.record import SetUpRecord
 from disttrain_runtime.rank.features import guarded
 from disttrain_runtime.rank.script_calls import forwards_calls
@@ -205,7 +205,7 @@ def _needs_new_folder(path: str) -> bool:
         if frame.f_locals.get("exist_ok") or frame.f_locals.get("dirs_exist_ok"):
             return False
         frame = frame.f_back
-    return not _is_creating_parent(path)
+    return not _is_creating_parent(path) and not handles_taken_name()
 
 
 def _is_for_script() -> bool:

@@ -20,7 +20,9 @@ import functools
 import itertools
 import linecache
 import re
+import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
@@ -28,6 +30,8 @@ _PROBE = re.compile(r"exist|is_?(dir|file)|(list|iter|scan)dir|glob")
 _EXIT = re.compile(r"(^|\.)_?(exit|quit|abort)$|parser\.error$")
 _REPORT = re.compile(r"print|log|warn|error|write|barrier|destroy|cleanup")
 _MAX_CALLS = 5
+_MAX_GUARDED_LINES = 5
+_FORWARDING_PACKAGES = sys.stdlib_module_names | {"disttrain_runtime"}
 
 
 def is_refusal(frame: FrameType, callers: Collection[str]) -> bool:
@@ -54,13 +58,43 @@ def is_refusal(frame: FrameType, callers: Collection[str]) -> bool:
     return False
 
 
+def handles_taken_name() -> bool:
+    """Return whether the code that creates a path catches `FileExistsError`, as for a lock or a shared header."""
+    frames = (frame for frame, _ in walk_stack(sys._getframe()))
+    callers = (f for f in frames if str(f.f_globals.get("__name__")).partition(".")[0] not in _FORWARDING_PACKAGES)
+    caller = next(callers, None)
+    return caller is not None and caller.f_lineno in _list_guarded_lines(caller.f_code.co_filename)
+
+
+@functools.cache
+def _list_guarded_lines(path: str) -> set[int]:
+    lines: set[int] = set()
+    for node in ast.walk(_parse_file(path)):
+        if isinstance(node, ast.Try):
+            caught = [ast.unparse(each.type) if each.type else "Exception" for each in node.handlers]
+        elif isinstance(node, ast.With):
+            caught = [text for item in node.items if "suppress(" in (text := ast.unparse(item))]
+        else:
+            continue
+        body = range(node.lineno, (node.body[-1].end_lineno or 0) + 1)
+        # A general handler around much code reports errors, and does not expect this one.
+        pattern = "FileExistsError" if len(body) > _MAX_GUARDED_LINES else "FileExistsError|OSError|IOError|Exception"
+        if re.search(pattern, " ".join(caught)):
+            lines.update(body)
+    return lines
+
+
+def _parse_file(path: str) -> ast.Module:
+    try:
+        return ast.parse("".join(linecache.getlines(path)))
+    except (SyntaxError, ValueError):
+        return ast.parse("")
+
+
 @functools.cache
 def _list_checks(path: str) -> dict[int, tuple[ast.expr, list[ast.stmt], list[ast.stmt]]]:
     """Return, by line, each condition and the statements that follow if it is true and if it is false."""
-    try:
-        tree = ast.parse("".join(linecache.getlines(path)))
-    except (SyntaxError, ValueError):
-        return {}
+    tree = _parse_file(path)
     checks = {}
     blocks = (getattr(node, name, None) for node in ast.walk(tree) for name in ("body", "orelse"))
     for block in (block for block in blocks if isinstance(block, list)):

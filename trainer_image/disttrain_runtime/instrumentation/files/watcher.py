@@ -25,6 +25,8 @@ from disttrain_runtime.instrumentation.files.cleared import ClearedFiles, may_be
 from disttrain_runtime.instrumentation.files.history import Change, FileHistory, Position
 from disttrain_runtime.instrumentation.files.logs import OpenLogs
 from disttrain_runtime.instrumentation.files.probes import PathProbes
+from disttrain_runtime.instrumentation.files.recorder import RECORDER
+from disttrain_runtime.instrumentation.files.refusals import handles_taken_name
 from disttrain_runtime.instrumentation.loops import loading
 from disttrain_runtime.instrumentation.set_up import record
 from disttrain_runtime.rank import script_files, training_start
@@ -118,14 +120,14 @@ class FileWatcher(ScriptFiles):
             self._history.add(change, path, self._position)
 
     @guarded(Feature.REPEATED_FILES)
-    def prepare_removal(self, path: str) -> None:
+    def prepare_removal(self, path: str, *, is_renamed: bool = False) -> None:
         """Record a removal or a rename before it happens, because a kill takes effect just when a slow call returns."""
         if not os.path.lexists(path) or not (self.has_begun or self.cleared.is_watching):
             return
+        self.cleared.note_consumed_path(path, is_renamed=is_renamed)
         if not journal.is_folder(path) and not self.cleared.is_own(path):
             if self._phase is _Phase.TRAINING:
                 self.consumed_file = path
-            self.cleared.note_consumed_file(path)
             if may_be_trigger(path):  # A script may poll by removing it, and must not see the request a second time.
                 return
         self._record(Change.REMOVED, path)
@@ -149,6 +151,8 @@ class FileWatcher(ScriptFiles):
             self._lost_with_pod.discard(path)
             return True
         if (done_at := self._history.find_earlier(change, path)) is None:
+            return False
+        if change is Change.CREATED and handles_taken_name():
             return False
         # An operation of the restored step itself may lie on either side of the snapshot.
         is_repeated = done_at > self._restored or done_at == self._position or self._phase is _Phase.SEEKING
@@ -243,6 +247,7 @@ class FileWatcher(ScriptFiles):
         self.state.open_logs = self.logs.list_continued()
         for path in self.state.open_logs:
             self.prepare_update(path, Change.APPENDED)
+        self._history.flush()
         return json.dumps(asdict(replace(self.state, saved=dict(self.state.saved))))  # Another thread may save.
 
     @override
@@ -252,6 +257,10 @@ class FileWatcher(ScriptFiles):
         if refused := self._probes.find_refused_path(self._removed_folders):
             self.cleared.obstacle = f"its set-up would refuse {refused}, which exists by now"
         return self.cleared.obstacle
+
+    @override
+    def get_loaded_step(self) -> int:
+        return RECORDER.loaded_step if RECORDER.has_loaded_state else 0
 
     @override
     def is_from_training(self, path: Path) -> bool:

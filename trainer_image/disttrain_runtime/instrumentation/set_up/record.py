@@ -40,6 +40,7 @@ class SetUpRecord:
         written: The version in which the last set-up has left each file that it has written.
         periods: When each set-up began and ended.
         num_calls: How many training calls the furthest start has begun.
+        obstacle: See `ClearedFiles.obstacle`.
         is_finished: Whether the first training loop has ended.
     """
 
@@ -52,6 +53,7 @@ class SetUpRecord:
     written: dict[str, str] = field(default_factory=dict)
     periods: list[list[float]] = field(default_factory=list)
     num_calls: int = 0
+    obstacle: str = ""
     is_finished: bool = False
 
 
