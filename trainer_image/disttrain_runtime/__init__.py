@@ -54,6 +54,8 @@ def _import_name(name: str) -> Any:
         raise ImportError(f"{__name__}.{name} has been removed. {_REMOVED[name]}")
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    if name != "log_metrics":  # Importing torch attaches the runtime, which must find none of its modules half loaded.
+        importlib.import_module("torch")
     return getattr(importlib.import_module(f"{__name__}.{_MODULES[name]}"), name)
 
 

@@ -29,7 +29,7 @@ ALLOWED = {
         "bundle/bytecode.py": "sys.dont_write_bytecode",
         "instrumentation/loops/loading.py": "sys.modules['__main__'].__cached__ sys.modules['__main__'].__file__ "
         "sys.modules['__main__'].__loader__",
-        "rank/import_hooks.py": "module.__loader__",
+        "rank/import_hooks.py": "module.__loader__ spec.__class__",
         "recovery/tracking/adapters.py": "module.training",
         "strategies/extra_state.py": "module.get_submodule(path).attribute",
         "strategies/parallel/trial_pass.py": "module.training",

@@ -27,8 +27,12 @@ def when_imported(module_name: str, callback: Callback) -> None:
     does not reach the program.
     """
     if (module := sys.modules.get(module_name)) is not None:
-        _run_callback(module_name, callback, module)
-        return
+        spec: Any = getattr(module, "__spec__", None)
+        is_executing = type(spec) in (ModuleSpec, _NotifyingSpec) and getattr(spec, "_initializing", False)
+        if not is_executing or spec.name != module_name:
+            _run_callback(module_name, callback, module)
+            return
+        spec.__class__ = _NotifyingSpec
     _callbacks.setdefault(module_name, []).append(callback)
     if _FINDER not in sys.meta_path:
         sys.meta_path.insert(0, _FINDER)
@@ -37,6 +41,21 @@ def when_imported(module_name: str, callback: Callback) -> None:
 def _run_callback(module_name: str, callback: Callback, module: ModuleType) -> None:
     with guard(Feature.IMPORT_HOOKS, f"to {module_name}"):
         callback(module)
+
+
+class _NotifyingSpec(ModuleSpec):
+    """The spec of a module that was already executing, as a library is while it imports torch.
+
+    It is too late to wrap its loader, but the import system clears a flag of the spec when the module is complete.
+    """
+
+    def __setattr__(self, name: str, value: Any) -> None:  # type: ignore[explicit-override]
+        super().__setattr__(name, value)
+        if name == "_initializing" and not value:
+            self.__class__ = ModuleSpec  # type: ignore[assignment]
+            if (module := sys.modules.get(self.name)) is not None:  # Otherwise the import has failed.
+                for callback in _callbacks.pop(self.name, ()):
+                    _run_callback(self.name, callback, module)
 
 
 class _NotifyingLoader:

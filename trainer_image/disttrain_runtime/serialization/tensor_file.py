@@ -12,9 +12,8 @@ from dataclasses import dataclass
 from math import prod
 from pathlib import Path
 
-import safetensors
+import safetensors.torch  # It may still be executing, because its import of torch attaches the runtime.
 import torch
-from safetensors.torch import load
 from torch import Tensor
 
 from disttrain_contract.checkpoint_files import (
@@ -114,7 +113,7 @@ def write_full_model(checkpoint: Path, on_tensor: Callable[[], None] = lambda: N
 def parse(data: bytes) -> dict[str, Tensor]:
     """Return the tensors in the contents of a safetensors file. Raises ValueError if it is malformed."""
     try:
-        tensors: dict[str, Tensor] = load(data)
+        tensors: dict[str, Tensor] = safetensors.torch.load(data)
     except (safetensors.SafetensorError, KeyError, TypeError, RuntimeError, OverflowError) as error:
         raise ValueError(f"not a safetensors file ({str(error)[:200]})") from error
     return tensors

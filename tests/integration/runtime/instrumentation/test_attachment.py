@@ -201,3 +201,25 @@ def test_unknown_feature_ends_process(tmp_path: Path) -> None:
         run("print('started')", tmp_path, {DISABLE_VARIABLE: "seed"})
     assert (raised.value.returncode, raised.value.stdout) == (ExitCode.USER_ERROR, "")
     assert "DISTTRAIN_DISABLE names 'seed', which is not a feature" in raised.value.stderr
+
+
+def test_hook_waits_for_executing_module(tmp_path: Path) -> None:
+    (tmp_path / "library.py").write_text(
+        "from disttrain_runtime.rank.import_hooks import when_imported\n"
+        "for _ in range(2):\n"
+        "    when_imported('library', lambda module: print(module.VALUE, type(module.__spec__).__name__))\n"
+        "VALUE = 7\n"
+    )
+    assert run("import library", tmp_path) == ("7 ModuleSpec\n" * 2, "")
+
+
+@pytest.mark.torch
+@pytest.mark.parametrize("first", ["import safetensors.torch", "from disttrain_runtime import register_state"])
+def test_another_module_may_import_torch_first(tmp_path: Path, first: str) -> None:
+    code = (
+        f"{first}\n"
+        "import sys, safetensors.torch\n"
+        "print('disttrain_runtime.integrations.loops' in sys.modules)\n"
+        "print(safetensors.torch.serialize_file is not safetensors.serialize_file)\n"
+    )
+    assert run(code, tmp_path, {env.RESUME_LOOPS: "1", "LOCAL_RANK": "0"}) == ("True\nTrue\n", "")
