@@ -61,8 +61,8 @@ class IteratorHooks(Protocol):
     def on_reuse(self, iterator: Any, loader: Any, earlier: Any) -> None:
         """Take over an iterator with persistent workers, given the hooks of its last pass or None."""
 
-    def skip(self) -> None:
-        """Run before the sampler is asked for indices."""
+    def take_indices(self, sample: Callable[[], Any]) -> Any:
+        """Return the sampler's next indices."""
 
     def take_batch(self, load: Callable[[], Any]) -> Any:
         """Return the next batch."""
@@ -138,9 +138,8 @@ def hook_iterators(find: Callable[[Any, bool], IteratorHooks | None]) -> None:
             hooks.on_reuse(self, loader, earlier)
 
     def next_index_with_hooks(next_index: Handler, self: Any) -> Any:
-        if hooks := get_hooks(self):
-            hooks.skip()
-        return next_index(self)
+        hooks = get_hooks(self)
+        return hooks.take_indices(functools.partial(next_index, self)) if hooks else next_index(self)
 
     def next_with_hooks(next_batch: Handler, self: Any) -> Any:
         hooks = get_hooks(self)

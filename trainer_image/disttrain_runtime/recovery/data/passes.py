@@ -14,7 +14,8 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from torch import Generator
+from torch import Generator, get_rng_state
+from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset
 from torch.utils.weak import WeakIdKeyDictionary
 from typing_extensions import override
@@ -33,6 +34,7 @@ from disttrain_runtime.recovery.data.workers import (
     find_attributes,
     rewind_dataset,
 )
+from disttrain_runtime.recovery.rank_state import to_bytes
 from disttrain_runtime.recovery.tracking.kinds import Adapter
 from disttrain_runtime.serialization.records import check_version
 from disttrain_runtime.torch_compat import data as compat
@@ -44,6 +46,8 @@ _MAX_POINTS = 1024
 """Bounds the memory of a pass whose batches the recorder does not see."""
 _expected: MutableMapping[Any, PassTracker] = WeakIdKeyDictionary()
 """The tracker of each loader's next pass, until that has yielded a batch."""
+SAMPLER_PROBLEMS: set[tuple[str, str]] = set()
+"""The positions that cannot be restored, each with a fix, until a review reports them."""
 
 
 class Method(IntEnum):
@@ -152,6 +156,30 @@ def _find_tracker(loader: Any, is_required: bool) -> PassTracker | None:
     return PassTracker() if is_required else None
 
 
+class _SplitWatcher:
+    """Watches a sampler that holds an optimizer, and so may split the batch of one update into several.
+
+    Its later parts depend on an earlier draw. Skipping cannot repeat that if the steps use the same generator.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._rng = b""
+        self._is_shared = self._has_shared_draw = self._has_split = False
+
+    def take_indices(self, sample: Callable[[], Any]) -> Any:
+        before = to_bytes(get_rng_state())
+        self._is_shared |= self._rng not in (b"", before)
+        indices = sample()
+        self._rng = to_bytes(get_rng_state())
+        self._has_split |= self._rng == before
+        self._has_shared_draw |= self._is_shared and self._rng != before
+        if self._has_split and self._has_shared_draw:
+            lost = f"the data position ({self._name} splits batches that it draws from the generator that steps use)"
+            SAMPLER_PROBLEMS.add((lost, "Give the DataLoader its own torch.Generator, with another seed on each rank"))
+        return indices
+
+
 class PassTracker:
     """The recent positions of one pass. It keeps neither the loader nor its iterator alive.
 
@@ -172,6 +200,7 @@ class PassTracker:
         self._numbers: Values = {}
         """All numbers of the dataset, as persistent workers have got them."""
         self._skip: Callable[[Any], None] | None = None
+        self._splits: _SplitWatcher | None = None
         self._saves_stream = True
         self._is_ordered_stream = False
         self._is_random = False
@@ -204,6 +233,9 @@ class PassTracker:
         self._get_loader = weakref.ref(inner)
         self._get_iterator = lambda: None
         self._saves_stream = not has_loader_state(loader)
+        sampler = getattr(inner, "batch_sampler", None)
+        if any(issubclass(type(value), Optimizer) for value in getattr(sampler, "__dict__", {}).values()):
+            self._splits = _SplitWatcher(type(sampler).__name__)
         self._is_ordered_stream = is_stream(inner) and getattr(inner, "in_order", True)
         self.stride = loader.state.num_processes if is_dispatcher(loader) and not loader.split_batches else 1
 
@@ -289,6 +321,11 @@ class PassTracker:
         if self._skip is not None and (iterator := self._get_iterator()) is not None:
             skip, self._skip = self._skip, None
             skip(iterator)
+
+    def take_indices(self, sample: Callable[[], Any]) -> Any:
+        """Return the sampler's next indices."""
+        self.skip()
+        return self._splits.take_indices(sample) if self._splits else sample()
 
     def take_batch(self, load: Callable[[], Any]) -> Any:
         """Return the next batch, and keep the state of its worker."""
