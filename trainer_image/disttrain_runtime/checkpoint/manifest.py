@@ -107,6 +107,8 @@ class Manifest:
     format: int = FORMAT
     framework: str = ""
     """The framework in whose format the files are. Empty, and left out of manifest.json, for the runtime's own."""
+    initial_fingerprint: Fingerprint | None = None
+    """The fingerprint before the first step, if training has changed buffers. Otherwise it is left out too."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,8 +133,9 @@ class VerifiedCheckpoint:
 def encode(manifest: Manifest) -> tuple[bytes, str]:
     """Return the contents of manifest.json and the digest that is embedded in them."""
     body = asdict(manifest)
-    if not manifest.framework:
-        del body["framework"]
+    for name in ("framework", "initial_fingerprint"):
+        if not body[name]:
+            del body[name]
     digest = digest_manifest(body)
     return json.dumps(body | {"digest": digest}, indent=1).encode(), digest
 
@@ -178,7 +181,7 @@ def check(manifest: Manifest, expected: ExpectedCheckpoint, step: int) -> None:
         raise RejectedError(f"its manifest is for step {manifest.step}: the directory was renamed or copied")
     if manifest.job != expected.job:
         raise ForeignError(f"it belongs to job {manifest.job!r}")
-    if difference := _describe_difference(manifest.fingerprint, expected.fingerprint):
+    if difference := _describe_difference(manifest.initial_fingerprint or manifest.fingerprint, expected.fingerprint):
         raise ForeignError(f"it was written by another task: {difference}")
     saved = asdict(manifest.sampling)
     current = asdict(expected.sampling)
@@ -209,11 +212,16 @@ def _format_tensor(parameter: ParameterShape) -> str:
     return f"{parameter.dtype}{list(parameter.shape)}"
 
 
-def _build_manifest(body: dict[str, Any]) -> Manifest:
-    fingerprint = body.pop("fingerprint")
+def _build_fingerprint(fingerprint: dict[str, Any]) -> Fingerprint:
     parameters = tuple(ParameterShape(p["name"], p["dtype"], tuple(p["shape"])) for p in fingerprint.pop("parameters"))
+    return Fingerprint(parameters=parameters, **fingerprint)
+
+
+def _build_manifest(body: dict[str, Any]) -> Manifest:
+    initial = body.pop("initial_fingerprint", None)
     manifest = Manifest(
-        fingerprint=Fingerprint(parameters=parameters, **fingerprint),
+        fingerprint=_build_fingerprint(body.pop("fingerprint")),
+        initial_fingerprint=_build_fingerprint(initial) if initial else None,
         sampling=Sampling(**body.pop("sampling")),
         files=tuple(FileEntry(**entry) for entry in body.pop("files")),
         **body,
@@ -239,5 +247,5 @@ def _list_text_fields(manifest: Manifest) -> Iterator[object]:
     yield from (manifest.fingerprint.optimizer, manifest.fingerprint.schedule)
     for entry in manifest.files:
         yield from (entry.name, entry.sha256)
-    for parameter in manifest.fingerprint.parameters:
+    for parameter in (*manifest.fingerprint.parameters, *(manifest.initial_fingerprint or NO_FINGERPRINT).parameters):
         yield from (parameter.name, parameter.dtype)

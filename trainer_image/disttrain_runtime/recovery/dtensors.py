@@ -54,7 +54,7 @@ def load_local_tensors(targets: Mapping[str, Tensor], values: Mapping[str, Tenso
     for name, value in values.items():
         local = get_local_tensor(targets.get(name))
         if name not in targets or (local.shape, local.dtype) != (value.shape, value.dtype):
-            raise RecoveryError(f"{name} is not sharded as it was before the failure")
+            raise RecoveryError(f"{name} has another name, shape, dtype or sharding than in the saved state")
         local.detach().copy_(value)
 
 

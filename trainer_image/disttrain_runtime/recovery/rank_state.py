@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from disttrain_runtime.errors import RecoveryError
+from disttrain_runtime.recovery.buffers import fit_buffers, list_buffers
 from disttrain_runtime.recovery.dtensors import get_local_tensor, is_dtensor, load_local_tensors
 from disttrain_runtime.serialization.digests import list_dense_parts
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
@@ -120,6 +121,7 @@ def export_shard(model: nn.Module) -> dict[str, Tensor]:
 def load_shard(model: nn.Module, weights: Mapping[str, Tensor]) -> None:
     """Copy the result of `export_shard` into the model. Raises RecoveryError if it does not fit."""
     reshard(model)  # The next forward pass would use the gathered initial weights.
+    weights = fit_buffers(list_buffers(model), weights, lambda: export_shard(model))
     load_local_tensors(export_shard(model), weights)
 
 
@@ -129,6 +131,7 @@ def _has_own_memory(tensor: Tensor) -> bool:
 
 def load_weights(model: nn.Module, weights: Mapping[str, Any]) -> None:
     """Copy the result of `export_weights` into the model. Raises RecoveryError if it is of another model."""
+    weights = fit_buffers(list_buffers(model), weights, lambda: export_weights(model))
     own = export_weights(model)
     if {n: (t.shape, t.dtype) for n, t in own.items()} != {n: (t.shape, t.dtype) for n, t in weights.items()}:
         raise RecoveryError("the model has other parameters or buffers than before the restart")

@@ -18,6 +18,7 @@ from torch.distributed.tensor import DTensor
 from disttrain_runtime.checkpoint.manifest import Fingerprint, ParameterShape
 from disttrain_runtime.checkpoint.task.lazy import LazyTensor
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.recovery.buffers import fit_buffers, list_buffers
 from disttrain_runtime.recovery.stateful import load_state
 from disttrain_runtime.serialization.structure import restore_layouts
 from disttrain_runtime.strategies.combined_optimizer import list_optimizers, list_schedules
@@ -85,7 +86,8 @@ class TrainState:
             for name, tensor in self.model_state_dict().items():
                 tensor.copy_(state[MODEL][name])
         else:
-            load_state(unwrap_compiled(self.shard.model), state[MODEL])
+            model = unwrap_compiled(self.shard.model)
+            load_state(model, fit_buffers(list_buffers(model), state[MODEL], model.state_dict))
         if OPTIMIZER in state:
             self.load_optimizer_state(state[OPTIMIZER], copy=copy)
         if self.schedule is not None:

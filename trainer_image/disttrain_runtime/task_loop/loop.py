@@ -27,6 +27,7 @@ from disttrain_runtime.rank.connection import TaskConnection
 from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.rank.step_timer import TIMER
+from disttrain_runtime.recovery.buffers import describe_lost_buffers
 from disttrain_runtime.recovery.client import (
     Fresh,
     PlainResume,
@@ -155,6 +156,8 @@ class TaskTrainer:
 
     def _prepare_review(self) -> None:
         self.monitor.flush_history()
+        if names := self._state.list_lost_buffers():
+            self._session.status.add_problem(*describe_lost_buffers(names))
         if self.strategy.privacy is not None and self.strategy.has_unequal_extra_state():
             self._session.disable_snapshots(
                 "the extra state of the model or of the task differs between the ranks, so it may depend on their "

@@ -24,6 +24,7 @@ from disttrain_runtime.checkpoint.task.lazy import read_tensors
 from disttrain_runtime.checkpoint.tensor_source import TensorSource
 from disttrain_runtime.errors import DivergedError
 from disttrain_runtime.rank.runtime import RankRuntime
+from disttrain_runtime.recovery.buffers import list_buffers
 from disttrain_runtime.recovery.client import Capture, SaveReason, SaveRequest, SessionClient, WeightReview
 from disttrain_runtime.recovery.save import CheckpointSaver
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
@@ -31,6 +32,7 @@ from disttrain_runtime.recovery.weights import WeightChanges
 from disttrain_runtime.serialization.digests import iterate_leaves
 from disttrain_runtime.serialization.frozen import digest_each
 from disttrain_runtime.strategies.combined_optimizer import list_optimizers
+from disttrain_runtime.strategies.parallel.shard import unwrap_compiled
 from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.strategies.train_state import MODEL, OPTIMIZER
 from disttrain_runtime.task.rng import RNG_SCHEME
@@ -77,6 +79,7 @@ class TaskState(SessionClient):
         self._static_files = make_static_files(static_files)
         self._files = TaskFiles()
         self._fingerprint = strategy.fingerprint()
+        self._resizable = set(() if strategy.is_sharded else list_buffers(unwrap_compiled(strategy.model)))
         sync = strategy.sync
         # With privacy, an attribute may hold activations, which must not leave this rank without noise.
         self.is_tracked = not (strategy.is_sharded or sync.has_local_steps or sync.owns_update or strategy.privacy)
@@ -127,6 +130,13 @@ class TaskState(SessionClient):
             omits_frozen=False,  # `capture` leaves them out, also if the model is not tracked.
             read_state=lambda: _omit(strategy.state_dict(), MODEL, OPTIMIZER),
         )
+
+    def list_lost_buffers(self) -> list[str]:
+        """Return the buffers that have changed since the warm-up in a way that only a tracked model can restore."""
+        if self.is_tracked:
+            return []
+        changed = set(self._strategy.fingerprint().parameters) - set(self._fingerprint.parameters)
+        return sorted({tensor.name for tensor in changed} - self._resizable)
 
     # The interface of a `SessionClient`
 
@@ -203,6 +213,8 @@ class TaskState(SessionClient):
 
     @override
     def save_checkpoint(self, saver: CheckpointSaver, request: SaveRequest) -> None:
+        if not self._strategy.is_sharded:
+            self.checkpoints.fingerprint = self._strategy.fingerprint()
         self._saver.save(saver, request)
 
     @override

@@ -14,6 +14,7 @@ ConvBase = _ConvNd
 PARAMETER_TABLE = "_parameters"
 BUFFER_TABLE = "_buffers"
 MODULE_TABLE = "_modules"
+NON_PERSISTENT_NAMES = "_non_persistent_buffers_set"
 TENSOR_TABLES = (PARAMETER_TABLE, BUFFER_TABLE)
 HOOK_TABLES = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 COMPILED_CALL = "_compiled_call_impl"

@@ -6,7 +6,7 @@ import errno
 import hashlib
 import os
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -201,3 +201,13 @@ def test_damaged_remote_file_is_replaced(job: CheckpointDir, monkeypatch: pytest
     Process(fresh).save(2)
     RemoteCheckpoints(store, fresh.fence).copy(fresh.volume, 2, keep=2)
     assert b"".join(store.read(path)) == original
+
+
+def test_checkpoint_with_a_late_buffer_fits_the_initial_model(job: CheckpointDir) -> None:
+    initial = replace(EXPECTED.fingerprint, parameters=EXPECTED.fingerprint.parameters[1:])
+    expected = replace(EXPECTED, fingerprint=initial)
+    rank, process = start_rank(job, expected=expected), Process(job)
+    rank.fingerprint = EXPECTED.fingerprint
+    rank.save(1, process.capture())
+    assert load_state(job.volume.path(1), expected)["model"].keys() == process.model.keys()
+    assert StoredCheckpoint.open(job.volume.path(1)).list_tensors().keys() == process.model.keys()

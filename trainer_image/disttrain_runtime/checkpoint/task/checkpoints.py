@@ -51,6 +51,8 @@ class TaskCheckpoints(CheckpointManager):
     ) -> None:
         super().__init__(config, reporter, clock, is_cancelled)
         self._expected = expected
+        self.fingerprint = expected.fingerprint
+        """That of the state that is being saved."""
         self._locate = locate
         self._verified: VerifiedCheckpoint | None = None
         self._has_repaired = False
@@ -103,9 +105,9 @@ class TaskCheckpoints(CheckpointManager):
     def _describe_checkpoint(self, manifest: Manifest, *, is_finished: bool) -> Callable[[Path], Manifest]:
         epoch, position = self._locate(manifest.step)
         expected = self._expected
-        return lambda _: replace(
-            manifest, epoch=epoch, position=position, sampling=expected.sampling, fingerprint=expected.fingerprint
-        )
+        initial = expected.fingerprint if expected.fingerprint != self.fingerprint else None
+        manifest = replace(manifest, fingerprint=self.fingerprint, initial_fingerprint=initial)
+        return lambda _: replace(manifest, epoch=epoch, position=position, sampling=expected.sampling)
 
     def read(self, path: Path, group: Group, frozen: FrozenTensors) -> dict[str, Any]:
         """Return the state in the checkpoint that `restore` has chosen. Collective. See `read_checkpoint`."""

@@ -41,6 +41,7 @@ from disttrain_runtime.integrations.lightning.validation import ValidationLoader
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.features import guard, switch_off
 from disttrain_runtime.rank.script_calls import forwards_calls
+from disttrain_runtime.recovery.buffers import fit_buffers, list_buffers
 from disttrain_runtime.recovery.client import (
     Capture,
     Finished,
@@ -239,10 +240,16 @@ class FitCall(SessionClient):
                     "restore_datamodule": self._restore_datamodule,
                 }
                 patches.enter_context(_CONNECTOR.apply_each(steps, owner=trainer._checkpoint_connector))
+                if support.is_replicated(self._package, trainer.strategy):
+                    patches.enter_context(
+                        _STRATEGY.apply(self._load_model, owner=trainer.strategy, name="load_model_state_dict")
+                    )
                 if has_optimizers(start):
                     patches.enter_context(
                         _STRATEGY.apply(_skip, owner=trainer.strategy, name="load_optimizer_state_dict")
                     )
+            note: dict[str, Handler] = {"_restore_modules_and_callbacks": self._note_buffers}
+            patches.enter_context(_CONNECTOR.apply_each(note, owner=trainer._checkpoint_connector))
             return self._run(ckpt_path and str(ckpt_path), **self._options)
 
     @property
@@ -523,6 +530,17 @@ class FitCall(SessionClient):
             session.status.progress.read_later(metrics, session.status.update_metrics)
 
     # Resuming
+
+    def _note_buffers(self, restore: Handler, *args: Any, **kwargs: Any) -> None:
+        list_buffers(self._model)  # A load and the sanity check both come before the session tracks the model.
+        restore(*args, **kwargs)
+
+    def _load_model(self, load: Handler, checkpoint: Mapping[str, Any], **options: Any) -> None:
+        if self._point is not None:
+            saved = checkpoint["state_dict"]
+            if fit_buffers(list_buffers(self._model), saved, self._model.state_dict).keys() != saved.keys():
+                options["strict"] = False  # The session restores the other buffers, and checks all weights.
+        load(checkpoint, **options)
 
     def _restore_modules(self, restore: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         """Load the checkpoint and the callbacks when Lightning would, because later hooks may depend on them."""

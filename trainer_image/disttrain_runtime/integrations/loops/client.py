@@ -41,6 +41,7 @@ from disttrain_runtime.integrations.loops.outside_input import OutsideInput
 from disttrain_runtime.integrations.loops.partition import (
     describe_shard,
     find_partition,
+    list_named_buffers,
     list_named_weights,
     list_prefixes,
 )
@@ -48,6 +49,7 @@ from disttrain_runtime.integrations.loops.roots import LoopObjects
 from disttrain_runtime.rank.connection import get_connection, report_fixed_workers
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery import dtensors
+from disttrain_runtime.recovery.buffers import fit_buffers
 from disttrain_runtime.recovery.client import (
     Capture,
     PlainResume,
@@ -141,6 +143,7 @@ class LoopClient(SessionClient):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         for model in self._objects.models.values():
             reshard(model)  # The next forward pass would use the gathered initial weights.
+        state = fit_buffers(list_named_buffers(self._objects.models), state, self._list_local_weights)
         rest = dict(state)
         for prefix, zero in self._list_zero().items():
             own = {name.removeprefix(prefix): rest.pop(name) for name in state if name.startswith(prefix)}

@@ -31,6 +31,7 @@ from disttrain_runtime.checkpoint.framework import hash_description
 from disttrain_runtime.checkpoint.task.slices import DimSplit, compute_slice_bounds
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.integrations.loops.roots import LoopObjects, list_master_weights, unwrap_stage
+from disttrain_runtime.recovery.buffers import list_buffers
 from disttrain_runtime.recovery.dtensors import get_local_tensor, is_dtensor
 from disttrain_runtime.recovery.rank_state import export_weights
 from disttrain_runtime.recovery.weights import digest_tensors
@@ -131,6 +132,12 @@ def list_named_weights(models: Mapping[str, nn.Module], *, is_sharded: bool) -> 
     return weights
 
 
+def list_named_buffers(models: Mapping[str, nn.Module]) -> dict[str, tuple[nn.Module, str]]:
+    """Return the results of `list_buffers` under the names of `list_named_weights`."""
+    named = zip(list_prefixes(models), models.values(), strict=True)
+    return {prefix + name: each for prefix, m in named for name, each in _unwrap_names(m, list_buffers(m)).items()}
+
+
 def list_prefixes(paths: Collection[str]) -> list[str]:
     """Return the start of each model's names, which is its variable if there are several models."""
     if len(paths) == 1:
@@ -144,7 +151,7 @@ def _unwrap_path(path: str) -> str:
     return re.sub(r"(\.(_forward_|_original_)?module)+$", "", remove_wrapper_names(path))
 
 
-def _unwrap_names(model: nn.Module, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def _unwrap_names(model: nn.Module, tensors: Mapping[str, Any]) -> dict[str, Any]:
     """Remove the wrappers from the names of a model's tensors."""
     prefixes = [
         f"{path}.module.".lstrip(".")

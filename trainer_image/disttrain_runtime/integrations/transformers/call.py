@@ -413,7 +413,7 @@ class TrainerCall(SessionClient):
         path = Path(checkpoint)
         rng = capture_rng()
         flags = [(parameter, parameter.requires_grad) for parameter in model.parameters()]
-        with weights.convert_loaded_weights(model, path) as names:
+        with weights.convert_loaded_weights(model, path, fits_buffers=not isinstance(self._start, FromScript)) as names:
             # The trainer cannot load an adapter that `PreTrainedModel.add_adapter` has added.
             if not (vars(model).get("_hf_peft_config_loaded") and (path / weights.OMITTED_WEIGHTS_FILE).exists()):
                 original(checkpoint, *args, **kwargs)

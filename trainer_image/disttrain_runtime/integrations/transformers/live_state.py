@@ -13,6 +13,7 @@ from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.integrations.deepspeed.state import ZeroState
 from disttrain_runtime.integrations.deepspeed.support import describe_overridden_settings, find_obstacle, is_engine
 from disttrain_runtime.recovery import dtensors
+from disttrain_runtime.recovery.buffers import fit_buffers, list_buffers
 from disttrain_runtime.recovery.rank_state import export_shard, export_weights, load_shard, load_weights
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
@@ -34,6 +35,7 @@ class LiveState:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
+        list_buffers(trainer.model)  # A checkpoint is loaded before the session tracks the model.
 
     def prepare_tracking(self, session: TrainingSession, roots: StateRoots) -> StateRoots:
         """Return the roots to track, once the trainer has wrapped its model."""
@@ -135,4 +137,4 @@ class LiveEngine(LiveState):
     def _load(self, weights: Mapping[str, Tensor]) -> None:
         if self._zero is None:
             raise RecoveryError(f"the snapshot cannot be loaded: {self._obstacle}")
-        self._zero.load_state_dict(weights)
+        self._zero.load_state_dict(fit_buffers(list_buffers(self._zero.engine.module), weights, self._export))

@@ -27,6 +27,7 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 from disttrain_runtime.errors import InexactRecoveryError
+from disttrain_runtime.recovery.buffers import fit_buffers, list_buffers
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, override_value
 from disttrain_runtime.torch_compat.modules import COMPILED_MODULE
@@ -68,7 +69,7 @@ class LoadedNames:
 
 
 @contextmanager
-def convert_loaded_weights(model: nn.Module, checkpoint: Path) -> Iterator[LoadedNames]:
+def convert_loaded_weights(model: nn.Module, checkpoint: Path, *, fits_buffers: bool = False) -> Iterator[LoadedNames]:
     """Convert the input of `model.load_state_dict(…, strict=False)` inside the block to the model's own format."""
     names = LoadedNames()
     sharded_names = _read_index(checkpoint)
@@ -88,6 +89,8 @@ def convert_loaded_weights(model: nn.Module, checkpoint: Path) -> Iterator[Loade
             trained = {name: p.shape for name, p in model.named_parameters() if p.requires_grad}
             pruned = {name for name in trained.keys() & state_dict.keys() if state_dict[name].shape != trained[name]}
             state_dict = {name: value for name, value in state_dict.items() if name not in pruned}
+        if fits_buffers:
+            fit_buffers(list_buffers(model), state_dict, dict)
         result = load(state_dict, False, *args, **kwargs)
         names.accepted.update(model.state_dict().keys() - set(result.missing_keys))
         names.skipped.update(result.unexpected_keys)

@@ -33,6 +33,7 @@ from disttrain_runtime.torch_compat.modules import (
     COMPILED_CALL,
     HOOK_TABLES,
     MODULE_TABLE,
+    NON_PERSISTENT_NAMES,
     PARAMETER_TABLE,
 )
 from disttrain_runtime.torch_compat.tensors import list_gradient_hooks
@@ -226,6 +227,7 @@ class ObjectGraph:
             is_swapped = name == PARAMETER_TABLE and fsdp.is_managed(module)
             if not is_swapped and isinstance(table := vars(module).get(name), dict):
                 yield from self._add_scope(Scope(f"{path}:{name}", table))
+        yield f"{path}.{NON_PERSISTENT_NAMES}", vars(module).get(NON_PERSISTENT_NAMES)
         for index, hook in enumerate(list_hooks(module)):
             yield f"{path}.hooks[{index}]", hook
         if type(module).set_extra_state is not nn.Module.set_extra_state:

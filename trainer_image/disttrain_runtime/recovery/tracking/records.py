@@ -8,6 +8,7 @@ the optimizers if the framework would not restore them exactly, and each rank's 
 
 from __future__ import annotations
 
+import json
 import os
 import secrets
 from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
@@ -27,6 +28,7 @@ from disttrain_runtime.distributed.state_transfer import split_state, unpack_sta
 from disttrain_runtime.errors import EntrypointError, RecoveryError, StateMismatchError
 from disttrain_runtime.rank import script_files
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
+from disttrain_runtime.recovery.buffers import describe_buffers, describe_lost_buffers
 from disttrain_runtime.recovery.rank_state import from_bytes
 from disttrain_runtime.recovery.snapshots.state_file import StateFile, build_state_file
 from disttrain_runtime.recovery.tracking.carried import CarriedState, Export, checksum_entries
@@ -56,6 +58,7 @@ class StateRecord:
 
     Attributes:
         weights: The checksums of the parameters and persistent buffers, other than the ones in `export`.
+        buffers: The result of `describe_buffers`, as JSON.
         optimizer: The checksums of the optimizers' state, by parameter.
         client: The checksums of the result of `StateRoots.read_state`.
         is_client_plain: Whether that has no tensor subclass, which a client converts, so that no source is exact.
@@ -73,6 +76,7 @@ class StateRecord:
 
     export: Export
     weights: dict[str, str]
+    buffers: str = "{}"
     optimizer: dict[str, str]
     client: dict[str, str] = field(default_factory=dict)
     is_client_plain: bool = True
@@ -100,7 +104,7 @@ class StateRecord:
             StateVersionError: Another release has saved the record.
         """
         check_version("the record of the training state", state, RECORD_VERSION)
-        values = {item.name: state[item.name] for item in fields(cls)}
+        values = {item.name: state[item.name] for item in fields(cls) if item.name in state}
         values["export"] = Export.from_state_dict(state["export"], base)
         return cls(**values)
 
@@ -196,6 +200,7 @@ class CheckedState:
     def track(self, roots: StateRoots, world_size: int) -> None:
         """Start tracking objects that are set up and have not been trained."""
         self._roots = roots
+        describe_buffers(roots.models)  # This notes the initial ones.
         self._placement = f"{self._device.type}/{world_size}" if roots.is_sharded else self._device.type
         self.optimizers = OptimizerState(roots, self._device)
         self.carried.track(roots, self.optimizers)
@@ -237,7 +242,12 @@ class CheckedState:
             self._next_test_step = 2 * step - self._first_test_step + 1
         in_optimizers = self.optimizers.find_problems(is_full=is_full) if self.is_testable else []
         for_additions = "Add them before training starts, and let them take effect from the step that you choose"
-        return [(lost, for_optimizer) for lost in in_optimizers] + [
+        problems = [(lost, for_optimizer) for lost in in_optimizers]
+        if self.is_sharded and not self._adds_optimizers:  # The framework's own loader reads such a checkpoint.
+            buffers = describe_buffers(self._roots.models).items()
+            if names := [name for name, (old, new) in buffers if old.partition("[")[1:] != new.partition("[")[1:]]:
+                problems.append(describe_lost_buffers(names))
+        return problems + [
             (lost, for_additions if lost.startswith((LOST_HOOKS, LOST_PARAMETERS)) else for_others)
             for lost in self.carried.find_problems(step)
         ]
@@ -258,6 +268,7 @@ class CheckedState:
         record = StateRecord(
             export=export,
             weights={},
+            buffers=json.dumps(describe_buffers(self._roots.models)),
             optimizer={},
             is_client_plain=all(type(x.detach()) is Tensor for x in tree_leaves(client) if isinstance(x, Tensor)),
             layout=self._layout,
@@ -369,6 +380,7 @@ class CheckedState:
                 "the saved state is from a run with modelAveraging or diLoCo, whose replicas differ, and DDP would "
                 "never make them equal again. It is kept. Use one of these methods, or start a new job from its model"
             )
+        self._check_buffers(record)
         self.carried.load(export, self._checks)
         self.restored_attempt = record.attempt
         self.restored_file_mark = record.file_mark
@@ -425,9 +437,11 @@ class CheckedState:
     def _pack_tensors(self, packed: Mapping[str, Any] | None) -> PackedState:
         assert self.optimizers is not None
         weights = {} if self.are_replicas_equal else self._roots.list_weights()
+        # The tracker carries the buffers that the model may not have in this form when these are loaded.
+        changed = {name for name, (old, new) in describe_buffers(self._roots.models).items() if old != new}
         return PackedState({
             "optimizers": packed["optimizers"] if packed else self.optimizers.state_dict(),
-            "weights": {name: list_dense_parts(tensor) for name, tensor in weights.items()},
+            "weights": {name: list_dense_parts(tensor) for name, tensor in weights.items() if name not in changed},
         })  # fmt: skip
 
     def confirm_checkpoint(self, directory: Path, rank: int, *, is_resized: bool, allows_changes: bool) -> None:
@@ -488,6 +502,18 @@ class CheckedState:
         if names:
             self._checks.add_not_restored(summarize_names(names))
         return not any(name.startswith("optimizer.") for name in names)
+
+    def _check_buffers(self, record: StateRecord) -> None:
+        """Refuse a state that would undo an edit of a buffer's shape or dtype."""
+        saved = json.loads(record.buffers)
+        for name, (initial, _) in describe_buffers(self._roots.models).items():
+            first, last = saved.get(name, (initial, initial))
+            # Within a job, the script's own resume may have loaded any earlier form of a buffer that grows.
+            if initial not in (first, last) and (first == last or record.job_uid != self._job_uid):
+                raise StateMismatchError(
+                    f"the script creates the buffer {name} as {initial}, but the saved run created it as {first}. "
+                    "Undo that change, or start a new job"
+                )
 
     def _check_weights(self, record: StateRecord, first: StateRecord, omitted: Collection[str] = ()) -> None:
         live = _checksum_values(self._roots.list_weights())
