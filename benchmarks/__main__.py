@@ -38,7 +38,7 @@ BENCHMARKS = {
     "torn-snapshots": Benchmark("snapshots.torn", "Snapshots that a write during their copy has made wrong"),
     "lost-snapshots": Benchmark("snapshots.lost", "Complete snapshots that random stops, kills and lost pods destroy"),
     "large-state": Benchmark("snapshots.large", "Time and memory per GB of a job that loses a pod (needs 24 GiB)"),
-    "no-harm": Benchmark("no_harm", "Results, files and growing resources without faults, against torchrun"),
+    "no-harm": Benchmark("no_harm", "Results and files of fixed and generated scripts, against torchrun"),
     "fsdp-throughput": Benchmark("scripts.throughput", "Speed of a Trainer with FSDP2, against torchrun"),
     "storm": Benchmark("recovery.storm", "Identical weights after random faults", nodes=3),
     "partition": Benchmark("recovery.partition", "Fencing of a partitioned node", nodes=2),

@@ -1,0 +1,66 @@
+"""Copies the code of disttrain, and shortens the time limits in the copy.
+
+`spec.recovery.hangTimeoutSeconds` would not do, because it also permits restarts that the defaults do not.
+"""
+
+from __future__ import annotations
+
+import compileall
+import hashlib
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+from benchmarks.checkout import export_commit
+from benchmarks.no_harm.generated.recipes import TIME_SCALE
+from dev.access import REPOSITORY
+
+ROOTS = ("operator", "trainer_image")
+LIMITS = {
+    "trainer_image/disttrain_runtime/agent/watchdog/scripts.py": "WARNING_SECONDS, HANG_SECONDS, BUSY_SECONDS",
+    "operator/disttrain_operator/core/findings.py": "LONG_PAUSE",
+    "operator/disttrain_operator/kube/observe_spec.py": "DEFAULT_EVERY_SECONDS",
+}
+"""The assignments to scale. Limits on starts and heartbeats stay, because imports and the scheduler are no faster."""
+
+
+def export_product(commit: str | None, folder: Path) -> Path:
+    """Write the code of a commit, or of the working tree, into a new folder with scaled limits, and return it."""
+    if commit is None:
+        for root in ROOTS:
+            shutil.copytree(REPOSITORY / root, folder / root, ignore=shutil.ignore_patterns("__pycache__"))
+    else:
+        export_commit(commit, folder)
+    for name, constants in LIMITS.items():
+        (folder / name).write_text(scale_constants((folder / name).read_text(), constants))
+    for root in ROOTS:
+        compileall.compile_dir(folder / root, quiet=1)
+    return folder
+
+
+def scale_constants(source: str, constants: str) -> str:
+    """Multiply each value in the line `constants = ...` by `TIME_SCALE`."""
+
+    def scale(match: re.Match[str]) -> str:
+        return f"{constants} = " + ", ".join(f"{TIME_SCALE} * ({value})" for value in match[1].split(", "))
+
+    scaled, count = re.subn(rf"^{constants} = ([^#\n]+)", scale, source, flags=re.MULTILINE)
+    if count != 1:
+        raise ValueError(f"Expected one assignment to {constants}, but found {count}. Update LIMITS in {__name__}.")
+    return scaled
+
+
+def name_version(commit: str | None) -> str:
+    """Return the short ID of a commit, or of HEAD with a digest of any uncommitted changes to the product."""
+    name = _run_git("rev-parse", "--short=8", commit or "HEAD")
+    if commit is not None:
+        return name
+    new_files = _run_git("ls-files", "--others", "--exclude-standard", *ROOTS).splitlines()
+    changes = _run_git("diff", "HEAD", "--", *ROOTS).encode()
+    changes += b"".join((REPOSITORY / file).read_bytes() for file in new_files)
+    return f"{name}+{hashlib.sha256(changes).hexdigest()[:6]}" if changes else name
+
+
+def _run_git(*arguments: str) -> str:
+    return subprocess.check_output(["git", *arguments], cwd=REPOSITORY, text=True).strip()
