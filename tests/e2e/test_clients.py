@@ -177,3 +177,4 @@ def test_client_survives_drain_kill_and_loss_of_all_pods(cluster: Cluster, clien
     status = train.status
     assert (status["instrumentation"]["integration"], status["progress"]["step"]) == (client, STEPS)
     assert status["attempts"] <= 1, "only the killed rank counts against the budget"
+    assert status["recovery"]["restartSafety"] == {"safe": True}

@@ -23,7 +23,7 @@ VERDICTS = TARGETS.with_name("no_harm_generated.json")
 """The labels of each script, by version. A script's key has its digest, so a changed script runs again."""
 BASELINE = "baa05df8"
 FIRST_RECORDED_SEED, FULL_COUNT = 10_000, 100
-_FACTS = ("protected", "killed", "failed under torchrun", "restarted without a fault", "differed with a warning")
+_LABELS = ("protected", "killed", "failed under torchrun", "restarted without a fault", "differed with a warning")
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -56,7 +56,7 @@ def measure(options: argparse.Namespace) -> int:
             VERDICTS.write_text(json.dumps(verdicts) + "\n")
     if list(folder.iterdir()) == [product]:
         shutil.rmtree(folder)
-    print(f"worse_than_torchrun: {_format_harms(labels.values())}. {_format_facts(labels.values())}")
+    print(f"worse_than_torchrun: {_format_harms(labels.values())}. {_format_labels(labels.values())}")
     if options.first_seed >= FIRST_RECORDED_SEED and options.count >= FULL_COUNT and version != BASELINE:
         _record(version, labels)
     else:
@@ -74,7 +74,7 @@ def _record(version: str, labels: dict[int, list[str]]) -> None:
         ours=_format_harms(labels.values()),
         baseline=f"{_format_harms(baseline)} at {BASELINE}" if baseline else "not measured",
         n=len(labels),
-        note=f"Seeds {min(labels)} to {max(labels)}. {_format_facts(labels.values())}",
+        note=f"Seeds {min(labels)} to {max(labels)}. {_format_labels(labels.values())}",
         commit=version,
         command=f"make bench NAME=no-harm OPTIONS='--only generated --first-seed {min(labels)}'",
     )
@@ -89,14 +89,14 @@ def _read_verdicts() -> Any:
 
 
 def _list_labels(result: SeedResult) -> list[str]:
-    facts = (
+    details = (
         result.is_protected,
         result.is_killed,
         result.has_torchrun_failed,
         result.restarts > 0 and not result.recipe.has_fault,
         bool(result.harms) and not result.worse_kinds,
     )
-    return [*result.worse_kinds, *(label for label, holds in zip(_FACTS, facts, strict=True) if holds)]
+    return [*result.worse_kinds, *(label for label, holds in zip(_LABELS, details, strict=True) if holds)]
 
 
 def _count_worse(scripts: Collection[list[str]]) -> int:
@@ -105,9 +105,9 @@ def _count_worse(scripts: Collection[list[str]]) -> int:
 
 def _format_result(result: SeedResult) -> str:
     verdict = "WORSE" if result.worse_kinds else "ok"
-    facts = ", ".join([*_list_labels(result), f"restarts: {result.restarts}", f"{result.seconds:.0f} s"])
+    details = ", ".join([*_list_labels(result), f"restarts: {result.restarts}", f"{result.seconds:.0f} s"])
     harms = (f"\n    {harm.kind}: {harm.detail}{' (with a warning)' * harm.has_warning}" for harm in result.harms)
-    return f"{result.recipe.seed} {verdict}: {result.recipe.describe()} [{facts}]{''.join(harms)}"
+    return f"{result.recipe.seed} {verdict}: {result.recipe.describe()} [{details}]{''.join(harms)}"
 
 
 def _format_harms(scripts: Collection[list[str]]) -> str:
@@ -116,5 +116,5 @@ def _format_harms(scripts: Collection[list[str]]) -> str:
     return f"{_count_worse(scripts)} of {len(scripts)}" + (f" ({kinds})" if kinds else "")
 
 
-def _format_facts(scripts: Collection[list[str]]) -> str:
-    return ", ".join(f"{sum(fact in labels for labels in scripts)} {fact}" for fact in _FACTS) + "."
+def _format_labels(scripts: Collection[list[str]]) -> str:
+    return ", ".join(f"{sum(label in labels for labels in scripts)} {label}" for label in _LABELS) + "."

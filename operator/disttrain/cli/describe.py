@@ -198,7 +198,7 @@ def _format_restart_safety(job: Job) -> str:
         return ""
     if safety.safe:
         return "yes"
-    return f"only after a failure or by a rule in spec.recovery.rules, because {safety.message}"
+    return f"only after a crash; without a rule, a hang or NaN is only reported, because {safety.message}"
 
 
 def _format_runtime(job: Job) -> str:

@@ -88,7 +88,7 @@ def explain_inaction(observed: ObservedJob, status: Status, failure_class: Failu
         if finding.may_be_harmless and status.find_tolerance(failure_class, HARMLESS_LOCATION):
             location = HARMLESS_LOCATION
     if why and failure_class is not FailureClass.STRAGGLER:
-        why = f"the program is not restarted, because {why}. {restart_safety.describe_rule(failure_class)}"
+        why = f"the program is not restarted for this, because {why}. {restart_safety.describe_rule(failure_class)}"
     if (tolerance := status.find_tolerance(failure_class, location)) is not None:
         why = tolerance.message
     return f"; {why}" if why else ""

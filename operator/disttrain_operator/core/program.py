@@ -34,6 +34,8 @@ def merge_instrumentation(status: Status, reports: Iterable[Report], start: Rest
     # The Recoverable condition keeps these two.
     selected = replace(_select_mode(known, reported), not_recoverable=None, is_unprotected=False)
     selected = replace(selected, restart_obstacle="", own_resume_step=0)  # They hold for one incarnation.
+    if status.torchrun_fallback is not None:  # The ranks name a variable that the user has not set.
+        selected = replace(selected, message="restores were given up (see the condition Recoverable)")
     return replace(selected, fixed_workers=next(filter(None, sizes), None))
 
 

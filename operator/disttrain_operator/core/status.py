@@ -660,7 +660,9 @@ def _describe_start_over(observed: ObservedJob, status: Status, lost: int, resto
     else:
         is_lower_bound = status.last_recovery is not None and status.last_recovery.step_is_lower_bound
     subject = f"training call {restore.call} of the program" if restore.call > 1 else "the program"
-    if not spec.has_storage:
+    if status.torchrun_fallback is not None:
+        fix = f"Its restores were given up, and it has loaded no save of its own. {restore.kept}".rstrip(". ")
+    elif not spec.has_storage:
         fix = "Set spec.checkpoint.volume or spec.checkpoint.remote to give it a place for checkpoints"
     elif restore.kept:
         fix = (
@@ -682,6 +684,7 @@ def _suggest_resume_loops(observed: ObservedJob, status: Status, purpose: str) -
     """Return a sentence to append that names `spec.recovery.resumeLoops`, or nothing if that would not help."""
     run = observed.job.run
     is_script = status.instrumentation is not None and status.instrumentation.integration == "Script"
+    is_script = is_script and status.torchrun_fallback is None
     if not is_script or run.resume_loops or run.instrumentation != InstrumentationLevel.FULL:
         return ""
     return f". {purpose}, use --resume-loops or spec.recovery.resumeLoops"

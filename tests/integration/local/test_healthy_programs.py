@@ -95,6 +95,6 @@ def test_diverging_loop_is_not_restarted(tmp_path):
 
 
 @pytest.mark.parametrize("why", [*list(UNREPEATABLE)[:1], *more(*list(UNREPEATABLE)[1:])])
-def test_status_says_why_restart_is_unsafe(tmp_path, why):
+def test_reason_for_unsafe_restart(tmp_path, why):
     safety = run_loop(tmp_path, UNREPEATABLE[why]).status["recovery"]["restartSafety"]
     assert not safety["safe"] and why in safety["message"]

@@ -354,7 +354,7 @@ class Reviewer:
                 num_shards = self.num_shards if are_replicas else self._group.world_size
                 found = self.detector.describe_non_finite(damage, step, self.repeats.non_finite_step, num_shards)
                 self._status.check_losses()
-                has_risen = self._group.is_rank_zero and self._status.progress.has_rising_loss()
+                has_risen = bool(self._group.is_rank_zero and self._status.progress.has_rising_loss())
                 found = replace(found, follows_rising_loss=bool(self._group.all_reduce_max([has_risen])[0]))
                 self._handle(found)
                 self._non_finite = found

@@ -365,7 +365,8 @@ class TrainingSession:
             if not self._snapshots.has_other_call:  # The snapshot of a later call covers the set-up of that call.
                 self._heartbeat.mark_finished_training()
         self._heartbeat.enter(Phase.BETWEEN_STEPS)
-        self._connection.has_trained |= self.step > 0
+        if self.step:
+            self._connection.has_trained = True
         self._connection.release()
         self._state.release()
         if isinstance(self.group, LinkedGroup) and not self._memory.is_inherited:  # Or its fetch may need them.

@@ -223,3 +223,17 @@ def test_another_module_may_import_torch_first(tmp_path: Path, first: str) -> No
         "print(safetensors.torch.serialize_file is not safetensors.serialize_file)\n"
     )
     assert run(code, tmp_path, {env.RESUME_LOOPS: "1", "LOCAL_RANK": "0"}) == ("True\nTrue\n", "")
+
+
+@pytest.mark.torch
+def test_destructor_removes_file_at_exit(tmp_path: Path) -> None:
+    code = (
+        "import os, torch\n"
+        "from disttrain_runtime.rank import script_files\n"
+        "class Scratch:\n"
+        f"    def __del__(self, remove=os.remove): remove('{tmp_path}/scratch.bin')\n"
+        "script_files.current.begin(0, print, is_restored=False)\n"
+        f"open('{tmp_path}/scratch.bin', 'w').close()\n"
+        "scratch = Scratch()\n"
+    )
+    assert run(code, tmp_path, {env.JOB_DIR: str(tmp_path)}) == ("", "") and not (tmp_path / "scratch.bin").exists()

@@ -336,6 +336,18 @@ def test_log_that_set_up_rewrites_only_grows(job):
     assert (job.out / "appended.csv").read_text().split() == ["1", "other", *"234"]
 
 
+def test_other_program_writes_while_folder_is_cleared(job):
+    def set_up(out):
+        subprocess.run("echo early > notes.txt", shell=True, cwd=out, check=True)
+        shutil.rmtree(out)
+        out.mkdir()
+        subprocess.run("echo other > appended.csv", shell=True, cwd=out, check=True)
+
+    assert not job.run(append_row, 0, 3) and not job.run(append_row, 3, 4, set_up)
+    assert (job.out / "appended.csv").read_text().split() == ["other", *"1234"]
+    assert [path.read_text() for path in job.folder.rglob("notes.txt")] == ["early\n"]
+
+
 def test_obstacle_outlasts_a_restart(job):
     for start in (0, 3):
         (job.out / "todo").mkdir()
@@ -425,7 +437,7 @@ def test_database_that_set_up_changes_is_named(job):
         ("tempfile.mkdtemp(dir=out)", True),
     ],
 )
-def test_obstacle_says_whether_set_up_can_run_again(job, source, is_repeatable):
+def test_obstacle_matches_second_start(job, source, is_repeatable):
     (script := job.folder / "train.py").write_text(f"import os, shutil, tempfile\n{source}\n")
     (job.out / "item").touch()
 

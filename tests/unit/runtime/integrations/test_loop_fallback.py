@@ -63,7 +63,7 @@ def test_counters_continue():
 def test_own_resume_needs_weights(tmp_path, monkeypatch, name, is_resume):
     recorder = SaveRecorder()
     recorder.earlier_steps, recorder.on_read = {str(tmp_path / name): 10}, str
-    recorder.record_read(tmp_path / name)
+    recorder.record_read(str(tmp_path / name))
     monkeypatch.setattr(fallback, "RECORDER", recorder)
     monkeypatch.setattr(fallback, "count_updates", int)
     assert fallback.has_own_resume(SimpleNamespace(is_later_call=False, has_optimizer_state=False), 0) is is_resume

@@ -95,7 +95,8 @@ def resolve(file: object, directory_fd: int | None = None, caller: FrameType | N
     """
     if not isinstance(file, str | bytes | os.PathLike) or _IGNORED_PATH.search(str(file)):
         return ""
-    if not is_script_call(caller or sys._getframe(), wrappers=__name__):
+    # A destructor may remove a file while the interpreter exits, when no thread can start to record that.
+    if sys.is_finalizing() or not is_script_call(caller or sys._getframe(), wrappers=__name__):
         return ""
     path = journal.resolve_path(file, directory_fd) or ""
     return "" if _IGNORED_PATH.search(path) else path

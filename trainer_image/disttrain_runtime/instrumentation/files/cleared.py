@@ -161,6 +161,8 @@ class ClearedFiles:
         is_earlier = self.is_repeated and path not in self._reset and os.path.lexists(path)
         if is_earlier and (self._history.find_writes(path) or self.is_result(path)):
             self.keep(path, is_overwritten=False)
+        elif is_earlier and self._earlier.num_calls and self._is_modified(path) and _may_be_output(path):
+            backups.keep_replaced(Path(path), is_overwritten=False)  # Another program may have just written it.
 
     @guarded(Feature.OUTPUT_FOLDERS)
     def prepare_creation(self, path: str) -> None:
@@ -278,8 +280,7 @@ class ClearedFiles:
 
     @guarded(Feature.OUTPUT_FOLDERS)
     def put_back(self) -> None:
-        """Return the files of the archive whose names are free, or that this rank's set-up has started anew."""
-        self._logs.flush()
+        """Return the files of the archive whose names are free, the logs, and the files that this rank has reset."""
         self._read_versions()
         reset = {os.path.realpath(path): path for path in self._reset}  # A new folder may have become a link.
         with suppress(OSError), lock_archive():
@@ -290,7 +291,8 @@ class ClearedFiles:
             for path in filter(os.path.lexists, kept):
                 with suppress(OSError):
                     is_same = journal.read_version(path) == journal.read_version(_locate(path))
-                    if is_same or (path in reset and self._undo_reset(_locate(path), Path(path))):
+                    may_change = path in reset or self._history.find_writes(path) is Change.APPENDED
+                    if is_same or (may_change and self._undo_reset(_locate(path), Path(path))):
                         _locate(path).unlink(missing_ok=True)
                         self._reset.discard(reset.get(path, ""))  # The start of an epoch may empty it once more.
                         self._native.discard(path)
@@ -315,7 +317,7 @@ class ClearedFiles:
         return not is_flag and (bool(writes) or has_lost_folder)
 
     def _undo_reset(self, kept: Path, path: Path) -> bool:
-        """Give a file that only this job has started anew its earlier contents, and return whether it has them."""
+        """Give a file that was started anew its earlier contents, and return whether it has them."""
         writes = self._history.find_writes(str(path))
         if filecmp.cmp(kept, path, shallow=False):
             return True
@@ -362,7 +364,7 @@ class ClearedFiles:
             with suppress(OSError):
                 name = f"cleared-{len(self._earlier.periods)}"
                 archive = _get_archive().rename(backups.get_archive(name, journal.get_group()))
-                logger.warning("the files of training that the script's set-up has removed are kept in %s", archive)
+                logger.warning("the earlier files that the script's set-up has removed are kept in %s", archive)
                 return archive
         return None
 

@@ -191,7 +191,10 @@ class FileWatcher(ScriptFiles):
 
     @override
     def has_cleared_files(self) -> bool:
-        return self._phase is _Phase.SEEKING and bool(self.cleared.list_kept())
+        if self._phase is not _Phase.SEEKING:
+            return False
+        self.logs.flush()  # Another rank may append the earlier rows to this rank's log.
+        return bool(self.cleared.list_kept())
 
     @override
     def put_back_cleared_files(self) -> None:

@@ -232,7 +232,8 @@ class DataRecorder:
         self._attributes.find(loader)
         self._reads_ahead = unwrap_loader(loader) is not loader
         self._has_states = all(map(has_loader_state, self._loaders))
-        self._checks.has_stream_without_state |= any(map(is_stream_without_state, self._loaders))
+        if any(map(is_stream_without_state, self._loaders)):
+            self._checks.has_stream_without_state = True
         # Any other `state_dict` may communicate, so all ranks must call it for the same batches.
         self._schedule = StateSchedule() if all(map(is_torchdata_loader, self._loaders)) else None
 
