@@ -1,14 +1,25 @@
 """Generated scripts of `make bench NAME=no-harm` on which baa05df8 was worse than torchrun."""
 
+import pickle
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from benchmarks.no_harm.generated.product import export_product
-from benchmarks.no_harm.generated.runner import run_seeds
+from dev.access import REPOSITORY
 
 pytestmark = pytest.mark.torch
 
+RUN_SEED = """
+import pathlib, pickle, sys
+from benchmarks.no_harm.generated.runner import run_seeds
+
+product, folder = map(pathlib.Path, sys.argv[2:])
+(result,) = run_seeds([int(sys.argv[1])], product, folder, jobs=1)
+(folder / "result.pickle").write_bytes(pickle.dumps(result))
+"""
 HABITS = {
     3: {"trigger": "requeue", "saves": "best", "sweep": "unfinished", "resume": "atomic"},
     8: {"shared": "table", "log": "a", "saves": "renamed-best"},
@@ -23,7 +34,9 @@ def product(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.parametrize("seed", HABITS)
 def test_script_is_not_worse_than_under_torchrun(seed: int, product: Path, tmp_path: Path) -> None:
-    (result,) = run_seeds([seed], product, tmp_path, jobs=1)
+    # A process has one fork server, and the ranks of other tests need other modules in it.
+    subprocess.run([sys.executable, "-c", RUN_SEED, str(seed), product, tmp_path], cwd=REPOSITORY, check=True)
+    result = pickle.loads((tmp_path / "result.pickle").read_bytes())
     print((tmp_path / f"{seed}/disttrain/log").read_text())
     assert result.recipe.habits == HABITS[seed], "the generator has changed, so choose a seed with these habits"
     assert result.is_protected and not result.has_torchrun_failed
