@@ -10,6 +10,7 @@ from benchmarks.faults.cases import FAULTS
 from benchmarks.faults.injection import Victim
 from benchmarks.recovery.faults import InjectionError
 from benchmarks.recovery.step_log import StepLog
+from disttrain_operator.core.findings import LONG_PAUSE
 from tests.support.harness.cluster import Job
 
 WEIGHTS = {
@@ -58,9 +59,11 @@ def inject_until_healed(fault: str, volume: Path, job: Job, pod: str) -> Iterato
             status["progress"]["step"] > max(first_step, status["recovery"]["last"].get("step", 0)) + HEALTHY_STEPS
         )
 
+    # A second hang on the same line is allowed as a pause before it is healed.
+    timeout = TIMEOUT_SECONDS + (LONG_PAUSE.total_seconds() if fault == "hang" else 0)
     try:
         with case.inject(Victim(job, folder, rank, pid, pod, uid, node)):
-            job.cluster.until(f"{fault} is healed", is_healed, TIMEOUT_SECONDS, every=1)
+            job.cluster.until(f"{fault} is healed", is_healed, timeout, every=1)
     finally:
         for marker in (*folder.glob("*@*"), *folder.glob("occurred")):  # In the other order, the fault would recur.
             marker.unlink()
