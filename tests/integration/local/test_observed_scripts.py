@@ -156,7 +156,7 @@ def test_evaluation_longer_than_timeout_is_no_hang(tmp_path: Path) -> None:
 def test_nan_is_reported(tmp_path: Path) -> None:
     with LocalRun(tmp_path, with_fault("nan", 1, 40, "ddp_loop.py"), workers=2, snapshot_steps=1) as run:
         job = run.wait()
-    assert re.search(r"the weights are NaN after step 40 on rank 1", find_warning(job, "NonFinite")["message"])
+    assert re.search(r"the weights are NaN after step 40 on rank 1", find_warning(job, "Learning")["message"])
 
 
 @pytest.mark.more
