@@ -1,7 +1,17 @@
 """Locates a fault by experiment: restart the ranks, then replace the suspect pods, and then leave their node.
 
-`choose_response` is a function of the fault's history alone. It is the same for errors and findings, and for tasks and
-scripts. `faults` keeps that history in the status. See docs/design/0075-escalation.md.
+Take a GPU that computes NaN on node-3, which runs worker 1:
+
+1. The first NaN has no history. It may be a single flipped bit, so the ranks restart and repeat the steps.
+2. The NaN returns in worker 1. That worker gets a new pod on the same node, so that only the pod changes.
+3. The NaN returns again, and worker 1 leaves node-3.
+4. Training passes the step. The last change was the node, so the verdict is that the node was faulty.
+
+If the NaN had appeared on the new node too, no experiment would be left. The fault would be the program's, and a
+`Conclusion` would say whether the job fails, retries or continues.
+
+`choose_response` makes the decisions of steps 1 to 3 from the fault's history alone, in the same way for tasks and
+scripts. The caller keeps that history and gives the verdict. See docs/design/0075-escalation.md.
 """
 
 from __future__ import annotations
@@ -43,6 +53,7 @@ class Experiment:
 
 RESTART = Experiment(Response.RESTART_RANKS)
 _TOLERABLE = frozenset({Symptom.PAUSE, Symptom.LONG_PAUSE, Symptom.WRONG_STATE, Symptom.SLOWNESS})
+"""The program can continue with these symptoms, as it would under torchrun."""
 _VARYING_STEP_CLASSES = frozenset({FailureClass.OOM, FailureClass.NON_FINITE, FailureClass.DIVERGENCE})
 """Which allocation fails, and after which step the state is checked, differs between attempts."""
 
@@ -58,19 +69,38 @@ def choose_response(
         can_leave_node: Whether the job may have other nodes to go to.
         suspicions: How many earlier faults have begun on the node of `current`, if none has begun elsewhere.
     """
-    move = Experiment(Response.LEAVE_NODE if can_leave_node else Response.REPLACE_PODS, current.suspects)
+    if can_leave_node:
+        move = Experiment(Response.LEAVE_NODE, current.suspects)
+    else:
+        move = Experiment(Response.REPLACE_PODS, current.suspects)
+
+    # An ECC error names its device, so a restart on that device would show nothing new.
     if current.symptom is Symptom.HARDWARE:
-        return Conclusion.RETRY if has_exhausted_moves(history) else move
+        if has_exhausted_moves(history):
+            return Conclusion.RETRY
+        return move
+
+    # A restart does not speed up a throttled node. A rank that is still slow after one move has more work to do.
     if current.symptom is Symptom.SLOWNESS:
-        return Conclusion.TOLERATE if history else move
+        if history:
+            return Conclusion.TOLERATE
+        return move
+
+    # A second pause on the same line is the program's own wait. Its step may differ, as with a timed evaluation.
     same = [each for each in history if each.signature == current.signature]
-    if current.symptom is Symptom.PAUSE and same:  # The clock may bring the same wait to another step.
+    if current.symptom is Symptom.PAUSE and same:
         return Conclusion.TOLERATE
-    related = [each for each in history if each in same or _get_places(each.suspects) & _get_places(current.suspects)]
-    if current.is_ambiguous:  # A lost connection may only be the first sign of an error that is already known.
-        related = [each for each in related if each.is_ambiguous or each in same or each.failure_class in LINK_CLASSES]
-    if not related and current.symptom is not Symptom.HUNG_MOUNT:
-        return move if can_leave_node and suspicions >= MAX_SUSPICIONS else RESTART
+
+    related = [each for each in history if _is_related(each, current)]
+    # New ranks would block on a hung mount just as the old ones did, so that symptom skips the restart.
+    needs_first_stage = not related and current.symptom is not Symptom.HUNG_MOUNT
+    if needs_first_stage:
+        # Bad memory can crash a rank every few hours, although each restart seems to help.
+        is_node_unreliable = suspicions >= MAX_SUSPICIONS
+        if is_node_unreliable and can_leave_node:
+            return move
+        return RESTART
+
     if current.is_ambiguous:
         experiment = _try_next_candidate(related, current, can_leave_node=can_leave_node)
     else:
@@ -83,22 +113,61 @@ def has_exhausted_moves(history: Iterable[Occurrence]) -> bool:
     return sum(each.symptom is Symptom.HARDWARE for each in history) >= MAX_HARDWARE_MOVES
 
 
+def _is_related(earlier: Occurrence, current: Occurrence) -> bool:
+    """Return whether the response to an earlier occurrence also counts as an experiment on the current one."""
+    if earlier.signature == current.signature:
+        return True
+    # One bad device can crash a rank in one attempt, and raise an error in the next.
+    shares_place = bool(_get_places(earlier.suspects) & _get_places(current.suspects))
+    if not current.is_ambiguous:
+        return shares_place
+    # After a rank's own error, a lost connection may only be the first sign that this error has returned.
+    may_be_same_link = earlier.is_ambiguous or earlier.failure_class in LINK_CLASSES
+    return shares_place and may_be_same_link
+
+
 def _try_next_stage(
     related: Sequence[Occurrence], same: Sequence[Occurrence], current: Occurrence, *, can_leave_node: bool
 ) -> Experiment | None:
-    if not current.suspects:
+    """Replace the pods in which the fault is known to begin, and then leave their node.
+
+    Args:
+        related: The earlier occurrences whose responses count as experiments on this fault.
+        same: The earlier occurrences with the signature of `current`.
+        current: The new occurrence.
+        can_leave_node: Whether the job may have other nodes to go to.
+
+    Returns:
+        None if no stage is left that could help.
+    """
+    if not current.suspects:  # A full volume, for example, is no pod's fault.
         return None
-    seen = [suspect for each in (*same, current) if not each.is_ambiguous for suspect in each.suspects]
+    origins = [suspect for each in (*same, current) if not each.is_ambiguous for suspect in each.suspects]
+    places = _get_places(origins)
     is_pod_tested = all(_is_replaced(suspect, related) for suspect in current.suspects)
-    if len(_get_places(seen)) > 1:
-        # When a storage driver restarts, the mounts of all existing pods die together.
-        return Experiment(Response.REPLACE_PODS) if current.may_be_mount and not is_pod_tested else None
-    if not is_pod_tested and not any(_get_places(each.targets) & _get_places(seen) for each in same):
-        return Experiment(Response.REPLACE_PODS, tuple({suspect.group_rank: suspect for suspect in seen}.values()))
-    if not is_pod_tested and current.may_be_mount:
+    may_be_untested_mount = current.may_be_mount and not is_pod_tested
+
+    # The same fault on two nodes clears both of them. The exception is the restart of a storage driver, with which
+    # the mounts of all existing pods die together.
+    if len(places) > 1:
+        if may_be_untested_mount:
+            return Experiment(Response.REPLACE_PODS)
+        return None
+
+    # The workers of one node may fail in turn. If a new pod has not helped one of them, it will not help the others.
+    has_new_pod_on_node = any(_get_places(each.targets) & places for each in same)
+    if not is_pod_tested and not has_new_pod_on_node:
+        latest_by_worker = {suspect.group_rank: suspect for suspect in origins}
+        return Experiment(Response.REPLACE_PODS, tuple(latest_by_worker.values()))
+    # That does not hold for a dead mount, because each pod has its own.
+    if may_be_untested_mount:
         return Experiment(Response.REPLACE_PODS, current.suspects)
-    is_node_tested = _get_places(seen) <= _list_left_nodes(related)
-    return Experiment(Response.LEAVE_NODE, current.suspects) if can_leave_node and not is_node_tested else None
+
+    # In a full cluster, the new pod can come back to the node that it was to leave.
+    has_tried_to_leave = places <= _list_left_nodes(related)
+    if can_leave_node and not has_tried_to_leave:
+        return Experiment(Response.LEAVE_NODE, current.suspects)
+    return None
 
 
 def _try_next_candidate(
@@ -106,36 +175,57 @@ def _try_next_candidate(
 ) -> Experiment | None:
     """Replace one of several suspects, such as the two ends of a link, and then leave their nodes one at a time."""
     moves = [each for each in related if each.response is not Response.RESTART_RANKS]
-    untested = [suspect for suspect in current.suspects if not _is_replaced(suspect, related)]
-    if len(moves) > len(current.suspects):
+    if len(moves) > len(current.suspects):  # There was one new pod, and then one move for each suspect.
         return None
+    untested = [suspect for suspect in current.suspects if not _is_replaced(suspect, related)]
+
+    # A new pod has a new network interface. Without other nodes, that is all that can be tried.
     if not moves or not can_leave_node:
-        return Experiment(Response.REPLACE_PODS, tuple(untested[:1])) if untested else None
+        if untested:
+            return Experiment(Response.REPLACE_PODS, (untested[0],))
+        return None
+
     moved = {target.group_rank for each in moves if each.response is Response.LEAVE_NODE for target in each.targets}
     left = _list_left_nodes(related)
-    candidates = [s for s in (*untested, *current.suspects) if s.group_rank not in moved and s.place not in left]
-    return Experiment(Response.LEAVE_NODE, tuple(candidates[:1])) if candidates else None
+    # Suspects that still have their first pod go first, because their move tests both the pod and the node.
+    for suspect in (*untested, *current.suspects):
+        is_node_tested = suspect.group_rank in moved or suspect.place in left
+        if not is_node_tested:
+            return Experiment(Response.LEAVE_NODE, (suspect,))
+    return None
 
 
 def _conclude(
     history: Sequence[Occurrence], same: Sequence[Occurrence], current: Occurrence
 ) -> Conclusion | Experiment:
+    """Decide what becomes of a fault that neither new pods nor other nodes can heal."""
     if current.symptom in _TOLERABLE:
-        return Conclusion.TOLERATE if same else RESTART
-    if not same or same[-1] is not history[-1] or not same[-1].symptom is current.symptom is Symptom.EXCEPTION:
+        if same:
+            return Conclusion.TOLERATE
+        return RESTART  # The experiments were made for another fault, so this one has not had its restart.
+
+    # Only a bug that is certain to return fails the job: the same exception, twice in a row, at the same step.
+    is_consecutive = bool(same) and same[-1] is history[-1]
+    if not is_consecutive:
         return Conclusion.RETRY
-    is_same_step = same[-1].step == current.step or current.failure_class in _VARYING_STEP_CLASSES
-    return Conclusion.FAIL if is_same_step else Conclusion.RETRY
+    previous = same[-1]
+    is_deterministic = previous.symptom is Symptom.EXCEPTION and current.symptom is Symptom.EXCEPTION
+    is_same_step = previous.step == current.step or current.failure_class in _VARYING_STEP_CLASSES
+    if is_deterministic and is_same_step:
+        return Conclusion.FAIL
+    return Conclusion.RETRY
 
 
 def _is_replaced(suspect: Suspect, history: Iterable[Occurrence]) -> bool:
     """Return whether the worker has had a new pod, or the attempt to give it one, since the fault began."""
-    return any(
-        (each.response is Response.REPLACE_PODS and not each.targets)
-        or any(target.group_rank == suspect.group_rank for target in each.targets)
-        or any(old.group_rank == suspect.group_rank and old.uid != suspect.uid for old in each.suspects)
-        for each in history
-    )
+    for each in history:
+        replaced_all = each.response is Response.REPLACE_PODS and not each.targets
+        was_target = any(target.group_rank == suspect.group_rank for target in each.targets)
+        # An eviction, for example, gives the worker a new pod without any experiment.
+        had_other_pod = any(old.group_rank == suspect.group_rank and old.uid != suspect.uid for old in each.suspects)
+        if replaced_all or was_target or had_other_pod:
+            return True
+    return False
 
 
 def _list_left_nodes(history: Iterable[Occurrence]) -> set[str]:

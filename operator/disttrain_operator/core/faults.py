@@ -1,7 +1,13 @@
-"""Keeps the history of the faults that training has not got past yet, which is the input of `escalation`.
+"""Keeps the history of each fault that training has not got past yet, and gives the verdict once it has.
 
-A failure becomes an `Occurrence` with its suspects. When training has passed the fault, the last response shows where
-it was. That verdict goes into the recoveries and the node failures, and the history is dropped.
+The three sections follow one fault, such as a dead mount in worker 1:
+
+1. Occurrences. A rank's I/O error becomes an `Occurrence`, with worker 1 as its suspect and a signature by which the
+   same error is recognized later.
+2. Experiments. The escalation chooses a response from the history: first a restart, and then a new pod. Each response
+   is stored with its occurrence in the status, so a restart of the operator repeats no experiment.
+3. Verdicts. Training passes the failed step. The last response was a new pod, so the verdict is `POD`. It goes into the
+   job's recoveries, the entries of the nodes are corrected, and the history is dropped.
 """
 
 from __future__ import annotations
@@ -66,11 +72,14 @@ _TRACEBACK_FRAME = re.compile(r'^ *File ".*", line \d+.*$', re.MULTILINE)
 
 
 def build_occurrence(observed: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> Occurrence:
-    """Describe a failure in the terms of `escalation`. `status` has the latest reports, but not the failure."""
+    """Find the symptom, signature and suspects of a failure. `status` has the latest reports, but not the failure."""
     pods, is_ambiguous = _find_suspects(observed, cause)
     members = member_indices(observed.job)
-    # A file that is missing from the start is the user's mistake.
-    is_file_error = cause.failure_class is FailureClass.CODE and "[Errno" in cause.message and status.progress
+    # A dead mount appears as a storage error, as an OSError in the script, or as a read that never returns. A file that
+    # is missing before the first step is the user's mistake instead.
+    is_os_error = cause.failure_class is FailureClass.CODE and "[Errno" in cause.message
+    has_lost_file = is_os_error and status.progress is not None
+    may_be_mount = cause.failure_class is FailureClass.STORAGE or has_lost_file or bool(cause.pause_location)
     return Occurrence(
         incarnation=status.incarnation,
         failure_class=cause.failure_class,
@@ -79,45 +88,61 @@ def build_occurrence(observed: ObservedJob, status: Status, cause: MemberFailure
         step=cause.step,
         suspects=tuple(Suspect(members.index(pod.index), pod.uid, pod.node) for pod in pods[:MAX_SUSPECTS]),
         is_ambiguous=is_ambiguous,
-        may_be_mount=bool(cause.failure_class is FailureClass.STORAGE or is_file_error or cause.pause_location),
+        may_be_mount=may_be_mount,
     )
 
 
 def compute_signature(cause: MemberFailure) -> str:
     """Return a text that is equal for the same fault on any rank and at any step."""
-    detail = "harmless" if cause.may_be_harmless else cause.pause_location or ""
     if cause.failure_class is FailureClass.SIGNAL:
         detail = str(cause.exit_code)
     elif cause.failure_class in (FailureClass.CODE, FailureClass.RECOVERY):
         detail = cause.message.replace(cause.pod, "", 1)
         if frames := _TRACEBACK_FRAME.findall(cause.traceback or ""):
             detail = _VARIABLE_TEXT.sub(lambda match: match["code"] or "#", detail) + frames[-1]
+    elif cause.may_be_harmless:  # To tolerate this finding must not tolerate real damage of the same class.
+        detail = "harmless"
+    else:
+        detail = cause.pause_location or ""
     return hashlib.sha256(f"{cause.failure_class} {detail}".encode(errors="replace")).hexdigest()[:12]
 
 
 def _classify_error(observed: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> Symptom:
+    """Return whether an error is the hardware's, would recur in the same steps, or may pass with time."""
     if cause.failure_class is FailureClass.HARDWARE:
         return Symptom.HARDWARE
-    is_vague = cause.failure_class is FailureClass.CODE and cause.is_inconclusive
-    if cause.failure_class not in _DETERMINISTIC_CLASSES or (is_vague and cause.step is None and not cause.traceback):
+    if cause.failure_class not in _DETERMINISTIC_CLASSES:
         return Symptom.ERROR
-    return Symptom.ERROR if has_progressed(observed, status, cause, now) else Symptom.EXCEPTION
+    # A shell script that exits with 1 twice may have had two different reasons.
+    is_vague = cause.failure_class is FailureClass.CODE and cause.is_inconclusive
+    has_no_location = cause.step is None and not cause.traceback
+    if is_vague and has_no_location:
+        return Symptom.ERROR
+    # The last restart got further than the attempt before it, so another one may too.
+    if has_progressed(observed, status, cause, now):
+        return Symptom.ERROR
+    return Symptom.EXCEPTION
 
 
 def _find_suspects(observed: ObservedJob, cause: MemberFailure) -> tuple[list[Pod], bool]:
     """Return the members in which the fault may have begun, and whether only one of them is the cause."""
     pods = {pod.uid: pod for pod in sorted(all_member_pods(observed), key=lambda pod: pod.index)}
-    if cause.suspects is not None:
+    if cause.suspects is not None:  # A health check has named them.
         return [pods[uid] for uid in cause.suspects], cause.is_ambiguous
-    if cause.pod_uid not in pods or cause.has_peer_ended or cause.is_volume_full or cause.is_before_trainer:
+    # A new pod would meet the same early exit of a peer, the same full volume or the same failing init container.
+    is_independent_of_pod = cause.has_peer_ended or cause.is_volume_full or cause.is_before_trainer
+    if cause.pod_uid not in pods or is_independent_of_pod:
         return [], False
-    signature = compute_signature(cause)
-    others = (f.pod_uid for f in failure.find_failures(observed) if f.pod_uid and compute_signature(f) == signature)
     if cause.is_own:
+        # A bug raises the same error in many pods. To list all of them keeps the first from being blamed.
+        signature = compute_signature(cause)
+        others = (f.pod_uid for f in failure.find_failures(observed) if f.pod_uid and compute_signature(f) == signature)
         return [pods[uid] for uid in dict.fromkeys((cause.pod_uid, *others))], False
-    if cause.failure_class not in escalation.LINK_CLASSES:
-        return [], False
-    return [pods[uid] for uid in dict.fromkeys((cause.pod_uid, *pods))][:MAX_LINK_SUSPECTS], len(pods) > 1
+    if cause.failure_class in escalation.LINK_CLASSES:
+        # The pod that has reported a lost connection is only one of its ends.
+        candidates = [pods[uid] for uid in dict.fromkeys((cause.pod_uid, *pods))]
+        return candidates[:MAX_LINK_SUSPECTS], len(pods) > 1
+    return [], False
 
 
 def list_history(status: Status, failure_class: FailureClass) -> tuple[Occurrence, ...]:
@@ -140,7 +165,7 @@ def has_progressed(observed: ObservedJob, status: Status, cause: MemberFailure, 
 def choose_response(
     observed: ObservedJob, status: Status, cause: MemberFailure, now: datetime
 ) -> tuple[Occurrence, Experiment | Conclusion]:
-    """Return the occurrence for a failure, and the decision of `escalation`."""
+    """Return the occurrence for a failure, and the next experiment or the conclusion."""
     current = build_occurrence(observed, status, cause, now)
     if current.symptom is Symptom.PAUSE and not observed.job.spec.runs_task:
         # A wait that comes back much later is the program's too. A second restart on its line shows that it has not
@@ -148,27 +173,42 @@ def choose_response(
         restarts = sum(each.pause_location == cause.pause_location for each in _list_recoveries(status))
         if restarts == 1:
             return current, Conclusion.TOLERATE
-    nodes = {suspect.node for suspect in current.suspects}
-    is_trusted = node_health.ALL_NODES in observed.trusted_nodes or nodes <= observed.trusted_nodes
-    has_other_nodes = None not in nodes and not observed.is_local and len(observed.node_sizes) != 1
-    suspected = [
-        f.node
-        for f in status.node_failures
-        if f.evidence is Evidence.SUSPECTED and f.failure_class is cause.failure_class
-    ]
-    is_only_suspect = len(nodes) == 1 and set(suspected) == nodes and not cause.is_external_kill
     history = list_history(status, cause.failure_class)
     choice = escalation.choose_response(
         history,
         current,
-        can_leave_node=has_other_nodes and observed.job.spec.avoid_unhealthy_nodes and not is_trusted,
-        suspicions=len(suspected) if is_only_suspect and not current.is_ambiguous else 0,
+        can_leave_node=_can_leave_node(observed, current),
+        suspicions=_count_suspicions(status, cause, current),
     )
-    is_untested = current.failure_class is FailureClass.STORAGE and find_obstacle(status, cause.failure_class)
-    if choice is Conclusion.RETRY and is_untested and current.suspects:
-        # The pods were kept for their snapshot. Only new pods can heal a mount, so `replacement` now gives it up.
+    # The pods were kept for their snapshot. Only new pods can heal a mount, so the second request gives it up.
+    has_untested_mount = current.failure_class is FailureClass.STORAGE and find_obstacle(status, cause.failure_class)
+    if choice is Conclusion.RETRY and has_untested_mount and current.suspects:
         return current, Experiment(Response.REPLACE_PODS, history[-1].targets)
     return current, choice
+
+
+def _can_leave_node(observed: ObservedJob, current: Occurrence) -> bool:
+    """Return whether there may be another node for the suspects, and the user and the administrator allow a move."""
+    nodes = {suspect.node for suspect in current.suspects}
+    is_trusted = node_health.ALL_NODES in observed.trusted_nodes or nodes <= observed.trusted_nodes
+    is_single_machine = observed.is_local or len(observed.node_sizes) == 1
+    if is_trusted or is_single_machine or None in nodes:
+        return False
+    return observed.job.spec.avoid_unhealthy_nodes
+
+
+def _count_suspicions(status: Status, cause: MemberFailure, current: Occurrence) -> int:
+    """Count the earlier faults of this class on the suspect's node. Return 0 if any has begun on another node."""
+    if current.is_ambiguous or cause.is_external_kill:  # A person's `kill` says nothing about the node.
+        return 0
+    nodes = {suspect.node for suspect in current.suspects}
+    suspected = [
+        entry.node
+        for entry in status.node_failures
+        if entry.evidence is Evidence.SUSPECTED and entry.failure_class is cause.failure_class
+    ]
+    is_always_this_node = len(nodes) == 1 and set(suspected) == nodes
+    return len(suspected) if is_always_this_node else 0
 
 
 def start_experiment(
@@ -187,6 +227,7 @@ def start_experiment(
     nodes = _list_nodes_to_leave(experiment.response, experiment.targets)
     for node in nodes:
         status = add_node_failure(status, NodeFailure(node, cause.failure_class, now, Evidence.LEFT), now)
+    # A pod that has ended or is being deleted gets a successor without a request.
     pods = [pod for pod in list_target_pods(observed, experiment) if not (pod.exit or pod.lost or pod.deleting)]
     if not pods:
         return status
@@ -203,34 +244,48 @@ def start_experiment(
 
 
 def _are_pods_working(observed: ObservedJob, status: Status, current: Occurrence, experiment: Experiment) -> bool:
-    """Return the value of `Replacement.is_working`. `status` already has the occurrence."""
+    """Return whether the pods should stay unless their successors have room. `status` already has the occurrence."""
     kind = current.failure_class
     is_first = len(list_history(status, kind)) == 1
-    if kind is FailureClass.NON_FINITE and experiment.response is Response.LEAVE_NODE and not is_first:
-        # These jobs can never start a pod beside the old one, and staying would give a useless model.
+    is_node_computing_nan = (
+        kind is FailureClass.NON_FINITE and experiment.response is Response.LEAVE_NODE and not is_first
+    )
+    if is_node_computing_nan:
+        # Staying would give a useless model, so the old pod goes first if the new one could never start beside it.
         spec = admission.apply_claim_access_modes(observed.job, observed.claim).spec
-        return spec.claim is None or (spec.queue is None and "ReadWriteMany" in spec.claim.access_modes)
+        if spec.claim is None:
+            return True
+        return spec.queue is None and "ReadWriteMany" in spec.claim.access_modes
+    # The node is left for its earlier faults, although a restart would probably help again.
     is_precaution = is_first and current.symptom in (Symptom.ERROR, Symptom.PAUSE)
-    return is_precaution or kind in (*_SEPARATE_CLASSES, FailureClass.OUTAGE)
+    # A slow or damaged rank still makes steps, and an outage ends by itself.
+    can_train = kind in (*_SEPARATE_CLASSES, FailureClass.OUTAGE)
+    return is_precaution or can_train
 
 
 def record_failed_move(status: Status, current: Occurrence) -> Status:
     """Set the obstacle of the last recovery if its new pods have come back to the node that they were to leave."""
     history, last = list_history(status, current.failure_class), status.last_recovery
-    if not history or last is None or last.obstacle or last.incarnation != history[-1].incarnation:
+    if not history or last is None:
         return status
+    was_carried_out = last.incarnation == history[-1].incarnation and not last.obstacle
     left = _list_nodes_to_leave(history[-1].response, history[-1].targets)
     has_returned = any(suspect.node in left for suspect in current.suspects)
-    return replace(status, last_recovery=replace(last, obstacle="no other node had room")) if has_returned else status
+    if was_carried_out and has_returned:
+        return replace(status, last_recovery=replace(last, obstacle="no other node had room"))
+    return status
 
 
 def list_target_pods(observed: ObservedJob, experiment: Experiment) -> list[Pod]:
     """Return the members that an experiment replaces. All pods on a node leave it together."""
     if experiment.response is Response.RESTART_RANKS:
         return []
+    members = group.member_pods(observed)
+    if not experiment.targets:
+        return list(members.values())
     ranks = {target.group_rank for target in experiment.targets}
     nodes = _list_nodes_to_leave(experiment.response, experiment.targets)
-    return [pod for rank, pod in group.member_pods(observed).items() if not ranks or rank in ranks or pod.node in nodes]
+    return [pod for rank, pod in members.items() if rank in ranks or pod.node in nodes]
 
 
 def describe_experiment(observed: ObservedJob, experiment: Experiment) -> str:
@@ -261,9 +316,9 @@ def describe_attempts(status: Status, failure_class: FailureClass) -> str:
 def find_obstacle(status: Status, failure_class: FailureClass) -> str | None:
     """Return why the last replacement for a fault was not carried out, or None."""
     moves = [each for each in list_history(status, failure_class) if each.response is not Response.RESTART_RANKS]
-    return next(
-        (r.obstacle for r in _list_recoveries(status) if moves and r.incarnation == moves[-1].incarnation), None
-    )
+    if moves and (recovery := _find_recovery(status, moves[-1])):
+        return recovery.obstacle
+    return None
 
 
 def add_node_failure(status: Status, new: NodeFailure, now: datetime) -> Status:
@@ -272,8 +327,13 @@ def add_node_failure(status: Status, new: NodeFailure, now: datetime) -> Status:
 
 
 def _list_nodes_to_leave(response: Response | None, targets: Sequence[Suspect]) -> tuple[str, ...]:
-    nodes = {target.node for target in targets if target.node is not None}
-    return tuple(sorted(nodes)) if response is Response.LEAVE_NODE else ()
+    if response is not Response.LEAVE_NODE:
+        return ()
+    return tuple(sorted({target.node for target in targets if target.node is not None}))
+
+
+def _find_recovery(status: Status, occurrence: Occurrence) -> Recovery | None:
+    return next((each for each in _list_recoveries(status) if each.incarnation == occurrence.incarnation), None)
 
 
 def _list_recoveries(status: Status) -> list[Recovery]:
@@ -299,45 +359,74 @@ def close_ended_faults(observed: ObservedJob, status: Status, now: datetime, ste
     if _is_move_called_off(observed, status):
         status = _cancel_experiment(status, FailureClass.STRAGGLER)
     if status.occurrences:
+        # CODE stands for all the classes that share one history.
         for failure_class in (FailureClass.CODE, *_SEPARATE_CLASSES):
             history = list_history(status, failure_class)
             if history and _has_ended(observed, status, history[-1], now, step):
-                status = drop_history(_judge(observed, status, history, now), failure_class)
+                status = drop_history(_record_verdict(observed, status, history, now), failure_class)
     return status
 
 
 def _is_move_called_off(observed: ObservedJob, status: Status) -> bool:
     """Return whether a straggler still has its pod, although the request to replace it is gone."""
     uids = {target.uid for each in list_history(status, FailureClass.STRAGGLER) for target in each.targets}
-    if not uids or (status.replacement is not None and status.replacement.failure_class is FailureClass.STRAGGLER):
+    is_requested = status.replacement is not None and status.replacement.failure_class is FailureClass.STRAGGLER
+    if not uids or is_requested:
         return False
     return any(pod.uid in uids and not pod.deleting and pod.uid not in status.replacing for pod in observed.pods)
 
 
 def _has_ended(observed: ObservedJob, status: Status, last: Occurrence, now: datetime, step: int | None) -> bool:
-    spec, recovery = observed.job.spec, status.last_recovery
-    if recovery is None or max(last.incarnation, recovery.incarnation) >= observed.job.status.incarnation:
+    """Return whether training has got past a fault's last occurrence. `step` is the step of a new failure, if any."""
+    recovery = status.last_recovery
+    if recovery is None:
         return False
-    reported, start = progress.find_progress(observed), progress.find_restore(observed)
+    has_restarted = observed.job.status.incarnation > max(last.incarnation, recovery.incarnation)
+    if not has_restarted:  # The reports are still from the group that failed.
+        return False
+
     if last.symptom is Symptom.SLOWNESS:
-        return status.replacement is None and reported is not None and _has_regained_speed(observed, last, reported)
+        reported = progress.find_progress(observed)
+        has_moved = status.replacement is None
+        return has_moved and reported is not None and _has_regained_speed(observed, last, reported)
+
+    # A sweep first passes through its earlier training calls, whose steps say nothing about the failed one.
+    start = progress.find_restore(observed)
     if start is not None and program.precedes_training(start, status):
         return False
+
+    # New damage is another fault only if a check in between has found the state intact at the old fault's step.
     findings = [report.finding for report in list_current_reports(observed) if report.finding is not None]
     if last.failure_class in _SEPARATE_CLASSES and findings:
-        return min(findings[0].verified_step, findings[0].step - 1) >= (last.step or 1)
+        intact_step = min(findings[0].verified_step, findings[0].step - 1)
+        return intact_step >= (last.step or 1)
+
     if is_true(status.conditions, ConditionType.SUCCEEDED):
         return True
-    if reported is not None and reported.step >= (last.step or 0):
-        if last.failure_class in _SEPARATE_CLASSES:
-            return reported.verified_step > (last.step or 0)
+    return _has_passed_step(observed, status, last, recovery, now, step)
+
+
+def _has_passed_step(
+    observed: ObservedJob, status: Status, last: Occurrence, recovery: Recovery, now: datetime, step: int | None
+) -> bool:
+    """Return whether the group that `recovery` has started is beyond the step of a fault's last occurrence."""
+    spec, reported = observed.job.spec, progress.find_progress(observed)
+    fault_step = last.step or 0
+    if reported is not None and reported.step >= fault_step:
+        if last.failure_class in _SEPARATE_CLASSES:  # Damaged state makes steps too, so only a check counts.
+            return reported.verified_step > fault_step
         if reported.step == last.step:  # This may be the last step, which completes a recovery.
             return (step or 0) > reported.step + 1
     if not program.reports_steps(spec, status):  # A set-up can take long before it fails again.
         return budget.has_run_for(status, budget.REFILL_RUN_TIME, now)
-    reached = max(step or 0, reported.step if reported is not None else 0)
-    is_behind = recovery.incarnation > last.incarnation and (recovery.step or 0) <= reached <= (last.step or 0)
-    return not is_behind and budget.has_progressed(spec, status, now, step)
+
+    reached = step or 0
+    if reported is not None:
+        reached = max(reached, reported.step)
+    # After an error at step 100, a pod is lost at the repeated step 90. Step 95 is past that loss, but not the error.
+    has_failed_since = recovery.incarnation > last.incarnation
+    is_between_failures = has_failed_since and (recovery.step or 0) <= reached <= fault_step
+    return not is_between_failures and budget.has_progressed(spec, status, now, step)
 
 
 def _has_regained_speed(observed: ObservedJob, last: Occurrence, reported: Progress) -> bool:
@@ -353,42 +442,74 @@ def _has_regained_speed(observed: ObservedJob, last: Occurrence, reported: Progr
     return max(own, default=min(times.values(), default=0.0)) < (1 + LENIENT * MIN_EXCESS) * normal_seconds
 
 
-def _judge(observed: ObservedJob, status: Status, history: Sequence[Occurrence], now: datetime) -> Status:
+def _record_verdict(observed: ObservedJob, status: Status, history: Sequence[Occurrence], now: datetime) -> Status:
     """Attribute a fault that has ended to the change that the last response has made."""
     last = history[-1]
-    recovery = next((each for each in _list_recoveries(status) if each.incarnation == last.incarnation), None)
-    if recovery is not None and recovery.verdict is Verdict.PROGRAM:
+    recovery = _find_recovery(status, last)
+    if recovery is not None and recovery.verdict is Verdict.PROGRAM:  # A tolerated pause has ended by itself.
         return status
     if last.symptom is Symptom.LONG_PAUSE:  # New pods have ended it, so it was not the program's after all.
         allowed = [each for each in status.tolerances if each.failure_class is FailureClass.HANG]
         status = replace(status, tolerances=tuple(each for each in status.tolerances if each not in allowed[-1:]))
-    pods = group.member_pods(observed).values()
-    in_use = {pod.node for pod in pods}
-    left = set(_list_nodes_to_leave(last.response, last.targets)) - in_use
-    has_new_pods = last.response is not Response.RESTART_RANKS and not (recovery and recovery.obstacle)
-    # A full node has no room for the new pod, so the second stage has left the node too.
-    is_of_node = last.failure_class in _COMPUTE_CLASSES and not (last.may_be_mount or last.is_ambiguous)
-    displaced = {t.node for t in last.targets if t.node and last.response is Response.REPLACE_PODS} - in_use
-    if has_new_pods and is_of_node and len(displaced) == 1:
+
+    in_use = {pod.node for pod in group.member_pods(observed).values()}
+    was_prevented = recovery is not None and bool(recovery.obstacle)
+    has_new_pods = last.response is not Response.RESTART_RANKS and not was_prevented
+    if has_new_pods and (node := _find_displaced_node(last, in_use)):
         status = _set_verdict(_revise_left_nodes(status, history, {}), history, Verdict.NODE)
-        return add_node_failure(status, NodeFailure(displaced.pop(), last.failure_class, now, Evidence.CONFIRMED), now)
-    verdict = Verdict.TRANSIENT
-    if has_new_pods and last.failure_class is not FailureClass.OUTAGE:  # An outage ends by itself at some time.
-        verdict = Verdict.NODE if left else Verdict.POD
-    status = _set_verdict(status, history, verdict)
-    if verdict is Verdict.NODE:
-        if last.symptom is Symptom.HARDWARE:  # Each node has reported an error of its own.
-            left = {node for each in history for node in _list_nodes_to_leave(each.response, each.targets)} - in_use
-        has_stayed = len(history) > 1 or last.symptom in (Symptom.HARDWARE, Symptom.SLOWNESS)
-        evidence = Evidence.CONFIRMED if has_stayed and not last.is_ambiguous else Evidence.LEFT
-        return _revise_left_nodes(status, history, dict.fromkeys(left, evidence))
-    status = _revise_left_nodes(status, history, {})
-    nodes = {suspect.node for each in history if not each.is_ambiguous for suspect in each.suspects}
-    node = nodes.pop() if len(nodes) == 1 and last.symptom is not Symptom.PAUSE else None  # It may be the program's.
-    # A new pod that works on the same node clears that node.
-    if node is None or last.failure_class not in _SUSPICIOUS_CLASSES or (verdict is Verdict.POD and node in in_use):
+        return add_node_failure(status, NodeFailure(node, last.failure_class, now, Evidence.CONFIRMED), now)
+
+    # An outage ends by itself at some time, whatever was tried last.
+    have_new_pods_helped = has_new_pods and last.failure_class is not FailureClass.OUTAGE
+    has_left_node = bool(set(_list_nodes_to_leave(last.response, last.targets)) - in_use)
+    if have_new_pods_helped and has_left_node:
+        return _blame_left_nodes(status, history, in_use)
+
+    verdict = Verdict.POD if have_new_pods_helped else Verdict.TRANSIENT
+    status = _revise_left_nodes(_set_verdict(status, history, verdict), history, {})
+    node = _find_suspicious_node(history)
+    is_cleared = verdict is Verdict.POD and node in in_use  # A new pod works on the same node.
+    if node is None or is_cleared:
         return status
     return add_node_failure(status, NodeFailure(node, last.failure_class, now), now)
+
+
+def _find_displaced_node(last: Occurrence, in_use: set[str | None]) -> str | None:
+    """Return the node to blame if a new pod that was to stay on it has healed the fault on another one.
+
+    A full node has no room for the new pod beside the old one, so the pod and the node change together. Wrong results
+    are then attributed to the node, which has the device.
+    """
+    is_of_device = last.failure_class in _COMPUTE_CLASSES and not last.may_be_mount
+    if last.response is not Response.REPLACE_PODS or last.is_ambiguous or not is_of_device:
+        return None
+    displaced = {target.node for target in last.targets if target.node} - in_use
+    return displaced.pop() if len(displaced) == 1 else None
+
+
+def _blame_left_nodes(status: Status, history: Sequence[Occurrence], in_use: set[str | None]) -> Status:
+    """Record that leaving a node has ended the fault, and clear the nodes that were left in vain before."""
+    last = history[-1]
+    moves = history[-1:]
+    if last.symptom is Symptom.HARDWARE:  # Each node has reported an error of its own.
+        moves = history
+    blamed = {node for each in moves for node in _list_nodes_to_leave(each.response, each.targets)} - in_use
+    # Other jobs avoid a confirmed node. A move as a precaution, or away from one end of a link, is too weak for that.
+    has_persisted = len(history) > 1 or last.symptom in (Symptom.HARDWARE, Symptom.SLOWNESS)
+    evidence = Evidence.LEFT
+    if has_persisted and not last.is_ambiguous:
+        evidence = Evidence.CONFIRMED
+    return _revise_left_nodes(_set_verdict(status, history, Verdict.NODE), history, dict.fromkeys(blamed, evidence))
+
+
+def _find_suspicious_node(history: Sequence[Occurrence]) -> str | None:
+    """Return the only node on which a fault has begun, if a bad node can cause such a fault."""
+    last = history[-1]
+    may_be_own_wait = last.symptom is Symptom.PAUSE
+    if may_be_own_wait or last.failure_class not in _SUSPICIOUS_CLASSES:
+        return None
+    nodes = {suspect.node for each in history if not each.is_ambiguous for suspect in each.suspects}
+    return nodes.pop() if len(nodes) == 1 else None
 
 
 def blame_program(status: Status, failure_class: FailureClass) -> Status:
@@ -405,12 +526,13 @@ def _cancel_experiment(status: Status, failure_class: FailureClass) -> Status:
 
 
 def drop_history(status: Status, failure_class: FailureClass) -> Status:
-    """Return the status without the result of `list_history`."""
+    """Forget the earlier occurrences of this fault."""
     history = list_history(status, failure_class)
     return replace(status, occurrences=tuple(each for each in status.occurrences if each not in history))
 
 
 def _set_verdict(status: Status, history: Sequence[Occurrence], verdict: Verdict) -> Status:
+    """Write the verdict into each recovery from this fault."""
     classes = {each.failure_class for each in history}
 
     def update(recovery: Recovery) -> Recovery:
@@ -426,7 +548,8 @@ def _revise_left_nodes(status: Status, history: Sequence[Occurrence], kept: dict
     left = {(n, each.failure_class) for each in history for n in _list_nodes_to_leave(each.response, each.targets)}
     failures = []
     for entry in status.node_failures:
-        if entry.evidence is not Evidence.LEFT or (entry.node, entry.failure_class) not in left:
+        is_of_this_fault = entry.evidence is Evidence.LEFT and (entry.node, entry.failure_class) in left
+        if not is_of_this_fault:
             failures.append(entry)
         elif entry.node in kept:
             failures.append(replace(entry, evidence=kept[entry.node]))
