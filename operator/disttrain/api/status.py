@@ -48,6 +48,7 @@ class JobWarning(ApiModel):
     )
     message: Text = Field(description="A description of the problem and what to do about it.")
     since: Time = Field(description="When the problem was first seen.")
+    factor: float | None = Field(None, description="How many times as long a straggler takes for a step as its peers.")
 
 
 class Workers(ApiModel):

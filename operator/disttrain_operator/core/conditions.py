@@ -90,6 +90,8 @@ class JobWarning:
     reason: str
     message: str
     since: datetime
+    factor: float | None = None
+    """How many times as long a straggler takes for a step as its peers."""
 
 
 def is_problem(kind: str, status: str, reason: str) -> bool:

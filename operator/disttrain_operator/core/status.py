@@ -44,7 +44,7 @@ from disttrain_operator.core.conditions import (
 from disttrain_operator.core.members import find_remote_copy, list_current_reports, member_indices
 from disttrain_operator.core.model import ImageVersion, ObservedJob, Pod, PreflightState, Status, Verdict
 from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage
-from disttrain_operator.core.stragglers import describe_straggler
+from disttrain_operator.core.stragglers import choose_shown_factor, describe_straggler
 from disttrain_operator.core.tracebacks import shorten_traceback
 from disttrain_operator.core.warnings import clear_warnings, find_warning, set_warning
 from disttrain_operator.core.wording import format_count
@@ -892,9 +892,10 @@ def _update_straggler(observed: ObservedJob, status: Status, now: datetime) -> S
     if status.progress is None or progress.find_progress(observed) is None:
         return status
     if (straggler := status.progress.straggler) is not None:
-        message = describe_straggler(observed, straggler)
+        factor = choose_shown_factor(observed, straggler)
+        message = describe_straggler(observed, straggler, factor)
         message += findings.explain_inaction(observed, status, FailureClass.STRAGGLER)
-        return set_warning(status, kind, "SlowRank", message, now)
+        return set_warning(status, kind, "SlowRank", message, now, factor=factor)
     return clear_warnings(status, kind)
 
 

@@ -6,7 +6,6 @@ their times, so their agents report them and they are compared here. Such a stra
 
 from __future__ import annotations
 
-import re
 from dataclasses import replace
 
 from disttrain_contract.messages import Progress
@@ -21,13 +20,17 @@ FACTOR_TOLERANCE = 0.25
 """The relative change below which the warning keeps its factor, because the CLI prints every new message."""
 
 
-def describe_straggler(observed: ObservedJob, straggler: Straggler) -> str:
-    """Return the message of the warning."""
-    factor = straggler.factor
+def choose_shown_factor(observed: ObservedJob, straggler: Straggler) -> float:
+    """Return the factor that the warning already has, unless the measured one is far from it."""
     known = find_warning(observed.job.status, WarningType.STRAGGLER)
-    shown = re.search(r"takes (\d+\.?\d*) times", known.message if known is not None else "")
-    if shown and abs(float(shown[1]) - factor) < FACTOR_TOLERANCE * factor:
-        factor = float(shown[1])
+    if known is None or known.factor is None:
+        return straggler.factor
+    is_close = abs(known.factor - straggler.factor) < FACTOR_TOLERANCE * straggler.factor
+    return known.factor if is_close else straggler.factor
+
+
+def describe_straggler(observed: ObservedJob, straggler: Straggler, factor: float) -> str:
+    """Return the message of the warning."""
     pod = group.find_pod_of_rank(observed, straggler.rank)
     location = f" on {pod.describe()}" if pod is not None else ""
     return (

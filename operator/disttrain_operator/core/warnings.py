@@ -14,10 +14,14 @@ def find_warning(status: Status, kind: WarningType) -> JobWarning | None:
     return next((warning for warning in status.warnings if warning.type == kind), None)
 
 
-def set_warning(status: Status, kind: WarningType, reason: str, message: str, now: datetime) -> Status:
+def set_warning(
+    status: Status, kind: WarningType, reason: str, message: str, now: datetime, *, factor: float | None = None
+) -> Status:
     """Add a warning, or replace the one of its type and keep the time of that one."""
     old = find_warning(status, kind)
-    new = JobWarning(type=kind, reason=reason, message=message[:MAX_MESSAGE_LENGTH], since=old.since if old else now)
+    new = JobWarning(
+        type=kind, reason=reason, message=message[:MAX_MESSAGE_LENGTH], since=old.since if old else now, factor=factor
+    )
     by_type = {warning.type: warning for warning in status.warnings} | {kind: new}
     return replace(status, warnings=tuple(by_type[t] for t in WarningType if t in by_type))
 

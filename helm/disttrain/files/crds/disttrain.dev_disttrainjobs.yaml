@@ -2027,6 +2027,9 @@ spec:
                       description: When the problem was first seen.
                       format: date-time
                       type: string
+                    factor:
+                      type: number
+                      description: How many times as long a straggler takes for a step as its peers.
               incarnation:
                 type: integer
                 description: Number of the current worker group. It increases with every restart.
