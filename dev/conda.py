@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import rattler
+from rattler.exceptions import InstallerError
 
 CHANNEL = "conda-forge"
 PLATFORM = "linux-64"
@@ -90,4 +91,7 @@ def _to_record(entry: dict[str, Any], channel: rattler.Channel) -> rattler.RepoD
 
 
 if __name__ == "__main__":
-    install_packages(*map(Path, sys.argv[1:]))
+    try:
+        install_packages(*map(Path, sys.argv[1:]))
+    except InstallerError as error:
+        sys.exit(str(error))

@@ -20,7 +20,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from dev import conda
+from dev.cluster import prebuilt
 from dev.cluster.paths import LOCKS, REPOSITORY, Paths
 
 OVERLAYS = {
@@ -159,7 +159,7 @@ def _edit_sources(package: Path, edits: dict[str, str]) -> None:
 
 def _link_torch(lock: Path, prefix: Path, overlay: Path) -> None:
     """Install a conda environment in `prefix`, and link its torch into an overlay."""
-    conda.install_packages(lock, prefix)
+    prebuilt.install_lock(lock, prefix)
     python = f"python3.{sys.version_info.minor}"
     site = prefix / "lib" / python / "site-packages"
     if not (site / "torch").exists():

@@ -39,8 +39,9 @@ def stream(
     env: Mapping[str, str] | None = None,
     cwd: Path | None = None,
     log: Path | None = None,
+    on_start: Callable[[int], None] = lambda _: None,
 ) -> None:
-    """Run a program, passing each output line to `on_line` and appending it to `log`. Raises ClusterError."""
+    """Run a program, passing its PID to `on_start`, and each line to `on_line` and `log`. Raises ClusterError."""
     last: deque[str] = deque(maxlen=LAST_LINES)
     with (
         subprocess.Popen(
@@ -51,6 +52,7 @@ def stream(
     ):  # fmt: skip
         assert process.stdout is not None
         try:
+            on_start(process.pid)
             for raw in process.stdout:
                 log_file.write(raw)
                 last.append(raw.rstrip())

@@ -5,10 +5,12 @@ from __future__ import annotations
 import hashlib
 import platform
 import shutil
+import sys
 from pathlib import Path
 
 from dev.cluster.command import ClusterError
-from dev.cluster.paths import Paths
+from dev.cluster.download import run_download
+from dev.cluster.paths import REPOSITORY, Paths
 from dev.cluster.progress import step
 from dev.cluster.versions import Bundle
 
@@ -43,17 +45,17 @@ def install(paths: Paths, bundle: Bundle) -> dict[str, Path]:
     return {name: prefix / "bin" / name for name in bundle.programs}
 
 
+def install_lock(lock: Path, prefix: Path) -> None:
+    """Install the packages of a conda lock file, in a process that can be ended if it stalls. Raises ClusterError."""
+    run_download([sys.executable, "-m", "dev.conda", str(lock.absolute()), str(prefix.absolute())], cwd=REPOSITORY)
+
+
 def _download(bundle: Bundle, prefix: Path) -> None:
-    # Imported here because rattler loads a large native library that the other commands do not need.
-    from rattler.exceptions import InstallerError
-
-    from dev import conda
-
     with step(f"downloading {bundle.description}"):
         shutil.rmtree(prefix, ignore_errors=True)
         try:
-            conda.install_packages(bundle.lock, prefix)
-        except InstallerError as error:
+            install_lock(bundle.lock, prefix)
+        except ClusterError as error:
             raise ClusterError(
                 f"could not install {bundle.description} from conda-forge: {error}\n"
                 "Check the network connection and run the command again. To use a mirror, set CONDA_CHANNEL_ALIAS."

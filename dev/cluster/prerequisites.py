@@ -15,6 +15,7 @@ from pathlib import Path
 
 from dev.cluster import budget, cgroups, render
 from dev.cluster.command import ClusterError, run, stream
+from dev.cluster.download import run_download
 from dev.cluster.images import build
 from dev.cluster.paths import Paths
 from dev.cluster.progress import step
@@ -118,8 +119,10 @@ def ensure_packages(needed: Iterable[Prerequisite], env: Mapping[str, str]) -> N
         fcntl.flock(lock, fcntl.LOCK_EX)
         current.note = "apt-get update"
         apt = ["apt-get", "-o", "DPkg::Lock::Timeout=600"]  # A freshly booted machine may be updating itself.
-        run([*apt, "update", "-qq"], env=quiet)
+        run_download([*apt, "update", "-qq"], env=quiet)
         argv = [*apt, "install", "-y", "--no-install-recommends", *packages]
+        # Only the download may be interrupted, because an interrupted dpkg needs a repair by hand.
+        run_download([*argv, "--download-only"], lambda text: setattr(current, "note", text), env=quiet)
         stream(argv, lambda text: setattr(current, "note", text), env=quiet)
         current.note = ""
     if missing := list_missing_packages(needed):

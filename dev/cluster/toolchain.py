@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from dev.cluster import golang, prebuilt
-from dev.cluster.command import ClusterError, run, stream
+from dev.cluster.command import ClusterError, run
+from dev.cluster.download import run_download
 from dev.cluster.gomod import go_mod, staging_modules
 from dev.cluster.paths import GO_SOURCES, Paths
 from dev.cluster.progress import Step, step
@@ -180,7 +181,7 @@ def _build(go: Path, tool: Tool, work: Path, cache_dir: Path, current: Step) -> 
     build = ["-v", "-trimpath", "-ldflags", tool.ldflags, *tool.flags]
     progress = BuildProgress(current)
     if tool.command.startswith("./"):
-        run([str(go), "mod", "download", f"{tool.module}@v{tool.version}"], env=env)
+        run_download([str(go), "mod", "download", f"{tool.module}@v{tool.version}"], env=env)
         module = _locate_module(tool, cache_dir)
         argv = [str(go), "build", "-C", str(module), *build, "-o", str(work / tool.name), tool.command]
     elif tool.command:
@@ -190,9 +191,9 @@ def _build(go: Path, tool: Tool, work: Path, cache_dir: Path, current: Step) -> 
         current.note = "resolving modules"
         (work / "go.mod").write_text(go_mod(tool, _find_staging_modules(go, tool, env)))
         shutil.copy(GO_SOURCES / f"{tool.name}.go", work / "main.go")
-        stream([str(go), "list", "-deps", "."], progress.on_list_line, env=env, cwd=work)
+        run_download([str(go), "list", "-deps", "."], progress.on_list_line, env=env, cwd=work)
         argv = [str(go), "build", *build, "-o", tool.name, "."]
-    stream(argv, progress.on_build_line, env=env, cwd=work)
+    run_download(argv, progress.on_build_line, env=env, cwd=work)
     built = work / tool.name
     if not built.is_file():
         raise ClusterError(f"`go install {tool.command}` produced no program named {tool.name}: see versions.py")
@@ -228,5 +229,6 @@ class BuildProgress:
 def _find_staging_modules(go: Path, tool: Tool, env: dict[str, str]) -> tuple[str, ...]:
     if tool is not KUBE:
         return ()
+    run_download([str(go), "mod", "download", f"{tool.module}@v{tool.version}"], env=env)
     module_info = json.loads(run([str(go), "mod", "download", "-json", f"{tool.module}@v{tool.version}"], env=env))
     return staging_modules(Path(module_info["GoMod"]).read_text())

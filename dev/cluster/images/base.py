@@ -8,7 +8,8 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
-from dev.cluster.command import ClusterError, run, stream
+from dev.cluster.command import ClusterError, run
+from dev.cluster.download import run_download
 from dev.cluster.progress import print_line, step
 
 # The same settings as Debian's slim images: no documentation or translations, and no fsync for each unpacked file.
@@ -39,7 +40,7 @@ def provide(buildah: list[str], image: str, scratch: Path) -> None:
     if is_reachable(parse_registry(image)):
         try:
             with step(f"base image: pulling {image}"):
-                run([*buildah, "pull", "--quiet", image], env={"TMPDIR": str(scratch)})
+                run_download([*buildah, "pull", "--quiet", image], env={"TMPDIR": str(scratch)})
             return
         except ClusterError as error:  # For example, the registry limits the rate of anonymous pulls.
             print_line(f"    {str(error).splitlines()[-1].strip()}")
@@ -101,7 +102,7 @@ def _bootstrap(buildah: list[str], image: str, scratch: Path) -> None:
     with step(f"base image: Debian {suite}") as current:
         argv = [*IN_MEMORY, "mmdebstrap", "--variant=apt", f"--keyring={KEYRING}", *OPTIONS, *hooks, suite,
                 str(archive), *sources]  # fmt: skip
-        stream(argv, lambda text: setattr(current, "note", text.removeprefix("I: ")), env={"TMPDIR": str(root)})
+        run_download(argv, lambda text: setattr(current, "note", text.removeprefix("I: ")), env={"TMPDIR": str(root)})
         current.note = "committing"
         _commit(buildah, archive, image)
         archive.unlink()

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from dev.cluster import prebuilt
 from dev.cluster.command import ClusterError, run, stream
+from dev.cluster.download import run_download
 from dev.cluster.images import base, inputs, mounted, settings, storage
 from dev.cluster.images.settings import FIND_LINKS, PackageSettings
 from dev.cluster.paths import REPOSITORY, Paths
@@ -232,7 +233,7 @@ class _StageBuilder:
                     "--file", str(REPOSITORY / "Dockerfile"), str(REPOSITORY)]  # fmt: skip
             env = {"TMPDIR": str(self._scratch)}
             log = self._paths.images / f"{stage}.log"
-            stream(argv, lambda text: setattr(current, "note", text.strip()), env=env, log=log)
+            run_download(argv, lambda text: setattr(current, "note", text.strip()), env=env, log=log)
             current.note = ""
 
 

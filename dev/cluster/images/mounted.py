@@ -12,7 +12,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from dev.cluster.command import run
+from dev.cluster.download import run_download
 from dev.cluster.paths import LOCKS, REPOSITORY
 from dev.cluster.progress import step
 
@@ -48,7 +48,7 @@ def install(storage: Path) -> None:
         shutil.rmtree(get_layer(storage), ignore_errors=True)
         command = [sys.executable, str(REPOSITORY / "dev/conda.py"), str(LOCK), str(environment), PREFIX]
         # Pods do not run as root and must be able to read the files. The base image takes longer, so it has priority.
-        run(["sh", "-c", 'umask 022 && exec nice "$@"', "sh", *command])
+        run_download(["sh", "-c", 'umask 022 && exec nice "$@"', "sh", *command])
         # Like the mount, the layer must hide the virtual environment that a lower layer has at this path.
         os.setxattr(environment, "trusted.overlay.opaque", b"y")
         shutil.copyfile(LOCK, _get_record_path(storage))
