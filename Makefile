@@ -5,16 +5,19 @@ NODES ?= 1
 NAME =
 # Integration tests that run at the same time. This is one more than two cores because most tests spend time waiting.
 JOBS ?= 3
-# The parts that `make test`, `make test-integration` or `make test-all` runs, by default all. See dev/suite/parts.py.
+# The parts that a level of tests runs, by default all. See dev/suite/parts.py.
 PARTS ?=
-# Further pytest options, such as --durations=20.
+# Further pytest options, such as --durations=20. With '--lf --lfnf=none', only the last failures run.
 export PYTEST_OPTIONS ?=
-# The libraries whose newest releases `make test-newest` tests.
+# COVERAGE=1 measures the tests for `make coverage`.
+COVERAGE ?=
+# The libraries whose newest releases `make test-release` tests.
 NEWEST := torch transformers accelerate lightning peft torchdata
 PY := .venv/bin/python
 INSTALL_UV := install --quiet --disable-pip-version-check uv==0.13.15
 PRINT_SITE := import sysconfig; print(sysconfig.get_path("purelib"))
 PYTEST = $(PY) -m pytest -q -n $(JOBS) $(PYTEST_OPTIONS)
+SUITE = @$(PY) -m dev.suite --jobs $(JOBS) $(if $(filter-out 0,$(COVERAGE)),--coverage "$(CURDIR)/build/coverage")
 STEP = @printf '\n==> [%s] %s\n' "$$(date +%H:%M:%S)"
 export OMP_NUM_THREADS ?= 1
 # The theme would announce its end of life in every build; pyproject.toml records it.
@@ -87,25 +90,36 @@ deploy: .venv/.demo-ready ## build, push and install on your own cluster (IMAGE_
 	@$(PY) -m dev.deploy --registry "$(IMAGE_REGISTRY)" --arch "$(ARCH)" --values $(VALUES) $(if $(filter-out 0,$(TRAINER)),--trainer) $(OPTIONS)
 
 .PHONY: test
-test: setup ## run the checks, the unit tests and a few cases on each real layer (PARTS='check server local cluster')
-	@$(PY) -m dev.suite --jobs $(JOBS) quick $(PARTS)
+test: setup ## run ruff, most unit tests and a case on each real layer (PARTS='lint unit gloo local server cluster')
+	$(SUITE) quick $(PARTS)
 
 .PHONY: test-integration
-test-integration: .venv/.compiled ## run one case of each further feature; CI runs this after make test (PARTS='server local cluster')
-	@$(PY) -m dev.suite --jobs $(JOBS) integration $(PARTS)
+test-integration: .venv/.compiled ## run the checks and one case of each further feature; CI runs this after make test
+	$(SUITE) integration $(PARTS)
 
 .PHONY: test-all
-test-all: .venv/.compiled ## run every test that has not passed on this code, which takes hours (PARTS='unit gpu'); deletes the local cluster
-	@$(PY) -m dev.suite --jobs $(JOBS) all $(PARTS)
+test-all: .venv/.compiled ## run every test but those of test-release, which takes hours (PARTS='unit gpu')
+	$(SUITE) all $(PARTS)
 
-.PHONY: test-newest
-test-newest: setup ## test the newest releases of torch and the frameworks
-	@$(PY) -m dev.suite --jobs $(JOBS) all newest
+.PHONY: test-release
+test-release: .venv/.compiled ## run the tests that need long builds or many libraries; deletes the local cluster
+	$(SUITE) release $(PARTS)
+
+.PHONY: coverage
+coverage: export COVERAGE_FILE = build/coverage/data
+coverage: setup ## print each package's coverage in the runs with COVERAGE=1, and write build/coverage/html
+	@$(PY) -m coverage combine --quiet --append || test -e $(COVERAGE_FILE)
+	@$(PY) -m coverage html --quiet --directory build/coverage/html
+	@for package in operator/disttrain operator/disttrain_operator trainer_image/disttrain_contract trainer_image/disttrain_runtime; do \
+		echo "$$package: $$($(PY) -m coverage report --format=total --include="$$package/*") %"; done
+
+.PHONY: lint
+lint: setup ## check formatting and lint rules
+	@.venv/bin/ruff format --check --quiet . && .venv/bin/ruff check --quiet .
 
 .PHONY: check
-check: setup ## check formatting, lint rules, types, import contracts and the documentation
-	$(STEP) "ruff, mypy, import contracts"
-	@.venv/bin/ruff format --check --quiet . && .venv/bin/ruff check --quiet .
+check: lint ## also check types, import contracts, workflows and the documentation
+	$(STEP) "mypy, import contracts"
 	@.venv/bin/mypy
 	@.venv/bin/mypy dev --explicit-package-bases
 	@.venv/bin/lint-imports
@@ -126,7 +140,7 @@ docs-serve: .venv/.docs-ready ## serve the documentation site on this machine, a
 
 .PHONY: test-fast
 test-fast: setup ## run the tests that need neither torch nor Kubernetes
-	@$(PYTEST) -m 'not torch and not server and not cluster and not more'
+	@$(PYTEST) -m 'not torch and not server and not cluster and not more and not release'
 
 .PHONY: explore
 explore: setup ## run the property tests with 30 times as many, new random examples

@@ -67,20 +67,12 @@ def pytest_collection_finish() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Apply the `matrix` marker, mark most unit tests as `quick`, and assign tests to workers.
+    """Assign tests to workers.
 
     With `--dist loadgroup`, disruptive cluster tests run one after another, and the API server tests of one file share
     their fixtures.
     """
-    matrices = set()
     for item in items:
-        if item.get_closest_marker("matrix") and not item.get_closest_marker("more"):
-            function = item.nodeid.partition("[")[0]
-            if function in matrices:
-                item.add_marker(pytest.mark.more)
-            matrices.add(function)
-        if item.path.is_relative_to(Path(__file__).with_name("unit")) and not item.get_closest_marker("exhaustive"):
-            item.add_marker(pytest.mark.quick)
         if item.get_closest_marker("disruptive"):
             item.add_marker(pytest.mark.xdist_group("disruptive"))
         elif item.get_closest_marker("server") and not item.get_closest_marker("cluster"):

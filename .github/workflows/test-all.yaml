@@ -1,4 +1,4 @@
-# Runs each part of `make test-all`, and `make test-newest`, as a job. See docs/guides/releasing.md.
+# Runs each part of `make test-all` and `make test-release` as a job. See docs/guides/releasing.md.
 name: Test all
 
 on:
@@ -16,38 +16,27 @@ jobs:
   part:
     name: ${{ matrix.part }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 180
     strategy:
       fail-fast: false
       matrix:
-        part:
-          - check
-          - server
-          - unit
-          - recovery
-          - accuracy
-          - meshes
-          - strategies
-          - frameworks
-          - state
-          - sharding
-          - storage
-          - hub
-          - verify
-          - scripts
-          - gpu-recovery
-          - gpu
-          - cluster
-          - cluster-strategies
-          - cluster-faults
-          - cluster-images
-          - torch-2.8
-          - torch-2.14
-          - torch-2.16
-          - lowest
-          - server-1.37
-          - cluster-1.37
-          - newest
+        include:
+          - {level: all, part: check}
+          - {level: all, part: unit}
+          - {level: all, part: gloo}
+          - {level: all, part: local}
+          - {level: all, part: gpu}
+          - {level: all, part: oldest-torch}
+          - {level: all, part: newest-torch}
+          - {level: all, part: server}
+          - {level: all, part: cluster}
+          - {level: release, part: libraries}
+          - {level: release, part: recipes}
+          - {level: release, part: torch-2.14}
+          - {level: release, part: lowest}
+          - {level: release, part: newest}
+          - {level: release, part: server-1.37}
+          - {level: release, part: cluster-1.37}
     steps:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2
         with:
@@ -60,13 +49,14 @@ jobs:
       # The local cluster, and the tests that mount volumes or partition the network, need root.
       - name: Run the part
         env:
+          LEVEL: ${{ matrix.level }}
           PART: ${{ matrix.part }}
         run: |
           chmod o+x "$HOME" # Some tests run the code as another user.
-          sudo env "PATH=$PATH" CI=true DISTTRAIN_CLUSTER=local make test-all PARTS="$PART"
+          sudo env "PATH=$PATH" CI=true DISTTRAIN_CLUSTER=local make "test-$LEVEL" PARTS="$PART"
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         if: always()
         with:
-          name: records-${{ matrix.part }}
-          path: build/tests/*/*.jsonl
+          name: reports-${{ matrix.part }}
+          path: build/tests/*/*.xml
           retention-days: 14

@@ -26,10 +26,10 @@ jobs:
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
           python-version: "3.11"
-      - run: make test PARTS='check server local'
-      - run: make test-integration PARTS='server local'
+      - run: make test PARTS='lint unit gloo local server'
+      - run: make test-integration PARTS='check unit gloo local gpu server'
       - name: Test the installed wheel, and the queries on Prometheus
-        run: .venv/bin/pytest -q -m 'more and not server' tests/integration/release tests/integration/monitoring
+        run: .venv/bin/pytest -q -m 'more and not release and not server' tests/integration/release tests/integration/monitoring
 
   kind:
     name: Tests on kind

@@ -1,1 +1,1 @@
-"""Runs the tests in named parts, for `make test`, `make test-integration` and `make test-all`."""
+"""Runs the tests in named parts, for `make test`, `test-integration`, `test-all` and `test-release`."""

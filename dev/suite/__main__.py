@@ -1,27 +1,26 @@
 """Run the parts of one level of tests, continue after a failed one, and print the progress and a summary.
 
-Results and each part's output are kept in build/tests/DIGEST, where DIGEST identifies the code. With the variable CI
-set, a part that cannot run on this machine fails instead of being skipped.
+Each part's output, JUnit reports and pytest cache are in build/tests/LEVEL. With the variable CI set, a part that
+cannot run on this machine fails instead of being skipped.
 """
 
 from __future__ import annotations
 
 import argparse
-import hashlib
-import json
 import os
+import re
 import shlex
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
+from xml.etree import ElementTree
 
 import pytest
 
@@ -30,7 +29,6 @@ from dev.cluster.paths import REPOSITORY
 from dev.cluster.progress import format_elapsed
 from dev.cluster.provider import NO_CONTAINERS_EXIT_CODE
 from dev.suite.parts import LEVELS, Part, Selection
-from dev.suite.record import read_record
 
 MAKE = ("make", "--no-print-directory")
 CLUSTER = (sys.executable, "-m", "dev.cluster")
@@ -44,21 +42,6 @@ class Result:
     outcome: Literal["passed", "failed", "skipped"]
     lines: list[str] = field(default_factory=list)
     seconds: float = 0.0
-    has_skipped_tests: bool = False
-
-
-def digest_code(root: Path) -> str:
-    """Return a digest of the files that Git tracks or does not ignore. Without Git, each call returns a new value."""
-    command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
-    try:
-        names = subprocess.check_output(command, cwd=root, text=True, stderr=subprocess.DEVNULL).split("\0")
-    except (OSError, subprocess.CalledProcessError):
-        return os.urandom(6).hex()
-    digest = hashlib.sha256()
-    for name in sorted(set(names)):
-        if (root / name).is_file():
-            digest.update(name.encode() + hashlib.sha256((root / name).read_bytes()).digest())
-    return digest.hexdigest()[:12]
 
 
 @dataclass(frozen=True)
@@ -67,19 +50,17 @@ class Settings:
 
     Attributes:
         root: The working directory of all commands.
-        folder: The folder with the records of this code.
-        logs: The folder with the output of each part.
-        resumes: Whether to omit the tests and parts that have passed.
+        folder: The folder for the output and the reports of each part.
         jobs: The number of pytest workers of a session that does not set its own.
         options: Further pytest options.
+        coverage: The folder for the data of coverage.py, or None to measure nothing.
     """
 
     root: Path
     folder: Path
-    logs: Path
-    resumes: bool
     jobs: int
     options: Sequence[str] = ()
+    coverage: Path | None = None
 
 
 class PartRunner:
@@ -87,101 +68,87 @@ class PartRunner:
 
     def __init__(self, name: str, part: Part, settings: Settings) -> None:
         self.name = name
-        self.log = settings.logs / f"{name}.log"
+        self.log = settings.folder / f"{name}.log"
         self._part = part
         self._settings = settings
-        self._files = {file for selection in part.selections for file in selection.files}
-        self._record = settings.folder / f"{part.stack.name}.jsonl"
-        self._record.touch()
-        self._offset = self._record.stat().st_size
 
     def run(self) -> Result:
         """Prepare the part's layer and run its tests."""
-        part = self._part
-        marker = self._settings.folder / f"{self.name}.passed"
-        resumes = self._settings.resumes and part.stack.is_pinned
-        earlier = self._read_entries(0) if resumes else []
-        self._offset = self._record.stat().st_size
-        # A test of a finished part may since have failed at another level.
-        if resumes and marker.exists() and not any(entry["outcome"] == "failed" for entry in earlier):
-            return Result("passed", ["in an earlier run", *marker.read_text().splitlines()])
         self.log.write_text("")
         start = time.monotonic()
         try:
-            if part.layer == "check":
-                self._call("nice", *MAKE, "check")
-                result = Result("passed")
-            elif reason := self._prepare():
+            if reason := self._prepare():
                 result = Result("failed" if os.environ.get("CI") else "skipped", [f"cannot run here: {reason}"])
             else:
-                result = self._run_tests([entry["test"] for entry in earlier if entry["outcome"] == "passed"])
+                result = self._run_tests()
         except subprocess.CalledProcessError as error:
             result = Result("failed", [f"`{shlex.join(error.cmd)}` exited with {error.returncode}"])
         finally:
-            if part.stack.after:
-                self._call(*MAKE, *part.stack.after, check=False)
-        is_complete = not result.has_skipped_tests and not self._settings.options  # -k, for example, omits tests.
-        if resumes and result.outcome == "passed" and is_complete:
-            marker.write_text("\n".join(result.lines))
+            if self._part.stack.after:
+                self._call(*MAKE, *self._part.stack.after, check=False)
         result.seconds = time.monotonic() - start
         return result
 
     def describe_progress(self) -> str:
-        """Return the outcomes of this run's tests so far, or what the part does before its first test."""
-        idle = "running" if self._part.layer == "check" else "preparing"
-        return f"{self.name}: {_count_outcomes(self._read_entries(self._offset)) or idle}"
-
-    def _read_entries(self, offset: int) -> list[dict[str, Any]]:
-        """Return the entries of this part's files. Parts that run at the same time share the record."""
-        entries = read_record(self._record, offset).items()
-        return [entry for test, entry in entries if self._settings.root / test.partition("::")[0] in self._files]
+        """Return how many tests have ended. pytest prints one character for each."""
+        output = self.log.read_text(errors="replace") if self.log.exists() else ""
+        outcomes = "".join(re.findall(r"^([.sxFE]+)(?: +\[ *\d+%\])?$", output, re.MULTILINE))
+        if not outcomes:
+            return f"{self.name}: running"
+        failures = outcomes.count("F") + outcomes.count("E")
+        return f"{self.name}: {outcomes.count('.')} passed" + (f", {failures} failed" if failures else "")
 
     def _prepare(self) -> str | None:
         """Provide what the part needs, or return why this machine cannot."""
         part = self._part
-        if part.layer == "cluster":
+        if part.needs == "cluster":
             check = subprocess.run([*CLUSTER, "check"], cwd=self._settings.root, stdout=subprocess.PIPE, text=True)
             if check.returncode == NO_CONTAINERS_EXIT_CODE:
                 return check.stdout.strip()
             check.check_returncode()
         if part.stack.before:
             self._call(*MAKE, *part.stack.before)
-        if part.layer == "server":
+        if part.needs == "server":
             # Only the tools of the local cluster include the servers, which need no containers.
             self._call(*CLUSTER, "tools", env={"DISTTRAIN_CLUSTER": "local"} if prebuilt.is_supported() else {})
-        if part.layer == "cluster":
+        if part.needs == "cluster":
             self._call(*CLUSTER, "up", f"--nodes={part.nodes}")
             self._call(*CLUSTER, "image-build", *part.images)
             self._call(*CLUSTER, "image-load")
             self._call(sys.executable, "-m", "dev.install")
         return None
 
-    def _run_tests(self, passed: list[str]) -> Result:
+    def _run_tests(self) -> Result:
+        if not self._part.selections:
+            return Result("passed")
         codes = set()
-        for selection in self._part.selections:
-            codes.add(code := self._run_pytest(selection, passed))
+        cases: list[ElementTree.Element] = []
+        for index, selection in enumerate(self._part.selections):
+            report = self._settings.folder / f"{self.name}-{index}.xml"
+            report.unlink(missing_ok=True)
+            codes.add(code := self._run_pytest(selection, report))
+            if report.exists():
+                cases += ElementTree.parse(report).findall(".//testcase[@name]")
             if code in (pytest.ExitCode.INTERRUPTED, -signal.SIGINT):  # Ctrl-C raises only in the main thread.
                 break
-        entries = self._read_entries(self._offset)
-        if passed or (self._settings.options and entries):
+        if self._settings.options:  # -k and --lf may select nothing.
             codes.discard(pytest.ExitCode.NO_TESTS_COLLECTED)
-        skips = Counter(entry["reason"].removeprefix("Skipped: ") for entry in entries if entry["outcome"] == "skipped")
-        lines = [
-            _count_outcomes(entries) or "no tests ran",
-            *(f"failed: {entry['test']}" for entry in entries if entry["outcome"] == "failed"),
-            *(f"skipped {count}: {reason}" for reason, count in skips.items()),
-            *(f"pytest exited with {code}" for code in codes - {0, 1}),
-        ]
-        return Result("failed" if any(codes) else "passed", lines, has_skipped_tests=bool(skips))
+        lines = [*_summarize_cases(cases), *(f"pytest exited with {code}" for code in codes - {0, 1})]
+        return Result("failed" if any(codes) else "passed", lines)
 
-    def _run_pytest(self, selection: Selection, passed: list[str]) -> int:
-        with tempfile.NamedTemporaryFile("w", dir=self._settings.folder) as plan:
-            json.dump({"files": list(map(str, selection.files)), "passed": passed, "record": str(self._record)}, plan)
-            plan.flush()
-            python = f"{REPOSITORY / self._part.stack.venv}/bin/python"
-            command = [python, "-m", "pytest", "-q", "-p", "dev.suite.record", f"--plan={plan.name}"]
-            options = [f"-n{self._settings.jobs}", "-m", selection.markers, *selection.options]
-            return self._call(*command, *options, *self._settings.options, check=False)
+    def _run_pytest(self, selection: Selection, report: Path) -> int:
+        settings = self._settings
+        command = [f"{REPOSITORY / self._part.stack.venv}/bin/python", "-m", "pytest", "-q", f"-n{settings.jobs}"]
+        # Sessions that shared a cache would overwrite each other's list for --lf.
+        command += [f"--junitxml={report}", "-o", f"cache_dir={report.with_suffix('.cache')}"]
+        command += [*selection.paths, *(f"--ignore={path}" for path in selection.ignored), "-m", selection.markers]
+        env = {}
+        if settings.coverage is not None:
+            env = {
+                "COVERAGE_PROCESS_START": str(REPOSITORY / "pyproject.toml"),
+                "COVERAGE_FILE": str(settings.coverage / "data"),
+            }
+        return self._call(*command, *selection.options, *settings.options, env=env, check=False)
 
     def _call(self, *command: str, env: Mapping[str, str] | None = None, check: bool = True) -> int:
         variables = {**os.environ, **self._part.stack.env, **(env or {})}
@@ -191,15 +158,23 @@ class PartRunner:
             ).returncode
 
 
-def _count_outcomes(entries: Sequence[Mapping[str, Any]]) -> str:
-    counts = Counter(entry["outcome"] for entry in entries)
-    return ", ".join(f"{count} {outcome}" for outcome, count in sorted(counts.items()))
+def _summarize_cases(cases: Sequence[ElementTree.Element]) -> list[str]:
+    """Return the counts of JUnit test cases, followed by the failures and the reasons for skips."""
+    failures = []
+    skips = Counter[str]()
+    for case in cases:
+        if any(child.tag in ("failure", "error") for child in case):
+            failures.append(f"failed: {case.get('classname', '').replace('.', '/')}.py::{case.get('name')}")
+        elif (skip := case.find("skipped")) is not None:
+            skips[skip.get("message", "")] += 1
+    counts = {"failed": len(failures), "passed": len(cases) - len(failures) - skips.total(), "skipped": skips.total()}
+    total = ", ".join(f"{count} {outcome}" for outcome, count in counts.items() if count)
+    return [total or "no tests ran", *failures, *(f"skipped {count}: {reason}" for reason, count in skips.items())]
 
 
 def run_parts(parts: Mapping[str, Part], settings: Settings, concurrency: int) -> dict[str, Result]:
     """Run at most `concurrency` parts at a time, in order. Print the progress, and the output of a part that fails."""
-    for folder in (settings.folder, settings.logs):
-        folder.mkdir(parents=True, exist_ok=True)
+    settings.folder.mkdir(parents=True, exist_ok=True)
     start = time.monotonic()
     pool = ThreadPoolExecutor(concurrency)
     runners = {pool.submit(runner.run): runner for runner in (PartRunner(*item, settings) for item in parts.items())}
@@ -208,9 +183,8 @@ def run_parts(parts: Mapping[str, Part], settings: Settings, concurrency: int) -
         while pending:
             finished, pending = wait(pending, PROGRESS_SECONDS, FIRST_COMPLETED)
             for future in finished:
-                if (
-                    future.result().outcome == "failed" or settings.options
-                ):  # --durations, for example, prints a report.
+                # An option such as --durations asks for a report.
+                if future.result().outcome == "failed" or settings.options:
                     print(runners[future].log.read_text(errors="replace"))
             states = [f"{runners[future].name}: finished ({future.result().outcome})" for future in finished]
             states += [runner.describe_progress() for future, runner in runners.items() if future.running()]
@@ -223,32 +197,23 @@ def run_parts(parts: Mapping[str, Part], settings: Settings, concurrency: int) -
 def main() -> int:
     """Run the parts on the command line, and return 1 if one failed."""
     parser = argparse.ArgumentParser(prog="python -m dev.suite", description=__doc__)
-    parser.add_argument("level", choices=LEVELS, help="`all` omits the tests that have passed on this code")
+    parser.add_argument("level", choices=LEVELS)
     parser.add_argument("parts", nargs="*", help="the parts to run")
     parser.add_argument("--jobs", type=int, default=3, help="pytest workers of the parts that do not set their own")
+    parser.add_argument("--coverage", type=Path, help="the folder to which each Python process adds its coverage")
     arguments = parser.parse_args()
     level = LEVELS[arguments.level]
     known = level.parts
-    names = arguments.parts or [name for name, part in known.items() if part.stack.is_pinned]
+    names = arguments.parts or list(known)
     if unknown := [name for name in names if name not in known]:
         parser.error(f"there is no part {unknown[0]}. Choose from {', '.join(known)}.")
 
-    runs_all = arguments.level == "all"
-    folder = REPOSITORY / "build/tests" / digest_code(REPOSITORY)
-    settings = Settings(
-        REPOSITORY,
-        folder,
-        folder / arguments.level,
-        runs_all,
-        arguments.jobs,
-        shlex.split(os.environ.get("PYTEST_OPTIONS", "")),
-    )
-    print(
-        f"\n==> [{time.strftime('%H:%M:%S')}] {', '.join(names)} (logs are in {settings.logs.relative_to(REPOSITORY)})",
-        flush=True,
-    )
-    results = run_parts({name: known[name] for name in names if name in level.concurrent}, settings, len(names))
-    results |= run_parts({name: known[name] for name in names if name not in level.concurrent}, settings, 1)
+    folder = Path("build/tests", arguments.level)
+    options = shlex.split(os.environ.get("PYTEST_OPTIONS", ""))
+    settings = Settings(REPOSITORY, REPOSITORY / folder, arguments.jobs, options, arguments.coverage)
+    print(f"\n==> [{time.strftime('%H:%M:%S')}] {', '.join(names)} (logs are in {folder})", flush=True)
+    results = run_parts({name: known[name] for name in names if name not in level.concurrent}, settings, 1)
+    results |= run_parts({name: known[name] for name in names if name in level.concurrent}, settings, len(names))
     print(f"\n==> [{time.strftime('%H:%M:%S')}] summary")
     for name, result in results.items():
         print(f"{name:20}{result.outcome:8}{result.seconds / 60:5.1f} min  " + "\n    ".join(result.lines))

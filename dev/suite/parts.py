@@ -1,22 +1,22 @@
-"""The three levels of tests, and their parts: which tests each part runs, and what it needs.
+"""The levels of tests and their parts: the pytest arguments of each part, and what it needs.
 
-`make test` runs the unit tests and those marked `quick`. `make test-integration` runs one case of every other feature
-and the unit tests marked `exhaustive`. The two together are what CI runs. `make test-all` runs every case.
+A test's folder selects its part, and its marker selects its level. A new test therefore needs no entry here.
 
-A part should take at most 35 minutes on two cores. Each folder has one part that takes the files that no other part
-names, so a new test file needs no entry here.
+| Marker | Runs in |
+|---|---|
+| `quick`, or none in tests/unit | `make test` and `make test-all` |
+| none | `make test-integration` and `make test-all` |
+| `more` | `make test-all` |
+| `release` | `make test-release` |
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Literal
 
 from dev.cluster.paths import REPOSITORY
-
-TESTS = REPOSITORY / "tests"
 
 
 @dataclass(frozen=True)
@@ -24,232 +24,174 @@ class Selection:
     """The tests of one pytest session.
 
     Attributes:
-        files: The files to collect.
+        paths: Folders, files or test IDs, relative to the repository.
         markers: An expression for `pytest -m`.
         options: Further pytest options.
+        ignored: The paths to leave out.
     """
 
-    files: frozenset[Path]
+    paths: tuple[str, ...]
     markers: str = ""
     options: tuple[str, ...] = ("--dist=worksteal",)
+    ignored: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
 class Stack:
-    """The versions that tests run on. A test that has passed on one stack must still run on the others.
+    """The versions that tests run on. The default is the locked ones.
 
     Attributes:
-        name: The name of the stack's record.
         env: Variables for the tests and for the make targets.
         before: The make targets that provide the stack.
         after: The make targets that remove it.
         venv: The virtual environment of the tests.
-        is_pinned: Whether the code determines the versions, without which earlier results prove nothing.
     """
 
-    name: str = "locked"
     env: Mapping[str, str] = field(default_factory=dict)
     before: tuple[str, ...] = ()
     after: tuple[str, ...] = ()
     venv: str = ".venv"
-    is_pinned: bool = True
 
 
 @dataclass(frozen=True)
 class Part:
-    """Pytest sessions that run one after another, with the layer, stack, images and nodes that they need."""
+    """Pytest sessions that run one after another, with what they need.
+
+    Attributes:
+        selections: The sessions. A part without any only runs the make targets of its stack.
+        needs: The part of Kubernetes that must be there.
+        stack: The versions.
+        images: The images to load into the cluster.
+        nodes: The number of nodes of the cluster.
+    """
 
     selections: list[Selection]
-    layer: Literal["check", "local", "server", "cluster"] = "local"
+    needs: Literal["server", "cluster"] | None = None
     stack: Stack = field(default_factory=Stack)
     images: tuple[str, ...] = ("operator", "demo", "trainer", "stock")
     nodes: int = 2
 
 
-def find_files(folder: str, names: str = "*") -> frozenset[Path]:
-    """Return the files test_NAME.py below a folder of tests/, for patterns that are separated by spaces."""
-    return frozenset(path for name in names.split() for path in (TESTS / folder).rglob(f"test_{name}.py"))
-
-
-def _find_quick_files(files: frozenset[Path]) -> frozenset[Path]:
-    """Return the files that have quick tests. Collecting the others would import their libraries for nothing."""
-    return frozenset(path for path in files if path in _UNIT or "mark.quick" in path.read_text())
-
-
-def _select_server(files: frozenset[Path], markers: str = "") -> Selection:
-    return Selection(files, markers, ("--dist=loadgroup",))
-
-
-def _select_cluster(files: frozenset[Path], markers: str = "not disruptive") -> Selection:
-    # Each training job keeps a core busy.
-    return Selection(files, markers, ("-n2", "--maxschedchunk=1"))
-
-
-def _assign_files(candidates: Mapping[str, frozenset[Path]]) -> dict[str, frozenset[Path]]:
-    """Give each file to the first part that asks for it."""
-    assigned: dict[str, frozenset[Path]] = {}
-    for name, files in candidates.items():
-        assigned[name] = files.difference(*assigned.values())
-    return assigned
-
-
-_CLUSTER = find_files("e2e")
-_SERVER = find_files("integration/apiserver") | find_files("integration/release") | find_files("integration/helm")
-_LOCAL = find_files(".") - _CLUSTER - _SERVER
-_FIRST_CASES = "not more and not accuracy"
-_UNIT = find_files("unit")
-_EXHAUSTIVE = frozenset(path for path in _UNIT if "mark.exhaustive" in path.read_text())
-_QUICK_CASES = f"quick and {_FIRST_CASES}"
-_OTHER_CASES = f"not quick and {_FIRST_CASES}"
-
-
-def _select_all_cluster(markers: str) -> list[Selection]:
-    return [
-        _select_cluster(_CLUSTER, f"not disruptive and {markers}"),
-        Selection(_CLUSTER, f"disruptive and {markers}", ("-n0",)),
-    ]
-
-
-QUICK_PARTS = {
-    "check": Part([], "check"),
-    "server": Part([Selection(_find_quick_files(_SERVER), _QUICK_CASES, ("-n0",))], "server"),
-    # Unit tests hardly wait, and each further worker imports all of them.
-    "local": Part(
-        [Selection(_find_quick_files(_LOCAL), _QUICK_CASES, ("-nauto", "--maxprocesses=4", "--dist=worksteal"))]
-    ),
-    # The demo leaves this cluster behind.
-    "cluster": Part(
-        [Selection(_find_quick_files(_CLUSTER), _QUICK_CASES, ("-n0",))],
-        "cluster",
-        images=("operator", "demo"),
-        nodes=1,
-    ),
-}
-"""The parts of `make test`."""
-
-INTEGRATION_PARTS = {
-    # Each pytest worker would start an API server of its own.
-    "server": Part([Selection(_SERVER, _OTHER_CASES, ("-n0",))], "server"),
-    "local": Part([Selection(_LOCAL - _UNIT | _EXHAUSTIVE, _OTHER_CASES)]),
-    "cluster": Part(_select_all_cluster(_OTHER_CASES), "cluster"),
-}
-"""The parts of `make test-integration`."""
-
-_LOCAL_FILES = _assign_files(
-    {
-        "unit": _LOCAL
-        - find_files("integration/gloo")
-        - find_files("integration/gpu")
-        - find_files("integration/local"),
-        "recovery": find_files("integration/gloo/recovery"),
-        "accuracy": find_files("integration/gloo", "stale_accuracy"),
-        "meshes": find_files("integration/gloo", "matrix hub_models export"),
-        "strategies": find_files("integration/gloo"),
-        "frameworks": find_files("integration/local", "transformers lightning"),
-        "state": find_files("integration/local", "data_position forward_state fallback memory_format trackers"),
-        "sharding": find_files("integration/local", "shard*"),
-        "storage": find_files("integration/local", "bucket remote_storage full_volume file_sets rejected_checkpoints"),
-        "hub": find_files("integration/local", "hub_table"),
-        "verify": find_files("integration/local", "verify"),
-        "scripts": find_files("integration/local"),
-        "gpu-recovery": find_files("integration/gpu", "recovery transfer failed_collectives"),
-        "gpu": find_files("integration/gpu"),
-    }
-)
-_IMAGE_FILES = find_files("e2e", "images run")
-_STRATEGY_FILES = find_files("e2e", "strategies")
-_TORCH_FILES = (
-    find_files("integration/gloo/strategies")
-    | find_files("integration/gloo/recovery", "restart_from_memory timeouts")
-    | find_files("unit/runtime/distributed")
-)
-_FRAMEWORK_KILLS = Selection(_LOCAL_FILES["frameworks"], options=("-k", "test_version_restarts_from_memory and locked"))
-_TORCH_SELECTIONS = {
-    # The strategies run in a `Task`, which needs torch 2.14.
-    "2.8": [_FRAMEWORK_KILLS],
-    "2.14": [Selection(_TORCH_FILES, _FIRST_CASES), _FRAMEWORK_KILLS],
-    "2.16": [Selection(_TORCH_FILES, _FIRST_CASES), _FRAMEWORK_KILLS],
-}
-_KUBERNETES = Stack(
-    "kubernetes-1.37",
-    {"DISTTRAIN_KUBERNETES": "1.37", "TORCH_VARIANT": "cuda"},
-    before=("cluster-down",),
-    after=("cluster-down",),
-)
-
-ALL_PARTS = {
-    "check": QUICK_PARTS["check"],
-    "server": Part([_select_server(_SERVER)], "server"),
-    **{name: Part([Selection(files)]) for name, files in _LOCAL_FILES.items()},
-    "cluster": Part([_select_cluster(_CLUSTER - _IMAGE_FILES - _STRATEGY_FILES)], "cluster"),
-    "cluster-strategies": Part([_select_cluster(_STRATEGY_FILES)], "cluster"),
-    "cluster-faults": Part([Selection(_CLUSTER, "disruptive", ("-n0",))], "cluster"),
-    "cluster-images": Part(
-        [_select_cluster(_IMAGE_FILES)],
-        "cluster",
-        images=("operator", "trainer", "stock", "stock-oldest", "stock-newest"),
-    ),
-    **{
-        f"torch-{version}": Part(
-            selections,
-            stack=Stack(f"torch-{version}", before=("other-venv", f"TORCH=torch=={version}.*"), venv=".venv/other"),
-        )
-        for version, selections in _TORCH_SELECTIONS.items()
-    },
-    "lowest": Part(
-        [
-            Selection(
-                find_files("unit/cli")
-                | find_files("unit/sdk")
-                | find_files("unit/local")
-                | find_files("unit/runtime/task_loop", "entrypoint")
-                | find_files("integration/cli"),
-                _FIRST_CASES,
-            ),
-            Selection(
-                find_files("integration/local", "run"), options=("-n0", "-k", "rerun_resumes_only_the_same_task")
-            ),
-        ],
-        stack=Stack("lowest", before=("lowest-venv",), venv=".venv/other"),
-    ),
-    "server-1.37": Part(
-        [
-            _select_server(_SERVER, _FIRST_CASES),
-            _select_server(find_files("integration/apiserver", "pod_groups upgrade"), "more"),
-        ],
-        "server",
-        _KUBERNETES,
-    ),
-    "cluster-1.37": Part(
-        [
-            *_select_all_cluster(_FIRST_CASES),
-            # The test of an injected sidecar needs MutatingAdmissionPolicy, which 1.34 does not serve as v1.
-            _select_cluster(find_files("e2e", "pod_template"), "more and not disruptive"),
-        ],
-        "cluster",
-        _KUBERNETES,
-    ),
-    # A part on a stack that is not pinned runs only if it is named, because it can fail on unchanged code.
-    "newest": Part(
-        [Selection(_LOCAL, f"torch and {_FIRST_CASES}")],
-        stack=Stack("newest", before=("newest-venv",), venv=".venv/other", is_pinned=False),
-    ),
-}
-"""The parts of `make test-all`."""
-
-
 @dataclass(frozen=True)
 class Level:
-    """The parts of one make target, and the names of those that run at the same time, before the others."""
+    """The parts of one make target, and the names of the parts that run at the same time, after the others."""
 
     parts: Mapping[str, Part]
     concurrent: frozenset[str] = frozenset()
 
 
+_SERVER = ("tests/integration/apiserver", "tests/integration/helm", "tests/integration/release")
+_GLOO = ("tests/integration/gloo",)
+_LOCAL = ("tests/integration/local",)
+_GPU = ("tests/integration/gpu",)
+_CLUSTER = ("tests/e2e",)
+_REAL_LAYERS = (*_SERVER, *_GLOO, *_LOCAL, *_GPU, *_CLUSTER)
+_SLOW_UNITS = ("tests/unit/operator/core/test_simulation.py",)
+"""`make test` leaves these to `make test-integration`."""
+
+_ALL = "not release"
+_CI = "not more and not release"
+_QUICK = f"quick and {_CI}"
+_INTEGRATION = f"not quick and {_CI}"
+_SERIAL = ("-n0",)
+
+
+def _select_quick(folders: tuple[str, ...]) -> list[Selection]:
+    """Select only the files that have quick tests. Collecting the others would import their libraries for nothing."""
+    files = sorted(path for folder in folders for path in (REPOSITORY / folder).rglob("test_*.py"))
+    marked = tuple(str(path.relative_to(REPOSITORY)) for path in files if "mark.quick" in path.read_text())
+    return [Selection(marked, _QUICK, _SERIAL)]
+
+
+def _select_cluster(markers: str) -> list[Selection]:
+    return [
+        # Each training job keeps a core busy.
+        Selection(_CLUSTER, f"not disruptive and {markers}", ("-n2", "--maxschedchunk=1")),
+        Selection(_CLUSTER, f"disruptive and {markers}", _SERIAL),
+    ]
+
+
+def _use_torch(version: str) -> Stack:
+    return Stack(before=("other-venv", f"TORCH=torch=={version}.*"), venv=".venv/other")
+
+
+_CHECK = Part([], stack=Stack(before=("check",)))
+
+_QUICK_PARTS = {
+    "lint": Part([], stack=Stack(before=("lint",))),
+    # Unit tests hardly wait, and each further worker imports all of them.
+    "unit": Part([Selection(("tests/unit",), _CI, ("-nauto", "--maxprocesses=4", "--dist=worksteal"), _SLOW_UNITS)]),
+    "gloo": Part(_select_quick(_GLOO)),
+    "local": Part(_select_quick(_LOCAL)),
+    "server": Part(_select_quick(_SERVER), "server"),
+    # The demo leaves this cluster behind.
+    "cluster": Part(_select_quick(_CLUSTER), "cluster", images=("operator", "demo"), nodes=1),
+}
+
+_INTEGRATION_PARTS = {
+    "check": _CHECK,
+    "unit": Part([Selection(("tests/integration", *_SLOW_UNITS), _CI, ignored=_REAL_LAYERS)]),
+    "gloo": Part([Selection(_GLOO, _INTEGRATION)]),
+    "local": Part([Selection(_LOCAL, _INTEGRATION)]),
+    "gpu": Part([Selection(_GPU, _CI)]),
+    # Each pytest worker would start an API server of its own.
+    "server": Part([Selection(_SERVER, _INTEGRATION, _SERIAL)], "server"),
+    "cluster": Part(_select_cluster(_INTEGRATION), "cluster"),
+}
+
+_CLIENTS = Selection(_LOCAL, options=("-k", "test_version_restarts_from_memory and locked"))
+_TASKS = Selection((*_GLOO, "tests/unit/runtime/distributed"), _CI)
+
+_ALL_PARTS = {
+    "check": _CHECK,
+    "unit": Part([Selection(("tests",), _ALL, ignored=_REAL_LAYERS)]),
+    "gloo": Part([Selection(_GLOO, _ALL)]),
+    "local": Part([Selection(_LOCAL, _ALL)]),
+    "gpu": Part([Selection(_GPU, _ALL)]),
+    "oldest-torch": Part([_CLIENTS], stack=_use_torch("2.8")),
+    "newest-torch": Part([_CLIENTS, *_select_quick(_GLOO)], stack=_use_torch("2.16")),
+    "server": Part([Selection(_SERVER, _ALL, ("--dist=loadgroup",))], "server"),
+    "cluster": Part(_select_cluster(_ALL), "cluster"),
+}
+
+_KUBERNETES_1_37 = Stack(
+    {"DISTTRAIN_KUBERNETES": "1.37", "TORCH_VARIANT": "cuda"}, before=("cluster-down",), after=("cluster-down",)
+)
+_CLI_TESTS = (
+    "tests/unit/cli",
+    "tests/unit/sdk",
+    "tests/unit/local",
+    "tests/unit/runtime/task_loop/test_entrypoint.py",
+    "tests/integration/cli",
+)
+
+_RELEASE_PARTS = {
+    "libraries": Part([Selection(("tests",), "release", ignored=(*_SERVER, *_CLUSTER))]),
+    "recipes": Part([], stack=Stack(before=("compatibility",))),
+    # A `Task` needs torch 2.14.
+    "torch-2.14": Part([_TASKS, _CLIENTS], stack=_use_torch("2.14")),
+    "lowest": Part(
+        [Selection(_CLI_TESTS, _CI), Selection(_LOCAL, options=("-n0", "-k", "rerun_resumes_only_the_same_task"))],
+        stack=Stack(before=("lowest-venv",), venv=".venv/other"),
+    ),
+    # Nothing pins these versions, so this part can fail on unchanged code.
+    "newest": Part(
+        [Selection(("tests",), f"torch and {_CI}", ignored=(*_SERVER, *_CLUSTER))],
+        stack=Stack(before=("newest-venv",), venv=".venv/other"),
+    ),
+    "server-1.37": Part([Selection(_SERVER, options=("--dist=loadgroup",))], "server", _KUBERNETES_1_37),
+    "cluster-1.37": Part(
+        _select_cluster("(release or not more)"),
+        "cluster",
+        _KUBERNETES_1_37,
+        images=("operator", "demo", "trainer", "stock", "stock-oldest", "stock-newest"),
+    ),
+}
+
 LEVELS = {
-    "quick": Level(QUICK_PARTS, frozenset(QUICK_PARTS)),
-    # Local jobs and pods both need the CPU. Together on two slow cores, they take minutes to import their libraries.
-    "integration": Level(INTEGRATION_PARTS, frozenset({"server", "cluster"})),
-    # These parts replace the cluster and the second virtual environment.
-    "all": Level(ALL_PARTS),
+    "quick": Level(_QUICK_PARTS, frozenset(_QUICK_PARTS)),
+    # The tests of the API server mostly wait. All other parts need the CPU.
+    "integration": Level(_INTEGRATION_PARTS, frozenset({"server", "cluster"})),
+    "all": Level(_ALL_PARTS),
+    "release": Level(_RELEASE_PARTS),
 }

@@ -19,6 +19,12 @@ def chosen(cases: Iterable[Any], *always: Any) -> list[Any]:
     return [case if case in always else more(case)[0] for case in cases]
 
 
+def keep_first_in_ci(cases: Iterable[Any]) -> list[Any]:
+    """Return all cases, marking as `more` all but the first."""
+    first, *others = cases
+    return [first, *more(*others)]
+
+
 def skip_unless_ci(reason: str) -> NoReturn:
     """Skip a test whose tools are missing. With the variable CI set, fail instead."""
     if os.environ.get("CI"):

@@ -11,6 +11,7 @@ import pytest
 
 from disttrain_contract.env import RunConfig
 from disttrain_runtime.agent.launch import build_base_environment
+from support.cases import keep_first_in_ci
 from tests.support.fakes.task_agent import UID
 from tests.support.harness.agent_process import AgentProcess, is_alive, make_assignment, python, until
 from tests.support.harness.agent_server import Rig
@@ -33,16 +34,17 @@ print("saved", flush=True)
 """
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(
     "script",
-    [
-        """trap 'kill $!' TERM; "$0" "$@" & wait""",
-        """trap 'exit 0' TERM; "$0" "$@" & wait""",
-        """trap 'kill $!; until [ -e "$FOLDER/received" ]; do sleep 0.01; done' TERM; "$0" "$@" once & wait""",
-        """trap 'exit 0' TERM; "$0" "$@" | cat & wait""",
-        """setsid "$0" "$@" & wait""",
-    ],
+    keep_first_in_ci(
+        [
+            """trap 'kill $!' TERM; "$0" "$@" & wait""",
+            """trap 'exit 0' TERM; "$0" "$@" & wait""",
+            """trap 'kill $!; until [ -e "$FOLDER/received" ]; do sleep 0.01; done' TERM; "$0" "$@" once & wait""",
+            """trap 'exit 0' TERM; "$0" "$@" | cat & wait""",
+            """setsid "$0" "$@" & wait""",
+        ]
+    ),
     ids=["forwards", "does-not-forward", "second-signal-kills", "pipeline", "new-session"],
 )
 async def test_child_saves_after_shell_exits(standalone_agent: MakeAgent, script: str) -> None:

@@ -34,7 +34,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("setup", "hosts"),
     [

@@ -20,6 +20,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Assignment, Report, encode
 from disttrain_runtime.agent import operator_client
 from disttrain_runtime.bundle.digest import compute_runtime_digest
+from support.cases import keep_first_in_ci
 from support.harness.limits import limit_file_descriptors, temporary_cgroup
 from tests.support.harness.agent_process import AgentProcess, is_alive, make_assignment, python, until
 from tests.support.harness.agent_server import TO_AGENT, TO_HUB, Proxy, Rig, make_certificates, pod
@@ -263,9 +264,8 @@ async def test_resumed_agent_follows_new_incarnation(rig: Rig, connected_agent: 
     await until(lambda: not any(map(is_alive, ranks)))
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(
-    "directions", [(), (TO_HUB,), (TO_AGENT,)], ids=["both ways", "to the operator", "to the agent"]
+    "directions", keep_first_in_ci([(), (TO_HUB,), (TO_AGENT,)]), ids=["both ways", "to the operator", "to the agent"]
 )
 async def test_reconnects_after_partition(rig: Rig, connected_agent: MakeAgent, directions: tuple[int, ...]) -> None:
     """Each side has its own timeout, so a one-way partition is detected too."""

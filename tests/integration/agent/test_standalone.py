@@ -19,6 +19,7 @@ import pytest
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState
+from support.cases import keep_first_in_ci
 from tests.support.harness.agent_process import ROOT, AgentProcess, children, is_alive, memory_cgroup, python, until
 
 MakeAgent = Callable[[RunConfig], AgentProcess]
@@ -109,8 +110,7 @@ def wrap_in_timeout_and_shell(run: RunConfig) -> RunConfig:
 WRAPPERS = [lambda run: run, wrap_in_shell, wrap_in_timeout_and_shell]
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("wrapper", WRAPPERS, ids=["direct", "shell", "timeout"])
+@pytest.mark.parametrize("wrapper", keep_first_in_ci(WRAPPERS), ids=["direct", "shell", "timeout"])
 async def test_sigterm_lets_ranks_save(standalone_agent: MakeAgent, wrapper: Callable[[RunConfig], RunConfig]) -> None:
     program = (
         "import os, pathlib, signal, time\n"
@@ -139,8 +139,7 @@ async def test_leftover_child_does_not_delay_exit(standalone_agent: MakeAgent) -
     assert time.monotonic() - start_time < 15
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("wrapper", WRAPPERS, ids=["direct", "shell", "timeout"])
+@pytest.mark.parametrize("wrapper", keep_first_in_ci(WRAPPERS), ids=["direct", "shell", "timeout"])
 async def test_ranks_ignoring_sigterm_are_killed(
     standalone_agent: MakeAgent, wrapper: Callable[[RunConfig], RunConfig]
 ) -> None:

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from support.cases import keep_first_in_ci
+
 pytest.importorskip("torch")
 
 import torch
@@ -36,8 +38,7 @@ def first_batch(task: Task) -> Batch:
     return next(training_batches(task, order, [order.batch_slice(0, 0, 1)], torch.device("cpu")))
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("name", SMALL)
+@pytest.mark.parametrize("name", keep_first_in_ci(SMALL))
 def test_ten_steps_lower_the_loss(name: str) -> None:
     task = build(name)
     batch = first_batch(task)

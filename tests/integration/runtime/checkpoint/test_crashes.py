@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from support.cases import keep_first_in_ci
+
 pytest.importorskip("torch")
 
 from disttrain_contract.messages import Checkpoint
@@ -50,8 +52,7 @@ def list_intact_steps(job: CheckpointDir) -> list[int]:
     return found
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("fault", ["kill", "power"])
+@pytest.mark.parametrize("fault", keep_first_in_ci(["kill", "power"]))
 def test_commit_survives_death_at_any_call(tmp_path: Path, fault: str) -> None:
     """After SIGKILL or a power failure, either the old or the new checkpoint is intact.
 

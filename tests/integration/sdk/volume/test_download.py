@@ -11,6 +11,7 @@ import pytest
 
 from disttrain.sdk import BadInput, Client, DigestMismatch, NoSuchFile, VolumeError
 from disttrain.sdk.volume.destination import check_name, choose_target
+from support.cases import keep_first_in_ci
 from support.fakes.volume_pods import Filter, VolumePods
 from support.job_files import read_files, write_checkpoint, write_files
 
@@ -115,8 +116,7 @@ def test_checkpoint_that_is_pruned_during_the_copy_arrives(
     assert not directory.exists() and read_files(tmp_path / "out") == expected
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("path", ["@latest", "/checkpoints/step-00000010"])
+@pytest.mark.parametrize("path", keep_first_in_ci(["@latest", "/checkpoints/step-00000010"]))
 def test_checkpoint_that_is_lost_with_the_connection(
     client: Client, pods: VolumePods, job_dir: Path, tmp_path: Path, path: str
 ) -> None:

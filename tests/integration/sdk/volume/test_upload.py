@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from disttrain.sdk import Client, NoSuchFile, VolumeError
+from support.cases import keep_first_in_ci
 from support.fakes.api import until
 from support.fakes.volume_pods import VolumePods
 from support.job_files import read_files
@@ -35,8 +36,7 @@ def test_upload_is_stored_once_and_repaired(client: Client, pods: VolumePods, tm
     assert read_files(claim) == {PATH: data} and len(pods.created) == 1
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("is_damaged", [False, True])
+@pytest.mark.parametrize("is_damaged", keep_first_in_ci([False, True]))
 def test_interrupted_upload_is_invisible_and_continues(
     client: Client, pods: VolumePods, tmp_path: Path, is_damaged: bool
 ) -> None:

@@ -299,7 +299,6 @@ def run_round(sim: Sim, job: Job, lag: dict[str, Pod]) -> Job:
 @pytest.mark.parametrize("seed", chosen(range(20), 0, 1))
 @pytest.mark.parametrize("fault_rate", [0.0, 0.05, 0.2])
 @pytest.mark.parametrize("spec", SPECS.values(), ids=SPECS.keys())
-@pytest.mark.exhaustive
 def test_job_always_finishes(seed: int, fault_rate: float, spec: dict[str, object]) -> None:
     sim, lag, job = Sim(seed, fault_rate), {}, make_job(max_failures=1000, **spec)
     for _ in range(4000):
@@ -377,7 +376,6 @@ def test_job_ends_in_one_final_outcome(seed: int, reason: str) -> None:
 
 @pytest.mark.parametrize("seed", chosen(range(20), 0, 1))
 @pytest.mark.parametrize("spec", SPECS.values(), ids=SPECS.keys())
-@pytest.mark.exhaustive
 def test_group_converges_after_faults_stop(seed: int, spec: dict[str, object]) -> None:
     sim, lag, job = Sim(seed, 0.2, steps=10**9, max_faults=20), {}, make_job(max_failures=1000, **spec)
     for _ in range(200):
@@ -508,7 +506,6 @@ def pod_at(observed: ObservedJob, index: int) -> Pod:
 
 
 @pytest.mark.parametrize("seed", range(60))
-@pytest.mark.exhaustive
 def test_planner_is_deterministic_and_converges(seed: int) -> None:
     sim, job, lag = (
         Sim(seed, 0.1),

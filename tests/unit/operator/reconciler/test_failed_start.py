@@ -50,7 +50,6 @@ def diagnose(container: Raw) -> failure.MemberFailure:
     return found
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("workers", "standby", "restart_operator"),
     [(8, 0, False), (2, 1, True), *more((1, 0, False), (1, 0, True), (8, 0, True), (2, 1, False))],

@@ -32,7 +32,6 @@ LARGE_FIELDS: dict[str, Raw] = {
 
 
 @pytest.mark.parametrize("field", LARGE_FIELDS)
-@pytest.mark.exhaustive
 def test_large_jobs_share_a_memory_budget(field: str) -> None:
     job = make_raw_job(suspend=True)
     text = json.dumps(job | {part: job.get(part, {}) | values for part, values in LARGE_FIELDS[field].items()})

@@ -85,7 +85,6 @@ def train(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("kind", RESTORED | LEFT_ALONE)
-@pytest.mark.exhaustive
 def test_generator_continues_unless_it_may_draw_ids(train, kind):
     export, expected = train((RESTORED | LEFT_ALONE)[kind])
     assert Process(Process(export).state.export()).not_restored == ()

@@ -177,7 +177,6 @@ def make_adamw(model):
 
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("name", TORCH)
-@pytest.mark.exhaustive
 def test_torch_optimizer_is_exact(name, dtype):
     outcome = run_trial(TORCH[name], DTYPES[dtype])
     assert outcome.verdict == EXACT, outcome

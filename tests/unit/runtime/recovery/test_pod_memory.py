@@ -43,7 +43,6 @@ SHARDED = Layout(2, shards=2, own_bytes=LARGE)
         pytest.param(Layout(2, shared_bytes=LARGE, own_bytes=LARGE), [], 1, id="mixed once"),
     ],
 )
-@pytest.mark.exhaustive
 def test_all_ranks_die_at_each_point(layout: Layout, lost: list[int], generations: int) -> None:
     with open_job(layout, generations) as job:
         steps = [2]
@@ -132,7 +131,6 @@ def test_only_generation_of_own_parts_blocks(layout: Layout) -> None:
 
 @settings(max_examples=settings().max_examples // 3)
 @given(st.integers(0, 2**32))
-@pytest.mark.exhaustive
 def test_complete_snapshot_survives_any_faults(seed: int) -> None:
     schedule = draw_schedule(random.Random(seed))
     assert not find_lost_snapshot(schedule), schedule
@@ -160,7 +158,6 @@ def test_pod_is_lost_after_a_restart_from_an_incomplete_snapshot() -> None:
 
 @pytest.mark.parametrize(("volume", "step"), [("fast", 3), ("full", 2), ("frozen", 2)])
 @pytest.mark.parametrize("generations", [1, 2])
-@pytest.mark.exhaustive
 def test_drain_on_a_slow_link(volume: str, step: int, generations: int) -> None:
     """With one generation, the ranks know from the first snapshots that the link is slow."""
     with open_job(SHARDED, generations, link_seconds=0.7 if generations == 1 else 0) as job:

@@ -281,7 +281,6 @@ KINDS |= {
 
 @pytest.mark.parametrize("method", ["memory", "checkpoint"])
 @pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.exhaustive
 def test_recovery_is_exact(kind, method, tmp_path):
     def create_ranks():
         return [Rank(*KINDS[kind], rank) for rank in range(2)]

@@ -29,6 +29,7 @@ from disttrain_runtime.agent.watchdog.detection import (
     update_timer,
 )
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
+from support.cases import keep_first_in_ci
 
 DEFAULT = HangPolicy()
 FAST = tuple(0.01 for _ in range(100))
@@ -267,8 +268,7 @@ STEPS = {
 }
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("name", STEPS)
+@pytest.mark.parametrize("name", keep_first_in_ci(STEPS))
 def test_heavy_tailed_steps_cause_no_false_alarm(name: str) -> None:
     rng, draw = random.Random(name), STEPS[name]
     ring: deque[float] = deque(maxlen=500)
