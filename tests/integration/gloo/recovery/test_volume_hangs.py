@@ -15,6 +15,7 @@ import pytest
 pytest.importorskip("torch")
 
 from disttrain_contract.env import CheckpointConfig
+from disttrain_runtime.checkpoint.manager import CheckpointManager
 from support.harness.gloo_ranks import DEADLINE, Ranks, StepGate, wait_for_checkpoint
 from support.harness.hanging_disk import HangingDisk
 from support.scenarios.jobs import list_restores
@@ -46,6 +47,19 @@ def wait_until_blocked(ranks: Ranks) -> None:
         time.sleep(0.005)
 
 
+def wait_for_idle_writer(ranks: Ranks) -> None:
+    """Wait until rank 0 has left its commit, which still cleans up after the checkpoint has appeared."""
+    deadline = time.monotonic() + DEADLINE
+    while True:
+        offset = len(ranks.output())
+        ranks.stacks()
+        stacks = ranks.output()[offset:]
+        # The main thread is printed last.
+        if " in rank_main" in stacks and f" in {CheckpointManager._commit.__name__}\n" not in stacks:
+            return
+        assert time.monotonic() < deadline, stacks
+
+
 @contextmanager
 def freeze_during_training(folder: Path, disk: HangingDisk, *later: int) -> Iterator[Ranks]:
     """Freeze the disk in step 7. `later` are further gates."""
@@ -59,6 +73,7 @@ def freeze_during_training(folder: Path, disk: HangingDisk, *later: int) -> Iter
             with gate:
                 # Otherwise that save could block, and rank 0 could not exit.
                 wait_for_checkpoint(disk.path / "job", 5)
+                wait_for_idle_writer(ranks)
                 disk.freeze()
             yield ranks
         finally:
@@ -83,9 +98,10 @@ def test_recovery_does_not_wait_for_hanging_volume(tmp_path: Path, disk: Hanging
     second = StepGate(tmp_path, step=9)
     with freeze_during_training(tmp_path, disk, 9) as ranks:
         with second:
-            ranks.kill(1)
+            # Rank 0 goes first, because it must not react to the loss of its peer.
             ranks.processes[0].kill()
             ranks.processes[0].join()
+            ranks.kill(1)
         second.remove()
         ranks.restart(incarnation=2)
         with (gate := StepGate(tmp_path, step=7)):
