@@ -190,11 +190,6 @@ class Heartbeat:
         return self.step, self._phase, self._since
 
     @property
-    def is_in_collective(self) -> bool:
-        """See `HeartbeatRecord.in_collective`."""
-        return bool(self._page[_ACTIVITY_OFFSET])
-
-    @property
     def ended_calls(self) -> int:
         """The number of `mark_ended_call` calls on this page, which starts again at 1 after 127."""
         return self._page[_FINISHED_OFFSET]

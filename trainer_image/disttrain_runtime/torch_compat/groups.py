@@ -27,19 +27,9 @@ def get_default_store() -> Any:
     return distributed_c10d._get_default_store()
 
 
-def get_cuda_backend(group: dist.ProcessGroup) -> Any:
-    """Return the group's backend for CUDA tensors. Raises RuntimeError if it has none."""
-    return group._get_backend(torch.device("cuda"))
-
-
 def list_cuda_backends(group: dist.ProcessGroup) -> list[Any]:
     """Return the group's backends for CUDA tensors, if any."""
     return [group._get_backend(device) for device in group._device_types if device.type == "cuda"]
-
-
-def get_sequence_number(group: Any) -> int:
-    """Return how many collectives a group or a backend has started."""
-    return int(group._get_sequence_number_for_group())
 
 
 def load_backend_plugins() -> dict[str, Any]:
