@@ -59,7 +59,7 @@ WEIGHTS = {
     "drain": 2, "disconnect-node": 2, "corrupt-checkpoint": 1,
 }  # fmt: skip
 PAUSES = (0.0, 0.5, 2.0, 6.0)
-"""Seconds between a recovery and the next fault. Short pauses hit before spares and standbys are replaced."""
+"""Seconds between a recovery and the next fault. Short pauses hit before standbys are replaced."""
 TRAINING_TIMEOUT = 600.0
 """The benchmark fails if training has not continued after this further time, which covers the longest back-off."""
 JOB_TIMEOUT = 3600.0

@@ -12,7 +12,7 @@ from disttrain_runtime.agent.snapshot_memory import SnapshotMemory
 
 
 def stand_in_for_agent(on_message: Callable[[str], object] = lambda _: None) -> int:
-    """Give this rank in-memory files of its own, and return the descriptor of its control socket."""
+    """Give this rank in-memory files of its own, and return the descriptor of its report socket."""
     os.environ[contract.SHARD_FILES] = SnapshotMemory().get_paths(int(os.environ.get("WORLD_SIZE", "1")))
     own, agent = socket.socketpair()
 

@@ -48,8 +48,6 @@ DAMAGED_STEP = PREFIX + "DAMAGED_STEP"
 """The value of `Membership.damaged_step`."""
 JOB_SECRET = PREFIX + "JOB_SECRET"
 """The secret with which the ranks of a job recognize each other. The agent sets it, so it is not in the pod's spec."""
-SPARE = PREFIX + "SPARE"
-"""Set for a spare, which is a pre-started rank process. Its first `Reconfigure` message assigns its rank."""
 JOB_DIR = PREFIX + "JOB_DIR"
 """The job's directory on the checkpoint volume. Also set for command jobs. Unset if the job has no volume."""
 POD_CACHE = "_DISTTRAIN_POD_CACHE"
@@ -225,8 +223,6 @@ class RunConfig:
     """Whether the runtime finds the training loops of a command, and resumes them where they stopped."""
     preflight: bool = False
     """Whether a preflight check may need GPU memory while the ranks wait for their next group."""
-    spares: bool = True
-    """Whether the agent starts processes in advance, so that the ranks restart quickly."""
     instrumentation: str = InstrumentationLevel.FULL
     fails_on_non_finite: bool = False
     """Whether a recovery rule ends a script without snapshots at NaN weights, so that it cannot save them."""

@@ -52,12 +52,6 @@ class Feature(str, Enum):
         "Each rank imports its packages itself, so a restart takes longer",
         Switch.ENTRY,
     )  # fmt: skip
-    SPARES = (
-        "spares", "starting spares",
-        "Starts the processes of a task ahead of a restart, and keeps them from opening named shared memory.",
-        "A restart takes longer",
-        Switch.ENTRY,
-    )  # fmt: skip
     LAUNCHERS = (
         "launchers", "starting the ranks of a launcher in the agent",
         "Lets the agent start the ranks of torchrun, `accelerate launch` and deepspeed.",

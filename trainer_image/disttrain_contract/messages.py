@@ -4,7 +4,7 @@ An agent sends `Report`s to the operator and receives `Assignment`s, one JSON ob
 level-based: a report is the agent's complete current state, and an assignment is the complete desired state of its pod.
 Lost, duplicated, late or reordered messages are therefore harmless.
 
-A rank sends `RankEvent`s to its agent and a spare receives a `Reconfigure`, one JSON object per line on a socket.
+A rank sends `RankEvent`s to its agent, one JSON object per line on a socket.
 
 Receivers ignore unknown keys, so that the operator and the trainer image can have different versions.
 """
@@ -669,15 +669,6 @@ class Assignment:
     version: int = VERSION
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Reconfigure:
-    """An agent's message that turns a spare into a rank."""
-
-    incarnation: int
-    environment: Mapping[str, str]
-    """Its environment variables in the new group."""
-
-
 class RankEvent(StrEnum):
     """The types of message that a rank sends to its agent."""
 
@@ -744,16 +735,6 @@ def decode_rank_message(line: bytes | str) -> tuple[RankEvent, RankBody]:
     raw = parse_object(line)
     event = RankEvent(str(raw.get("event")))
     return event, build(BODY_TYPES[event], raw.get("body"))
-
-
-def encode_reconfigure(message: Reconfigure) -> bytes:
-    """Encode a message to a rank as one line."""
-    return json.dumps(asdict(message), separators=(",", ":")).encode() + b"\n"
-
-
-def decode_reconfigure(line: bytes | str) -> Reconfigure:
-    """Decode one line from the agent. Raises ValueError if it is malformed."""
-    return build(Reconfigure, parse_object(line))
 
 
 def decode_report(text: str | bytes) -> Report:

@@ -29,8 +29,6 @@ class Phase(IntEnum):
     BACKWARD = 8
     """Includes the gradient reduction that overlaps with the backward pass."""
     UPDATING = 9
-    RECONFIGURING = 10
-    """Waiting as a spare until the agent assigns a rank. This phase has no time limit."""
     RENDEZVOUS = 11
     """Waiting for the other ranks of the group, which may still be starting or may never arrive."""
     STATE_TRANSFER = 12
@@ -58,12 +56,12 @@ HANG_TIMEOUT_HINT = (
 )
 COLLECTIVE_PHASES = frozenset(
     {
-        Phase.STARTING, Phase.COORDINATING, Phase.REPORTING, Phase.SYNCHRONIZING, Phase.BACKWARD, Phase.RECONFIGURING,
+        Phase.STARTING, Phase.COORDINATING, Phase.REPORTING, Phase.SYNCHRONIZING, Phase.BACKWARD,
         Phase.RENDEZVOUS, Phase.STATE_TRANSFER, Phase.EXCHANGING, Phase.BETWEEN_STEPS,
     }
 )  # fmt: skip
 """Phases in which a rank may be blocked waiting for another rank."""
-RECOVERY_PHASES = frozenset({Phase.RECONFIGURING, Phase.RENDEZVOUS, Phase.STATE_TRANSFER})
+RECOVERY_PHASES = frozenset({Phase.RENDEZVOUS, Phase.STATE_TRANSFER})
 """The phases in which an unchanged script runs the runtime's own code."""
 
 

@@ -1,6 +1,6 @@
 """The configuration of one rank: its position in the group, its program and the place of its checkpoints.
 
-It is read once per incarnation, from the environment that the agent sets or from a command line, and is validated when
+It is read once, from the environment that the agent sets or from a command line, and is validated when
 it is constructed.
 """
 
@@ -62,7 +62,7 @@ class JobIdentity:
     damaged_step: int = 0
     """See `Membership.damaged_step`."""
     record: RunRecord | None = field(default=None, compare=False)
-    """The identity of the run. It belongs here because a spare learns the image digest only when it joins a group."""
+    """The identity of the run."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,8 +76,6 @@ class WorkerConfig:
     """The directory for checkpoints, or None if there is no volume."""
     report_fd: int | None = None
     """The descriptor for messages to the agent, or None if there is no agent."""
-    spare: bool = False
-    """Whether the process was started ahead of need and will receive its rank in a `Reconfigure` message."""
 
     def __post_init__(self) -> None:
         for message in _find_errors(self):
@@ -108,14 +106,7 @@ def from_env(env: Mapping[str, str]) -> WorkerConfig:
         run=run,
         job_dir=Path(job_dir) if job_dir else None,
         report_fd=int(report_fd) if report_fd else None,
-        spare=contract.SPARE in env,
     )
-
-
-def reload_config(config: WorkerConfig, env: Mapping[str, str]) -> WorkerConfig:
-    """Return `config` with the rank and the incarnation that a `Reconfigure` message has put into `env`."""
-    current = from_env(env)
-    return replace(config, rank_info=current.rank_info, identity=current.identity, spare=current.spare)
 
 
 def _build_local_identity(entrypoint: str, arguments: tuple[str, ...], env: Mapping[str, str]) -> JobIdentity:

@@ -7,7 +7,6 @@ It reads the configuration, builds the task, runs `TaskTrainer` and turns the ou
 
 from __future__ import annotations
 
-import logging
 import os
 import signal
 import sys
@@ -27,13 +26,10 @@ from disttrain_runtime.errors import EntrypointError, TrainingStopped, WorkerErr
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.runtime import RankRuntime
-from disttrain_runtime.rank.spare import SharedMemoryRefused, refuse_shared_memory
 from disttrain_runtime.system.process import process_name, set_process_name
 from disttrain_runtime.task.rng import RngStream, reseed
 from disttrain_runtime.task_loop.entrypoint import build_task
 from disttrain_runtime.task_loop.loop import TaskTrainer
-
-logger = logging.getLogger("disttrain_runtime.worker")  # This module runs as __main__.
 
 _KEEP_ALIVE: list[object] = []
 """Objects that must live until `leave`, because the destructor of a failed process group can wait for dead peers."""
@@ -49,7 +45,7 @@ def main(argv: Sequence[str], env: Mapping[str, str]) -> int:
         sys.stderr.write(f"{type(error).__name__}: {error}\n")
         return ExitCode.USER_ERROR
     configure_logging(use_root_logger=False)
-    set_process_name(process_name(None if config.spare else config.rank_info.rank))
+    set_process_name(process_name(config.rank_info.rank))
     runtime = RankRuntime(config, Heartbeat.from_env(env), prints_failures=True)
     try:
         with ExitStack() as on_exit:  # `leave` does not run exit handlers.
@@ -71,17 +67,7 @@ def _run(runtime: RankRuntime) -> int:
     disable_reverse_lookups()
     if contract.RUN in os.environ:  # These features read the variables that an agent sets.
         instrumentation.install_for_task()
-    trainer = None
-    if runtime.config.spare:
-        # A spare learns which GPU to use only with its rank.
-        try:
-            with refuse_shared_memory():
-                trainer = None if torch.cuda.is_available() else _build_trainer(runtime)
-        except (Exception, SharedMemoryRefused) as error:  # The task's code may need a variable such as RANK.
-            logger.info("this spare builds the task only when it has a rank, because that raised %r", error)
-        if not runtime.wait_for_promotion():
-            return ExitCode.STOPPED
-    (trainer or _build_trainer(runtime)).run()
+    _build_trainer(runtime).run()
     return ExitCode.DONE
 
 

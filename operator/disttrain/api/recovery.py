@@ -134,11 +134,6 @@ class Recovery(ApiModel):
         "RecoveryExact or Recoverable is False. State that could not be checked, for which RecoveryExact is Unknown, "
         "never fails the job, and neither does a program without protection. Existing pods keep their value.",
     )
-    spares: bool | None = Field(
-        None,
-        description="Whether each pod builds the Task for its next ranks in advance, if there is memory for them "
-        "(entrypoint jobs). The default is true. Existing pods keep their value.",
-    )
     rules: list[RecoveryRule] | None = Field(
         None,
         max_length=32,

@@ -81,7 +81,7 @@ _ERROR_LINE = re.compile(
     r"|^\[agent\] (rank \d+ failed|the agent failed|the image cannot run|the worker pod is misconfigured)"
     r"|^\[agent\] rank \d+ has a communication error"
 )
-_INNER_PREFIX = re.compile(r"^(?:\[(?:agent|spare)\] |\[(?:default|rank)\d+\]: ?)+")
+_INNER_PREFIX = re.compile(r"^(?:\[agent\] |\[(?:default|rank)\d+\]: ?)+")
 """Prefixes that torch, torchrun and the agent add to each line of a traceback."""
 
 

@@ -19,7 +19,7 @@ from disttrain_operator.core.members import all_member_pods, member_indices
 from disttrain_operator.core.model import ObservedJob, Pod, Status
 
 WARM_UP_SECONDS = 10.0
-"""How long a new pod is assumed to need to pre-start its ranks. If it joined earlier, the group would wait for it."""
+"""How long a new pod is assumed to need for its imports. If it joined earlier, the group would wait for it."""
 
 
 def choose_members(observed: ObservedJob, pods_to_replace: tuple[str, ...]) -> tuple[int, ...]:

@@ -36,7 +36,7 @@ _DISRUPTION_REASONS = frozenset(
 """The values of `status.reason` with which the cluster, rather than the program, ends a pod."""
 _RESTORE_CONTAINER = "restore-wait"
 """The init container that Velero adds to a restored pod. It exits once the files are back in the pod's volumes."""
-_AGENT_LINE = re.compile(r"^\[(?:agent|spare|rank \d+)\] .*", re.MULTILINE)
+_AGENT_LINE = re.compile(r"^\[(?:agent|rank \d+)\] .*", re.MULTILINE)
 
 
 def parse_pod(obj: Raw) -> Pod:

@@ -170,7 +170,6 @@ def build_run_config(spec: DistTrainJobSpec, raw_spec: Raw, job: Job) -> env.Run
         require_exact=bool(spec.recovery.require_exact),
         resume_loops=bool(spec.recovery.resume_loops),
         preflight=spec.preflight is not None,
-        spares=spec.recovery.spares is not False,
         instrumentation=spec.instrumentation or env.InstrumentationLevel.FULL,
         fails_on_non_finite=job.spec.has_rule_for(FailureClass.NON_FINITE),
     )

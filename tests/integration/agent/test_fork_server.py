@@ -235,5 +235,4 @@ async def test_process_names() -> None:
     harness = await SupervisorHarness().ready()
     assert Path(f"/proc/{harness.server_pid}/comm").read_text() == "fork-server\n"
     await harness.run(PRINT_NAME, 12)
-    await harness.run(PRINT_NAME, 1, RANK="")  # A spare has no rank.
-    assert harness.lines == {12: ["rank-12"], 1: ["spare"]} and not harness.has_logged("executed")
+    assert harness.lines == {12: ["rank-12"]} and not harness.has_logged("executed")

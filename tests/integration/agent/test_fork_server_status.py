@@ -14,7 +14,6 @@ from disttrain_operator.core.model import Status
 from support.harness.planner_loop import PlannerLoop
 from tests.support.fakes.rank import BLOCK
 from tests.support.fakes.task_agent import (
-    SHORT_SPARE_DELAY,
     TASK,
     TRAINING_RANK,
     USE_FAKE_WORKER,
@@ -28,9 +27,7 @@ def get_warning(status: Status) -> str:
     return ready.message if ready is not None and ready.reason == "ForkServerUnavailable" else ""
 
 
-async def test_condition_and_spare_follow_fork_server(
-    rig: Rig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_condition_follows_fork_server(rig: Rig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     gate = tmp_path / "gate"
     gate.touch()
     only_in_server = "import sys\nif 'disttrain_runtime.agent.forkserver.server' in sys.orig_argv: block()"
@@ -40,37 +37,15 @@ async def test_condition_and_spare_follow_fork_server(
         (agent,) = loop.agents
         loop.start(
             before=USE_FAKE_WORKER
-            + SHORT_SPARE_DELAY
             + "from disttrain_runtime.agent.forkserver import client; client.READY_SECONDS = 0.05\n"
         )
         status = await loop.run_until(lambda s: get_warning(s) and agent.output.count("] up") == 2)
         assert "not ready within" in get_warning(status)
 
         gate.unlink()
-        await loop.run_until(lambda s: not get_warning(s) and "[spare] up" in agent.output)
+        await loop.run_until(lambda s: not get_warning(s))
 
         gate.touch()
         os.kill(find_fork_servers(agent)[0], signal.SIGKILL)
         status = await loop.run_until(get_warning)
         assert status.recoveries == 0
-
-
-async def test_recovery_with_spare_does_not_wait_for_fork_server(
-    rig: Rig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    gate = tmp_path / "gate"
-    monkeypatch.setenv("WHEN_IMPORTED", BLOCK.format(path=str(gate)) + "block()")
-    monkeypatch.setenv("DISTTRAIN_PROGRAM", TRAINING_RANK)
-    with closing(PlannerLoop(rig, tmp_path, TASK)) as loop:
-        (agent,) = loop.agents
-        loop.start(
-            before=USE_FAKE_WORKER
-            + SHORT_SPARE_DELAY
-            + "from disttrain_runtime.agent.forkserver import client; client.READY_SECONDS = 300\n"
-        )
-        await loop.run_until(lambda _: agent.output.count("] up ") == 4)
-        gate.touch()
-        os.kill(find_fork_servers(agent)[0], signal.SIGKILL)
-        await loop.run_until(get_warning)
-        os.kill(int(agent.output.split("[rank 1] up ")[1].split()[0]), signal.SIGKILL)
-        await loop.run_until(lambda _: "start 2: started 2" in agent.output, seconds=20)

@@ -1,21 +1,16 @@
-"""Tests real agents that run a task: forked ranks and spares."""
+"""Tests real agents that run a task in forked ranks."""
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
 from collections.abc import Callable
 from dataclasses import replace
-from pathlib import Path
-
-import pytest
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Assignment
 from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK
-from disttrain_runtime.system.memory import find_memory_cgroup
 from tests.support.fakes.task_agent import (
     REPORT_MEMORY_MODE,
     SLEEPING_RANK,
@@ -83,132 +78,17 @@ async def test_fork_server_exit_does_not_affect_ranks(
     assert failure and failure.failure_class is FailureClass.SIGNAL
 
 
-def list_promoted(agent: AgentProcess) -> set[str]:
-    return {pid for rank in (0, 1) for pid in find_lines(agent, f"[rank {rank}] promoted")}
-
-
-async def test_all_ranks_restart_from_spares(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
-    agent = start_task(connected_agent, TRAINING_RANK, fast_spares=True)
-    await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
-    await until(lambda: len(find_lines(agent, "[spare] up")) == 2 and find_lines(agent, "[rank 1] up"), "two spares")
-    spares = set(find_lines(agent, "[spare] up"))
+async def test_standby_joins_and_restarts_all_ranks(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
+    agent = start_task(lambda run: connected_agent(run).configure(worker_index=3, workers=3), TRAINING_RANK)
+    await until(lambda: "imported the program's libraries" in agent.output)
+    await rig.until(lambda: rig.hub.assign(UID, replace(make_assignment(1), group_rank=0)))
+    await until(lambda: agent.output.count("] up ") == 2)
+    assert find_lines(agent, "[rank 1] files") == [str(2 * FILES_PER_RANK)]
     os.kill(int(find_lines(agent, "[rank 1] up")[0]), signal.SIGKILL)
     await until(lambda: rig.hub.report_of(UID).report.state is AgentState.FAILED)
-    await rig.until(lambda: rig.hub.assign(UID, make_assignment(2)))
-    await until(lambda: list_promoted(agent) == spares, "both to be promoted")
+    await rig.until(lambda: rig.hub.assign(UID, replace(make_assignment(2), group_rank=0)))
+    await until(lambda: agent.output.count("] up ") == 4, "both to be replaced")
     assert "SIGTERM" not in agent.output and "not exited in time" not in agent.output
-    await until(lambda: len(find_lines(agent, "[spare] up")) == 4, "the next spares")
-
-
-async def test_spare_exit_is_ignored(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
-    agent = start_task(connected_agent, TRAINING_RANK, fast_spares=True)
-    await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
-    await until(lambda: find_lines(agent, "[spare] up"))
-    os.kill(int(find_lines(agent, "[spare] up")[0]), signal.SIGKILL)
-    await until(lambda: not is_alive(int(find_lines(agent, "[spare] up")[0])))
-    report = rig.hub.report_of(UID).report
-    assert report.state is AgentState.RUNNING and report.failure is None
-
-
-async def test_standby_prestarts_ranks(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
-    agent = start_task(
-        lambda run: connected_agent(run).configure(worker_index=3, workers=3), TRAINING_RANK, fast_spares=True
-    )
-    await until(lambda: len(find_lines(agent, "[spare] up")) == 2, "a spare for each of its ranks")
-    spares = set(find_lines(agent, "[spare] up"))
-    assignment = replace(make_assignment(1), group_rank=0)
-    await rig.until(lambda: rig.hub.assign(UID, assignment))
-    await until(lambda: list_promoted(agent) == spares and find_lines(agent, "[rank 1] files"), "both to be promoted")
-    assert find_lines(agent, "[rank 1] files") == [str(2 * FILES_PER_RANK)]
-
-
-async def test_unassigned_pod_prestarts_ranks(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
-    """When the group grows, all other workers wait for this pod's ranks."""
-    agent = start_task(connected_agent, TRAINING_RANK, fast_spares=True)
-    await rig.until(lambda: rig.hub.assign(UID, Assignment(job_uid="job-uid", incarnation=3)))
-    await until(lambda: len(find_lines(agent, "[spare] up")) == 2, "a spare for each of its ranks")
-
-
-GROWING_RANK = """
-import os, pathlib, time
-from disttrain_runtime.rank.heartbeat import Phase, Heartbeat
-folder, rank = pathlib.Path(os.environ['FOLDER']), os.environ.get('RANK')
-print('up', os.getpid(), flush=True)
-heartbeat = Heartbeat.from_env(os.environ)
-while not (folder / 'train').exists(): time.sleep(0.01)
-for step in range(4): heartbeat.enter(Phase.LOADING, step)
-while rank != '1' or not (folder / 'grow').exists(): time.sleep(0.01)
-more = b'x' * (905 << 20)
-print('grown', flush=True)
-time.sleep(100)
-"""
-
-
-async def test_spare_respects_memory_limit(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
-    """Otherwise the kernel would kill the ranks together with the spare."""
-    with memory_cgroup(1000 * 2**20) as group:
-        wrap = ("sh", "-c", f'echo $$ > {group}/cgroup.procs && exec "$@"', "sh")
-        agent = start_task(connected_agent, GROWING_RANK, fast_spares=True, wrap=wrap)
-        await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
-        await until(lambda: all(find_lines(agent, f"[rank {rank}] up") for rank in (0, 1)))
-        await asyncio.sleep(1.0)
-        assert not find_lines(agent, "[spare] up"), "the ranks have not trained yet"
-        (agent.folder / "train").touch()
-        await until(lambda: find_lines(agent, "[spare] up"))
-        (agent.folder / "grow").touch()
-        await until(lambda: not is_alive(int(find_lines(agent, "[spare] up")[0])), "the spare to go")
-        await until(lambda: find_lines(agent, "[rank 1] grown") == [""])
-        await until(lambda: "killing the spares" in agent.output)
-        assert all(is_alive(int(find_lines(agent, f"[rank {rank}] up")[0])) for rank in (0, 1))
-        agent.signal(signal.SIGTERM)
-        await agent.wait_for_exit()
-        await until(lambda: not (group / "cgroup.procs").read_text())
-
-
-MEASURED_RANK = """
-import os, pathlib, subprocess, sys, time
-from disttrain_runtime.rank.heartbeat import Phase, Heartbeat
-{setup}
-print('up', os.getpid(), flush=True)
-if 'RANK' in os.environ:
-    heartbeat = Heartbeat.from_env(os.environ)
-    for step in range(4): heartbeat.enter(Phase.LOADING, step)
-    while not pathlib.Path(os.environ['FOLDER'], 'grow').exists(): time.sleep(0.01)
-    more = b'x' * (300 << 20)
-    print('grown', flush=True)
-time.sleep(100)
-"""
-
-
-@pytest.mark.parametrize(
-    ("setup", "has_spares"),
-    [
-        pytest.param("b'x' * (400 << 20); data = b'x' * (140 << 20)", False, id="setup"),
-        pytest.param(
-            "subprocess.run([sys.executable, '-c', 'import time; x = b\"x\" * (400 << 20); time.sleep(1)'])",
-            False,
-            id="child process",
-        ),
-        pytest.param("data = b'x' * (140 << 20)", True, id="later peak", marks=pytest.mark.more),
-    ],
-)
-async def test_spares_cause_no_oom_kill(
-    connected_agent: Callable[..., AgentProcess], rig: Rig, setup: str, has_spares: bool
-) -> None:
-    with memory_cgroup(1000 * 2**20) as group:
-        wrap = ("sh", "-c", f'echo $$ > {group}/cgroup.procs && exec "$@"', "sh")
-        agent = start_task(connected_agent, MEASURED_RANK.format(setup=setup), fast_spares=True, wrap=wrap)
-        try:
-            await rig.until(lambda: rig.hub.assign(UID, make_assignment(1)))
-            await until(lambda: len(find_lines(agent, "[spare] up")) == 2 or "a recovery takes longer" in agent.output)
-            assert ("no spares are started" not in agent.output) == has_spares, agent.output
-            (agent.folder / "grow").touch()
-            await until(lambda: agent.output.count("] grown") == 2)
-            assert "spec.resources.limits.memory is 1000 MiB" in agent.output
-            assert find_memory_cgroup(membership=Path(f"/proc/{agent.pid}/cgroup")).oom_kills() == 0
-        finally:
-            agent.cleanup()
-            await until(lambda: not (group / "cgroup.procs").read_text())
 
 
 LATE_FAILURE = (

@@ -39,7 +39,7 @@ if any("agent.forkserver" in word for word in sys.orig_argv):
     gc.disable()
     import peft, transformers.modeling_layers
 """
-"""Each rank and each spare of a task would import these libraries, which takes most of the time of a cell."""
+"""Each rank of a task would import these libraries, which takes most of the time of a cell."""
 
 
 def read_cells() -> list[tuple[str, str, str]]:

@@ -23,8 +23,7 @@ SLEEPING_RANK = "import os, time; print('up', os.getpid(), flush=True); time.sle
 def start_task(standalone_agent: Callable[[RunConfig], AgentProcess], program: str, **options: object) -> AgentProcess:
     os.environ["DISTTRAIN_PROGRAM"] = program
     try:
-        before = USE_FAKE_WORKER + (SHORT_SPARE_DELAY if options.pop("fast_spares", False) else "")
-        return standalone_agent(TASK).start(before=before, **options)  # type: ignore[arg-type]
+        return standalone_agent(TASK).start(before=USE_FAKE_WORKER, **options)  # type: ignore[arg-type]
     finally:
         del os.environ["DISTTRAIN_PROGRAM"]
 
@@ -35,14 +34,9 @@ def find_fork_servers(agent: AgentProcess) -> list[int]:
 
 
 REPORT_MEMORY_MODE = """
-import json, os, socket
+import os, signal, socket
 from disttrain_contract.messages import Instrumentation, RankEvent, RecoveryMode, encode_rank_message
 control = socket.socket(fileno=os.dup(int(os.environ['DISTTRAIN_REPORT_FD'])))
-messages = control.makefile()
-if 'DISTTRAIN_SPARE' in os.environ:
-    print('up', os.getpid(), flush=True)
-    os.environ.update(json.loads(messages.readline())['environment'])
-    print('promoted', os.getpid(), flush=True)
 mode = Instrumentation(integration='Task', recovery=RecoveryMode.MEMORY)
 control.send(encode_rank_message(RankEvent.INSTRUMENTATION, mode))
 """
@@ -51,13 +45,12 @@ TRAINING_RANK = (
     + """
 from disttrain_runtime.rank.heartbeat import Phase, Heartbeat
 heartbeat = Heartbeat.from_env(os.environ)
-for step in range(4): heartbeat.enter(Phase.LOADING, step)  # Spares wait for these steps.
+for step in range(4): heartbeat.enter(Phase.LOADING, step)
 print('files', len(os.environ['DISTTRAIN_SHARD_FILES'].split(':')))
 print('up', os.getpid(), flush=True)
-messages.readline()
+while True: signal.pause()
 """
 )
-SHORT_SPARE_DELAY = "from disttrain_runtime.agent import spares; spares.SPARE_DELAY_SECONDS = 0.1\n"
 
 
 def find_lines(agent: AgentProcess, start: str) -> list[str]:

@@ -15,7 +15,6 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -34,10 +33,8 @@ from disttrain_contract.messages import (
     LoggedMetrics,
     Progress,
     RankEvent,
-    Reconfigure,
     Restore,
     decode_rank_message,
-    encode_reconfigure,
 )
 from disttrain_contract.paths import CHECKPOINTS, MANIFEST
 from disttrain_runtime.agent.snapshot_memory import SnapshotMemory
@@ -136,7 +133,6 @@ class Ranks:
         self._logs, self._closed, self._supervised = logs, 0, supervised
         self._started = 0
         self._memory: defaultdict[int, SnapshotMemory] = defaultdict(SnapshotMemory)
-        self._sockets: dict[int, Connection] = {}
         env = {
             "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(allocate_port()),
             contract.RUN: json.dumps(asdict(run)), contract.INCARNATION: str(incarnation),
@@ -222,11 +218,6 @@ class Ranks:
             environment = self._environment(rank, number, leader=numbers[0])
             self.processes[number : number + 1] = [self._start(number, environment)]
 
-    def promote(self, number: int, variables: Mapping[str, str]) -> None:
-        """Give a process that was started as a spare its rank, and further variables."""
-        environment = self._environment(number, number, leader=0) | dict(variables)
-        self._send(number, Reconfigure(incarnation=1, environment=environment))
-
     def _environment(self, rank: int, number: int, leader: int) -> dict[str, str]:
         """Return the environment of process `number` as `rank`."""
         network_env = self._network.environment(number, leader) if self._network is not None else {}
@@ -237,10 +228,6 @@ class Ranks:
             files = os.pathsep.join(self._memory[member].get_paths(1) for member in range(first, first + size))
             pod = {"LOCAL_RANK": str(number % size), "LOCAL_WORLD_SIZE": str(size), contract.SHARD_FILES: files}
         return self._env | rank_variables(rank, self.world) | pod | network_env
-
-    def _send(self, rank: int, message: Reconfigure) -> None:
-        with suppress(ConnectionError):  # The process has exited.
-            os.write(self._sockets[rank].fileno(), encode_reconfigure(message))
 
     def wait_for_exit(self) -> list[int | None]:
         """Wait for all processes and return their exit codes, which are negative for a signal."""
@@ -278,7 +265,6 @@ class Ranks:
 
     def _start(self, rank: int, env: dict[str, str]) -> Any:
         reader, writer = MP_CONTEXT.Pipe(duplex=self._supervised)
-        self._sockets[rank] = reader
         self._logs.mkdir(parents=True, exist_ok=True)
         process = MP_CONTEXT.Process(target=rank_main, args=(env, writer, str(self._logs / f"rank-{rank}.log")))
         process.start()
@@ -288,8 +274,7 @@ class Ranks:
         return process
 
     def _listen(self, rank: int, reader: Connection) -> None:
-        # The connection is reset if the rank dies with a message unread.
-        with os.fdopen(os.dup(reader.fileno()), "rb") as lines, suppress(ConnectionResetError):
+        with os.fdopen(os.dup(reader.fileno()), "rb") as lines:
             for line in lines:
                 self._events.put((rank, decode_rank_message(line)))
         self._events.put((rank, None))

@@ -53,7 +53,7 @@ class Net(nn.Module):
         if "FAULTS" in os.environ and os.environ["RANK"] in {4: "1", 7: "0", 11: "0"}.get(step, ""):
             kill_once(Path(os.environ["FAULTS"], f"fault-{step}"), with_pod=step == 11)
         loss = nn.functional.mse_loss(self.layer(x) + self.own + sum(self.count().values()) / 50, labels)
-        if step > 1:  # A spare process may warm up at any time.
+        if step > 1:  # A task warms up with the initial state at each start.
             print(
                 f"counts rank={os.environ['RANK']} {list(self.count().values())} loss={loss.item()}\n",
                 end="",

@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from multiprocessing.shared_memory import SharedMemory
 from pathlib import Path
 from typing import Any
 
@@ -101,12 +100,10 @@ class StepHook:
 
     def __init__(self, loss: Loss, rank: int, steps: list[int], action: Callable[[int], None]) -> None:
         self.loss, self.action, self.next = loss, action, -1
-        self.steps, self.rank, self.is_selected = steps, str(rank), False
+        self.steps, self.is_selected = steps, os.environ.get("RANK") == str(rank)
         ignore_state(self)
 
     def __call__(self, outputs: Any, targets: Any) -> Tensor:
-        if self.next <= 0:  # A spare learns its rank after the warm-up.
-            self.is_selected = os.environ.get("RANK") == self.rank
         is_dry_run = not self.next and not torch.is_grad_enabled()
         if self.next in self.steps and self.is_selected and not is_dry_run:
             self.action(self.next)
@@ -261,16 +258,6 @@ def build_ledger(
         batch_size=batch_size,
         epochs=epochs,
     )
-
-
-def build_with_shared_memory() -> Task:
-    SharedMemory(os.environ["TEST_SEGMENT"])
-    return build_from_variable()
-
-
-def build_from_variable() -> Task:
-    """Build a task that needs a variable which only a rank has."""
-    return build_worsening(steps=int(os.environ["TEST_STEPS"]))
 
 
 def build_non_task() -> Any:

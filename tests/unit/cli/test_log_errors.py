@@ -37,7 +37,7 @@ def test_one_line_error_is_shown(failed_pod: FakeApi, cli: Cli, error: str) -> N
     assert (result.out.splitlines()[1:], result.err) == ([error], "")
 
 
-@pytest.mark.parametrize("prefix", ["", "[rank0]: ", "[default0]:[rank0]: ", "[spare] "])
+@pytest.mark.parametrize("prefix", ["", "[rank0]: ", "[default0]:[rank0]: "])
 def test_traceback_is_shown_whole(failed_pod: FakeApi, cli: Cli, prefix: str) -> None:
     traceback = ["Traceback (most recent call last):", '  File "a.py", line 1', "    run()", "a.Refused: no"]
     lines = [prefix + line for line in traceback]

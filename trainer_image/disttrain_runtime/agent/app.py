@@ -54,13 +54,7 @@ from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
 from disttrain_runtime.agent.history import HistoryWriter
 from disttrain_runtime.agent.host_network import build_interface_env, reserve_port_block
-from disttrain_runtime.agent.launch import (
-    SPARE,
-    RankSpec,
-    build_spare_spec,
-    find_interpreter,
-    get_job_directory,
-)
+from disttrain_runtime.agent.launch import RankSpec, find_interpreter, get_job_directory
 from disttrain_runtime.agent.output import PodOutput, log_failure
 from disttrain_runtime.agent.preflight import PreflightRunner
 from disttrain_runtime.agent.rank_process import RankListener, RankProcess
@@ -73,7 +67,6 @@ from disttrain_runtime.agent.snapshot_memory import (
     sample_anonymous_memory,
 )
 from disttrain_runtime.agent.snapshot_transfer import SnapshotTransfers
-from disttrain_runtime.agent.spares import SparePool, has_stepped
 from disttrain_runtime.agent.supervisor import Supervisor
 from disttrain_runtime.agent.termination import write_termination_message
 from disttrain_runtime.agent.volume_monitor import VolumeMonitor
@@ -84,13 +77,11 @@ from disttrain_runtime.checkpoint.fence import FenceHolder
 from disttrain_runtime.checkpoint.previous_run import is_run_refused
 from disttrain_runtime.checkpoint.step_rows import StepRowWriter
 from disttrain_runtime.checkpoint.stored_snapshots import SnapshotStore
-from disttrain_runtime.rank.features import is_enabled
 from disttrain_runtime.rank.heartbeat import ExitState
 from disttrain_runtime.run_record import RunRecord, build_record
 from disttrain_runtime.system import procfs
 from disttrain_runtime.system.devices import count_visible_gpus, resolve_processes_per_worker
 from disttrain_runtime.system.memory import MemoryMonitor, find_memory_cgroup
-from disttrain_runtime.system.patching import Feature
 
 if TYPE_CHECKING:
     from disttrain_runtime.agent.bucket.file_sync import FileSync
@@ -127,6 +118,12 @@ class PodPaths:
 def _has_ended(rank: RankProcess) -> bool:
     heartbeat = rank.heartbeat_page.read()
     return heartbeat is not None and heartbeat.exit_state == ExitState.ENDED
+
+
+def _has_stepped(rank: RankProcess) -> bool:
+    """Return whether the rank has trained in this group. A restored step does not count, as the recovery goes on."""
+    heartbeat = rank.heartbeat_page.read()
+    return heartbeat is not None and heartbeat.step > 1 and (heartbeat.is_observed or not heartbeat.is_new_group)
 
 
 def _read_step(rank: RankProcess) -> int:
@@ -189,7 +186,7 @@ class App:
         )
         self._stop_deadline = 0.0
         self._early_save: asyncio.Task[None] | None = None
-        self._peak = PeakMonitor(self._memory, self._measure_added_memory, self._is_setting_up)
+        self._peak = PeakMonitor(self._memory, lambda: self._snapshot_memory.allocated_bytes, self._is_setting_up)
         self._evictor = SnapshotEvictor(
             self._snapshot_memory,
             self._memory,
@@ -197,7 +194,6 @@ class App:
             is_volume_blocking=self._volume.may_be_blocking,
         )
         self._transfers = SnapshotTransfers(self._snapshot_memory, self._evictor.save, self._notify_operator)
-        self._spares = SparePool(self._supervisor, self._memory, self._is_stopping, self._estimate_peak)
         self._fork_server: ForkServerClient | None = None
         self._fork_server_key: object = None
         self._use_program(self._command.program)
@@ -241,14 +237,11 @@ class App:
         self._loop.set_exception_handler(self._on_loop_error)
         self._caches.start(lambda: self._watchdog.stepped_at is not None, self._notify_operator)
         connection = asyncio.create_task(self._client.run()) if self._client else None
-        if self._worker.worker_index >= self._worker.workers:
-            self._prepare_standby()
         if early_signals:
             self._handle(sm.SigtermReceived())
         elif self._config.standalone:
             self._on_assignment(self._build_standalone_assignment())
-        supervisor = self._supervisor
-        sampling = asyncio.create_task(sample_anonymous_memory(lambda: [*supervisor.ranks, *supervisor.spares]))
+        sampling = asyncio.create_task(sample_anonymous_memory(lambda: self._supervisor.ranks))
         code = await self._exit_code
         sampling.cancel()
         logger.info("exiting: %s, %s", self._agent.state, describe(code))
@@ -257,7 +250,6 @@ class App:
         if self._file_sync is None or code != ExitCode.DONE:
             write_termination_message(self.report, self._paths.termination_log)
         self._watchdog.close()
-        self._supervisor.kill_spares()
         if self._fork_server is not None:
             self._fork_server.close()
         await self._command.close(code, max(self._stop_deadline, self._loop.time() + COMMAND_EXIT_SECONDS))
@@ -443,7 +435,6 @@ class App:
         if self._agent.is_standby and not before.is_standby:
             self._exited_step = 0  # It says nothing about the group that this pod joins later.
             self._evictor.leave_group().add_done_callback(lambda _: self._notify_operator(urgent=False))
-            self._prepare_standby()
         if before.live and not self._agent.live and not self._is_stopping():
             self._update_preflight()
         if self._agent != before:
@@ -527,7 +518,7 @@ class App:
         if not program.runs_per_pod and (key := describe_fork_server(program)) != self._fork_server_key:
             self._fork_server_key = key
             self._fork_server = create_fork_server(
-                program.worker, program.processes, program.environment, self._memory, self._on_fork_server_change
+                program.worker, program.processes, program.environment, self._memory, self._notify_operator
             )
             self._supervisor.replace_fork_server(self._fork_server)
         fork_server = None if program.runs_per_pod else self._fork_server
@@ -557,7 +548,7 @@ class App:
         return build_record(self._worker.job_uid, self._worker.run, environment)
 
     def _start_when_ready(self, members: Membership, group_rank: int) -> None:
-        if (prerequisite := self._starter.find_prerequisite(members)) is not None:
+        if (prerequisite := self._starter.find_prerequisite()) is not None:
             prerequisite.add_done_callback(lambda _: self._start_when_ready(members, group_rank))
             return
         agent = self._agent
@@ -590,21 +581,6 @@ class App:
         self._peak.measure()
         logger.info("start %d: started %d of the group's ranks", members.incarnation, len(live))
         self._notify_operator()
-        self._maintain_spares()
-
-    def _prepare_standby(self) -> None:
-        """Start a task's spares, so that the group does not wait for this pod when it becomes a member."""
-        if self._fork_server is not None:
-            self._fork_server.startup.add_done_callback(lambda _: self._maintain_spares())
-
-    def _maintain_spares(self) -> None:
-        """Keep a spare for each rank of a task."""
-        run = self._worker.run
-        wants_spares = self._runs_task and run.spares and is_enabled(Feature.SPARES)
-        if not wants_spares or self._config.standalone or not run.recovers_from_memory:
-            return
-        self._snapshot_memory.reserve(self._processes)  # A spare has no position that would tell the number.
-        self._spares.maintain([build_spare_spec(self._worker, self._processes, self._environment)] * self._processes)
 
     # Memory
 
@@ -618,21 +594,7 @@ class App:
         return self._evictor.make_room(self._peak.bytes, was_oom_killed=members.was_oom_killed)
 
     def _is_setting_up(self) -> bool:
-        return not all(map(has_stepped, self._supervisor.ranks))
-
-    def _measure_added_memory(self) -> int | None:
-        """Return the bytes of the snapshots and the spares, or None while a spare exits."""
-        spares = self._supervisor.spares
-        pids = [pid for spare in spares for pid in (spare.pid, *procfs.list_descendants(spare.pid))]
-        added = self._snapshot_memory.allocated_bytes + sum(map(procfs.read_anonymous_bytes, pids))
-        return added if len(spares) == self._supervisor.spare_count else None
-
-    def _estimate_peak(self) -> int | None:
-        """Return the container's peak with its snapshots, or None if it has a limit and the first is yet to come."""
-        modes = {attached.recovery for attached in self._rank_reports.instrumentation.values()}
-        if RecoveryMode.MEMORY in modes and self._memory.limit_bytes() and not self._snapshot_memory.has_snapshot:
-            return None
-        return self._peak.bytes + self._snapshot_memory.allocated_bytes
+        return not all(map(_has_stepped, self._supervisor.ranks))
 
     # Callbacks
 
@@ -661,8 +623,6 @@ class App:
             self._loop.call_soon_threadsafe(self._supervisor.resume)
 
     def _on_rank_message(self, spec: RankSpec, event: RankEvent, body: RankBody) -> None:
-        if spec.rank == SPARE:
-            return  # A spare is not part of the job yet.
         reports = self._rank_reports
         body = self._complete_message(body)
         self._rank_reports = reports.with_message(spec.local_rank, body)
@@ -752,11 +712,6 @@ class App:
                 program_state=heartbeat.exit_state if heartbeat is not None else ExitState.UNKNOWN,
             )
         )
-
-    def _on_fork_server_change(self) -> None:
-        if self._fork_server is not None and self._fork_server.ready:
-            self._spares.replenish()
-        self._notify_operator()
 
     def _on_loop_error(self, _loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
         """Exit if a callback has raised, because the agent's state can no longer be trusted."""

@@ -1,4 +1,4 @@
-"""Builds the command line and the environment of ranks, spares and the fork server.
+"""Builds the command line and the environment of ranks and the fork server.
 
 Values that the user sets in the container override the defaults here, except for a rank's position in its group.
 """
@@ -27,15 +27,13 @@ from disttrain_runtime.torch_compat.lazy import COMPILER_MODULE
 
 WORKER_MODULE = "disttrain_runtime.worker"
 PRELOAD = (WORKER_MODULE, COMPILER_MODULE)
-"""The modules that the fork server imports for a task.
+"""The modules that the fork server imports for a task, before the packages of its entrypoint.
 
 The first optimizer step always imports torch._dynamo, which takes half as long again as torch itself.
 """
 SCRIPT_MODULE = "disttrain_runtime.agent.forkserver.script"
 SCRIPT_PRELOAD = (SCRIPT_MODULE, "torch", COMPILER_MODULE)
 """The modules that it imports for a script: only the parts of torch that do not depend on when they are imported."""
-SPARE = -1
-"""The rank and the local rank of a spare."""
 MALLOC_ENV = {"MALLOC_TRIM_THRESHOLD_": str(1 << 40), "MALLOC_MMAP_THRESHOLD_": str(DEFAULT_MMAP_THRESHOLD)}
 """Keeps glibc from returning the memory of each step to the kernel.
 
@@ -121,12 +119,6 @@ def filter_static_environment(environment: Mapping[str, str]) -> dict[str, str]:
     return {k: v for k, v in environment.items() if not env.is_reserved(k)}
 
 
-def build_spare_spec(worker: WorkerEnv, processes: int, base: Mapping[str, str]) -> RankSpec:
-    """Return the spec of a spare, which builds its task and then waits for a `Reconfigure` that assigns it a rank."""
-    environment = build_base_environment(worker, processes, base) | _job_directory_env(worker) | {env.SPARE: "1"}
-    return RankSpec(SPARE, SPARE, build_rank_command(worker.run), environment)
-
-
 def build_rank_specs(
     worker: WorkerEnv, members: Membership, group_rank: int, base: Mapping[str, str]
 ) -> list[RankSpec]:
@@ -197,7 +189,7 @@ def get_job_directory(worker: WorkerEnv) -> PurePosixPath | None:
     return paths.job_dir(PurePosixPath(worker.checkpoint_mount), worker.job) if worker.checkpoint_mount else None
 
 
-def build_position_environment(
+def _build_position_environment(
     worker: WorkerEnv, members: Membership, group_rank: int, local_rank: int
 ) -> dict[str, str]:
     """Return the variables of a rank that change with each incarnation."""
@@ -209,7 +201,7 @@ def build_position_environment(
     incarnation[env.DAMAGED_STEP] = str(members.damaged_step)
     if members.was_oom_killed:
         incarnation[env.WAS_OOM_KILLED] = "1"
-    secret = {env.JOB_SECRET: members.secret}  # Even an empty one must replace a spare's.
+    secret = {env.JOB_SECRET: members.secret}
     return position | digest | incarnation | secret | {env.ASSIGNED_ADDRESS: members.master_addr}
 
 
@@ -220,7 +212,7 @@ def _build_rank_environment(
         base = {**base, DISABLE_VARIABLE: f"{base.get(DISABLE_VARIABLE, '')},{Feature.RECOVERY.value}".lstrip(",")}
     return (
         build_base_environment(worker, members.processes_per_worker, base)
-        | build_position_environment(worker, members, group_rank, local_rank)
+        | _build_position_environment(worker, members, group_rank, local_rank)
         | _job_directory_env(worker)
     )
 

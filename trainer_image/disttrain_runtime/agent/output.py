@@ -1,6 +1,6 @@
 """Writes the pod's log: the output of the ranks and the agent's own log records.
 
-Each line on stdout starts with `[rank N] `, `[spare] ` or `[agent] `, and the SDK parses these prefixes. The output of
+Each line on stdout starts with `[rank N] ` or `[agent] `, and the SDK parses these prefixes. The output of
 each rank and the agent's records are also copied to files on the volume, with a timestamp before each line, so that
 `disttrain logs` can merge them once the pod is gone. All writes run on background threads, so that an unread pipe or a
 hung volume cannot block the event loop and make the agent miss its lease.
@@ -20,7 +20,7 @@ from threading import Condition, Thread
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure
 from disttrain_contract.paths import agent_log_file, log_file, stacks_file
-from disttrain_runtime.agent.launch import SPARE, RankSpec
+from disttrain_runtime.agent.launch import RankSpec
 
 logger = logging.getLogger(__name__)
 
@@ -254,11 +254,9 @@ class PodOutput:
         """Write a rank's lines to stdout, with a prefix, and to its log file."""
         if not (lines := collapse_progress_bars(lines)):
             return
-        prefix = b"[spare] " if spec.rank == SPARE else b"[rank %d] " % spec.rank
+        prefix = b"[rank %d] " % spec.rank
         self._stdout.put("", b"".join(prefix + line + b"\n" for line in lines))
-        if spec.rank == SPARE or self._volume is None or self._directory is None:
-            return  # A spare has no log file.
-        if not self._volume.is_full:
+        if self._volume is not None and self._directory is not None and not self._volume.is_full:
             path = log_file(self._directory, self.incarnation, spec.rank)
             self._volume.put(str(path), add_timestamps(lines, time.time_ns()))
 

@@ -1,7 +1,7 @@
 """Finds the rank processes of a pod through /proc. `disttrain verify` uses this to kill all of them.
 
 A rank is a child of the agent that leads its own session, which excludes DataLoader workers and orphans. Its number
-comes from its process name or its environment. Spares and the fork server are not ranks.
+comes from its process name or its environment. The fork server is not a rank.
 """
 
 from __future__ import annotations
@@ -12,11 +12,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from disttrain_runtime.system.process import FORK_SERVER, SPARE
+from disttrain_runtime.system.process import FORK_SERVER
 from disttrain_runtime.system.procfs import read_environment, read_stat_fields
 
 _RANK_NAME = re.compile(r"rank-(\d+)")
-_NON_RANK_NAMES = frozenset({SPARE, FORK_SERVER})
 _PARENT, _SESSION = 4 - 3, 6 - 3
 """The indexes of fields 4 and 6 of /proc/PID/stat in the result of `read_stat_fields`."""
 
@@ -32,12 +31,12 @@ class RunningRank:
 def identify_rank(name: str, environment: Mapping[str, str]) -> int | None:
     """Return the rank of a process with this name and environment, or None if it is not a rank.
 
-    The name takes precedence, because a promoted spare keeps the environment that it was executed with.
+    The name takes precedence, because /proc shows the fork server's environment for a forked rank.
     """
     if match := _RANK_NAME.fullmatch(name):
         return int(match[1])
     text = environment.get("RANK", "") if not _is_pod_command(environment) else ""
-    return int(text) if name not in _NON_RANK_NAMES and text.isdecimal() else None
+    return int(text) if name != FORK_SERVER and text.isdecimal() else None
 
 
 def _is_pod_command(environment: Mapping[str, str]) -> bool:

@@ -1,6 +1,6 @@
 """The agent's handle on one rank: its process, output pipes, report socket and heartbeat page.
 
-The supervisor creates and reaps these. The rank sends its messages on the socket, and receives `Reconfigure` on it.
+The supervisor creates and reaps these. The rank sends its messages on the socket.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from disttrain_contract import env
-from disttrain_contract.messages import RankBody, RankEvent, Reconfigure, encode_reconfigure
+from disttrain_contract.messages import RankBody, RankEvent
 from disttrain_contract.stall import Phase
 from disttrain_runtime.agent.buffers import LineBuffer, MessageBuffer, TailBuffer
 from disttrain_runtime.agent.cleanup import kill_process_group
@@ -154,11 +154,6 @@ class RankProcess:
         heartbeat = self.heartbeat_page.read()
         return heartbeat is not None and heartbeat.phase in (Phase.SAVING, Phase.STATE_TRANSFER)
 
-    def send_reconfigure(self, message: Reconfigure) -> None:
-        """Promote a spare, without blocking."""
-        with suppress(OSError):
-            self._socket.send(encode_reconfigure(message))
-
     def pause(self) -> None:
         """Stop reading the output, so that the rank blocks once its pipe is full. Messages are still read."""
         for fd in self._outputs:
@@ -246,7 +241,7 @@ class RankProcess:
         """Read the available bytes. At end of file, stop watching the descriptor."""
         try:
             data = os.read(fd, _READ_BYTES)
-        except (BlockingIOError, ConnectionResetError):  # A reset means that the rank exited with unread input.
+        except BlockingIOError:
             return b""
         if not data:
             self._loop.remove_reader(fd)

@@ -1,7 +1,7 @@
 """Gives the pod the rank processes that a new incarnation needs.
 
-`App` uses this to perform a `StartRanks` action. Each local rank comes from the fastest available source: a spare,
-the fork server, or a newly executed program.
+`App` uses this to perform a `StartRanks` action. Each local rank is forked from the fork server if possible, and
+executed as a new program otherwise.
 """
 
 from __future__ import annotations
@@ -14,13 +14,12 @@ from pathlib import Path, PurePosixPath
 
 from disttrain_contract import compat
 from disttrain_contract.env import WorkerEnv
-from disttrain_contract.messages import Failure, Membership, Reconfigure
+from disttrain_contract.messages import Failure, Membership
 from disttrain_runtime.agent.diagnosis.classify import classify_start_error
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
 from disttrain_runtime.agent.launch import (
     SCRIPT_PRELOAD,
     build_base_environment,
-    build_position_environment,
     build_rank_command,
     build_rank_specs,
     find_interpreter,
@@ -58,10 +57,7 @@ def create_fork_server(
 
 
 class RankStarter:
-    """Starts the pod's ranks. Runs on the event loop.
-
-    In all methods, `members` is the new group, and `group_rank` is this pod's position in it.
-    """
+    """Starts the pod's ranks. Runs on the event loop."""
 
     def __init__(
         self,
@@ -77,13 +73,11 @@ class RankStarter:
         self._volume_ready = asyncio.ensure_future(_create_job_directory(get_job_directory(worker)))
         self._program_read: asyncio.Future[None] | None = None
 
-    def find_prerequisite(self, members: Membership) -> asyncio.Future[None] | None:
+    def find_prerequisite(self) -> asyncio.Future[None] | None:
         """Return the future that new ranks must wait for: the volume or the fork server. None means nothing."""
         if not self._volume_ready.done():
             return self._volume_ready
-        # A fork server that is being replaced must not delay a recovery that needs no new process.
-        needs_fork = members.processes_per_worker > self._supervisor.spare_count
-        if needs_fork and self._fork_server is not None and not self._fork_server.startup.done():
+        if self._fork_server is not None and not self._fork_server.startup.done():
             return self._fork_server.startup
         run = self._worker.run
         if not (run.source or run.pip or run.working_dir):
@@ -99,7 +93,11 @@ class RankStarter:
                     file.read(1)
 
     def start_ranks(self, members: Membership, group_rank: int) -> tuple[frozenset[int], Failure | None]:
-        """Promote a spare or start a process for each rank, and stop at the first error.
+        """Start a process for each rank, and stop at the first error.
+
+        Args:
+            members: The new group.
+            group_rank: This pod's position in it.
 
         Returns:
             The local ranks that now have a process, and the failure of the rank that could not be started, if any.
@@ -107,14 +105,11 @@ class RankStarter:
         self._program_read = None
         live: frozenset[int] = frozenset()
         for spec in build_rank_specs(self._worker, members, group_rank, self._environment):
-            position = build_position_environment(self._worker, members, group_rank, spec.local_rank)
-            promotion = Reconfigure(incarnation=members.incarnation, environment=position)
-            if not self._supervisor.promote_spare(spec, promotion):
-                try:
-                    self._supervisor.start(spec)
-                except (OSError, ValueError) as error:
-                    program = spec.argv[0] if spec.argv else ""
-                    return live, classify_start_error(spec.rank, spec.local_rank, program, error)
+            try:
+                self._supervisor.start(spec)
+            except (OSError, ValueError) as error:
+                program = spec.argv[0] if spec.argv else ""
+                return live, classify_start_error(spec.rank, spec.local_rank, program, error)
             live |= {spec.local_rank}
         return live, None
 

@@ -93,19 +93,19 @@ async def sample_anonymous_memory(list_processes: Callable[[], Sequence[RankProc
 
 
 class PeakMonitor:
-    """Measures the most that a container with a limit has used without snapshots and spares. Runs on the event loop.
+    """Measures the most that a container with a limit has used without snapshots. Runs on the event loop.
 
     Args:
         memory: Provides the container's use and limit.
-        read_excluded: Returns the bytes of the snapshots and the spares, or None if they cannot be measured now.
+        read_snapshot_bytes: Returns the bytes of the snapshots.
         is_setting_up: Returns whether there are ranks that do not train yet.
     """
 
     def __init__(
-        self, memory: MemoryMonitor, read_excluded: Callable[[], int | None], is_setting_up: Callable[[], bool]
+        self, memory: MemoryMonitor, read_snapshot_bytes: Callable[[], int], is_setting_up: Callable[[], bool]
     ) -> None:
         self._memory = memory
-        self._read_excluded = read_excluded
+        self._read_snapshot_bytes = read_snapshot_bytes
         self._is_setting_up = is_setting_up
         self._timer: asyncio.TimerHandle | None = None
         self.bytes = 0
@@ -116,10 +116,11 @@ class PeakMonitor:
             self._timer.cancel()
         if self._memory.limit_bytes() is None:
             return
-        before, total, after = self._read_excluded(), self._memory.unreclaimable_bytes(), self._read_excluded()
-        used = None if before is None or after is None else total - max(before, after)
-        if used is not None:  # A use that grows may go on doing so until just before the next reading.
-            self.bytes = max(self.bytes, used, 2 * used - (previous or used))
+        before = self._read_snapshot_bytes()
+        total = self._memory.unreclaimable_bytes()
+        used = total - max(before, self._read_snapshot_bytes())  # A rank may resize its files meanwhile.
+        # A use that grows may go on doing so until just before the next reading.
+        self.bytes = max(self.bytes, used, 2 * used - (previous or used))
         seconds, previous = (SET_UP_POLL_SECONDS, used) if self._is_setting_up() else (POLL_SECONDS, None)
         self._timer = asyncio.get_running_loop().call_later(seconds, self.measure, previous)
 

@@ -1,4 +1,4 @@
-"""Owns the pod's processes: starts and signals ranks and spares, reaps children, and cleans up orphans.
+"""Owns the pod's processes: starts and signals ranks, reaps children, and cleans up orphans.
 
 The supervisor makes no decisions about the job. `App` and `RankStarter` tell it what to do.
 """
@@ -12,7 +12,6 @@ import signal
 from collections.abc import Callable
 from contextlib import suppress
 
-from disttrain_contract.messages import Reconfigure
 from disttrain_runtime.agent.cleanup import is_cleanup_process, is_resource_tracker, kill_processes
 from disttrain_runtime.agent.execute import Launcher, execute
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
@@ -54,7 +53,6 @@ class Supervisor:
         self._fork_server = fork_server
         self._loop = asyncio.get_running_loop()
         self._ranks: dict[int, RankProcess] = {}
-        self._spares: dict[int, RankProcess] = {}
         self._parked: dict[int, tuple[RankProcess, Callable[[RankProcess], None]]] = {}
         self._daemons: set[int] = set()
         """The orphans that the parked command had left before it was parked."""
@@ -70,8 +68,7 @@ class Supervisor:
             fork_server.start()
 
     def replace_fork_server(self, fork_server: ForkServerClient | None) -> None:
-        """Close the fork server and kill its spares, and start ranks from `fork_server` from now on."""
-        self.kill_spares()
+        """Close the fork server, and start ranks from `fork_server` from now on."""
         if self._fork_server is not None:
             self._fork_server.close()
             self._retired_fork_servers.append(self._fork_server)
@@ -100,68 +97,26 @@ class Supervisor:
 
     def start(self, spec: RankSpec) -> None:
         """Start a rank. Raise OSError or ValueError if its program cannot be executed."""
-        rank = self._spawn(spec, self._fork_server.launch if self._fork_server else execute)
-        self._ranks[rank.pid] = rank
-
-    def _spawn(self, spec: RankSpec, launch: Launcher) -> RankProcess:
+        launch: Launcher = self._fork_server.launch if self._fork_server else execute
         processes = int(spec.environment.get("LOCAL_WORLD_SIZE", "0"))
         shard_files = self._snapshot_memory.get_paths(processes) if self._snapshot_memory is not None else ""
-        return RankProcess(spec, self._listener, self._loop, launch, shard_files)
+        rank = RankProcess(spec, self._listener, self._loop, launch, shard_files)
+        self._ranks[rank.pid] = rank
 
     def announce_deadline(self, at: float) -> None:
         """Tell the ranks when they will be killed because the pod terminates."""
         for rank in self._ranks.values():
             rank.heartbeat_page.set_deadline(at)
 
-    def start_spare(self, spec: RankSpec) -> None:
-        """Start a spare if the fork server is ready. Without the fork server, do nothing."""
-        if self._fork_server is None or not self._fork_server.ready:
-            return
-        with suppress(OSError, ValueError):
-            spare = self._spawn(spec, self._fork_server.launch)
-            process.set_oom_preference(spare.pid)
-            self._spares[spare.pid] = spare
-
     @property
     def ranks(self) -> tuple[RankProcess, ...]:
-        """The ranks that have not been asked to stop. Spares are not included."""
+        """The ranks that have not been asked to stop."""
         return tuple(rank for rank in self._ranks.values() if not rank.signalled)
-
-    @property
-    def has_ranks(self) -> bool:
-        """Whether any rank exists, even one that has been asked to stop."""
-        return bool(self._ranks)
 
     @property
     def saving_ranks(self) -> frozenset[int]:
         """The local ranks that are writing a checkpoint or transferring a snapshot."""
         return frozenset(rank.spec.local_rank for rank in self._ranks.values() if rank.is_saving)
-
-    @property
-    def spare_count(self) -> int:
-        """The number of spares."""
-        return len(self._spares)
-
-    @property
-    def spares(self) -> tuple[RankProcess, ...]:
-        """The spares that have not been killed."""
-        return tuple(spare for spare in self._spares.values() if not spare.killed)
-
-    def promote_spare(self, spec: RankSpec, message: Reconfigure) -> bool:
-        """Turn a spare into the rank that `spec` describes. Return False if there is no spare."""
-        pid = next((spare.pid for spare in self.spares), None)
-        if pid is None:
-            return False
-        spare = self._ranks[pid] = self._spares.pop(pid)
-        process.set_oom_preference(pid, prefer=False)
-        spare.spec = spec
-        spare.send_reconfigure(message)
-        return True
-
-    def kill_spares(self) -> None:
-        """Send SIGKILL to all spares."""
-        for spare in self._spares.values():
-            spare.kill()
 
     def terminate(self, skip: int | None = None) -> None:
         """Send SIGTERM to every rank except the local rank `skip`."""
@@ -194,9 +149,6 @@ class Supervisor:
     def reap(self) -> None:
         """Reap every child that has exited. This runs on SIGCHLD, and is safe to call at any time."""
         while (pid := self._find_exited_child()) is not None:
-            if spare := self._spares.pop(pid, None):
-                self._reap_spare(spare)
-                continue
             if parked := self._parked.pop(pid, None):
                 command, on_exit = parked
                 self._reap_rank(command)
@@ -288,10 +240,8 @@ class Supervisor:
         return [pid for rank in killed for pid in (rank.pid, *self._find_adopted(rank))]
 
     def _list_leftovers(self) -> list[int]:
-        """Return the descendants that belong to no spare, fork server or parked command."""
-        known = {*self._spares, self._fork_server.pid if self._fork_server is not None else None}
-        for spare in self.spares:
-            known.update(self._find_adopted(spare))
+        """Return the descendants that belong to no fork server or parked command."""
+        known = {self._fork_server.pid if self._fork_server is not None else None}
         for command, _ in self._parked.values():
             if not command.killed:
                 known |= {command.pid, *self._daemons, *self._find_adopted(command)}
@@ -308,14 +258,6 @@ class Supervisor:
         status = os.waitstatus_to_exitcode(os.waitpid(rank.pid, 0)[1])
         rank.close()
         return status
-
-    def _reap_spare(self, spare: RankProcess) -> None:
-        status = self._reap_rank(spare)
-        if spare.signalled:
-            return
-        logger.info("a spare exited with status %d, so the next recovery starts a new process", status)
-        if status == -signal.SIGKILL and self._fork_server is not None:
-            self._fork_server.on_killed()
 
     def _reap_other(self, pid: int) -> None:
         status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])

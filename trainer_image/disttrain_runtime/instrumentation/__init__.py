@@ -100,8 +100,7 @@ def install(*, takes_over_script: bool = False, command: Sequence[str] = ()) -> 
     if VERIFY_VARIABLE in os.environ:
         importlib.import_module("disttrain_runtime.verification").install()
     launch.install()
-    if reason := os.environ.pop(PRELOAD_CONFLICT_VARIABLE, None):
-        switch_off(Feature.PRELOADING, reason)
+    _report_preload_conflict()
     for attachment in ATTACHMENTS:
         if not (attachment.is_integration and level == OBSERVE_LEVEL):
             when_imported(attachment.trigger, partial(_attach, attachment))
@@ -114,6 +113,7 @@ def install(*, takes_over_script: bool = False, command: Sequence[str] = ()) -> 
 
 def install_for_task() -> None:
     """Attach the features for the files and the trackers of a task's callbacks."""
+    _report_preload_conflict()
     for attachment in ATTACHMENTS:
         if attachment is _FILE_CALLS or attachment.feature in (Feature.REPEATED_FILES, Feature.TRACKERS):
             when_imported(attachment.trigger, partial(_attach, attachment))
@@ -127,6 +127,11 @@ def list_modules(is_imported: Callable[[str], bool] = sys.modules.__contains__) 
         for attachment in attachments
         if is_enabled(attachment.feature) and is_imported(attachment.trigger)
     ]
+
+
+def _report_preload_conflict() -> None:
+    if reason := os.environ.pop(PRELOAD_CONFLICT_VARIABLE, None):
+        switch_off(Feature.PRELOADING, reason)
 
 
 def _check_disabled_features() -> None:

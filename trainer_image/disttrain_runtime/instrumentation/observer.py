@@ -249,7 +249,7 @@ class ScriptObserver:
 
     def _is_reporter(self) -> bool:
         # Of the ranks that a launcher starts, the one that connects need not be the first.
-        return os.environ.get("RANK" if self.connection.has_control_socket else "GROUP_RANK", "0") == "0"
+        return os.environ.get("RANK" if self.connection.has_inherited_socket else "GROUP_RANK", "0") == "0"
 
     def _add_optimizer(self, optimizer: Optimizer) -> _OptimizerEntry:
         entry = self._entries[id(optimizer)] = _OptimizerEntry(self._optimizer_count, weakref.ref(optimizer))

@@ -99,20 +99,21 @@ class TaskConnection(Connection):
 
 
 class AgentConnection(Connection):
-    """The reporter, the heartbeat and the control socket of a script's process. Obtain it with `connect`.
+    """The reporter and the heartbeat of a script's process. Obtain it with `connect`.
 
     Attributes:
         report_fd: The descriptor on which messages are sent.
-        has_control_socket: Whether `report_fd` also receives `Reconfigure` messages. It does not in a process whose
-            parent has closed the inherited descriptors, as `subprocess` does. Such a rank cannot recover from memory.
+        has_inherited_socket: Whether `report_fd` is the socket that the agent has passed. It is a pipe in a process
+            whose parent has closed the inherited descriptors, as `subprocess` does. Such a rank cannot recover from
+            memory.
     """
 
-    def __init__(self, report_fd: int, heartbeat: Heartbeat, *, has_control_socket: bool) -> None:
+    def __init__(self, report_fd: int, heartbeat: Heartbeat, *, has_inherited_socket: bool) -> None:
         super().__init__(heartbeat, Reporter(report_fd, time.monotonic))
         self.report_fd = report_fd
-        self.has_control_socket = has_control_socket
+        self.has_inherited_socket = has_inherited_socket
         heartbeat.set_observed(True)
-        record_exit_state(heartbeat, is_rank=has_control_socket)
+        record_exit_state(heartbeat, is_rank=has_inherited_socket)
         features.add_listener(self._send_instrumentation)
         self._send_instrumentation()
 
@@ -202,12 +203,12 @@ def _open_connection(environment: Mapping[str, str]) -> AgentConnection | None:
     if not _lock_heartbeat_file(environment.get(env.HEARTBEAT_FILE, "")):
         return None
     if (fd := find_inherited_socket(environment)) is not None:
-        return AgentConnection(fd, Heartbeat.from_env(environment), has_control_socket=True)
+        return AgentConnection(fd, Heartbeat.from_env(environment), has_inherited_socket=True)
     try:
         fd = os.open(environment.get(env.REPORT_PIPE, ""), os.O_WRONLY)
     except OSError:
         return None
-    return AgentConnection(fd, Heartbeat.from_env(environment), has_control_socket=False)
+    return AgentConnection(fd, Heartbeat.from_env(environment), has_inherited_socket=False)
 
 
 def _lock_heartbeat_file(path: str) -> bool:

@@ -90,8 +90,8 @@ LAST_STACK_SIGNAL = signal.SIGRTMIN + 10
 """Makes the rank dump its stack and then die of the signal's default action."""
 
 _STEP_PHASES = {Phase.COORDINATING, Phase.LOADING, Phase.SYNCHRONIZING, Phase.FORWARD, Phase.BACKWARD, Phase.UPDATING}
-_IS_TIMED = tuple(phase in _STEP_PHASES for phase in Phase)
-"""Indexed by phase: whether it is part of every step. Occasional phases have their own time limits."""
+_IS_TIMED = {phase: phase in _STEP_PHASES for phase in Phase}
+"""Whether each phase is part of every step. Occasional phases have their own time limits."""
 STEP_LISTENERS: list[Callable[[int, Heartbeat], None]] = []
 """Called with the number of each completed step, whichever loop has made it."""
 

@@ -6,6 +6,7 @@ import _thread
 import io
 import os
 import signal
+import stat
 import sys
 import threading
 import time
@@ -15,12 +16,11 @@ from types import FrameType, TracebackType
 from typing import NoReturn
 
 from disttrain_contract import env
-from disttrain_contract import env as contract
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import SECONDARY_CLASSES
 from disttrain_contract.messages import Failure
 from disttrain_contract.stall import Phase
-from disttrain_runtime.config import RankInfo, WorkerConfig, reload_config
+from disttrain_runtime.config import RankInfo, WorkerConfig
 from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.distributed.rendezvous import form_group
 from disttrain_runtime.distributed.traffic import GroupSockets
@@ -33,12 +33,10 @@ from disttrain_runtime.errors import (
     is_peer_failure,
 )
 from disttrain_runtime.rank.checks import RecoveryChecks
-from disttrain_runtime.rank.control import is_control_socket, receive_environment
 from disttrain_runtime.rank.exit_state import flush_writers
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
-from disttrain_runtime.system.process import process_name, set_process_name
 
 LOST_PEER_MESSAGE = "disttrain: this rank exits because its communication with another rank has failed"
 
@@ -49,7 +47,7 @@ class RankRuntime:
     """The services that one rank needs for its process group.
 
     Attributes:
-        config: The configuration of the current incarnation. A spare's configuration is replaced at its promotion.
+        config: The configuration of the current incarnation.
         is_supervised: Whether an agent has started this process, in a job that recovers from memory.
         sockets: The sockets of the current group, or None before it forms and after it is left.
         stop_requested: Whether SIGTERM has arrived since `handle_sigterm`.
@@ -83,7 +81,8 @@ class RankRuntime:
         self._prints_failures = prints_failures
         self._exit_code: int | None = None
         fd = config.report_fd
-        self.is_supervised = fd is not None and config.run.recovers_from_memory and is_control_socket(fd)
+        # An agent passes a socket, and other launchers pass a pipe.
+        self.is_supervised = fd is not None and config.run.recovers_from_memory and stat.S_ISSOCK(os.fstat(fd).st_mode)
 
     @property
     def shard_files(self) -> list[str]:
@@ -124,24 +123,6 @@ class RankRuntime:
         """Leave the group after training has completed."""
         leave_group()
         self.sockets = None
-
-    def wait_for_promotion(self) -> bool:
-        """Wait until the agent assigns a rank to this spare of a `Task`, and update `config`.
-
-        Returns:
-            False if the agent has gone before that.
-        """
-        assert self.config.report_fd is not None, "only an agent can assign a rank"
-        self.heartbeat.enter(Phase.RECONFIGURING)
-        environment = receive_environment(self.config.report_fd)
-        if environment is None:
-            return False
-        os.environ.update(environment)
-        os.environ.pop(contract.SPARE, None)
-        self.config = reload_config(self.config, os.environ)
-        set_process_name(process_name(self.config.rank_info.rank))
-        self.heartbeat.enter(Phase.STARTING)  # A spare on a GPU builds its task only now.
-        return True
 
     def exit_with_failure(self, error: BaseException, step: int | None) -> NoReturn:
         """Report an error and end the process, as torchrun would. The script's handlers would delay the next group."""

@@ -105,7 +105,7 @@ def connect_for_training(world_size: int | None = None) -> AgentConnection | Non
 @cache
 def _hide_peer_tracebacks(connection: AgentConnection) -> None:
     # Below a launcher, the agent needs the tracebacks of all ranks to find the one that failed first.
-    if connection.has_control_socket and connection.runtime.config.run.launch != LaunchMode.PER_POD:
+    if connection.has_inherited_socket and connection.runtime.config.run.launch != LaunchMode.PER_POD:
         connection.runtime.hide_peer_tracebacks()
 
 

@@ -1,7 +1,7 @@
 """Reads the container's memory cgroup: its limit, its current use and its OOM kills.
 
-The agent uses the kill count to tell an OOM kill from any other SIGKILL, and the use to decide whether a spare fits.
-A rank decides in the same way whether its snapshots fit. Both cgroup v1 and v2 are supported.
+The agent uses the kill count to tell an OOM kill from any other SIGKILL, and the use to decide whether new ranks fit
+beside a snapshot. A rank decides in the same way whether its snapshots fit. Both cgroup v1 and v2 are supported.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ def _read_sizes(path: str, *names: bytes) -> list[int]:
 
 
 class MemoryMonitor:
-    """Counts the OOM kills of ranks since the last `reset`, excluding the kills of the fork server and of spares."""
+    """Counts the OOM kills of ranks since the last `reset`, excluding the kills of the fork server."""
 
     def __init__(self, group: MemoryCgroup) -> None:
         self._group = group
@@ -130,7 +130,7 @@ class MemoryMonitor:
         self._discounted = 0
 
     def discount_kill(self) -> None:
-        """Attribute one new OOM kill, if there is one, to a fork server or spare that died of an unexpected SIGKILL."""
+        """Attribute one new OOM kill, if there is one, to a fork server that died of an unexpected SIGKILL."""
         now = self._group.oom_kills()
         if now > self._accounted:
             self._accounted += 1
@@ -147,7 +147,3 @@ class MemoryMonitor:
     def limit_bytes(self) -> int | None:
         """Return the memory limit, or None if there is none."""
         return self._group.limit_bytes()
-
-    def read_limits(self) -> list[MemoryLimit]:
-        """Return the container's limit if it has one, and the machine's memory."""
-        return read_memory_limits(self._group)

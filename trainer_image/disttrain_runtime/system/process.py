@@ -14,8 +14,8 @@ from pathlib import Path
 
 from disttrain_runtime.system.procfs import read_stat_fields
 
-SPARE, FORK_SERVER = "spare", "fork-server"
-"""Process names (/proc/PID/comm) of the helper processes that do not train."""
+FORK_SERVER = "fork-server"
+"""The process name (/proc/PID/comm) of the fork server."""
 _PR_SET_PDEATHSIG = 1
 _PR_SET_NAME = 15
 _PR_SET_CHILD_SUBREAPER = 36
@@ -37,11 +37,10 @@ def become_subreaper() -> None:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_CHILD_SUBREAPER)")
 
 
-def set_oom_preference(pid: int, *, prefer: bool = True) -> None:
-    """Make a process the OOM killer's first choice, or reset its score to the caller's score. Errors are ignored."""
+def set_oom_preference(pid: int) -> None:
+    """Make a process the OOM killer's first choice. Errors are ignored."""
     with suppress(OSError):
-        score = "1000" if prefer else Path("/proc/self/oom_score_adj").read_text()
-        Path(f"/proc/{pid}/oom_score_adj").write_text(score)
+        Path(f"/proc/{pid}/oom_score_adj").write_text("1000")
 
 
 def signal_main_thread(pid: int, number: int) -> None:
@@ -53,9 +52,9 @@ def signal_main_thread(pid: int, number: int) -> None:
             os.kill(pid, number)
 
 
-def process_name(rank: int | None) -> str:
-    """Return the process name (/proc/PID/comm) of a rank, or of a spare if `rank` is None."""
-    return SPARE if rank is None else f"rank-{rank}"
+def process_name(rank: int) -> str:
+    """Return the process name (/proc/PID/comm) of a rank."""
+    return f"rank-{rank}"
 
 
 def set_process_name(name: str) -> None:

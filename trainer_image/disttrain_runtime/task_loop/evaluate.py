@@ -95,7 +95,7 @@ def dry_run_evaluation(task: Task, strategy: Strategy, config: WorkerConfig) -> 
     With one sample, a mean and a per-sample value would look alike. The batch size is still 1 if real evaluations use
     that.
     """
-    if task.eval_data is None or strategy.is_sharded or config.spare:
+    if task.eval_data is None or strategy.is_sharded:
         return
     subset = Subset(task.eval_data, range(min(2, len(task.eval_data))))
     dp_info = DataParallelInfo(dp_rank=0, dp_size=1, rng_rank=0)

@@ -66,7 +66,7 @@ class TaskTrainer:
     monitor: TaskMonitor
 
     def __init__(self, task: Task, runtime: RankRuntime, device: torch.device) -> None:
-        """Build the strategy and warm it up. This needs no other rank, so a spare can do it ahead of time."""
+        """Build the strategy and warm it up. This needs no other rank."""
         run = runtime.config.run
         self._runtime = runtime
         self._is_warm = self._has_synced = False

@@ -1711,10 +1711,6 @@ spec:
                       By default it continues, and the condition RecoveryExact or Recoverable is False. State that could not
                       be checked, for which RecoveryExact is Unknown, never fails the job, and neither does a program without
                       protection. Existing pods keep their value.
-                  spares:
-                    type: boolean
-                    description: Whether each pod builds the Task for its next ranks in advance, if there is memory for them
-                      (entrypoint jobs). The default is true. Existing pods keep their value.
                   rules:
                     maxItems: 32
                     type: array

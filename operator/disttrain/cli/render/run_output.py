@@ -14,7 +14,7 @@ MAX_TRACEBACK_LINES = 1000
 MAX_REPEAT_LENGTH = 80
 _REFUSAL = "disttrain_runtime.errors.RunChangedError: "
 """The summary explains this error, and its frames only show where the runtime checks."""
-_PREFIX = re.compile(r"^(?:\[(?:agent|spare)\] |\[(?:default|rank)?\d+\]: ?)+")
+_PREFIX = re.compile(r"^(?:\[agent\] |\[(?:default|rank)?\d+\]: ?)+")
 _NO_PROGRAM = re.compile(
     r"\S*python[\d.]*: (can't open file|can't find '__main__'|No module named|Error while finding) "
 )
@@ -23,8 +23,6 @@ _OMITTED = re.compile(
     # The job's status has the progress and the cause of a failure, and is printed as well.
     r"step \d+(/\d+)?(  epoch \d+)?  (mean loss \S+|[\d.]+ samples/s)(  |$)|\[agent\] rank \d+ failed: "
     r"|\[agent\] rank \d+ has a communication error: "
-    # A spare repeats the output of the ranks at their start.
-    r"|\[spare\] "
 )
 
 

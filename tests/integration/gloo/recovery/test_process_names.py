@@ -20,7 +20,6 @@ pytest.importorskip("torch")
 from dev.ports import allocate_port
 from disttrain_contract import env as contract
 from disttrain_contract.env import RunConfig
-from disttrain_contract.messages import Reconfigure, encode_reconfigure
 from support.harness.gloo_ranks import rank_variables
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
@@ -30,8 +29,8 @@ RUN = RunConfig(entrypoint="support.tasks.basic:build", args=("--steps=4",))
 
 
 @contextmanager
-def start_worker(**environment: str) -> Iterator[tuple[Callable[[], str], socket.socket]]:
-    """Start a rank whose peers never come. Yield a function that reads its name, and the agent's socket."""
+def start_worker(**environment: str) -> Iterator[Callable[[], str]]:
+    """Start a rank whose peers never come. Yield a function that reads its name."""
     agent_end, rank_end = socket.socketpair()
     defaults = {
         contract.RUN: json.dumps(asdict(RUN)), contract.REPORT_FD: str(rank_end.fileno()), contract.INCARNATION: "1",
@@ -45,7 +44,7 @@ def start_worker(**environment: str) -> Iterator[tuple[Callable[[], str], socket
     )  # fmt: skip
     rank_end.close()
     try:
-        yield lambda: Path(f"/proc/{process.pid}/comm").read_text().strip(), agent_end
+        yield lambda: Path(f"/proc/{process.pid}/comm").read_text().strip()
     finally:
         process.kill()
         process.wait()
@@ -60,19 +59,6 @@ def wait_for_name(name: Callable[[], str], expected: str) -> None:
 
 
 @pytest.mark.more
-def test_spare_is_renamed_when_it_gets_a_rank() -> None:
-    with start_worker(**{contract.SPARE: "1"}) as (name, control):
-        wait_for_name(name, "spare")
-        rank_env = rank_variables(3, 4) | {
-            "MASTER_ADDR": "127.0.0.1",
-            "MASTER_PORT": str(allocate_port()),
-            contract.INCARNATION: "2",
-        }
-        control.sendall(encode_reconfigure(Reconfigure(incarnation=2, environment=rank_env)))
-        wait_for_name(name, "rank-3")
-
-
-@pytest.mark.more
 def test_process_is_named_after_its_rank() -> None:
-    with start_worker(**rank_variables(1, 2)) as (name, _):
+    with start_worker(**rank_variables(1, 2)) as name:
         wait_for_name(name, "rank-1")

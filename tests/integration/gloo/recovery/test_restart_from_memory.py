@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import shutil
 import signal
-import uuid
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,7 +15,7 @@ pytest.importorskip("torch")
 from safetensors.numpy import load_file
 
 from dev.overlays import ensure_overlay
-from disttrain_contract.env import SPARE, CheckpointConfig, RunConfig
+from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure, RecoveryReport, Restore
 from disttrain_contract.strategy import StrategyConfig
@@ -228,25 +227,3 @@ def test_single_rank_grows_without_volume(tmp_path: Path) -> None:
     assert list_restores(ranks)[-1] == (step, "memory") and step > 13
     expected = run_job(tmp_path, "undisturbed", config, 1).reports.progress.metrics["evalLoss"]
     assert ranks.reports.progress.metrics["evalLoss"] == pytest.approx(expected, rel=1e-4)
-
-
-def test_spare_that_cannot_build_the_task_waits_for_its_rank(tmp_path: Path) -> None:
-    config = RunConfig(entrypoint="support.tasks.basic:build_from_variable")
-    with Ranks(tmp_path / "logs", config, 1, supervised=True, env={SPARE: "1"}, snapshot_steps=1) as ranks:
-        ranks.promote(0, {"TEST_STEPS": "3"})
-        assert ranks.wait_for_exit() == [0], ranks.output(0)
-    assert ranks.reports.progress.step == 3 and "KeyError('TEST_STEPS')" in ranks.output(0)
-
-
-@pytest.mark.more
-def test_spare_opens_shared_memory_only_as_rank(tmp_path: Path) -> None:
-    segment = Path("/dev/shm", f"test-{uuid.uuid4().hex}")
-    segment.write_text("data")
-    config = RunConfig(entrypoint="support.tasks.basic:build_with_shared_memory")
-    with Ranks(
-        tmp_path / "logs", config, 1, supervised=True, env={SPARE: "1", "TEST_SEGMENT": segment.name}, snapshot_steps=1
-    ) as ranks:
-        ranks.promote(0, {"TEST_STEPS": "3"})
-        assert ranks.wait_for_exit() == [0], ranks.output(0)
-    segment.unlink(missing_ok=True)
-    assert ranks.reports.progress.step == 3 and "SharedMemoryRefused" in ranks.output(0)

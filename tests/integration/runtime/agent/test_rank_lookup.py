@@ -53,12 +53,11 @@ def pod() -> Iterator[Pod]:
     ("name", "environment", "rank"),
     [
         ("rank-3", {}, 3),
-        ("rank-3", {"RANK": "1"}, 3),  # It was reconfigured after it was executed.
+        ("rank-3", {"RANK": "1"}, 3),  # A forked rank shows the fork server's environment.
         ("python", {"RANK": "1"}, 1),
         ("torchrun", {"RANK": "4"}, 4),
         ("bash", {"RANK": "1", "NODE_RANK": "1"}, None),
-        ("spare", {"RANK": "1"}, None),
-        ("fork-server", {}, None),
+        ("fork-server", {"RANK": "1"}, None),
         ("python", {}, None),
         ("python", {"RANK": "many"}, None),
         ("rank-3x", {}, None),
@@ -71,7 +70,6 @@ def test_identify_rank(name: str, environment: dict[str, str], rank: int | None)
 def test_find_ranks_excludes_other_processes(pod: Pod) -> None:
     named = pod.start(name="rank-3")
     executed = pod.start(RANK="4")
-    pod.start(name="spare")
     pod.start(name="fork-server")
     pod.start(name="rank-5", new_session=False)  # An orphaned DataLoader worker.
     pod.start(f"import os\nif os.fork():\n {SLEEP}\nelse:\n import time; time.sleep(60)", RANK="6")

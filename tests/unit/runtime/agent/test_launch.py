@@ -12,7 +12,7 @@ from disttrain_contract import env
 from disttrain_contract.env import RunConfig, WorkerEnv
 from disttrain_contract.messages import Membership
 from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
-from disttrain_runtime.agent.launch import PRELOAD, build_rank_specs, build_spare_spec, select_preload_modules
+from disttrain_runtime.agent.launch import PRELOAD, build_rank_specs, select_preload_modules
 
 MEMBERS = Membership(incarnation=4, workers=3, processes_per_worker=2, master_addr="10.0.0.1", master_port=29504)
 WORKER = WorkerEnv(
@@ -167,11 +167,3 @@ def test_malloc_settings_reduce_page_faults() -> None:
 def test_group_rank_may_differ_from_worker_index() -> None:
     first = build_rank_specs(WORKER, MEMBERS, 0, {})[0]
     assert (first.rank, first.environment["GROUP_RANK"]) == (0, "0")
-
-
-def test_spare_has_job_but_no_rank() -> None:
-    task = replace(WORKER, run=RunConfig(entrypoint="digits:build"))
-    spare = build_spare_spec(task, 2, {})
-    assert spare.argv == (sys.executable, "-m", "disttrain_runtime.worker")
-    assert spare.environment[env.SPARE] and spare.environment[env.JOB_DIR] == "/checkpoints/mnist"
-    assert not {"RANK", "MASTER_ADDR", env.INCARNATION} & set(spare.environment)

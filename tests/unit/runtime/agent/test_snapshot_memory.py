@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import mmap
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
-from disttrain_runtime.agent import spares
 from disttrain_runtime.agent.snapshot_memory import PeakMonitor, SnapshotEvictor, SnapshotMemory
 from disttrain_runtime.checkpoint.fence import LOCK, FenceHolder, file_lock
 from disttrain_runtime.checkpoint.memory_file import TASK_CALL, Label, write_label
@@ -105,25 +102,12 @@ async def test_exit_does_not_wait_for_a_hanging_volume(pod: Pod) -> None:
     assert await evictor.save()
 
 
-async def test_peak_leaves_out_snapshots_and_spares(pod: Pod) -> None:
+async def test_peak_leaves_out_snapshots(pod: Pod) -> None:
     peak = PeakMonitor(pod.memory, lambda: 100, lambda: False)
     for used in (500, 200):
         (pod.folder / "memory.stat").write_text(f"anon {used}\nshmem 100\nfile 999")
         peak.measure()
     assert peak.bytes == 500
-
-
-@pytest.mark.parametrize(("peak", "has_spare"), [(LIMIT // 4, True), (LIMIT // 2, False), (None, False)])
-async def test_spare_needs_room_for_set_up_and_snapshots(
-    pod: Pod, monkeypatch: pytest.MonkeyPatch, peak: int | None, has_spare: bool
-) -> None:
-    monkeypatch.setattr(spares, "SPARE_DELAY_SECONDS", 0)
-    monkeypatch.setattr(spares, "has_stepped", lambda _: True)
-    monkeypatch.setattr(spares.procfs, "list_container_processes", list)
-    supervisor = Mock(ranks=[Mock(pid=0, heartbeat_page=Mock(anonymous_peak=0))], spares=())
-    spares.SparePool(supervisor, pod.memory, lambda: False, lambda: peak).maintain([Mock()])
-    await asyncio.sleep(0.01)
-    assert supervisor.start_spare.called == has_spare
 
 
 @pytest.mark.parametrize("is_late", [True, False])

@@ -102,7 +102,7 @@ class ForkServerClient:
         self._modules = modules
         self._environment = environment
         self._static_environment = filter_static_environment(environment)
-        self.on_killed = on_killed
+        self._on_killed = on_killed
         self._on_change = on_change
         self._loop = asyncio.get_running_loop()
         self.error: str | None = None
@@ -153,7 +153,7 @@ class ForkServerClient:
         if self._closed:
             return
         if status == -signal.SIGKILL and not server.killed:
-            self.on_killed()
+            self._on_killed()
         if not server.killed:
             detail = f": {server.last_line}" if status > 0 and server.last_line else ""
             self._set_error(

@@ -1,4 +1,4 @@
-"""Imports a script's packages in the fork server, and keeps that from changing how the script behaves.
+"""Imports the packages of a script or a task in the fork server, and keeps that from changing how it behaves.
 
 A package that is imported before the fork does not see the rank's environment, and shares whatever it has opened with
 all ranks. There are two safeguards:
@@ -21,8 +21,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from importlib.machinery import PathFinder
+from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, NoReturn
 
 from disttrain_contract import env
 from disttrain_runtime import instrumentation
@@ -90,7 +91,7 @@ class Preloaded:
 
 
 def run_steps(steps: Sequence[Step], required: Sequence[str]) -> Preloaded:
-    """Perform a script's imports, and then import the `required` modules and the instrumentation. In the server.
+    """Perform a script's imports, and then import the `required` modules. In the server.
 
     Raises:
         UnsafeImportError: If one of the script's imports has made the process unfit to be forked.
@@ -109,10 +110,14 @@ def run_steps(steps: Sequence[Step], required: Sequence[str]) -> Preloaded:
         with _record_import(name.partition(".")[0], result):
             importlib.import_module(name)
     _import_companions(excluded, result)
-    for name in instrumentation.list_modules():
-        with suppress(Exception):  # Each rank tries again, and reports the error.
-            importlib.import_module(name)
     return result
+
+
+def restart_server(environment: Mapping[str, str], error: UnsafeImportError) -> NoReturn:
+    """Replace this server with one that leaves out the unsafe package, because an import cannot be undone."""
+    print(error, flush=True)
+    excluded = f"{environment.get(EXCLUDED_VARIABLE, '')},{error.package}"
+    os.execve(sys.executable, sys.orig_argv, {**environment, EXCLUDED_VARIABLE: excluded})
 
 
 def _import_companions(excluded: set[str], result: Preloaded) -> None:
@@ -256,6 +261,15 @@ def watch_imports(preloaded: Preloaded, on_conflict: Callable[[str], None]) -> N
             raise
 
     replacement = _IMPORT.replace(lambda _: check_and_import)
+
+
+def restart_rank(argv: Sequence[str], environment: Mapping[str, str], directory: Path, reason: str) -> None:
+    """Replace this rank with a new interpreter that runs the command from its start."""
+    tracker = getattr(sys.modules.get("multiprocessing.resource_tracker"), "_resource_tracker", None)
+    if tracker is not None and list(procfs.list_descendants(os.getpid())) == [tracker._pid]:  # It has no other client.
+        tracker._stop()  # It must unlink the shared memory before the script creates the same names again.
+    os.chdir(directory)
+    os.execve(sys.executable, list(argv), {**environment, instrumentation.PRELOAD_CONFLICT_VARIABLE: reason})
 
 
 def _has_started_training() -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import builtins
 import gc
+import importlib
 import io
 import os
 import runpy
@@ -25,10 +26,11 @@ from disttrain_contract import env
 from disttrain_runtime import instrumentation
 from disttrain_runtime.agent.forkserver.import_scan import Import, scan_program
 from disttrain_runtime.agent.forkserver.preload import (
-    EXCLUDED_VARIABLE,
     Preloaded,
     UnsafeImportError,
     adopt_in_rank,
+    restart_rank,
+    restart_server,
     run_steps,
     watch_imports,
 )
@@ -38,7 +40,6 @@ from disttrain_runtime.bundle.bytecode import compile_in_background
 from disttrain_runtime.instrumentation.loops import loading
 from disttrain_runtime.rank.features import guard
 from disttrain_runtime.rank.heartbeat import enable_stack_dumps
-from disttrain_runtime.system import procfs
 from disttrain_runtime.system.patching import Feature
 
 _ARCHIVES = (("zipfile", "ZipFile"), ("h5py", "File"), ("shelve", "Shelf"))
@@ -67,20 +68,12 @@ def preload(required: Sequence[str]) -> None:
     try:
         _preloaded = run_steps(steps, required)
     except UnsafeImportError as error:
-        print(error, flush=True)
-        environment[EXCLUDED_VARIABLE] = f"{environment.get(EXCLUDED_VARIABLE, '')},{error.package}"
-        os.execve(sys.executable, sys.orig_argv, environment)
+        restart_server(environment, error)
+    for name in instrumentation.list_modules():
+        with suppress(Exception):  # Each rank tries again, and reports the error.
+            importlib.import_module(name)
     with suppress(ValueError):  # A package may have put an entry in front of the one that each rank replaces.
         sys.path.insert(0, sys.path.pop(sys.path.index(os.devnull)))
-
-
-def _execute_again(argv: Sequence[str], environment: Mapping[str, str], directory: Path, reason: str) -> None:
-    """Replace this rank with a new interpreter that runs the command from its start."""
-    tracker = getattr(sys.modules.get("multiprocessing.resource_tracker"), "_resource_tracker", None)
-    if tracker is not None and list(procfs.list_descendants(os.getpid())) == [tracker._pid]:  # It has no other client.
-        tracker._stop()  # It must unlink the shared memory before the script creates the same names again.
-    os.chdir(directory)
-    os.execve(sys.executable, list(argv), {**environment, instrumentation.PRELOAD_CONFLICT_VARIABLE: reason})
 
 
 def main(argv: Sequence[str], environment: Mapping[str, str]) -> int:
@@ -88,7 +81,7 @@ def main(argv: Sequence[str], environment: Mapping[str, str]) -> int:
     program = parse_python_command(argv)
     assert program is not None, "the agent forks only commands that can be parsed"
     enable_stack_dumps(environment)
-    restart = partial(_execute_again, argv, dict(environment), Path.cwd())
+    restart = partial(restart_rank, argv, dict(environment), Path.cwd())
     adopt_in_rank(_preloaded)
     instrumentation.install(command=argv)
     watch_imports(_preloaded, restart)

@@ -24,6 +24,7 @@ from pathlib import Path
 from types import ModuleType
 
 from disttrain_contract import env
+from disttrain_runtime.agent.forkserver import task
 from disttrain_runtime.agent.forkserver.protocol import (
     PRELOAD_VARIABLE,
     ForkRequest,
@@ -57,8 +58,7 @@ def main(fd: int) -> None:
     apply_request(request, environment)
     sys.orig_argv = argv
     process.set_command_line(argv)
-    rank = None if env.SPARE in environment else environment.get("RANK")
-    process.set_process_name(process.process_name(int(rank) if rank else None))
+    process.set_process_name(process.process_name(int(environment["RANK"])))
     run_program(program, argv)
 
 
@@ -66,12 +66,14 @@ def import_modules(names: list[str]) -> ModuleType:
     """Import the modules and return the first one, which is the ranks' program."""
     gc.disable()  # Collections would take a fifth of the import time and free almost nothing.
     compile_in_background(names)
+    environment = dict(os.environ)
     program = importlib.import_module(names[0])
     if hasattr(program, "preload"):
         program.preload(names[1:])
     else:
         for name in names[1:]:
             importlib.import_module(name)
+        task.preload(environment)
     gc.freeze()  # The collector writes to the objects that it visits, which would unshare their pages after a fork.
     gc.enable()
     return program
@@ -138,6 +140,7 @@ def apply_request(request: ForkRequest, environment: Mapping[str, str]) -> None:
 def run_program(program: ModuleType, argv: Sequence[str]) -> None:
     """Run the program as `python -m` would. A program that runs others, like `script`, gets the whole command line."""
     if list(argv[1:3]) == ["-m", program.__name__]:
+        task.prepare_rank(argv)
         sys.modules["__main__"] = program
         argv = argv[3:]
         sys.argv = [program.__file__ or "", *argv]

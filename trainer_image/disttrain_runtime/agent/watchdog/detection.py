@@ -71,7 +71,6 @@ PHASE_LIMITS = {
     Phase.SAVING: 600.0,
     Phase.EVALUATING: 300.0,  # Per batch.
     Phase.LOADING: 60.0,  # The data store may stall.
-    Phase.RECONFIGURING: math.inf,  # The operator decides how long this takes.
     Phase.RENDEZVOUS: 30.0,  # A peer may be late, but the operator acts if all pods report this wait.
     Phase.STATE_TRANSFER: 30.0,  # Per chunk of 4 MB, which normally takes milliseconds.
     Phase.EXCHANGING: EXCHANGE_SECONDS,
@@ -343,6 +342,6 @@ def _compute_limit(policy: HangPolicy, sample: RankSample) -> float:
         return max(phase_limit, policy.timeout or 0.0)  # Step durations do not predict these phases.
     if policy.timeout is None:
         return max(phase_limit, compute_step_limit(heartbeat))
-    if heartbeat.phase in (Phase.STARTING, Phase.SAVING, Phase.EVALUATING, Phase.RECONFIGURING, Phase.BETWEEN_STEPS):
+    if heartbeat.phase in (Phase.STARTING, Phase.SAVING, Phase.EVALUATING, Phase.BETWEEN_STEPS):
         return max(phase_limit, policy.timeout)
     return policy.timeout if heartbeat.timed else max(policy.timeout, FIRST_STEP_SECONDS)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import subprocess
 import sys
 from pathlib import Path
@@ -43,6 +44,30 @@ os.environ.clear()
 os.environ.update(environment, RANK="1", DISTTRAIN_INSTRUMENTATION="Full")
 script.leave(script.main([sys.executable, "train.py"], os.environ))
 """
+TASK_SERVER = """
+import os, sys
+from pathlib import Path
+from disttrain_runtime.agent.forkserver import server
+environment = {name: value for name, value in os.environ.items() if "PRELOAD" not in name}
+Path("worker.py").write_text('''
+import os, random
+from disttrain_runtime import instrumentation
+os.environ["CACHE_HOME"] = "set by torch"
+leave = exit
+def main(*_):
+    instrumentation.install_for_task()
+    random.seed(0)
+    import train
+if __name__ == "__main__":
+    main()
+''')
+worker = server.import_modules(["worker"])
+if os.fork():
+    os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
+os.environ.clear()
+os.environ.update(environment, RANK="1")
+server.run_program(worker, [sys.executable, "-m", "worker"])
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -65,7 +90,7 @@ def scan(files: dict[str, str], *argv: str) -> list[Step]:
 def run_forked(source: str, server: str = SERVER) -> tuple[str, str]:
     """Run a script as a forked rank 1, and return its last line and everything else that was printed."""
     Path("train.py").write_text(source)
-    run = json.dumps({"command": ["python", "train.py"]})
+    run = json.dumps({"command": ["python", "train.py"]} if server != TASK_SERVER else {"entrypoint": "train:build"})
     path = os.pathsep.join([str(Path("site-packages").absolute()), *map(os.path.abspath, sys.path)])
     result = subprocess.run(
         [sys.executable, "-c", server],
@@ -198,3 +223,22 @@ def test_unseeded_generators_differ_between_ranks() -> None:
     )
     one, other = map(str.split, run_forked(source, server))
     assert [a == b for a, b in zip(one, other, strict=True)] == [False, False, False, True]
+
+
+def test_safe_packages_of_task_are_preloaded() -> None:
+    source = "import os, cached, ranked\nprint(cached.PID == os.getppid(), ranked.RANK)"
+    last, output = run_forked(source, TASK_SERVER)
+    assert last == "True 1" and "ranked is not preloaded" in output
+
+
+def test_task_starts_again_after_conflict() -> None:
+    source = "import os\nvariables = os.environ\nvariables['CACHE_HOME'] = 'own'\nimport cached\nprint(cached.HOME)"
+    last, output = run_forked(source, TASK_SERVER)
+    assert last == "own" and "changes CACHE_HOME before it imports cached" in output
+
+
+def test_preloading_keeps_random_numbers_of_task() -> None:
+    generator = random.Random(0)
+    generator.getrandbits(24), generator.random()
+    source = "import os, random, drawing\nprint(drawing.PID == os.getppid(), random.random())"
+    assert run_forked(source, TASK_SERVER)[0] == f"True {generator.random()}"

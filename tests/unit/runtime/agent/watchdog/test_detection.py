@@ -87,7 +87,7 @@ def test_first_steps_have_longer_limits() -> None:
     assert stall_after(30.0, sample=RankSample(heartbeat=heartbeat(durations=FAST[:5]))) is not None
 
 
-@pytest.mark.parametrize("phase", [Phase.STARTING, Phase.SAVING, Phase.EVALUATING, Phase.LOADING, Phase.RECONFIGURING])
+@pytest.mark.parametrize("phase", [Phase.STARTING, Phase.SAVING, Phase.EVALUATING, Phase.LOADING])
 def test_occasional_phases_have_longer_limits(phase: Phase) -> None:
     assert stall_after(55.0, sample=RankSample(heartbeat=heartbeat(phase))) is None
 
@@ -113,11 +113,6 @@ def test_loading_received_state_is_not_hang() -> None:
     assert busy is not None and busy.busy and not is_hang(busy)
     endless = stall_after(FIRST_STEP_SECONDS + 1, sample=sample, cpu=FIRST_STEP_SECONDS)
     assert endless is not None and is_hang(endless)
-
-
-def test_reconfiguring_rank_stalls_only_if_stopped() -> None:
-    assert stall_after(5000.0, sample=RankSample(heartbeat=heartbeat(Phase.RECONFIGURING))) is None
-    assert stall_after(2.0, sample=RankSample(heartbeat=heartbeat(Phase.RECONFIGURING), state="T")) is not None
 
 
 @pytest.mark.parametrize("phase", [Phase.BACKWARD, Phase.COORDINATING, Phase.SYNCHRONIZING])
