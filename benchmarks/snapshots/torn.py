@@ -10,20 +10,19 @@ from dev.access import REPOSITORY
 
 
 def main() -> None:
-    """Print the outcomes for each writer and guard, and record the number of torn snapshots."""
+    """Print the outcomes for each writer, and record the number of torn snapshots."""
     argparse.ArgumentParser(description=__doc__).parse_args()
     sys.path.append(str(REPOSITORY / "tests"))
     import torch
 
-    from tests.support.scenarios.early_writers import WRITERS, count_all
+    from tests.support.scenarios.early_writers import WRITERS, count_outcomes
 
-    counts = count_all(torch.device("cpu"))
-    for (writer, guard), each in counts.items():
-        print(f"{writer} with {guard}: {each}")
+    counts = {name: count_outcomes(writer, torch.device("cpu")) for name, writer in WRITERS.items()}
+    for name, each in counts.items():
+        print(f"{name}: {each}")
     kept, torn, discarded = (
         sum(getattr(each, name) for each in counts.values()) for name in ("kept", "torn", "discarded")
     )
-    guards = " and ".join(dict.fromkeys(guard for _, guard in counts))
     result = TargetResult(
         value=torn,
         target="<= 0",
@@ -32,7 +31,7 @@ def main() -> None:
         baseline="a blocking snapshot of the same state",
         n=kept + torn + discarded,
         command="make bench NAME=torn-snapshots",
-        note=f"{len(WRITERS)} writers against {guards}. The other {discarded} copies were discarded.",
+        note=f"{len(WRITERS)} writers. The other {discarded} copies were discarded.",
     )
     record_result("torn_snapshots", result)
 

@@ -6,7 +6,6 @@ batch and after each one, so a writer can act before, between and after the batc
 
 from __future__ import annotations
 
-import itertools
 import os
 import sys
 import threading
@@ -38,7 +37,6 @@ from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.serialization.digests import digest_state
 from disttrain_runtime.system.syscalls import memfd_create
-from disttrain_runtime.system.write_protection import WriteProtection
 from tests.support.scenarios.snapshot_faults import Unused
 
 ROWS, WIDTH = 300, 150
@@ -57,7 +55,7 @@ class Model(nn.Module):
         self.hidden = nn.Linear(WIDTH, WIDTH)
         self.norm = nn.BatchNorm1d(WIDTH)
         self.head = nn.Linear(WIDTH, WIDTH)
-        self.head.weight.data = self.head.weight.data.t()  # Such strides rule out write protection.
+        self.head.weight.data = self.head.weight.data.t()  # A tensor that is not contiguous.
         self.register_buffer("queue", torch.randn(ROWS, WIDTH))
         self.register_buffer("scale", torch.ones(()))
 
@@ -164,7 +162,7 @@ class Rank:
 
 
 @contextmanager
-def open_rank(device: torch.device, *, protects_pages: bool = True, fetch_bytes: int = 64 * 1024) -> Iterator[Rank]:
+def open_rank(device: torch.device, *, fetch_bytes: int = 64 * 1024) -> Iterator[Rank]:
     """Return a rank that has made one step. Its small model counts as a large one."""
     gate, files = Gate(), [memfd_create("test") for _ in range(FILES_PER_RANK)]
     fetch, note_chunk = deferred.DeferredState.fetch, BackgroundCopy.note_chunk
@@ -187,21 +185,11 @@ def open_rank(device: torch.device, *, protects_pages: bool = True, fetch_bytes:
         for owner, name, value in replacements:
             stack.enter_context(patch.object(owner, name, value))
         stack.enter_context(patch.object(Heartbeat, "read_anonymous_peak", lambda _: 1, create=True))
-        if not protects_pages:
-            stack.enter_context(patch.object(deferred, "WriteProtection", side_effect=PermissionError))
         rank = Rank(device, [f"/proc/self/fd/{fd}" for fd in files], gate)
         stack.callback(rank.snapshots.abandon_copy)
         rank.train()
         rank.sync()
         yield rank
-
-
-def can_protect_pages() -> bool:
-    try:
-        WriteProtection([]).close()
-    except OSError:
-        return False
-    return True
 
 
 # Each writer yields between its change and the reversal of that change, if there is one.
@@ -360,10 +348,10 @@ class Counts:
     discarded: int = 0
 
 
-def count_outcomes(writer: Callable[[Rank], Iterator[None]], device: torch.device, *, protects_pages: bool) -> Counts:
+def count_outcomes(writer: Callable[[Rank], Iterator[None]], device: torch.device) -> Counts:
     """Run a writer at each of the `MOMENTS`, each time against a blocking snapshot of the same state."""
     counts = Counts()
-    with open_rank(device, protects_pages=protects_pages) as rank:
+    with open_rank(device) as rank:
         for points in MOMENTS:
             rank.train()
             rank.sync(is_blocking=True)
@@ -387,12 +375,3 @@ def count_outcomes(writer: Callable[[Rank], Iterator[None]], device: torch.devic
             else:
                 counts.discarded += 1
     return counts
-
-
-def count_all(device: torch.device) -> dict[tuple[str, str], Counts]:
-    """Return the outcomes of each writer with each guard that the device and the kernel allow."""
-    guards = ["digest", *(["write protection"] if device.type == "cpu" and can_protect_pages() else [])]
-    return {
-        (name, guard): count_outcomes(WRITERS[name], device, protects_pages=guard != "digest")
-        for name, guard in itertools.product(WRITERS, guards)
-    }

@@ -13,9 +13,6 @@ import os
 _MFD_CLOEXEC = 1
 # For C libraries without the wrapper (glibc before 2.27).
 _SYS_MEMFD_CREATE = {"x86_64": 319, "aarch64": 279, "ppc64le": 360, "s390x": 350}
-_SYS_USERFAULTFD = {"x86_64": 323, "aarch64": 282}
-_UFFD_USER_MODE_ONLY = 1
-"""This flag needs no privilege."""
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.syscall.restype = ctypes.c_long
@@ -33,18 +30,6 @@ def memfd_create(name: str) -> int:
     if machine not in _SYS_MEMFD_CREATE:
         raise OSError(errno.ENOSYS, f"memfd_create on {machine} requires glibc 2.27 or later")
     return _call("memfd_create", _SYS_MEMFD_CREATE[machine], os.fsencode(name), _MFD_CLOEXEC)
-
-
-def userfaultfd() -> int:
-    """Return a new descriptor for the page faults of this process, which is closed on exec. Raises OSError."""
-    if (number := _SYS_USERFAULTFD.get(os.uname().machine)) is None:
-        raise OSError(errno.ENOSYS, "userfaultfd is only used on x86-64 and arm64")
-    return _call("userfaultfd", number, os.O_CLOEXEC | _UFFD_USER_MODE_ONLY)
-
-
-def get_address(buffer: memoryview) -> int:
-    """Return the address of a writable buffer, for a structure that is passed to the kernel."""
-    return ctypes.addressof(ctypes.c_char.from_buffer(buffer))
 
 
 def inotify_init() -> int:

@@ -16,7 +16,7 @@ DEVICE = torch.device(0)
 
 
 def count(writer):
-    return count_outcomes(writer, DEVICE, protects_pages=False)
+    return count_outcomes(writer, DEVICE)
 
 
 def check_early_writers():

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import itertools
 import math
-import mmap
-import os
 from unittest.mock import patch
 
 import pytest
@@ -20,7 +17,6 @@ from disttrain_runtime.recovery.snapshots.background import BackgroundCopy
 from disttrain_runtime.recovery.snapshots.schedule import RETRY_SNAPSHOTS
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.recovery.tracking.records import CheckedState
-from disttrain_runtime.system.write_protection import WriteProtection, select_whole_pages
 from tests.support.cases import more
 from tests.support.scenarios import early_writers
 from tests.support.scenarios.early_writers import MOMENTS, WRITERS, Counts, Rank, count_outcomes, open_rank
@@ -28,10 +24,6 @@ from tests.support.scenarios.early_writers import MOMENTS, WRITERS, Counts, Rank
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("without_library_search")]
 CPU = torch.device("cpu")
 FIRST_WRITERS = ("update_normally", "perturb_and_restore", "free_storage", "share_and_write", "flip_last_value")
-needs_protection = pytest.mark.skipif(not early_writers.can_protect_pages(), reason="needs userfaultfd of Linux 6.7")
-with_each_guard = pytest.mark.parametrize(
-    "protects_pages", [pytest.param(False, id="digest"), pytest.param(True, id="pages", marks=needs_protection)]
-)
 
 
 def run_steps(rank: Rank, count: int, before_update=lambda: None) -> list[bool]:
@@ -47,10 +39,9 @@ def run_steps(rank: Rank, count: int, before_update=lambda: None) -> list[bool]:
     return modes
 
 
-@with_each_guard
 @pytest.mark.parametrize("name", [*FIRST_WRITERS, *more(*(name for name in WRITERS if name not in FIRST_WRITERS))])
-def test_early_writer_tears_no_snapshot(name: str, protects_pages: bool) -> None:
-    counts = count_outcomes(WRITERS[name], CPU, protects_pages=protects_pages)
+def test_early_writer_tears_no_snapshot(name: str) -> None:
+    counts = count_outcomes(WRITERS[name], CPU)
     assert counts.torn == 0
     if WRITERS[name] in (*early_writers.WAITING_WRITERS, *early_writers.HARMLESS_WRITERS):
         assert counts == Counts(kept=len(MOMENTS))
@@ -58,21 +49,19 @@ def test_early_writer_tears_no_snapshot(name: str, protects_pages: bool) -> None
         assert counts.kept and (counts.discarded or name == "broadcast_buffers")
 
 
-@with_each_guard
-def test_snapshots_are_torn_without_the_guard(protects_pages: bool) -> None:
+def test_snapshots_are_torn_without_the_guard() -> None:
     with patch.object(deferred.DeferredState, "rejected", property(lambda _: [], lambda *_: None), create=True):
-        assert count_outcomes(WRITERS["flip_inner_value"], CPU, protects_pages=protects_pages).torn
+        assert count_outcomes(WRITERS["flip_inner_value"], CPU).torn
 
 
 def test_copies_are_discarded_without_the_wait_of_the_optimizer() -> None:
     with patch.object(BackgroundCopy, "_begin_update", lambda *_: None):
-        counts = count_outcomes(early_writers.update_normally, CPU, protects_pages=False)
+        counts = count_outcomes(early_writers.update_normally, CPU)
     assert counts.discarded and not counts.torn
 
 
-@with_each_guard
-def test_changed_tensor_is_copied_at_once_from_then_on(protects_pages: bool) -> None:
-    with open_rank(CPU, protects_pages=protects_pages) as rank:
+def test_changed_tensor_is_copied_at_once_from_then_on() -> None:
+    with open_rank(CPU) as rank:
         assert run_steps(rank, 5, lambda: rank.model.queue.add_(1)) == [True, False, True, True, True]
         rank.snapshots.finish_copy()
         assert rank.snapshots.latest.step == rank.status.verified_step == 6
@@ -101,7 +90,7 @@ def test_memory_that_moves_is_not_held() -> None:
 @pytest.mark.parametrize(
     "place",
     [
-        (deferred.DeferredState, "_protect"),
+        (deferred.DeferredState, "_hash"),
         (CheckedState, "_start_checksums"),
         (deferred.DeferredState, "use_own_stream"),
         (StateFile, "write_tensors"),
@@ -110,19 +99,25 @@ def test_memory_that_moves_is_not_held() -> None:
     ids=lambda place: place[1],
 )
 def test_snapshots_block_after_an_error(place: tuple[type, str], caplog: pytest.LogCaptureFixture) -> None:
+    original, errors = getattr(*place), [OSError("no memory")]
+
+    def fail_once(*args, **kwargs):
+        if errors:
+            raise errors.pop()
+        return original(*args, **kwargs)
+
     with open_rank(CPU) as rank:
-        with patch.object(*place, side_effect=itertools.chain([OSError("no memory")], itertools.repeat(None))):
+        with patch.object(*place, fail_once):
             run_steps(rank, 1)
             rank.snapshots.finish_copy()
-        assert rank.snapshots.latest.step == 1 + (place[1] == "_protect") and "no memory" in caplog.text
+        assert rank.snapshots.latest.step == 1 + (place[1] == "_hash") and "no memory" in caplog.text
         assert not any(run_steps(rank, RETRY_SNAPSHOTS + 2))
         assert "has failed" in rank.snapshots.describe().blocking_reason
 
 
-@with_each_guard
 @pytest.mark.parametrize("part", ["weight", "momentum", "bias"])
-def test_nan_gets_no_snapshot_and_is_found_in_the_next_step(part: str, protects_pages: bool) -> None:
-    with open_rank(CPU, protects_pages=protects_pages) as rank:
+def test_nan_gets_no_snapshot_and_is_found_in_the_next_step(part: str) -> None:
+    with open_rank(CPU) as rank:
         rank.train()
         layer = rank.model.embedding
         tensors = {"weight": layer.weight, "momentum": rank.optimizer.state[layer.weight]["momentum_buffer"]}
@@ -163,16 +158,3 @@ def test_switch(monkeypatch: pytest.MonkeyPatch) -> None:
     with open_rank(CPU) as rank:
         assert run_steps(rank, 2) == [False, False]
         assert rank.snapshots.describe().blocking_reason == "background-snapshots is switched off"
-
-
-@needs_protection
-def test_write_protection_sees_system_calls_and_ignores_reads() -> None:
-    tensors = [torch.frombuffer(mmap.mmap(-1, 1 << 16, mmap.MAP_PRIVATE), dtype=torch.uint8) for _ in range(3)]
-    ranges = [select_whole_pages(tensor.data_ptr(), tensor.nbytes) for tensor in tensors]
-    protection = WriteProtection(ranges)
-    tensors[0].sum()
-    tensors[1][40_000] = 0
-    with open("/dev/zero", "rb", buffering=0) as file:  # noqa: PTH123
-        os.readv(file.fileno(), [tensors[2].numpy()[-1:]])
-    assert list(map(protection.is_written, ranges)) == [False, True, True]
-    protection.close()

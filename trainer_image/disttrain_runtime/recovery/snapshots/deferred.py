@@ -1,23 +1,17 @@
 """`DeferredState`: reads the large tensors of a snapshot after its sync point, and proves that none had changed.
 
-Each deferred tensor has one of two guards, and both cover every byte:
-
-- **Write protection**, for a contiguous tensor in private CPU memory where the kernel allows it. None of its whole
-  pages may be written from the sync point until the tensor has been read. The bytes before and after those pages are
-  saved at the sync point, and compared with the copy.
-- **A digest** from the sync point, for any other tensor. The bytes that were copied must have the same digest. Reading
-  the live tensor again would miss a write that has been undone.
+Each deferred tensor is hashed at the sync point, and the bytes that were copied must have the same digest. Reading the
+live tensor again would miss a write that has been undone.
 
 Version counters would miss writes through `.data` and NumPy, and samples would miss writes to a few rows.
 """
 
 from __future__ import annotations
 
-import ctypes
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Any
@@ -35,7 +29,6 @@ from disttrain_runtime.recovery.tracking.watchers import SMALL_BYTES, compress_p
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.serialization.packed import FlatState, Name, PackedState
 from disttrain_runtime.system.buffers import view_bytes
-from disttrain_runtime.system.write_protection import WriteProtection, select_whole_pages
 
 MAX_IMMEDIATE_BYTES = 64 * 1024 * 1024
 """How much is copied at the sync point, into further host memory. With more, training waits for the whole copy."""
@@ -86,23 +79,13 @@ class _Guarded:
     """One deferred tensor.
 
     Attributes:
-        read: The digest is known from the start unless it has `pages`.
-        pages: The addresses that are write-protected.
-        address: The address of the tensor at that time. `share_memory_` moves a tensor without a write.
-        edges: Its bytes before and after them at the sync point.
+        read: Its digest at the sync point, and whether its values must be finite.
         copies: Each file to which it has been written, with the offset.
     """
 
     tensor: Tensor
     read: DeferredRead = field(default_factory=DeferredRead)
-    pages: range = range(0)
-    address: int = 0
-    edges: tuple[bytes, bytes] = (b"", b"")
     copies: list[tuple[StateFile, int]] = field(default_factory=list)
-
-    def read_edges(self) -> tuple[bytes, bytes]:
-        head, tail = self.pages.start - self.address, self.address + self.tensor.nbytes - self.pages.stop
-        return ctypes.string_at(self.address, head), ctypes.string_at(self.pages.stop, tail)
 
 
 class DeferredState:
@@ -110,7 +93,7 @@ class DeferredState:
 
     Args:
         state: The live state. `fetch` replaces the tensors that are neither deferred nor omitted by their copies.
-        deferred: The tensors that are read later, or None if training waits until `close`.
+        deferred: The tensors that are read later, or None if training waits for the whole copy.
         omitted: The tensors that are not copied, but whose digests a check may need.
         device: The device on which this rank trains.
 
@@ -125,7 +108,6 @@ class DeferredState:
         self._device = device
         self._guarded: dict[Hashable, _Guarded] = {}
         self._reads: dict[Name, DeferredRead] = {}
-        self._protection: WriteProtection | None = None
         self.rejected: list[Tensor] = []
         unguarded = {}
         for name, tensor in state.tensors.items():
@@ -136,28 +118,11 @@ class DeferredState:
                 unguarded[name] = tensor
         copied = unguarded if deferred is not None else {}
         self._copies = list(copied), HostCopy([each.clone() if each.is_cpu else each for each in copied.values()])
-        self._protect()
-        try:
-            self._hash({name: tensor for name, tensor in unguarded.items() if tensor.nbytes > SMALL_BYTES})
-        except BaseException:
-            self.close()
-            raise
-
-    def _protect(self) -> None:
-        if self._device.type != "cpu":  # A GPU can write to pinned memory.
-            return
-        candidates = (each for each in self._guarded.values() if each.tensor.is_cpu and each.tensor.is_contiguous())
-        protected = [each for each in candidates if not each.tensor.is_shared()]  # type: ignore[no-untyped-call]
-        ranges = [select_whole_pages(each.tensor.data_ptr(), each.tensor.nbytes) for each in protected]
-        with suppress(OSError):
-            self._protection = WriteProtection(ranges)
-            for each, pages in zip(protected, ranges, strict=True):
-                each.pages, each.address = pages, each.tensor.data_ptr()
-                each.edges = each.read_edges()
+        self._hash({name: tensor for name, tensor in unguarded.items() if tensor.nbytes > SMALL_BYTES})
 
     def _hash(self, unguarded: Mapping[Name, Tensor]) -> None:
         self._reads |= {name: DeferredRead() for name in unguarded}
-        hashed = [(each.read, each.tensor) for each in self._guarded.values() if not each.pages]
+        hashed = [(each.read, each.tensor) for each in self._guarded.values()]
         hashed += [(self._reads[name], tensor) for name, tensor in unguarded.items()]
         for (read, _), digest in zip(hashed, hash_contents([tensor for _, tensor in hashed]), strict=True):
             read.digest = digest
@@ -168,7 +133,7 @@ class DeferredState:
         return {(each.tensor.data_ptr(), each.tensor.nbytes): each.read for each in later}
 
     def list_storages(self) -> list[torch.UntypedStorage]:
-        """Return the memory that must not be freed before `close`."""
+        """Return the memory that must not be freed until the last `write` has returned."""
         return [tensor.untyped_storage() for tensor in self._state.tensors.values() if tensor.nbytes > SMALL_BYTES]
 
     # The background thread, while the optimizer must wait
@@ -209,40 +174,17 @@ class DeferredState:
             elif guarded is not None and digests[offset] != guarded.read.digest:
                 self.rejected.append(guarded.tensor)
 
-    def finish_reading(self, on_chunk: Callable[[], None]) -> None:
-        """Hash the protected tensors that this rank has not copied, and look for writes to any protected tensor."""
-        if self._protection is None:
-            return
-        for each in (each for each in self._guarded.values() if each.pages):
-            if not each.copies:
-                each.read.digest = hash_bytes(each.tensor)
-                on_chunk()
-            has_moved = each.tensor.data_ptr() != each.address
-            if (
-                has_moved
-                or self._protection.is_written(each.pages)
-                or (not each.copies and each.read_edges() != each.edges)
-            ):
-                self.rejected.append(each.tensor)
-
-    def close(self) -> None:
-        """End the write protection. No method reads the live tensors afterward."""
-        if self._protection is not None:
-            self._protection.close()
-
     # The background thread, while training goes on
 
     def check(self, on_chunk: Callable[[], None]) -> None:
-        """Read the copies of the CPU tensors, and complete their digests and `rejected`."""
+        """Read the copies of the CPU tensors, and add those that differ or are not finite to `rejected`."""
         buffer = torch.empty(_CHECKED_BYTES, dtype=torch.uint8, device="cpu")
         for each in self._guarded.values():
             for file, offset in each.copies:
                 digest, is_finite = _inspect_copy(
                     file, offset, each.tensor.nbytes, each.read.finite_dtype, buffer, on_chunk
                 )
-                if each.pages:
-                    each.read.digest = digest
-                if digest != each.read.digest or not is_finite or not _has_same_edges(each, file, offset):
+                if digest != each.read.digest or not is_finite:
                     self.rejected.append(each.tensor)
 
     def get_digest(self, name: Name) -> bytes:
@@ -269,13 +211,6 @@ def _inspect_copy(
             is_finite &= math.isfinite(sum_chunk(buffer[:length].view(dtype)).item())
         on_chunk()
     return digest.digest(), is_finite
-
-
-def _has_same_edges(guarded: _Guarded, file: StateFile, offset: int) -> bool:
-    head, tail = (bytearray(len(edge)) for edge in guarded.edges)
-    file.read_bytes(memoryview(head), offset)
-    file.read_bytes(memoryview(tail), offset + guarded.tensor.nbytes - len(tail))
-    return (bytes(head), bytes(tail)) == guarded.edges
 
 
 @cache

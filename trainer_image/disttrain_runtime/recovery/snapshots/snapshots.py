@@ -8,7 +8,7 @@ import math
 import os
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
 from concurrent.futures import CancelledError
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -400,11 +400,10 @@ class Snapshots:
             start_check: Begins the review, without which the copy does not become a snapshot.
         """
         self._wait_for_files()
-        with ExitStack() as lookups, ExitStack() as stack:
+        with ExitStack() as lookups:
             captured = self._capture(client, step, lookups, is_blocking=False)
             blocker = find_blocker(captured.state, {*captured.stable, *captured.omitted}, self._call.device)
             state, blocker = self._defer(captured, blocker)
-            stack.callback(state.close)
             with defer_reads(state.list_reads()):
                 read_checksums, check = None, start_check()
                 with _log_copy_errors():
@@ -413,7 +412,6 @@ class Snapshots:
             own = max(blocker, Blocker.COST if is_cheaper else Blocker.NONE)
             write = partial(self._write_in_background, captured, state, read_checksums, check, own)
             self._copy = BackgroundCopy(write, state.list_storages(), self._runtime.heartbeat, self._call.device)
-            stack.pop_all()
         self._end_pause(began, is_blocking=False)
         if blocker:
             self._copy.wait_for_release()
@@ -436,7 +434,7 @@ class Snapshots:
     ) -> CopyOutcome:
         """Run in the thread of `start`. Whatever would change a decision is left to a blocking snapshot. Collective."""
         checksums, is_ready = None, False
-        with closing(state), ExitStack() as stream:
+        with ExitStack() as stream:
             with _log_copy_errors():
                 stream.enter_context(state.use_own_stream())
                 state.fetch()
@@ -447,8 +445,6 @@ class Snapshots:
                 with _log_copy_errors():
                     copy.note_chunk()
                     self._writer.copy(plan, partial(state.write, on_chunk=copy.note_chunk))
-                    state.finish_reading(copy.note_chunk)
-                    state.close()
                     copy.release()
                     state.check(copy.note_chunk)
                     checksums = read_checksums()
