@@ -16,8 +16,6 @@ from typing import Any
 RESULTS = Path(__file__).parent / "results"
 BENCHMARKS = {
     "device_waits": "scripts.device_waits",
-    "edit_to_step": "startup.samples",
-    "fsdp_throughput": "scripts.throughput",
     "local_start": "startup.samples",
     "partition": "recovery.partition",
     "shard_peak_memory": "strategies.shard_memory",

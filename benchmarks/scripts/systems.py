@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import math
 import os
+import statistics
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -25,6 +27,17 @@ SHARED_ENV = {"CUDA_VISIBLE_DEVICES": "", "THP_MEM_ALLOC_ENABLE": "1"}
 def order_pair(index: int) -> tuple[str, str]:
     """Return the order of the systems in a pair. It alternates, so that a drift of the machine affects both alike."""
     return (OURS, BASELINE) if index % 2 == 0 else (BASELINE, OURS)
+
+
+def estimate_ratio(ours: Sequence[float], baseline: Sequence[float]) -> tuple[float, float, float]:
+    """Return the geometric mean of the pairs' ratios and its 95 % interval (Student's t; NaN for one pair)."""
+    from scipy import stats
+
+    logs = [math.log(a / b) for a, b in zip(ours, baseline, strict=True)]
+    mean = statistics.mean(logs)
+    count = len(logs)
+    margin = float(stats.t.ppf(0.975, count - 1)) * statistics.stdev(logs) / math.sqrt(count) if count > 1 else math.nan
+    return math.exp(mean), math.exp(mean - margin), math.exp(mean + margin)
 
 
 class LocalDisttrain:

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import argparse
 import os
+import shutil
 import statistics
 import sys
 import time
 from collections.abc import Sequence
 
 from benchmarks.scripts.results import TargetResult, create_work_directory, publish
-from benchmarks.scripts.systems import SHARED_ENV
-from benchmarks.scripts.throughput import estimate_ratio
+from benchmarks.scripts.systems import SHARED_ENV, estimate_ratio
 from benchmarks.startup.samples import (
     DISTTRAIN,
     OURS,
+    SCRIPT,
     Sample,
     build_report,
     list_seconds,
     read_first_step,
     run_command,
-    write_script,
 )
 
 BASELINE = "torchrun"
@@ -38,11 +38,11 @@ def measure(pairs: int, ranks: int) -> list[Sample]:
     environment = {**os.environ, **SHARED_ENV, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     samples = []
     with create_work_directory() as directory:
-        write_script(directory / "train.py", "0")
+        shutil.copy(SCRIPT, directory)
         for pair in range(-1, pairs):
             for arm in (OURS, BASELINE) if pair % 2 == 0 else (BASELINE, OURS):
                 began = time.time()
-                seconds = read_first_step(run_command(commands[arm], directory, environment), "0", ranks) - began
+                seconds = read_first_step(run_command(commands[arm], directory, environment), ranks) - began
                 samples.append({"arm": arm, "round": pair, "seconds": seconds})
                 print(f"{'warm-up' if pair < 0 else f'pair {pair}'}, {arm}: {seconds:.2f} s", flush=True)
     return [sample for sample in samples if sample["round"] >= 0]

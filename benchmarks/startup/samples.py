@@ -1,4 +1,4 @@
-"""The script that both benchmarks start, and the samples that they collect."""
+"""Runs timed commands, and presents their samples."""
 
 from __future__ import annotations
 
@@ -18,12 +18,7 @@ Sample = dict[str, Any]
 OURS = "disttrain run"
 DISTTRAIN = (sys.executable, "-m", "disttrain.cli.main")
 TIMEOUT_SECONDS = 600
-_SCRIPT = Path(__file__).with_name("train.py")
-
-
-def write_script(path: Path, edit: str) -> None:
-    """Write the script with one line changed, so that its output shows which version ran."""
-    path.write_text(_SCRIPT.read_text().replace('EDIT = "0"', f'EDIT = "{edit}"'))
+SCRIPT = Path(__file__).with_name("train.py")
 
 
 def run_command(command: Sequence[str], directory: Path, environment: Mapping[str, str]) -> str:
@@ -38,11 +33,11 @@ def run_command(command: Sequence[str], directory: Path, environment: Mapping[st
     return process.stdout
 
 
-def read_first_step(output: str, edit: str, ranks: int) -> float:
+def read_first_step(output: str, ranks: int) -> float:
     """Return the time at which the last rank completed its first step, in seconds since the epoch."""
-    times = re.findall(rf"first step: edit={re.escape(edit)} rank=\d+ time=([\d.]+)", output)
+    times = re.findall(r"first step: rank=\d+ time=([\d.]+)", output)
     if len(times) != ranks:
-        raise SystemExit(f"expected one first step of edit {edit} from each of {ranks} ranks, but got:\n{output}")
+        raise SystemExit(f"expected one first step from each of {ranks} ranks, but got:\n{output}")
     return max(map(float, times))
 
 

@@ -1,4 +1,4 @@
-"""The formulas of docs/strategies as functions: bytes sent per rank and step, and pipeline idle time.
+"""The formulas of docs/strategies as functions: bytes sent per rank and step.
 
 `n` is the size of the parameters in fp32 bytes. Byte counts are the mean over the ranks.
 """
@@ -157,20 +157,6 @@ def sequence(blocks: Sequence[int], norms: int) -> Formula:
 def pipeline(boundaries: Sequence[int]) -> Formula:
     """Return the formula for activations and their gradients, given the values per sample at each rank boundary."""
     return lambda s: 2 * WORD * s.batch * sum(boundaries) / s.ranks
-
-
-def bubble(stages: int, microbatches: int, chunks: int = 1) -> float:
-    """Return the idle fraction of GPipe and 1F1B, or of interleaved 1F1B with `chunks` virtual stages per rank."""
-    return (stages - 1) / (chunks * microbatches + stages - 1)
-
-
-def bubble_v(stages: int, microbatches: int) -> float:
-    """Return the idle fraction of ZB-V, with two virtual stages per rank and three equal passes through each.
-
-    No rank waits once it has started. The idle time comes only from the late start of the last rank, because all ranks
-    begin and end a step together.
-    """
-    return (stages - 1) / (6 * microbatches + stages - 1)
 
 
 def relative_error(measured: float, formula: float) -> float:

@@ -17,7 +17,7 @@ from disttrain_runtime.agent.launch import MALLOC_ENV
 
 RankFunction = Callable[..., Any]
 """Runs on each rank and returns a picklable result. It must be importable, so it cannot be a closure."""
-PRELOAD = ["benchmarks.strategies.rank_functions", "benchmarks.strategies.bubble", "benchmarks.strategies.link"]
+PRELOAD = ["benchmarks.strategies.rank_functions"]
 TIMEOUT_SECONDS = 300.0
 """A function that takes longer is considered hung."""
 SCRATCH = "BENCHMARK_SCRATCH"

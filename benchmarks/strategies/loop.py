@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Iterator
 from itertools import count
 from pathlib import Path
@@ -48,15 +47,10 @@ class InstrumentedLoop:
         )
         reseed(seed, RngStream.BUILD, 0, 0)
         self.task = build()
-        self.paused_seconds = 0.0
-        """Seconds spent outside this loop. They are hidden from its clock, which triggers reports and checks."""
-        runtime = RankRuntime(self.config, Heartbeat.from_env(os.environ), self._now)
+        runtime = RankRuntime(self.config, Heartbeat.from_env(os.environ))
         self.trainer = TaskTrainer(self.task, runtime, select_device(self.rank_info))
         self.strategy = self.trainer.strategy
         self.connections = GroupSockets()
-
-    def _now(self) -> float:
-        return time.monotonic() - self.paused_seconds
 
     def join(self) -> Group:
         """Form the process group. Collective."""
@@ -69,7 +63,7 @@ class InstrumentedLoop:
 
         def batches(first_step: int, end_step: int) -> Iterator[Batch]:
             for batch in inner(first_step, end_step):
-                before(batch.share.step)  # This runs outside the section that the loop times.
+                before(batch.share.step)
                 yield batch
 
         self.trainer.iterate_batches = batches  # type: ignore[method-assign]

@@ -5,9 +5,8 @@ from __future__ import annotations
 import ctypes
 import gc
 import os
-import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -17,7 +16,7 @@ from benchmarks.strategies.baselines.base import Baseline
 from benchmarks.strategies.baselines.registry import BASELINES
 from benchmarks.strategies.loop import InstrumentedLoop, StopTraining
 from benchmarks.strategies.rows import BLOCK, Row, get_row
-from benchmarks.strategies.workload import BATCH, MODELS
+from benchmarks.strategies.workload import MODELS
 from disttrain_runtime.config import RankInfo
 from disttrain_runtime.distributed.group import leave_group
 from disttrain_runtime.distributed.rendezvous import form_group
@@ -75,72 +74,9 @@ def _count_baseline_bytes(row: Row, width: int) -> int:
     return connections.sent() - sent
 
 
-def make_baseline(row: Row, width: int, batch: int = BATCH) -> Baseline:
+def make_baseline(row: Row, width: int) -> Baseline:
     """Build a row's baseline in the current process group."""
-    return BASELINES[row.baseline](MODELS[row.model](MAX_STEPS, width, batch), row.settings)
-
-
-def time_blocks(name: str, blocks: int, batch: int = BATCH) -> dict[str, list[float]]:
-    """Return wall and CPU seconds per step for each block, alternating between disttrain and the baseline.
-
-    Both run in the same processes. The first block of each is a warm-up.
-    """
-    row = get_row(name)
-    # The baseline has no snapshots.
-    loop = InstrumentedLoop(partial(MODELS[row.model], MAX_STEPS, row.width, batch), row.config, takes_snapshots=False)
-    loop.join()
-    baseline = make_baseline(row, row.width, batch)
-    samples: dict[str, list[float]] = {"ours": [], "bare": [], "ours_cpu": [], "bare_cpu": []}
-    clock = _Clock(samples)
-
-    def before_step(step: int) -> None:
-        if step % BLOCK:
-            return
-        if step:
-            clock.stop("ours")
-        if len(samples["ours"]) > blocks:
-            raise StopTraining
-        paused_at = time.monotonic()
-        with default_threads():
-            clock.start()
-            _run_block(baseline.step)
-            clock.stop("bare")
-        loop.paused_seconds += time.monotonic() - paused_at
-        clock.start()
-
-    loop.run(before_step)
-    return {side: [seconds / BLOCK for seconds in times[1:]] for side, times in samples.items()}
-
-
-@contextmanager
-def default_threads() -> Iterator[None]:
-    """Temporarily give gloo's threads the default scheduling policy, as in plain torch (design record 0029)."""
-    threads = [int(task.name) for task in Path("/proc/self/task").iterdir()]
-    batch_threads = []
-    for thread in threads:
-        with suppress(ProcessLookupError):  # A thread that has exited is not one of gloo's.
-            if os.sched_getscheduler(thread) == os.SCHED_BATCH:
-                os.sched_setscheduler(thread, os.SCHED_OTHER, os.sched_param(0))
-                batch_threads.append(thread)
-    yield
-    for thread in batch_threads:
-        os.sched_setscheduler(thread, os.SCHED_BATCH, os.sched_param(0))
-
-
-class _Clock:
-    """Times a block from one barrier to the next."""
-
-    def __init__(self, samples: dict[str, list[float]]) -> None:
-        self._samples = samples
-
-    def start(self) -> None:
-        dist.barrier()
-        self._start, self._processor = time.perf_counter(), time.process_time()
-
-    def stop(self, side: str) -> None:
-        dist.barrier()
-        self._samples[side].append(time.perf_counter() - self._start)
-        self._samples[f"{side}_cpu"].append(time.process_time() - self._processor)
+    return BASELINES[row.baseline](MODELS[row.model](MAX_STEPS, width), row.settings)
 
 
 def train_and_evaluate(name: str, steps: int, seed: int) -> float:

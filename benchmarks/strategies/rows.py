@@ -51,8 +51,8 @@ class Row:
     """Key of the equivalent baseline in `BASELINES`."""
     ranks: int = 3
     """World size for counting bytes. Three ranks distinguish factors that are equal for two."""
-    timing_ranks: int = 2
-    """World size for timing, equal to the benchmark machine's core count."""
+    accuracy_ranks: int = 2
+    """World size for measuring accuracy, equal to the benchmark machine's core count."""
     per_worker: int | None = None
     """Ranks per worker, or None for a single worker."""
     width: int = WIDTH
@@ -123,7 +123,7 @@ def _grid() -> Row:
         "pipeline × tensor × data", mesh(grid, [NARROW] * 3, [NARROW]), "grid",
         stages=2, tensor=2, microbatches=MICROBATCHES, split=("4",),
     )  # fmt: skip
-    return replace(row, ranks=grid.ranks, timing_ranks=grid.ranks, accuracy_task=MATRICES)
+    return replace(row, ranks=grid.ranks, accuracy_ranks=grid.ranks, accuracy_task=MATRICES)
 
 
 ROWS: tuple[Row, ...] = (
@@ -151,7 +151,7 @@ ROWS: tuple[Row, ...] = (
     _synchronized("gossip", "gossip", formulas.gossip(1, BLOCK), "gossip", global_sync_every_steps=BLOCK),
     _sharded("fsdp", formulas.fsdp, "fsdp", shard="full"),
     _half_sharded(),
-    replace(_sharded("hybrid", formulas.hybrid(2), "hybrid", shard="hybrid"), ranks=4, timing_ranks=4, per_worker=2),
+    replace(_sharded("hybrid", formulas.hybrid(2), "hybrid", shard="hybrid"), ranks=4, accuracy_ranks=4, per_worker=2),
     # The outputs of both pairs are reduced, and the input gradient of the second. The data needs no gradient.
     replace(_sharded("tensor", formulas.tensor([NARROW] * 3), "tensor", tensor=2), accuracy_task=MATRICES),
     replace(
@@ -174,9 +174,9 @@ ROWS: tuple[Row, ...] = (
 )  # fmt: skip
 
 
-def select_rows(names: Sequence[str] | None, *others: str) -> list[Row]:
-    """Return the named rows in table order, or all rows. `others` are further names that are accepted."""
-    known = {row.name for row in ROWS} | set(others)
+def select_rows(names: Sequence[str] | None) -> list[Row]:
+    """Return the named rows in table order, or all rows."""
+    known = {row.name for row in ROWS}
     if unknown := set(names or ()) - known:
         raise SystemExit(f"Unknown name in --only: {', '.join(sorted(unknown))}. Use: {', '.join(sorted(known))}.")
     return [row for row in ROWS if not names or row.name in names]

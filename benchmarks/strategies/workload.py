@@ -1,4 +1,4 @@
-"""The tasks for measuring traffic, time and memory. Their large matrices make framing overhead negligible."""
+"""The tasks for measuring traffic and memory. Their large matrices make framing overhead negligible."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ BATCHES = 10
 """Batches per epoch."""
 
 
-def build_mlp_task(steps: int, width: int = WIDTH, batch: int = BATCH) -> Task:
+def build_mlp_task(steps: int, width: int = WIDTH) -> Task:
     """Build an MLP with 1.1 million parameters (4.3 MB in fp32) that trains on random data with AdamW."""
     generator = torch.Generator().manual_seed(0)
     return Task(
@@ -32,12 +32,12 @@ def build_mlp_task(steps: int, width: int = WIDTH, batch: int = BATCH) -> Task:
             nn.Linear(NARROW, CLASSES),
         ),
         train_data=TensorDataset(
-            torch.randn(BATCHES * batch, NARROW, generator=generator),
-            torch.randint(CLASSES, (BATCHES * batch,), generator=generator),
+            torch.randn(BATCHES * BATCH, NARROW, generator=generator),
+            torch.randint(CLASSES, (BATCHES * BATCH,), generator=generator),
         ),
         loss=nn.functional.cross_entropy,
         optimizer=partial(torch.optim.AdamW, lr=1e-4),
-        batch_size=batch,
+        batch_size=BATCH,
         steps=steps,
     )  # fmt: skip
 
@@ -64,10 +64,10 @@ class Mean(nn.Module):
         return inputs.mean(1)
 
 
-def build_sequence_task(steps: int, width: int = WIDTH, batch: int = BATCH) -> Task:
+def build_sequence_task(steps: int, width: int = WIDTH) -> Task:
     """Build a task that applies matrices of the same size to every position of a sequence, in residual blocks."""
     generator = torch.Generator().manual_seed(0)
-    samples = BATCHES * batch // SEQUENCE_LENGTH
+    samples = BATCHES * BATCH // SEQUENCE_LENGTH
     return Task(
         model=nn.Sequential(Block(width), Block(width), Mean(), nn.Linear(NARROW, CLASSES)),
         train_data=TensorDataset(
@@ -76,7 +76,7 @@ def build_sequence_task(steps: int, width: int = WIDTH, batch: int = BATCH) -> T
         ),
         loss=nn.functional.cross_entropy,
         optimizer=partial(torch.optim.AdamW, lr=1e-4),
-        batch_size=batch // SEQUENCE_LENGTH,
+        batch_size=BATCH // SEQUENCE_LENGTH,
         steps=steps,
         tensor_plan={"[01].up": "column", "[01].down": "row"},
     )  # fmt: skip

@@ -1,4 +1,4 @@
-"""The traffic and idle time formulas, checked against hand calculations."""
+"""The traffic formulas, checked against hand calculations."""
 
 from __future__ import annotations
 
@@ -43,13 +43,6 @@ def test_hybrid_sends_within_and_between_workers() -> None:
 def test_power_sgd_skips_matrices_that_do_not_shrink() -> None:
     assert formulas.power_sgd_values(10, 4, 2, 2) == 40
     assert formulas.power_sgd_values(10, 40, 2, 2) == 100
-
-
-def test_bubble_shrinks_with_microbatches_and_virtual_stages() -> None:
-    assert formulas.bubble(4, 8) == pytest.approx(3 / 11)
-    assert formulas.bubble(4, 8, chunks=2) == pytest.approx(3 / 19)
-    assert formulas.bubble(1, 8) == 0
-    assert formulas.bubble_v(4, 8) == pytest.approx(3 / 51)
 
 
 def test_relative_error_is_signed() -> None:
