@@ -144,13 +144,13 @@ def build_task(steps: int, folder: str) -> Task:
 def _start_recording() -> None:
     ignore_state(_counts)
     ignore_state(_snapshots)
-    take = Snapshots.take
+    take = Snapshots.take_blocking
 
     def record_and_take(self: Snapshots, client: Any, step: int, *args: Any, **kwargs: Any) -> None:
         _snapshots.append(step)
         take(self, client, step, *args, **kwargs)
 
-    Snapshots.take = record_and_take  # type: ignore[method-assign]
+    Snapshots.take_blocking = record_and_take  # type: ignore[method-assign]
 
 
 def _write_waits(steps: int, folder: str) -> None:

@@ -402,7 +402,7 @@ class SyncPoints:
         with reuse_hashes():
             self._reviewer.find_problems(self.client, self.step)
             start_check = partial(self._reviewer.defer_check, self.client, self.step)
-            self._snapshots.start(self.client, self.step, began, start_check)
+            self._snapshots.start_in_background(self.client, self.step, began, start_check)
         self._reviewer.repeats.note_snapshot(self.step)
         self._requests &= ~Request.SNAPSHOT
 
@@ -429,7 +429,7 @@ class SyncPoints:
                 return None
             elif snapshots.is_enabled and not self._is_snapshot_lent:
                 self._snapshot_put_off_at = None
-                taken = snapshots.take(self.client, self.step, began, can_wait=can_wait, stop_at=stop_at)
+                taken = snapshots.take_blocking(self.client, self.step, began, can_wait=can_wait, stop_at=stop_at)
                 self._reviewer.repeats.note_snapshot(self.step)
                 self.announce()
         if snapshots.obstacle and snapshots.latest is None:

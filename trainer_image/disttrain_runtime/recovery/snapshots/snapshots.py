@@ -1,4 +1,21 @@
-"""`Snapshots`: puts the state of one training call into the pod's memory, and takes it out in the next process."""
+"""Copies the state of one training call into the pod's memory, and opens that copy in the next process.
+
+The memory is a set of files that belong to the agent, so it outlives the ranks. `SyncPoints` asks for a snapshot
+between two steps, and each snapshot goes through four stages:
+
+1. **Capture.** Each rank lists its live tensors and its other state.
+2. **Plan.** The ranks divide the tensors that replicas share. Rank zero decides whether the memory suffices for two
+   generations (the new snapshot beside the previous one), for one, or for none.
+3. **Copy.** Each rank writes its parts into the files.
+4. **Commit.** The files get a label, which makes them a snapshot, and are sent to other pods, the buddies.
+
+`Snapshots.take_blocking` makes training wait for the copy. `Snapshots.start_in_background` leaves the last three stages
+to a thread, which runs during the next step. That thread cannot examine the state of the sync point again, so it
+discards its copy if anything is unexpected. A blocking snapshot then follows and deals with the cause.
+
+All ranks must enter the same collectives. A rank therefore shares a problem of its own with the others instead of
+returning early.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +23,7 @@ import json
 import logging
 import math
 import os
-from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, field, replace
@@ -68,19 +85,19 @@ logger = logging.getLogger(__name__)
 
 MIN_BACKGROUND_BYTES = 32 * 1024 * 1024
 """A smaller state is copied at once. That takes no longer than to describe it."""
-_ALLOCATED_BYTES = 4 * SMALL_PART_BYTES
+_BACKGROUND_ALLOCATION_BYTES = 4 * SMALL_PART_BYTES
 """From this size on, new pages are allocated while training goes on. That takes much longer than to fill them."""
 _ABANDON_SECONDS = 5.0
 """How long a rank that fails lets its copy go on. The next ranks then repeat fewer steps."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Verdict:
+class _Decision:
     """The decision of rank zero about the next snapshot.
 
     Attributes:
-        obstacle: The value for `Snapshots.obstacle`.
-        shortage: The value for `Snapshots.shortage`.
+        obstacle: Why no snapshot can be taken, or an empty string.
+        shortage: Why the memory suffices for only one generation, or an empty string.
         missing_bytes: The most memory that any rank has yet to allocate.
         is_too_slow: Whether the snapshot may not be complete in the time that is left.
     """
@@ -96,10 +113,14 @@ class _Captured:
     """The state of one rank at a sync point, with its live tensors.
 
     Attributes:
+        label: The label that the files get when the snapshot is committed.
+        client: The position and the state that the framework or the loop has provided.
+        record: The state that the runtime tracks itself, such as the optimizers.
+        state: Both as named tensors and other values, which is what the files hold.
         omitted: The frozen weights that are not copied, each with its reference.
-        stable: The result of `TensorSelector.select`.
-        checksums: The missing fields of the record, if the snapshot blocks.
-        problem: Why the state cannot be copied, or an empty string. The other fields are then empty.
+        stable: The large tensors that are expected to stay unchanged until the optimizer's next update.
+        checksums: The checksums with which a restore is verified. They are empty unless the snapshot blocks.
+        problem: Why the state cannot be copied, or an empty string. The state is then empty.
     """
 
     label: Label
@@ -116,7 +137,7 @@ class Snapshots:
     """The snapshots of one call on one rank. The constructor is a collective.
 
     Attributes:
-        owner: The value for `Label.owner`.
+        owner: The number that marks the snapshots of this call, because a script may train several times.
         obstacle: Why the ranks take no snapshots although the job wants them, or an empty string. It is equal on all.
         shortage: Why each snapshot overwrites the previous one, or an empty string. It is equal on all ranks.
         changed_settings: The settings that differ from the settings of the stored snapshot that was opened, for a
@@ -144,7 +165,8 @@ class Snapshots:
             memory.wait(lambda: None)
         self._signal_transfer = partial(runtime.heartbeat.enter, Phase.STATE_TRANSFER)
         self._writer = SnapshotWriter(group, memory)
-        self._is_wanted = runtime.config.run.recovers_from_memory and runtime.config.report_fd is not None
+        has_agent = runtime.config.report_fd is not None
+        self._is_wanted = runtime.config.run.recovers_from_memory and has_agent
         self.owner = self._identify_owner()
         self.obstacle = self.shortage = self.changed_settings = ""
         self.num_shards = 1
@@ -155,19 +177,35 @@ class Snapshots:
         self._costs = CostMeter()
         self._mode = CopyMode()
         self._selector = TensorSelector()
-        self._is_switched_off = bool(group.all_reduce_max([not is_enabled(Feature.BACKGROUND_SNAPSHOTS)])[0])
+        self._is_background_disabled = not self._is_true_on_all_ranks(is_enabled(Feature.BACKGROUND_SNAPSHOTS))
         self._layout_obstacle = "the state has not been measured"
         """Why the last plan allows no copy in the background, or an empty string."""
         self._unshared: set[Name] = set()
         """The tensors that were in no shared part of the last blocking snapshot."""
         self._copy: BackgroundCopy | None = None
+        """The copy in the background, until its outcome has been recorded."""
         self._copy_seconds = 0.0
+        """For how long the snapshot that is being sent was copied in the background before."""
         self._is_postponed = False
+        """Whether the last snapshot was skipped because the state was not finite."""
         self._counted_at = runtime.clock()
+        """The time up to which training has been added to the history."""
         self._taken_at = -math.inf
+        """The time at which the present interval began."""
         self._allocation: BackgroundTransfer | None = None
+        """The thread that allocates the pages of the files."""
         self._transfer: BackgroundTransfer | None = None
-        self._total_bytes = self._wanted_bytes = self._optional_bytes = 0
+        """The transfer to the buddies, until its duration has been recorded."""
+        self._total_bytes = 0
+        """The size of the state that this rank would load, or 0 before the first plan."""
+        self._wanted_bytes = 0
+        """The size of this rank's files."""
+        self._optional_bytes = 0
+        """By how much the files would shrink without their second generation."""
+
+    def _is_true_on_all_ranks(self, condition: bool) -> bool:
+        """Return whether every rank has passed True. Collective."""
+        return not self._group.all_reduce_max([not condition])[0]
 
     def _identify_owner(self) -> int:
         """Return the number under which the previous processes knew this call. Collective.
@@ -179,18 +217,34 @@ class Snapshots:
         group = self._group
         checkpoints = self._checkpoints
         name = checkpoints.identify_call(by_position=not checkpoints.is_enabled)
-        owner = xxhash.xxh3_64_intdigest(
-            group.broadcast_bytes(f"{self._runtime.heartbeat.ended_calls} {name}".encode())
-        )
-        owner = owner >> 2 | 1
-        if (version := self._inherited) is not None and version.owner != owner and version.call:
-            recorded = group.all_gather_int(checkpoints.find_recorded_call() if group.is_rank_zero else 0)[0]
-            return version.owner if recorded == version.call else owner
+        identity = group.broadcast_bytes(f"{self._runtime.heartbeat.ended_calls} {name}".encode())
+        owner = xxhash.xxh3_64_intdigest(identity) >> 2 | 1  # It fits a signed 64-bit integer, and is never zero.
+        inherited = self._inherited
+        if inherited is None or inherited.owner == owner:
+            return owner
+        if not inherited.call:  # The volume has no record of the call that took the snapshot.
+            return owner
+
+        recorded_call = 0
+        if group.is_rank_zero:
+            recorded_call = checkpoints.find_recorded_call()
+        is_same_call = group.all_gather_int(recorded_call)[0] == inherited.call
+        if is_same_call:  # Only its name has changed, as with a timestamp in the output directory.
+            return inherited.owner
         return owner
 
     @property
     def _inherited(self) -> Label | None:
-        return self._memory.version if self._memory.is_inherited else None
+        """The snapshot that the previous processes have left, until this process trains."""
+        if not self._memory.is_inherited:
+            return None
+        return self._memory.version
+
+    def _select_own(self, label: Label | None) -> Label | None:
+        """Return the label if its snapshot belongs to this call, and None otherwise."""
+        if label is None or label.owner != self.owner:
+            return None
+        return label
 
     @property
     def is_enabled(self) -> bool:
@@ -200,19 +254,18 @@ class Snapshots:
     @property
     def can_resize(self) -> bool:
         """Whether a group of another size could load them."""
-        return not self._call.is_sharded or self._call.num_shards is not None
+        has_known_shards = self._call.num_shards is not None  # Whole replicas can then be added or removed.
+        return not self._call.is_sharded or has_known_shards
 
     @property
     def latest(self) -> Label | None:
         """The newest snapshot of this call, which may still be on its way to the buddies."""
-        version = self._memory.version
-        return version if version is not None and version.owner == self.owner else None
+        return self._select_own(self._memory.version)
 
     @property
     def completed(self) -> Label | None:
         """The last snapshot of this call that has reached all buddies. The ranks learn of it at different times."""
-        version = self._memory.completed
-        return version if version is not None and version.owner == self.owner else None
+        return self._select_own(self._memory.completed)
 
     @property
     def has_other_call(self) -> bool:
@@ -221,13 +274,13 @@ class Snapshots:
 
     def disable(self, obstacle: str) -> None:
         """Take no more snapshots, unless `obstacle` is empty. All ranks must do so before the same step."""
-        if self._is_wanted:
-            self.obstacle = self.obstacle or obstacle
+        if self._is_wanted and not self.obstacle:  # The status keeps the first cause.
+            self.obstacle = obstacle
 
     # Loading
 
     def open(self, stored: str = "") -> SavedSnapshot:
-        """Wait until all pods have `latest`, report the restore, and return this rank's state. Collective.
+        """Wait until all pods have the snapshot, report the restore, and return this rank's state. Collective.
 
         Args:
             stored: The directory of a snapshot on the volume to read instead, whose restore has been reported.
@@ -235,11 +288,7 @@ class Snapshots:
         group = self._group
         checkpoints = self._checkpoints
         if stored:
-            label = StateFile(get_part_path(Path(stored), 0), os.O_RDONLY).label
-            assert label is not None
-            files = [StateFile(get_part_path(Path(stored), part), os.O_RDONLY) for part in label.list_parts(group.rank)]
-            self._memory.loaded_bytes = sum(file.allocated_bytes for file in files)
-            saved = SavedSnapshot(files, self._state.find_frozen)
+            saved = self._open_stored(Path(stored))
         else:
             self._memory.finish_fetch(group, self._signal_transfer)
             saved = self.open_latest()
@@ -247,15 +296,26 @@ class Snapshots:
         self._costs.history = SnapshotHistory(**call["history"])
         if changed := checkpoints.describe_changed_settings(call["settings"]):
             self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
-        self.changed_settings = changed if stored else ""
-        if not stored:
+        if stored:
+            self.changed_settings = changed
+        else:
+            # The snapshot says where the checkpoints continue, because the volume has not been asked.
+            self.changed_settings = ""
             checkpoints.call_name = call["name"]
             if group.is_rank_zero:
                 checkpoints.resume(call["step"], call["schedule"])
         return saved
 
+    def _open_stored(self, directory: Path) -> SavedSnapshot:
+        """Return this rank's state in a snapshot on the volume."""
+        label = StateFile(get_part_path(directory, 0), os.O_RDONLY).label
+        assert label is not None
+        files = [StateFile(get_part_path(directory, part), os.O_RDONLY) for part in label.list_parts(self._group.rank)]
+        self._memory.loaded_bytes = sum(file.allocated_bytes for file in files)
+        return SavedSnapshot(files, self._state.find_frozen)
+
     def open_latest(self) -> SavedSnapshot:
-        """Return this rank's state in `latest`."""
+        """Return this rank's state in the newest snapshot."""
         return SavedSnapshot(self._memory.open_parts(self._group.rank), self._state.find_frozen)
 
     def begin_training(self) -> None:
@@ -269,17 +329,26 @@ class Snapshots:
             StateFile.copy_live_views()  # The next checkpoint deletes a stored snapshot.
             self.drop()
 
-    # Taking
+    # Choosing when and how to take the next snapshot
 
     @property
     def can_overlap(self) -> bool:
-        """Whether `start` may take the next snapshot. It is equal on all ranks after `finish_copy`."""
-        return not (self._describe_blocking() or self._mode.is_blocking or self.latest is None)
+        """Whether the next snapshot may be copied in the background. It is equal on all ranks after `finish_copy`."""
+        if self.latest is None:  # A copy may be discarded, which would leave the job without any snapshot.
+            return False
+        if self._mode.is_blocking:  # A recent copy was discarded, has failed or has saved no time.
+            return False
+        return not self._describe_blocking()
 
     def _describe_blocking(self) -> str:
-        if self._is_switched_off:
+        """Return why periodic snapshots block, or an empty string. A single retry after a discard does not count."""
+        if self._is_background_disabled:
             return f"{Feature.BACKGROUND_SNAPSHOTS.value} is switched off"
-        return self._layout_obstacle or (BLOCKER_DESCRIPTIONS[self._mode.blocker] if self._mode.is_blocking else "")
+        if self._layout_obstacle:
+            return self._layout_obstacle
+        if self._mode.is_blocking:
+            return BLOCKER_DESCRIPTIONS[self._mode.blocker]
+        return ""
 
     @property
     def needs_retry(self) -> bool:
@@ -288,21 +357,26 @@ class Snapshots:
 
     def is_due(self, at: float) -> bool:
         """Return whether the default interval asks for a snapshot at this reading of the clock."""
-        if not self.is_enabled or self._is_busy or (self._allocation and not self._allocation.is_done):
+        if not self.is_enabled:
+            return False
+        is_allocating = self._allocation is not None and not self._allocation.is_done
+        if self._is_busy or is_allocating:  # Training would have to wait for the files.
             return False
         return at - self._taken_at >= self._choose_interval()
 
     @property
     def _is_busy(self) -> bool:
+        """Whether the last snapshot is still being copied or sent."""
         return self._copy is not None or self._memory.is_busy
 
     def _choose_interval(self) -> float:
+        """Return the seconds between two snapshots, given what they have cost and how often the job has failed."""
         self._record_transfer()
         is_blocking = self._is_postponed or bool(self._describe_blocking())
         return choose_interval(
             self._costs.history,
             is_blocking=is_blocking,
-            generations=1 if self.shortage else 2,
+            generations=_count_generations(self.shortage),
             has_baseline=self._costs.has_baseline,
         )
 
@@ -311,14 +385,24 @@ class Snapshots:
         self._record_transfer()
         return self._costs.history.transfer_seconds
 
-    def _begin_transfer(self, transfer: BackgroundTransfer | None, copy_seconds: float = 0.0) -> None:
-        self._transfer, self._copy_seconds = transfer, copy_seconds
+    def _track_transfer(self, transfer: BackgroundTransfer | None, copy_seconds: float = 0.0) -> None:
+        """Begin to measure for how long a committed snapshot keeps threads busy.
+
+        Args:
+            transfer: The transfer to the buddies, or None if nothing is left to send.
+            copy_seconds: For how long the snapshot has been copied in the background.
+        """
+        self._transfer = transfer
+        self._copy_seconds = copy_seconds
         if transfer is None:
             self._costs.history = replace(self._costs.history, transfer_seconds=copy_seconds)
 
     def _record_transfer(self) -> None:
+        """Add the duration of the transfer to the history if it has ended."""
         if self._transfer is not None and self._transfer.is_done:
-            self._begin_transfer(None, self._copy_seconds + self._transfer.seconds)
+            seconds = self._copy_seconds + self._transfer.seconds
+            self._costs.history = replace(self._costs.history, transfer_seconds=seconds)
+            self._transfer = None
 
     def add_step(self, seconds: float) -> None:
         """Record the time since the previous sync point, and the outcome of a copy that has ended meanwhile."""
@@ -333,19 +417,25 @@ class Snapshots:
         self._is_postponed = True
 
     def _end_blocking(self, began: float) -> None:
+        """Record the cost of a blocking snapshot, and count it toward the next attempt in the background."""
         self._end_pause(began, is_blocking=True)
-        if self._mode.add_blocking():
+        may_retry_background = self._mode.add_blocking()
+        if may_retry_background:  # What spoke against it may have passed, so it is measured afresh.
             self._selector.clear_exclusions()
             self._costs.history = replace(self._costs.history, background_costs=())
 
     def _end_pause(self, began: float, *, is_blocking: bool) -> None:
-        self._taken_at, self._is_postponed = self._runtime.clock(), False
+        """Record for how long training has paused, and begin the next interval."""
+        self._taken_at = self._runtime.clock()
+        self._is_postponed = False
         self._costs.add_snapshot(self._taken_at - began, is_blocking=is_blocking, is_busy=self._is_busy)
 
-    def take(
+    # Blocking snapshots
+
+    def take_blocking(
         self, client: SessionClient, step: int, began: float, *, can_wait: bool, stop_at: float | None
     ) -> TakenSnapshot | None:
-        """Copy the present state and return it, or set `obstacle`. Collective, at a sync point after a review.
+        """Copy the present state while training waits. Collective, at a sync point after a review.
 
         Args:
             client: The training call.
@@ -354,44 +444,70 @@ class Snapshots:
             can_wait: Whether the first one may be left to a later step, for its memory or for a copy in the background.
             stop_at: If the ranks stop next, the reading of the clock at which a pod is lost, or infinity. The only
                 generation is not overwritten unless its successor is expected to be complete by then.
+
+        Returns:
+            The state, from which a checkpoint can be written, or None if no snapshot was taken. If none can be taken
+            later either, `obstacle` says why.
         """
+        is_stop = stop_at is not None
         self._wait_for_files()
         with ExitStack() as lookups:
-            captured = self._capture(client, step, lookups, is_blocking=True, is_stop=stop_at is not None)
-        seconds = math.inf if stop_at is None else stop_at - self._runtime.clock()
-        plan, verdict = self._plan(captured, _hash_each, seconds)
+            captured = self._capture(client, step, lookups, is_blocking=True, is_stop=is_stop)
+        seconds_left = math.inf
+        if stop_at is not None:
+            seconds_left = stop_at - self._runtime.clock()
+        plan, decision = self._plan(captured, _hash_each, seconds_left)
         self._checkpoints.expect_bytes(plan.group_bytes)
-        self.disable(verdict.obstacle)
+        self.disable(decision.obstacle)
         if self.obstacle:
             return None
-        self.shortage = verdict.shortage
-        if self.shortage and verdict.is_too_slow and self.latest is not None:
+
+        self.shortage = decision.shortage
+        overwrites_only_snapshot = bool(self.shortage) and self.latest is not None
+        if overwrites_only_snapshot and decision.is_too_slow:
+            # A drained pod would be killed halfway, and the job would have neither the old snapshot nor the new one.
             return None
-        is_first = not self._total_bytes
+
+        is_first_plan = not self._total_bytes
         self._record_sizes(plan)
         self._unshared = plan.state.tensors.keys() - plan.shared.keys()
         self._layout_obstacle = _find_layout_obstacle(plan)
-        needs_pages = is_first and verdict.missing_bytes > _ALLOCATED_BYTES
-        if can_wait and (needs_pages or (is_first and self.can_overlap)):
+        # The files of a new pod are empty, and training need not wait while the kernel provides their pages.
+        needs_pages = is_first_plan and decision.missing_bytes > _BACKGROUND_ALLOCATION_BYTES
+        # After a recovery, the restored snapshot is one step old. It suffices until the next copy in the background.
+        can_keep_restored = is_first_plan and self.can_overlap
+        if can_wait and (needs_pages or can_keep_restored):
             self._start_allocation(plan)
-            if self.can_overlap:  # The restored snapshot is one step old.
+            if can_keep_restored:
                 self._taken_at = self._runtime.clock()
             return None
+
         self._writer.copy(plan, lambda file, packed: file.write_tensors(packed, self._signal_transfer))
-        self._begin_transfer(self._commit(plan, captured.checksums, self._signal_transfer, is_blocking=True))
-        if needs_pages and stop_at is None:  # The optimizer would wait for the pages of the second generation.
+        transfer = self._commit(plan, captured.checksums, self._signal_transfer, is_blocking=True)
+        self._track_transfer(transfer)
+        if needs_pages and not is_stop:  # The optimizer would wait for the pages of the second generation.
             self._start_allocation(plan)
         self._end_blocking(began)
+
+        added_seconds = self._taken_at - began
+        if self._describe_blocking():  # It replaces a periodic snapshot, for which training would have waited too.
+            added_seconds = 0.0
         return TakenSnapshot(
-            captured.client.position,
-            captured.client.state,
-            add_checksums(captured.record.state, captured.checksums),
-            lambda is_cancelled: self.open_latest().open_source(plan.state, is_cancelled),
-            0.0 if self._describe_blocking() else self._taken_at - began,
+            position=captured.client.position,
+            state=captured.client.state,
+            checked=add_checksums(captured.record.state, captured.checksums),
+            open_source=lambda is_cancelled: self.open_latest().open_source(plan.state, is_cancelled),
+            added_seconds=added_seconds,
         )
 
-    def start(self, client: SessionClient, step: int, began: float, start_check: Callable[[], DeferredCheck]) -> None:
-        """Do as `take`, but leave the large tensors and all communication to a thread. Requires `can_overlap`.
+    # Snapshots in the background
+
+    def start_in_background(
+        self, client: SessionClient, step: int, began: float, start_check: Callable[[], DeferredCheck]
+    ) -> None:
+        """Capture and hash the present state, and start a thread that copies its large tensors during the next step.
+
+        Collective, at a sync point at which `can_overlap` is true. The optimizer's next update waits for the copy.
 
         Args:
             client: The training call.
@@ -402,26 +518,31 @@ class Snapshots:
         self._wait_for_files()
         with ExitStack() as lookups:
             captured = self._capture(client, step, lookups, is_blocking=False)
-            blocker = find_blocker(captured.state, {*captured.stable, *captured.omitted}, self._call.device)
-            state, blocker = self._defer(captured, blocker)
+            state, blocker = self._defer_tensors(captured)
+            must_wait = blocker is not Blocker.NONE
+            read_checksums = None
             with defer_reads(state.list_reads()):
-                read_checksums, check = None, start_check()
+                check = start_check()
                 with _log_copy_errors():
                     read_checksums = captured.record.start_checksums()
-            is_cheaper = self._group.is_rank_zero and self._costs.history.is_blocking_cheaper
-            own = max(blocker, Blocker.COST if is_cheaper else Blocker.NONE)
-            write = partial(self._write_in_background, captured, state, read_checksums, check, own)
+            # Without an idle core, the thread slows training more than a pause does. Rank zero's timing decides.
+            if self._group.is_rank_zero and self._costs.history.is_blocking_cheaper:
+                blocker = max(blocker, Blocker.COST)
+            write = partial(self._write_in_background, captured, state, read_checksums, check, blocker)
             self._copy = BackgroundCopy(write, state.list_storages(), self._runtime.heartbeat, self._call.device)
         self._end_pause(began, is_blocking=False)
-        if blocker:
+        if must_wait:  # This rank still uses the thread, because the threads of the other ranks communicate with it.
             self._copy.wait_for_release()
 
-    def _defer(self, captured: _Captured, blocker: Blocker) -> tuple[DeferredState, Blocker]:
-        create = partial(DeferredState, captured.state, omitted=captured.omitted, device=self._call.device)
-        if not blocker:
+    def _defer_tensors(self, captured: _Captured) -> tuple[DeferredState, Blocker]:
+        """Prepare the tensors for the thread. Return them, and the reason why this rank must wait for it, if any."""
+        device = self._call.device
+        blocker = find_blocker(captured.state, {*captured.stable, *captured.omitted}, device)
+        if blocker is Blocker.NONE:
             with _log_copy_errors():
-                return create(captured.stable), blocker
-        return create(None), blocker or Blocker.ERROR
+                return DeferredState(captured.state, captured.stable, captured.omitted, device), Blocker.NONE
+            blocker = Blocker.ERROR  # For example, there was no memory for the tensors that are copied at once.
+        return DeferredState(captured.state, deferred=None, omitted=captured.omitted, device=device), blocker
 
     def _write_in_background(
         self,
@@ -432,38 +553,80 @@ class Snapshots:
         blocker: Blocker,
         copy: BackgroundCopy,
     ) -> CopyOutcome:
-        """Run in the thread of `start`. Whatever would change a decision is left to a blocking snapshot. Collective."""
-        checksums, is_ready = None, False
+        """Plan and copy a snapshot, and commit it if it is right on all ranks. Collective, in the thread of the copy.
+
+        Args:
+            captured: The state at the sync point.
+            state: Its tensors with their digests from that time.
+            read_checksums: Returns the checksums with which a restore is verified. None if computing them has failed.
+            check: Finishes the review, which looks for NaN and for differing replicas.
+            blocker: Why this rank wants the next snapshots to block, if it does.
+            copy: Holds back the optimizer until it is released.
+        """
+        checksums = None  # They stay None unless this rank completes its copy.
+        is_fetched = False
         with ExitStack() as stream:
             with _log_copy_errors():
                 stream.enter_context(state.use_own_stream())
                 state.fetch()
-                is_ready = True
-            plan, verdict = self._plan(captured, partial(_predict_digests, self._unshared), math.inf)
-            is_possible = not (verdict.obstacle or verdict.shortage != self.shortage or plan.overwrites_own_parts)
-            if is_possible and is_ready and read_checksums is not None:
-                with _log_copy_errors():
-                    copy.note_chunk()
-                    self._writer.copy(plan, partial(state.write, on_chunk=copy.note_chunk))
-                    copy.release()
-                    state.check(copy.note_chunk)
-                    checksums = read_checksums()
-        copy.release()
-        blocker = Blocker.ERROR if is_possible and checksums is None else blocker
-        is_wrong = checksums is None or bool(state.rejected) or checksums["frozen"] != captured.record.frozen
+                is_fetched = True
+            plan, decision = self._plan(captured, partial(_predict_digests, self._unshared), math.inf)
+            if self._can_copy_in_background(plan, decision):
+                if is_fetched and read_checksums is not None:
+                    with _log_copy_errors():
+                        self._copy_and_check(plan, state, copy)
+                        checksums = read_checksums()
+                if checksums is None:
+                    blocker = Blocker.ERROR
+        copy.release()  # Training also goes on if the copy was skipped or has failed.
         self._selector.exclude(state.rejected)
-        predicted = {key: name for name, key in plan.shared.items() if plan.state.tensors[name].nbytes > SMALL_BYTES}
-        digests = {key: state.get_digest(name).hex() for key, name in predicted.items()}
-        agreed = start_comparison(self._writer.group, [blocker, is_wrong], digests, self.num_shards)()
-        blocker, is_wrong = Blocker(agreed.numbers[0]), bool(agreed.numbers[1] or agreed.differing)
-        if is_wrong or checksums is None or (record_review := check(self._writer.group)) is None:
+
+        is_intact = _is_copy_intact(captured, state, checksums)
+        blocker, are_all_intact = self._compare_copies(plan, state, blocker, is_intact=is_intact)
+        if not are_all_intact:
             return CopyOutcome(blocker=blocker)
+        record_review = check(self._writer.group)
+        if record_review is None:  # The state may be damaged, and only a blocking review can examine it.
+            return CopyOutcome(blocker=blocker)
+
+        assert checksums is not None, "an intact copy has checksums"
         self._record_sizes(plan)
         transfer = self._commit(plan, checksums, copy.note_chunk, is_blocking=False)
         return CopyOutcome(blocker=blocker, record_review=record_review, transfer=transfer)
 
+    def _can_copy_in_background(self, plan: WritePlan, decision: _Decision) -> bool:
+        """Return whether the thread may carry out a plan, instead of leaving it to a blocking snapshot."""
+        if decision.obstacle:  # Snapshots must end, which all ranks have to learn at the same step.
+            return False
+        if decision.shortage != self.shortage:  # Memory has become short, so a generation must be given up.
+            return False
+        return not plan.overwrites_own_parts  # A discarded copy would have destroyed the only snapshot.
+
+    def _copy_and_check(self, plan: WritePlan, state: DeferredState, copy: BackgroundCopy) -> None:
+        """Write the live tensors to the files, let the optimizer go on, and then check the written bytes."""
+        copy.note_chunk()  # This raises if the copy was abandoned while the ranks made the plan.
+        self._writer.copy(plan, partial(state.write, on_chunk=copy.note_chunk))
+        copy.release()
+        state.check(copy.note_chunk)
+
+    def _compare_copies(
+        self, plan: WritePlan, state: DeferredState, blocker: Blocker, *, is_intact: bool
+    ) -> tuple[Blocker, bool]:
+        """Return the most serious blocker of all ranks, and whether all their copies can be used. Collective.
+
+        The plan has assumed that the replicas still share the same large tensors, so their digests are compared too.
+        """
+        digests = {}
+        for name, reference in plan.shared.items():
+            if plan.state.tensors[name].nbytes > SMALL_BYTES:
+                digests[reference] = state.get_digest(name).hex()
+        finish_comparison = start_comparison(self._writer.group, [blocker, not is_intact], digests, self.num_shards)
+        comparison = finish_comparison()
+        worst_blocker, has_wrong_copy = comparison.numbers
+        return Blocker(worst_blocker), not has_wrong_copy and not comparison.differing
+
     def finish_copy(self) -> None:
-        """Wait for the thread of `start`, if there is one, and record its outcome. It needs no peer's next step."""
+        """Wait for the copy in the background, if there is one, and record its outcome. No peer has to step first."""
         if (copy := self._copy) is None:
             return
         outcome = copy.finish()
@@ -471,7 +634,7 @@ class Snapshots:
         self._costs.add_wait(copy.waited_seconds)
         self._mode.add_background(outcome.blocker, is_discarded=outcome.record_review is None)
         if outcome.record_review is not None:
-            self._begin_transfer(outcome.transfer, copy.seconds)
+            self._track_transfer(outcome.transfer, copy.seconds)
             outcome.record_review()
 
     def abandon_copy(self) -> None:
@@ -480,7 +643,10 @@ class Snapshots:
             self._copy = None
             copy.abandon(_ABANDON_SECONDS)
 
+    # The stages of both kinds of snapshot
+
     def _wait_for_files(self) -> None:
+        """Wait until no copy, allocation or transfer uses the files, so that they can be written. Collective."""
         self._signal_transfer()
         self.finish_copy()
         self._wait_for_allocation()
@@ -491,32 +657,55 @@ class Snapshots:
     def _capture(
         self, client: SessionClient, step: int, lookups: ExitStack, *, is_blocking: bool, is_stop: bool = False
     ) -> _Captured:
-        """Describe the live state, and enter `reuse_lookups` on a stack once the hooks of the script have run."""
-        create = partial(_Captured, label=self._build_label(step))
+        """List the live state without copying its tensors. An error of the script becomes the result's `problem`.
+
+        Args:
+            client: The training call.
+            step: The number of completed steps.
+            lookups: Until the caller closes it, searches for the script's objects are cached.
+            is_blocking: Whether to check the frozen weights and to compute the checksums now.
+            is_stop: Whether the ranks stop after this snapshot.
+        """
+        label = self._build_label(step)
+        checksums: Mapping[str, Any] = {}
         try:
             own = client.capture()
-            lookups.enter_context(reuse_lookups())
+            lookups.enter_context(reuse_lookups())  # Not earlier, because the script's hooks may change its objects.
             if is_blocking:
                 self._state.compare_frozen()
-            record, call = self._state.start_packing(), self._describe_call(step, is_stop=is_stop)
+            record = self._state.start_packing()
+            call = self._describe_call(step, is_stop=is_stop)
             state = FlatState(
                 {POSITION_KEY: own.position, STATE_KEY: own.state, CHECKED_KEY: record.state, CALL_KEY: call}
             )
-            omitted, stable = _find_omitted(state, record.references), self._selector.select(state)
-            checksums = record.start_checksums()() if is_blocking else {}
+            omitted = _find_omitted(state, record.references)
+            stable = self._selector.select(state)
+            if is_blocking:
+                read_checksums = record.start_checksums()
+                checksums = read_checksums()
         except Exception as error:  # A client may run hooks of the script that would never run without a save.
-            if is_peer_failure(error) or is_device_failure(error):
+            if is_peer_failure(error) or is_device_failure(error):  # Training could not go on either.
                 raise
-            own, record = Capture(position={}, state={}), PackedRecord({}, {}, [], lambda: dict)
-            problem = f"the state cannot be copied ({error})"
-            return create(client=own, record=record, state=FlatState({}), omitted={}, problem=problem)
-        return create(client=own, record=record, state=state, omitted=omitted, stable=stable, checksums=checksums)
+            return _Captured(
+                label=label,
+                client=Capture(position={}, state={}),
+                record=PackedRecord({}, {}, [], lambda: dict),
+                state=FlatState({}),
+                omitted={},
+                problem=f"the state cannot be copied ({error})",
+            )
+        return _Captured(
+            label=label, client=own, record=record, state=state, omitted=omitted, stable=stable, checksums=checksums
+        )
 
-    def _plan(self, captured: _Captured, read_digests: ReadDigests, seconds: float) -> tuple[WritePlan, _Verdict]:
-        """Return the plan for as many generations as fit, and the verdict about it. Collective."""
+    def _plan(self, captured: _Captured, read_digests: ReadDigests, seconds_left: float) -> tuple[WritePlan, _Decision]:
+        """Return the plan for as many generations as fit, and rank zero's decision about it. Collective."""
         plan = self._writer.plan(captured.label, captured.state, captured.omitted, read_digests)
-        verdict = self._judge_plan(plan, captured.problem, seconds)
-        return self._writer.keep_one_generation(plan) if verdict.shortage and not verdict.obstacle else plan, verdict
+        decision = self._judge_plan(plan, captured.problem, seconds_left)
+        fits_only_once = bool(decision.shortage) and not decision.obstacle
+        if fits_only_once:
+            plan = self._writer.keep_one_generation(plan)
+        return plan, decision
 
     def _record_sizes(self, plan: WritePlan) -> None:
         self._wanted_bytes, self._optional_bytes = plan.count_bytes()
@@ -525,6 +714,7 @@ class Snapshots:
     def _commit(
         self, plan: WritePlan, checksums: Mapping[str, Any], on_chunk: Callable[[], None], *, is_blocking: bool
     ) -> BackgroundTransfer | None:
+        """Add the checksums and label the files. Return the transfer to the buddies if it goes on. Collective."""
         plan.state.add_values({CHECKSUMS_KEY: checksums})
         return self._writer.commit(plan, on_chunk, is_blocking=is_blocking)
 
@@ -537,25 +727,31 @@ class Snapshots:
             self._allocation = None
 
     def _describe_call(self, step: int, *, is_stop: bool) -> str:
+        """Update the time of training, and return as JSON what the next process needs to continue the schedules."""
         checkpoints = self._checkpoints
         now = self._runtime.clock()
         history = self._costs.history
         history = replace(history, trained_seconds=history.trained_seconds + now - self._counted_at)
-        self._costs.history, self._counted_at = history, now
+        self._costs.history = history
+        self._counted_at = now
+        if not is_stop:  # If this snapshot is ever restored, a failure was the cause.
+            history = replace(history, failures=history.failures + 1)
         call = {
             "step": step,
             "name": checkpoints.call_name,
             "settings": checkpoints.settings,
             "schedule": checkpoints.export_schedule(),
-            "history": asdict(replace(history, failures=history.failures + (not is_stop))),
+            "history": asdict(history),
         }
         return json.dumps(call)
 
     def _build_label(self, step: int) -> Label:
-        previous = self._memory.version
+        sequence = 0
+        if (previous := self._memory.version) is not None:
+            sequence = previous.sequence + 1
         return Label(
             incarnation=self._runtime.config.identity.incarnation,
-            sequence=previous.sequence + 1 if previous is not None else 0,
+            sequence=sequence,
             step=step,
             group=self._memory.group_id,
             owner=self.owner,
@@ -566,18 +762,27 @@ class Snapshots:
             can_resize=int(self.can_resize),
         )
 
+    # The status
+
     def describe(self) -> SnapshotReport | None:
         """Return the report about the snapshots for the status."""
-        if (completed := self.completed) is None or not (
-            self._total_bytes and self._costs.history.get_cost(is_blocking=True)
-        ):
+        completed = self.completed
+        if completed is None:
             return None
-        every_steps, interval = self._runtime.config.run.snapshot_every_steps, self._choose_interval()
-        history, reason = self._costs.history, self._describe_blocking()
+        is_measured = self._total_bytes and self._costs.history.get_cost(is_blocking=True)
+        if not is_measured:  # This process has only restored a snapshot so far.
+            return None
+        interval = self._choose_interval()
+        every_steps = self._runtime.config.run.snapshot_every_steps
+        every_seconds = None
+        if not every_steps:
+            every_seconds = round(interval, 1)
+        history = self._costs.history
+        reason = self._describe_blocking()
         return SnapshotReport(
             step=completed.step,
             every_steps=every_steps,
-            every_seconds=None if every_steps else round(interval, 1),
+            every_seconds=every_seconds,
             pause_seconds=round(history.get_cost(is_blocking=bool(reason)), 3),
             transfer_seconds=round(history.transfer_seconds, 1) or None,
             blocking_reason=reason or None,
@@ -587,42 +792,63 @@ class Snapshots:
     # Memory
 
     def _measure_memory(self, wanted: int, optional: int, allocated: int, problem: str = "") -> RankMemory:
+        """Return this rank's memory needs and the limits that apply to it.
+
+        Args:
+            wanted: The bytes of its files.
+            optional: The share of those that only a second generation needs.
+            allocated: The share of those that exists already.
+            problem: Any other reason why it cannot take a snapshot.
+        """
         resident = read_resident_memory(os.getpid())
         # The kernel's peak includes the parts that the process has loaded.
         resident = replace(resident, peak=resident.peak - self._memory.loaded_bytes)
         peak = resident.exclude_released_files(self._runtime.heartbeat.read_anonymous_peak()).peak
-        reserve = max(peak - resident.total, min(wanted - optional, TRANSFER_BYTES))
+        step_bytes = peak - resident.total  # Activations and gradients are freed between two steps.
+        buffer_bytes = min(wanted - optional, TRANSFER_BYTES)
+        reserve = max(step_bytes, buffer_bytes)
         return RankMemory(wanted, optional, allocated, reserve, tuple(read_memory_limits(self._cgroup)), problem)
 
     def is_memory_short(self) -> bool:
         """Return whether the next snapshot would give up a generation or all, judging from this rank alone."""
-        if not self.is_enabled or not (size := self._wanted_bytes):
+        if not self.is_enabled or not self._wanted_bytes:
             return False
-        own = self._measure_memory(size, self._optional_bytes, size)
-        return bool(describe_shortage([own], 2 if own.optional else 1, has_started=True))
+        own = self._measure_memory(self._wanted_bytes, self._optional_bytes, allocated=self._wanted_bytes)
+        generations = 2 if own.optional else 1
+        return bool(describe_shortage([own], generations, has_started=True))
 
-    def _judge_plan(self, plan: WritePlan, problem: str, seconds: float) -> _Verdict:
-        """Decide whether all ranks have the memory for a plan, and whether it takes over `seconds`. Collective."""
-        group, history = self._writer.group, self._costs.history
+    def _judge_plan(self, plan: WritePlan, problem: str, seconds_left: float) -> _Decision:
+        """Send this rank's memory needs and its `problem`, if any, to rank zero. Return its decision. Collective."""
+        group = self._writer.group
+        history = self._costs.history
         wanted, optional = plan.count_bytes()
         allocated = sum(min(size, file.allocated_bytes) for file, size in plan.list_allocations())
-        if os.environ.get(env.WAS_OOM_KILLED) == "1":
+        if os.environ.get(env.WAS_OOM_KILLED) == "1":  # The snapshots may have been the cause, whatever was measured.
             size = format_quantity(wanted - optional)
             problem = f"a process of this job was killed for lack of memory, and they take {size} per rank"
         own = self._measure_memory(wanted, optional, allocated, problem)
         ranks = group.gather(own)
-        verdict = None
+        decision = None
         if group.is_rank_zero:
-            describe = partial(describe_shortage, ranks, has_started=bool(self._total_bytes or self.latest))
-            shortage = self.shortage or (describe(2) if any(rank.optional for rank in ranks) else "")
-            transfer_seconds = 0.0 if plan.is_small else history.transfer_seconds or math.inf
-            verdict = _Verdict(
-                obstacle=next((rank.problem for rank in ranks if rank.problem), describe(1)),
-                shortage=shortage,
-                missing_bytes=max(rank.count_bytes(1 if shortage else 2) - rank.allocated for rank in ranks),
-                is_too_slow=estimate_handover_seconds(history.get_cost(is_blocking=True), transfer_seconds) > seconds,
-            )
-        return group.broadcast(verdict, _Verdict)
+            decision = self._decide(ranks, is_too_slow=_estimate_seconds(plan, history) > seconds_left)
+        return group.broadcast(decision, _Decision)
+
+    def _decide(self, ranks: Sequence[RankMemory], *, is_too_slow: bool) -> _Decision:
+        """Decide on rank zero whether the ranks keep two generations, one or none."""
+        # Snapshots that exist may use a little more memory, so that noise in the measurements does not end them.
+        has_started = bool(self._total_bytes or self.latest)
+        shortage = self.shortage  # A generation that was given up does not return.
+        has_second_generation = any(rank.optional for rank in ranks)
+        if has_second_generation and not shortage:
+            shortage = describe_shortage(ranks, generations=2, has_started=has_started)
+
+        obstacle = describe_shortage(ranks, generations=1, has_started=has_started)
+        if problems := [rank.problem for rank in ranks if rank.problem]:
+            obstacle = problems[0]
+
+        generations = _count_generations(shortage)
+        missing_bytes = max(rank.count_bytes(generations) - rank.allocated for rank in ranks)
+        return _Decision(obstacle=obstacle, shortage=shortage, missing_bytes=missing_bytes, is_too_slow=is_too_slow)
 
     # Ending
 
@@ -630,10 +856,10 @@ class Snapshots:
         """Wait up to `timeout` seconds for the transfers of all ranks, and return whether they ended. Collective."""
         self.finish_copy()
         is_done = self._memory.wait(self._signal_transfer, timeout)
-        return not self._group.all_reduce_max([not is_done])[0]
+        return self._is_true_on_all_ranks(is_done)
 
     def abort_transfers(self) -> None:
-        """See `PodMemory.abort_transfers`."""
+        """End the unfinished transfers to the buddies. If there are any, the ranks can no longer communicate."""
         self._memory.abort_transfers()
 
     def give_up_before(self, step: int) -> None:
@@ -647,7 +873,7 @@ class Snapshots:
         heartbeat.enter(Phase.SAVING)
         is_stored = self._memory.store()
         heartbeat.enter(Phase.REPORTING)
-        return not self._group.all_reduce_max([not is_stored])[0]
+        return self._is_true_on_all_ranks(is_stored)
 
     def prepare_drop(self) -> None:
         """Wait until no rank reads or writes the memory. Collective."""
@@ -658,18 +884,46 @@ class Snapshots:
         self.wait()
 
     def drop(self) -> None:
-        """Return the memory. Collective."""
+        """Wait until no rank uses the memory, and free it unless it has the snapshot of a later call. Collective."""
         self.prepare_drop()
         self.close()
 
     def close(self) -> None:
-        """Return the memory after `prepare_drop`, unless a later call needs it."""
+        """Free the memory unless it has the snapshot of a later call. No rank may still read or write it."""
         if not self.has_other_call:
             self._memory.clear()
 
 
+def _count_generations(shortage: str) -> int:
+    return 1 if shortage else 2
+
+
+def _estimate_seconds(plan: WritePlan, history: SnapshotHistory) -> float:
+    """Return how long a blocking snapshot may take until the buddies have it."""
+    if plan.is_small:
+        transfer_seconds = 0.0
+    elif history.transfer_seconds:
+        transfer_seconds = history.transfer_seconds
+    else:  # No transfer has been measured, and the link may be slow.
+        transfer_seconds = math.inf
+    return estimate_handover_seconds(history.get_cost(is_blocking=True), transfer_seconds)
+
+
+def _is_copy_intact(captured: _Captured, state: DeferredState, checksums: Mapping[str, Any] | None) -> bool:
+    """Return whether this rank's copy in the background has the complete state of the sync point."""
+    if checksums is None:  # The copy was skipped, was abandoned or has failed.
+        return False
+    if state.rejected:  # A tensor is not finite, or has changed before the optimizer's update, as with SAM.
+        return False
+    # Frozen weights are left out of the copy, which is wrong if the script has changed one.
+    return bool(checksums["frozen"] == captured.record.frozen)
+
+
 def _find_omitted(state: FlatState, references: Mapping[Hashable, str]) -> dict[Name, str]:
-    views = {name: identify_view(each) for name, each in state.tensors.items() if references and name[0] == STATE_KEY}
+    """Return the frozen weights with their references. They need no copy, because the next set-up loads them again."""
+    if not references:
+        return {}
+    views = {name: identify_view(tensor) for name, tensor in state.tensors.items() if name[0] == STATE_KEY}
     return {name: references[view] for name, view in views.items() if view in references}
 
 
@@ -680,21 +934,25 @@ def _hash_each(tensors: Mapping[Name, Tensor]) -> dict[Name, bytes]:
 def _predict_digests(unshared: Collection[Name], tensors: Mapping[Name, Tensor]) -> dict[Name, bytes]:
     """Hash the small tensors. The large ones count as equal unless they have differed, which the copy then confirms."""
     small = {name: tensor for name, tensor in tensors.items() if tensor.nbytes <= SMALL_BYTES}
-    return _hash_each(small) | {name: b"" for name in tensors if name not in unshared and name not in small}
+    assumed_equal = {name: b"" for name in tensors if name not in unshared and name not in small}
+    return _hash_each(small) | assumed_equal
 
 
 def _find_layout_obstacle(plan: WritePlan) -> str:
+    """Return why a state of this size and placement is not copied in the background, or an empty string."""
     if plan.largest_bytes < MIN_BACKGROUND_BYTES:
         return "the state is small"
-    return "each rank has the memory for only one generation" if plan.overwrites_own_parts else ""
+    if plan.overwrites_own_parts:
+        return "each rank has the memory for only one generation"
+    return ""
 
 
 @contextmanager
 def _log_copy_errors() -> Iterator[None]:
-    """Suppress an error that a blocking snapshot may not have."""
+    """Log and suppress an error, because a blocking snapshot may still work. A failed device is raised."""
     try:
         yield
-    except CancelledError:
+    except CancelledError:  # Training has failed and has abandoned the copy.
         pass
     except Exception as error:
         if is_device_failure(error):
