@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from disttrain_runtime.checkpoint.sharing import CheckpointFile, LazyPart
-from disttrain_runtime.serialization.digests import split_into_chunks
+from disttrain_runtime.serialization.parts import split_into_chunks
 from disttrain_runtime.serialization.tensor_file import compute_layout
 from disttrain_runtime.system.buffers import view_bytes
 

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import TransferError
-from disttrain_runtime.serialization.digests import flatten_to_bytes, split_into_chunks
+from disttrain_runtime.serialization.parts import flatten_to_bytes, split_into_chunks
 from disttrain_runtime.serialization.structure import flatten_state, unflatten_state
 from disttrain_runtime.serialization.tensor_file import DTYPE_NAMES, DTYPES_BY_NAME
 from disttrain_runtime.system.buffers import view_bytes

@@ -66,7 +66,7 @@ class _Compared:
     """
 
     step: int
-    digest: int
+    digest: str
     checksums: Mapping[str, object]
     differing: frozenset[str]
     damage: Damage
@@ -107,7 +107,7 @@ class Reviewer:
         self.repeats = repeats
         self.num_shards = group.world_size if call.is_sharded else 1
         self._next_review = 0.0
-        self._digest: int | None = None
+        self._digest: str | None = None
         self._num_reported = -1
         self._handler = handler
         self.detector = DamageDetector(group, state)
@@ -116,7 +116,7 @@ class Reviewer:
         self._next_loss_review = self.finding_seconds = 0.0
         self._has_seen_suspect_loss = False
         self.loss_scale = LossScale()
-        self._initial_digest: int | None = None
+        self._initial_digest: str | None = None
         self._has_begun = False
         self._compared_step = self._unreduced_step = 0
         self._intact_step = 0

@@ -43,7 +43,7 @@ from disttrain_runtime.recovery.collective_save import catch_collective_errors
 from disttrain_runtime.recovery.job_directory import JobDirectory
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
 from disttrain_runtime.recovery.tracking.records import CheckedState
-from disttrain_runtime.recovery.tracking.watchers import Hashes, reuse_hashes
+from disttrain_runtime.serialization.digests import Hashes, reuse_hashes
 from disttrain_runtime.system.volume_state import is_volume_hanging
 
 logger = logging.getLogger(__name__)

@@ -24,7 +24,8 @@ from disttrain_runtime.distributed.reverse_lookups import disable_reverse_lookup
 from disttrain_runtime.rank.connection import connect
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.snapshots.pod import get_pod_memory
-from disttrain_runtime.recovery.tracking.watchers import compute_checksums, view_samples
+from disttrain_runtime.recovery.tracking.watchers import view_samples
+from disttrain_runtime.serialization.digests import compute_checksums
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.system.versions import describe_old_torch
 from disttrain_runtime.torch_compat.ddp import watch_initial_broadcasts

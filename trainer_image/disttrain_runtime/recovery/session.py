@@ -73,7 +73,7 @@ from disttrain_runtime.recovery.status import CallStatus
 from disttrain_runtime.recovery.sync import SyncPoints
 from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
-from disttrain_runtime.recovery.weights import digest_tensors
+from disttrain_runtime.serialization.digests import compute_joint_checksum
 from disttrain_runtime.system.patching import Feature, override_value
 from disttrain_runtime.torch_compat.ddp import skip_equal_broadcast
 
@@ -312,7 +312,7 @@ class TrainingSession:
             self._snapshots.close()
 
     def _are_equal(self, tensors: Sequence[Tensor]) -> bool:
-        digest = digest_tensors(tensors)[0]
+        digest = compute_joint_checksum(tensors)
         return sum(self.group.all_reduce_max([digest, -digest])) == 0
 
     def _note_unused_state(self, start: Start) -> None:

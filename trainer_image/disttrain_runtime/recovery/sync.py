@@ -37,7 +37,7 @@ from disttrain_runtime.recovery.save import CheckpointSaver, Draft, TakenSnapsho
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.status import CallStatus
 from disttrain_runtime.recovery.stop import StopPlan, plan_stop
-from disttrain_runtime.recovery.tracking.watchers import Hashes, reuse_hashes
+from disttrain_runtime.serialization.digests import Hashes, reuse_hashes
 from disttrain_runtime.system.volume_state import is_volume_hanging
 
 logger = logging.getLogger(__name__)

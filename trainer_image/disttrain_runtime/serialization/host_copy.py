@@ -13,7 +13,7 @@ from weakref import WeakSet
 import torch
 from torch import Tensor
 
-from disttrain_runtime.serialization.digests import flatten_to_bytes
+from disttrain_runtime.serialization.parts import flatten_to_bytes
 
 _pinned: WeakSet[HostCopy] = WeakSet()
 _inherited: list[HostCopy] = []

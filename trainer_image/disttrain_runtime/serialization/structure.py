@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.serialization.frozen import identify_view
+from disttrain_runtime.serialization.parts import identify_view
 from disttrain_runtime.torch_compat.pytree import tree_map_only
 
 MAX_DEPTH = 64

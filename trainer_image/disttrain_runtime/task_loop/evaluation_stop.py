@@ -14,7 +14,7 @@ from torch import nn
 from disttrain_contract.stall import Phase
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.session import TrainingSession
-from disttrain_runtime.recovery.weights import digest_tensors
+from disttrain_runtime.serialization.digests import compute_joint_checksum
 from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.shard import persistent_buffers
 
@@ -50,4 +50,4 @@ class EvaluationStop:
 
     def _summarize_state(self) -> tuple[int, bytes]:
         buffers = [to_local(buffer) for buffer in persistent_buffers(self._model) if not buffer.is_meta]
-        return digest_tensors(buffers)[0], self._session.pack_counters()
+        return compute_joint_checksum(buffers), self._session.pack_counters()

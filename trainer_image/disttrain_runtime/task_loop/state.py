@@ -29,8 +29,7 @@ from disttrain_runtime.recovery.client import Capture, SaveReason, SaveRequest, 
 from disttrain_runtime.recovery.save import CheckpointSaver
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.recovery.weights import WeightChanges
-from disttrain_runtime.serialization.digests import iterate_leaves
-from disttrain_runtime.serialization.frozen import digest_each
+from disttrain_runtime.serialization.digests import digest_each, iterate_leaves
 from disttrain_runtime.strategies.combined_optimizer import list_optimizers
 from disttrain_runtime.strategies.parallel.shard import unwrap_compiled
 from disttrain_runtime.strategies.strategy import Strategy

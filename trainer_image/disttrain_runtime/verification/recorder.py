@@ -30,7 +30,8 @@ from disttrain_runtime.instrumentation.records import get_incarnation, get_rank
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.heartbeat import STEP_LISTENERS, Heartbeat
 from disttrain_runtime.recovery.repeats.recorder import OutcomeRecorder
-from disttrain_runtime.serialization.digests import digest_tensor, list_dense_parts
+from disttrain_runtime.serialization.digests import digest_tensor
+from disttrain_runtime.serialization.parts import list_dense_parts
 from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.torch_compat.autograd import add_backward_listener, is_backward_running, is_capturing_graph
 from disttrain_runtime.torch_compat.compiler import disable_dynamo

@@ -14,11 +14,19 @@ from disttrain_runtime.recovery.rank_state import to_bytes
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
-from disttrain_runtime.recovery.tracking.watchers import compute_checksum_as_on, compute_checksums, hash_contents
-from disttrain_runtime.recovery.weights import digest_tensors
-from disttrain_runtime.serialization.digests import digest_tensor, split_into_chunks
+from disttrain_runtime.recovery.weights import start_weight_digest
+from disttrain_runtime.serialization.digests import (
+    RunningChecksum,
+    compute_checksum_as_on,
+    compute_checksums,
+    digest_tensor,
+    digest_tensors,
+    hash_contents,
+    reuse_hashes,
+)
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.serialization.packed import PackedState
+from disttrain_runtime.serialization.parts import split_into_chunks
 from disttrain_runtime.serialization.structure import restore_layouts
 from disttrain_runtime.task.data import load_items
 
@@ -37,6 +45,24 @@ def check_checksums():
         assert digest_tensor(remote) == digest_tensor(fetched) == xxhash.xxh3_64_hexdigest(to_bytes(tensor))
         assert compute_checksums([[remote]]) == [compute_checksum_as_on(DEVICE, [tensor.contiguous()])]
         assert compute_checksums([[tensor]]) == [compute_checksum_as_on(tensor.device, [remote])]
+        running = RunningChecksum(DEVICE)
+        for chunk in split_into_chunks(tensor):
+            running.add_chunk(chunk.contiguous())
+        assert compute_checksums([[remote]]) == [running.read()]
+
+    flat = on_device[-1].flatten()
+    views = [flat, flat.view(-1, 2100), flat[1:]]
+    expected = hash_contents(views)
+    with reuse_hashes():
+        assert [hash_contents([view])[0] for view in views * 2] == expected * 2
+
+    # Swapped rows leave the sum of a tensor as it is.
+    weight = torch.rand(100_000, 2, device=DEVICE)
+    swapped = weight.clone()
+    swapped[[1, 2]] = weight[[2, 1]]
+    assert start_weight_digest([weight])[0]() == start_weight_digest([weight.clone()])[0]()
+    assert start_weight_digest([weight])[0]() != start_weight_digest([swapped])[0]()
+    assert compute_checksums([[weight]]) != compute_checksums([[swapped]])
 
 
 def check_snapshot():

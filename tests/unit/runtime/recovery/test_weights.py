@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 
 import pytest
 
@@ -11,21 +12,20 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.messages import UNCHANGED_STEPS_THRESHOLD
-from disttrain_runtime.recovery.weights import (
-    WeightChanges,
-    digest_tensors,
-    start_weight_digest,
-)
+from disttrain_runtime.recovery.weights import WeightChanges, start_weight_digest
+from disttrain_runtime.serialization.digests import compute_checksum_as_on, compute_joint_checksum
 
 pytestmark = pytest.mark.torch
 
 
-def digest(tensors: list[torch.Tensor]) -> int:
-    return digest_tensors(tensors)[0]
+@pytest.fixture(params=["cpu", "cuda"])
+def digest(request):
+    """The checksum as each kind of device computes it."""
+    return partial(compute_checksum_as_on, torch.device(request.param))
 
 
 def is_finite(tensors: list[torch.Tensor]) -> bool:
-    return digest_tensors(tensors)[1]
+    return start_weight_digest(tensors)[1]
 
 
 DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64, torch.uint8, torch.complex64)
@@ -37,8 +37,8 @@ def make_tensor(dtype: torch.dtype, count: int) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
-@pytest.mark.parametrize("count", [1, 7, 64, 1001])
-def test_digest_depends_on_every_bit(dtype: torch.dtype, count: int) -> None:
+@pytest.mark.parametrize("count", [1, 7, 20_001])
+def test_digest_depends_on_every_bit(digest, dtype: torch.dtype, count: int) -> None:
     tensor = make_tensor(dtype, count)
     before = digest([tensor])
     flat = tensor.view(-1).view(torch.uint8)
@@ -50,16 +50,27 @@ def test_digest_depends_on_every_bit(dtype: torch.dtype, count: int) -> None:
     assert digest([tensor]) == before
 
 
-def test_digest_depends_on_order_and_ignores_empty_tensors() -> None:
+def test_digest_depends_on_order(digest) -> None:
     a, b = make_tensor(torch.float32, 5), make_tensor(torch.float32, 8) + 1
     assert digest([a, b]) != digest([b, a])
-    assert digest([]) == digest([torch.empty(0)]) == 0
 
 
-def test_digest_ignores_strides_and_alignment() -> None:
-    matrix = torch.arange(12.0).view(3, 4)
+def test_joint_checksum_ignores_empty_tensors() -> None:
+    assert compute_joint_checksum([]) == compute_joint_checksum([torch.empty(0)])
+
+
+@pytest.mark.parametrize("columns", [2, 64, 4096])
+def test_swapped_rows_change_digest(digest, columns: int) -> None:
+    matrix = make_tensor(torch.float32, 1 << 16).view(-1, columns)
+    swapped = matrix.clone()
+    swapped[[1, 2]] = matrix[[2, 1]]
+    assert digest([swapped]) != digest([matrix])
+
+
+def test_digest_ignores_strides_and_alignment(digest) -> None:
+    matrix = make_tensor(torch.float16, 12_000).view(3, -1)
     assert digest([matrix.t()]) == digest([matrix.t().contiguous()])
-    assert digest([matrix.view(-1)[1:9]]) == digest([matrix.view(-1)[1:9].clone()])
+    assert digest([matrix.view(-1)[1:]]) == digest([matrix.view(-1)[1:].clone()])
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])

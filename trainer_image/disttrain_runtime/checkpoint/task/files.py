@@ -19,7 +19,8 @@ from disttrain_contract.checkpoint_files import (
 )
 from disttrain_runtime.checkpoint.sharing import CheckpointFile
 from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS, TensorSource
-from disttrain_runtime.serialization.frozen import FrozenTensors, digest_each
+from disttrain_runtime.serialization.digests import digest_each
+from disttrain_runtime.serialization.frozen import FrozenTensors
 from disttrain_runtime.serialization.structure import flatten_state
 from disttrain_runtime.serialization.tensor_file import compute_layout
 

@@ -18,7 +18,7 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.integrations.lightning.data import BatchPosition, EpochStart
 from disttrain_runtime.integrations.lightning.snapshot import RankSnapshot, SharedSnapshot, decode_rank_snapshot
 from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
-from disttrain_runtime.serialization.frozen import identify_view
+from disttrain_runtime.serialization.parts import identify_view
 from disttrain_runtime.serialization.records import check_version
 from disttrain_runtime.serialization.tensor_file import DTYPE_NAMES
 

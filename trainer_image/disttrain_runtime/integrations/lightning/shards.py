@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.recovery.dtensors import describe_shard, get_local_tensor, is_dtensor, load_local_tensors
 from disttrain_runtime.recovery.rank_state import export_weights
-from disttrain_runtime.recovery.tracking.watchers import compute_checksums
+from disttrain_runtime.serialization.digests import compute_checksums
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters, reshard
 
 

@@ -41,7 +41,7 @@ from disttrain_runtime.integrations.frames import (
 )
 from disttrain_runtime.integrations.loops.roots import LoopObjects, list_outer_variables
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type
-from disttrain_runtime.recovery.weights import digest_tensors
+from disttrain_runtime.serialization.digests import digest_tensors
 
 _MAX_VALUES = 1024
 _MAX_DEPTH = 3
@@ -89,7 +89,7 @@ def describe_entry(frame: FrameType, key: str, target: str, objects: LoopObjects
         },
         schedule=hash_description([_list_lengths(x) for x in objects.others.values() if isinstance(x, LRScheduler)]),
         data=fingerprint_data(data),
-        weights=digest_tensors(weights)[0],
+        weights=digest_tensors(weights),  # A later run may use another kind of device.
         has_optimizer_state=any(read_optimizer_step(optimizer) != 0 for optimizer in objects.optimizers),
         source=hash_description(sorted(loading.source_ids)),
         loop=key,

@@ -34,7 +34,7 @@ from disttrain_runtime.integrations.loops.roots import LoopObjects, list_master_
 from disttrain_runtime.recovery.buffers import list_buffers
 from disttrain_runtime.recovery.dtensors import get_local_tensor, is_dtensor
 from disttrain_runtime.recovery.rank_state import export_weights
-from disttrain_runtime.recovery.weights import digest_tensors
+from disttrain_runtime.serialization.digests import compute_joint_checksum
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 
 _MODULE_WRAPPERS = ("DistributedDataParallel", "DataParallel", "Float16Module")
@@ -87,7 +87,7 @@ def find_partition(group: Group, objects: LoopObjects, weights_digest: int) -> P
     own = _RankPartition(
         model=hash_description(list(map(_get_shape, parameters))),
         layout=hash_description([structure, *map(_describe_layout, [] if is_replicated else parameters + external)]),
-        weights="" if is_replicated else hash_description([weights_digest, digest_tensors(values)[0]]),
+        weights="" if is_replicated else hash_description([weights_digest, compute_joint_checksum(values)]),
         is_split=is_split,
         is_replicated=is_replicated,
     )

@@ -21,8 +21,8 @@ from disttrain_runtime.recovery.damage.suspects import Vote, find_minority, find
 from disttrain_runtime.recovery.damage.trace import GradientTrace
 from disttrain_runtime.recovery.damage.values import ValueCheck, ValueClass
 from disttrain_runtime.recovery.tracking.records import CheckedState
-from disttrain_runtime.recovery.tracking.watchers import compute_checksums
-from disttrain_runtime.serialization.digests import list_dense_parts, summarize_names
+from disttrain_runtime.serialization.digests import compute_checksums, summarize_names
+from disttrain_runtime.serialization.parts import list_dense_parts
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

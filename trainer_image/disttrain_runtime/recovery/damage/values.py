@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 
 from disttrain_contract.compat import IntEnum
-from disttrain_runtime.recovery.tracking.reuse import find_deferred_read
-from disttrain_runtime.serialization.digests import list_dense_parts, split_into_chunks
+from disttrain_runtime.serialization.deferred_reads import find_deferred_read
 from disttrain_runtime.serialization.host_copy import HostCopy
+from disttrain_runtime.serialization.parts import list_dense_parts, split_into_chunks
 
 
 class ValueClass(IntEnum):

@@ -14,8 +14,9 @@ import xxhash
 from torch import Tensor
 from torch.optim import Optimizer
 
-from disttrain_runtime.serialization.digests import digest_tensor, list_dense_parts
+from disttrain_runtime.serialization.digests import digest_tensor
 from disttrain_runtime.serialization.host_copy import HostCopy
+from disttrain_runtime.serialization.parts import list_dense_parts
 
 _MAX_DEPTH = 8
 """How deep a digest looks into a sample, which may refer to anything."""

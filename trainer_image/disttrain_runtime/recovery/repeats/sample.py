@@ -15,8 +15,8 @@ import torch
 from torch import Tensor, nn
 
 from disttrain_contract.losses import Sample
-from disttrain_runtime.serialization.digests import list_dense_parts
 from disttrain_runtime.serialization.host_copy import HostCopy
+from disttrain_runtime.serialization.parts import list_dense_parts
 
 SAMPLE_SIZE = 128
 _MAX_TENSORS = 16

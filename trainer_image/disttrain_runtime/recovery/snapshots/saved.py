@@ -12,8 +12,8 @@ from disttrain_runtime.recovery.snapshots.source import SnapshotSource
 from disttrain_runtime.recovery.snapshots.state_file import Region, StateFile
 from disttrain_runtime.recovery.snapshots.writer import SHARED_KEY
 from disttrain_runtime.recovery.tracking.records import add_checksums
-from disttrain_runtime.serialization.frozen import identify_bytes
 from disttrain_runtime.serialization.packed import FlatState
+from disttrain_runtime.serialization.parts import identify_bytes
 
 POSITION_KEY, STATE_KEY, CHECKED_KEY, CHECKSUMS_KEY, CALL_KEY = "position", "state", "checked", "checksums", "call"
 """The top-level keys of a rank's own part."""

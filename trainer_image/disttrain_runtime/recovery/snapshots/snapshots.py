@@ -56,10 +56,11 @@ from disttrain_runtime.recovery.snapshots.schedule import (
 from disttrain_runtime.recovery.snapshots.state_file import TRANSFER_BYTES, StateFile
 from disttrain_runtime.recovery.snapshots.writer import ReadDigests, SnapshotWriter, WritePlan
 from disttrain_runtime.recovery.tracking.records import CheckedState, PackedRecord, add_checksums
-from disttrain_runtime.recovery.tracking.reuse import defer_reads, reuse_lookups
-from disttrain_runtime.recovery.tracking.watchers import SMALL_BYTES, hash_contents
-from disttrain_runtime.serialization.frozen import identify_view
+from disttrain_runtime.recovery.tracking.reuse import reuse_lookups
+from disttrain_runtime.serialization.deferred_reads import defer_reads
+from disttrain_runtime.serialization.digests import SMALL_BYTES, hash_contents
 from disttrain_runtime.serialization.packed import FlatState, Name
+from disttrain_runtime.serialization.parts import identify_view
 from disttrain_runtime.system.memory import find_memory_cgroup, read_memory_limits
 from disttrain_runtime.system.patching import Feature
 from disttrain_runtime.system.procfs import read_resident_memory

@@ -11,16 +11,14 @@ from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
 from functools import partial
 
 import torch
-import xxhash
 from torch import Tensor
 from typing_extensions import override
 
 from disttrain_runtime.checkpoint.sharing import LazyPart
 from disttrain_runtime.checkpoint.tensor_source import TensorSource, copy_to_host, read_chunks
 from disttrain_runtime.recovery.snapshots.state_file import Region
-from disttrain_runtime.recovery.tracking.watchers import compute_checksums, summarize_part
-from disttrain_runtime.serialization.digests import split_into_chunks
-from disttrain_runtime.serialization.frozen import identify_bytes
+from disttrain_runtime.serialization.digests import RunningChecksum, compute_checksums
+from disttrain_runtime.serialization.parts import identify_bytes, split_into_chunks
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.system.durable import CHUNK
 
@@ -73,10 +71,10 @@ class SnapshotSource(TensorSource):
 
     def _read_frozen(self, tensor: Tensor, checksum: str) -> Iterator[memoryview]:
         """Read a live tensor, and compare these bytes with its checksum, because a script may unfreeze it."""
-        digest = xxhash.xxh3_64()
+        written = RunningChecksum(tensor.device)
         for chunk in map(copy_to_host, split_into_chunks(tensor)):
             self._raise_if_cancelled()
-            digest.update(view_bytes(chunk if tensor.is_cpu else summarize_part(chunk)))
+            written.add_chunk(chunk)
             yield view_bytes(chunk)
-        if xxhash.xxh3_64_hexdigest(digest.digest()) != checksum:
+        if written.read() != checksum:
             raise OSError(errno.EAGAIN, "a frozen weight changed while it was written, so the next save copies it")

@@ -28,9 +28,9 @@ from disttrain_runtime.checkpoint.sharing import CheckpointFile, LazyPart
 from disttrain_runtime.checkpoint.tensor_source import TensorSource
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import CHUNK, MAX_IN_FLIGHT, recv_chunks, send_chunks
-from disttrain_runtime.serialization.digests import split_into_chunks
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.serialization.packed import Name, PackedState
+from disttrain_runtime.serialization.parts import split_into_chunks
 from disttrain_runtime.serialization.structure import unflatten_state
 from disttrain_runtime.serialization.tensor_file import DTYPES_BY_NAME
 from disttrain_runtime.system import syscalls

@@ -24,9 +24,9 @@ from disttrain_runtime.recovery.tracking.library_generators import LibraryGenera
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
 from disttrain_runtime.recovery.tracking.storage import SharedStorage
 from disttrain_runtime.recovery.tracking.tracker import StateRoots, StateTracker
-from disttrain_runtime.recovery.tracking.watchers import compute_checksums
-from disttrain_runtime.serialization.digests import digest_tensor, flatten_to_bytes, summarize_names
+from disttrain_runtime.serialization.digests import compute_checksums, digest_tensor, summarize_names
 from disttrain_runtime.serialization.host_copy import HostCopy
+from disttrain_runtime.serialization.parts import flatten_to_bytes
 from disttrain_runtime.system.buffers import view_bytes
 
 logger = logging.getLogger(__name__)

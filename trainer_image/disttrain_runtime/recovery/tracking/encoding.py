@@ -53,7 +53,7 @@ from disttrain_runtime.recovery.tracking.kinds import (
 )
 from disttrain_runtime.recovery.tracking.storage import Anchors, find_dtype, list_live_parts, make_view
 from disttrain_runtime.recovery.tracking.watchers import list_parts
-from disttrain_runtime.serialization.digests import flatten_to_bytes, list_dense_parts
+from disttrain_runtime.serialization.parts import flatten_to_bytes, list_dense_parts
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.torch_compat.optimizers import enable_step_hooks
 from disttrain_runtime.torch_compat.tensors import (

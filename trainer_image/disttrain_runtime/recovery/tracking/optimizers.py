@@ -40,9 +40,10 @@ from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES, Kind, classi
 from disttrain_runtime.recovery.tracking.reuse import reusable
 from disttrain_runtime.recovery.tracking.state_layout import StateLayout
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
-from disttrain_runtime.recovery.tracking.watchers import have_same_items, list_parts, start_checksums, summarize_part
-from disttrain_runtime.serialization.digests import iterate_leaves, list_dense_parts, summarize_names
+from disttrain_runtime.recovery.tracking.watchers import have_same_items, list_parts
+from disttrain_runtime.serialization.digests import compress_part, iterate_leaves, start_checksums, summarize_names
 from disttrain_runtime.serialization.packed import PackedState
+from disttrain_runtime.serialization.parts import list_dense_parts
 from disttrain_runtime.torch_compat.optimizers import has_state_dict_hooks, is_bookkeeping
 
 _STATE, _GROUP, _DEFAULT, _ATTRIBUTE, _CONTENTS, _TENSOR = (
@@ -480,7 +481,7 @@ class OptimizerState:
             for value, group in zip(values.values(), groups, strict=True)
         ]
         if self._device.type != "cpu" and not with_strides:  # Managed memory is restored on the device.
-            groups = [[summarize_part(part) if is_managed(part) else part for part in group] for group in groups]
+            groups = [[compress_part(part) if is_managed(part) else part for part in group] for group in groups]
         names, finish = list(values), start_checksums(groups)
         return lambda: {
             name: xxhash.xxh3_64_hexdigest(ascii(text + checksum).encode())

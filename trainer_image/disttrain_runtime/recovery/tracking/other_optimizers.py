@@ -18,8 +18,8 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES, Adapter
-from disttrain_runtime.recovery.tracking.watchers import compute_checksums
-from disttrain_runtime.serialization.digests import list_dense_parts
+from disttrain_runtime.serialization.digests import compute_checksums
+from disttrain_runtime.serialization.parts import list_dense_parts
 from disttrain_runtime.torch_compat.optimizers import pop_stepped_optimizers
 
 

@@ -34,10 +34,16 @@ from disttrain_runtime.recovery.snapshots.state_file import StateFile, build_sta
 from disttrain_runtime.recovery.tracking.carried import CarriedState, Export, checksum_entries
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
 from disttrain_runtime.recovery.tracking.tracker import LOST_HOOKS, LOST_PARAMETERS, StateRoots
-from disttrain_runtime.recovery.tracking.watchers import start_checksums, start_state_digests
-from disttrain_runtime.serialization.digests import digest_state, find_differences, list_dense_parts, summarize_names
-from disttrain_runtime.serialization.frozen import identify_view
+from disttrain_runtime.serialization.digests import (
+    DEVICE_DIGEST_VERSION,
+    digest_state,
+    find_differences,
+    start_checksums,
+    start_state_digests,
+    summarize_names,
+)
 from disttrain_runtime.serialization.packed import PackedState
+from disttrain_runtime.serialization.parts import identify_view, list_dense_parts
 from disttrain_runtime.serialization.records import check_version
 from disttrain_runtime.torch_compat.pytree import tree_leaves
 
@@ -62,8 +68,8 @@ class StateRecord:
         optimizer: The checksums of the optimizers' state, by parameter.
         client: The checksums of the result of `StateRoots.read_state`.
         is_client_plain: Whether that has no tensor subclass, which a client converts, so that no source is exact.
-        layout: The settings that the checksums depend on: the type of device and, for a sharded model, the number of
-            ranks.
+        layout: The settings that the checksums depend on: the type of device, the version of its digest and, for a
+            sharded model, the number of ranks.
         are_replicas_equal: Whether all ranks had the same parameters.
         are_optimizers_equal: See `CheckedState`.
         has_trained: Likewise.
@@ -220,7 +226,10 @@ class CheckedState:
 
     @property
     def _layout(self) -> str:
-        return self._placement + self._roots.describe_layout()
+        layout = self._placement + self._roots.describe_layout()
+        if self._device.type != "cpu":
+            layout += f" digest-{DEVICE_DIGEST_VERSION}"
+        return layout
 
     @property
     def is_testable(self) -> bool:

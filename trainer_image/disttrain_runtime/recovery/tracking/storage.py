@@ -23,7 +23,7 @@ import torch
 from torch import Tensor, nn
 
 from disttrain_runtime.recovery.dtensors import get_local_tensor
-from disttrain_runtime.serialization.digests import list_dense_parts
+from disttrain_runtime.serialization.parts import list_dense_parts
 from disttrain_runtime.torch_compat.tensors import get_base, get_version, has_storage, wrap_shard
 
 _PLAIN_TENSORS = frozenset({Tensor, nn.Parameter})

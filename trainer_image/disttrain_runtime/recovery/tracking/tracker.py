@@ -58,15 +58,14 @@ from disttrain_runtime.recovery.tracking.kinds import Kind, classify
 from disttrain_runtime.recovery.tracking.other_optimizers import OtherOptimizers
 from disttrain_runtime.recovery.tracking.reuse import reusable
 from disttrain_runtime.recovery.tracking.watchers import (
-    SMALL_BYTES,
     ConstantWatcher,
     ItemWatcher,
     VariableWatcher,
-    compute_checksums,
     have_same_items,
     list_addresses,
 )
-from disttrain_runtime.serialization.digests import flatten_to_bytes, list_dense_parts, summarize_names
+from disttrain_runtime.serialization.digests import SMALL_BYTES, compute_checksums, summarize_names
+from disttrain_runtime.serialization.parts import flatten_to_bytes, list_dense_parts
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 from disttrain_runtime.torch_compat.modules import get_buffer_table, get_non_persistent_names, get_parameter_table
 from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED, list_hook_tables

@@ -7,44 +7,21 @@ advances no counter, so the full check of a snapshot or a checkpoint also compar
 from __future__ import annotations
 
 import operator
-import random
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
-from functools import cache
-from itertools import chain, compress, islice, repeat
+from itertools import chain, compress, repeat
 from typing import Any
-from weakref import WeakKeyDictionary
 
 import torch
-import xxhash
 from torch import Tensor
 
 from disttrain_runtime.recovery.dtensors import get_local_tensor
-from disttrain_runtime.recovery.tracking.reuse import find_deferred_read, set_variable
-from disttrain_runtime.serialization.digests import (
-    digest_state,
-    digest_tensor,
-    flatten_to_bytes,
-    iterate_leaves,
-    list_dense_parts,
-    split_into_chunks,
-)
-from disttrain_runtime.serialization.frozen import identify_bytes
-from disttrain_runtime.serialization.host_copy import HostCopy
-from disttrain_runtime.system.buffers import view_bytes
+from disttrain_runtime.serialization.digests import compute_checksum_as_on, compute_checksums
+from disttrain_runtime.serialization.parts import list_dense_parts
 from disttrain_runtime.torch_compat.tensors import get_version
 
-SMALL_BYTES = 64 * 1024
-"""The size up to which reading a tensor costs less than finding out whether that is needed."""
-_ROW_WORDS = 4096
 _SAMPLES_PER_WEIGHT = 16
-_SAMPLED_BYTES = 4096
 _PLAIN_TENSORS = frozenset({Tensor, torch.nn.Parameter})
 _ABSENT = object()
-Hashes = WeakKeyDictionary[Any, dict[object, bytes]]
-"""The digests of the views of each storage."""
-_hashes: ContextVar[Hashes | None] = ContextVar("hashes", default=None)
 
 
 def list_parts(value: Any) -> list[Tensor]:
@@ -52,112 +29,6 @@ def list_parts(value: Any) -> list[Tensor]:
     if isinstance(value, Tensor):
         return list_dense_parts(value)
     return [torch.frombuffer(bytearray(value.tobytes()), dtype=torch.uint8)] if value.nbytes else []
-
-
-def hash_bytes(tensor: Tensor) -> bytes:
-    """Return a digest of a contiguous CPU tensor."""
-    return xxhash.xxh3_64_digest(view_bytes(tensor))
-
-
-@contextmanager
-def reuse_hashes(known: Hashes | None = None) -> Iterator[Hashes]:
-    """Hash each large CPU tensor only once inside the block and the block of `known`. None may change meanwhile."""
-    hashes: Hashes = WeakKeyDictionary() if known is None else known
-    with set_variable(_hashes, hashes):
-        yield hashes
-
-
-def _hash_on_cpu(part: Tensor) -> bytes:
-    if (
-        (hashes := _hashes.get()) is None
-        or part.nbytes <= SMALL_BYTES
-        or type(part) is not Tensor
-        or part.is_inference()
-    ):
-        return hash_bytes(part.contiguous())
-    known = hashes.setdefault(part.untyped_storage(), {})
-    if (view := identify_bytes(part)) not in known:
-        known[view] = hash_bytes(part.contiguous())
-    return known[view]
-
-
-def _hash_parts(parts: Sequence[Tensor], summarize: Callable[[Tensor], Tensor]) -> Iterator[bytes]:
-    fetched = map(hash_bytes, HostCopy([summarize(part) for part in parts if not part.is_cpu]).read())
-    return (_hash_on_cpu(part) if part.is_cpu else next(fetched) for part in parts)
-
-
-def compute_checksums(groups: Sequence[Sequence[Tensor]]) -> list[str]:
-    """Return a checksum of each group of dense tensors. Of a large one on a GPU, only a sum and samples are fetched."""
-    return _combine_digests(_hash_parts(list(chain(*groups)), summarize_part), map(len, groups))
-
-
-def start_checksums(groups: Sequence[Sequence[Tensor]]) -> Callable[[], list[str]]:
-    """Do as `compute_checksums`, but return a function for the result, which needs the reads of `defer_reads`."""
-    parts, lengths = list(chain(*groups)), list(map(len, groups))
-    reads = list(map(find_deferred_read, parts))
-    known = list(_hash_parts([part for part, read in zip(parts, reads, strict=True) if read is None], summarize_part))
-
-    def finish() -> list[str]:
-        digests = iter(known)
-        return _combine_digests((next(digests) if read is None else read.digest for read in reads), lengths)
-
-    return finish
-
-
-def _combine_digests(digests: Iterator[bytes], lengths: Iterable[int]) -> list[str]:
-    return [xxhash.xxh3_64_hexdigest(b"".join(islice(digests, length))) for length in lengths]
-
-
-def start_state_digests(state: Any) -> Callable[[], dict[str, str]]:
-    """Do as `digest_state`, but return a function for the result, which needs the reads of `defer_reads`."""
-    leaves = dict(iterate_leaves(state))
-    parts = {path: list_dense_parts(leaf) for path, leaf in leaves.items() if isinstance(leaf, Tensor)}
-    reads = {path: read for path, own in parts.items() if len(own) == 1 and (read := find_deferred_read(own[0]))}
-    known = digest_state({path: leaf for path, leaf in leaves.items() if path not in reads})
-    return lambda: known | {path: read.digest.hex() for path, read in reads.items()}
-
-
-def hash_contents(parts: Sequence[Tensor]) -> list[bytes]:
-    """Return a digest of each dense tensor that depends on every value and on its place, also on a GPU."""
-    return list(_hash_parts(parts, compress_part))
-
-
-def compress_part(part: Tensor) -> Tensor:
-    """Return a weighted sum of each row of 32-bit words, which is the multilinear hash of Carter and Wegman (1979)."""
-    factors = _create_factors(part.device)
-    pieces = []
-    for data in map(flatten_to_bytes, split_into_chunks(part)):
-        end = len(data) - len(data) % (4 * len(factors))
-        words = (data.clone() if data.storage_offset() % 4 else data)[:end].view(torch.int32)
-        pieces += [(words.view(-1, len(factors)) * factors).sum(1).view(torch.uint8), data[end:]]
-    return torch.cat(pieces)
-
-
-@cache
-def _create_factors(device: torch.device) -> Tensor:
-    generator = random.Random(0)
-    return torch.tensor([generator.getrandbits(63) | 1 for _ in range(_ROW_WORDS)], device=device)
-
-
-def compute_checksum_as_on(device: torch.device | None, parts: Sequence[Tensor]) -> str:
-    """Return the checksum that dense tensors would have on another device, without moving them there."""
-    if device is None or device.type == "cpu":
-        return xxhash.xxh3_64_hexdigest(bytes.fromhex("".join(map(digest_tensor, parts))))
-    return compute_checksums([[summarize_part(part).cpu() for part in parts]])[0]
-
-
-def summarize_part(part: Tensor) -> Tensor:
-    """Return the bytes that represent a tensor on a GPU in its checksum."""
-    summaries = [_summarize(flatten_to_bytes(chunk)) for chunk in split_into_chunks(part)]
-    return torch.cat(summaries) if len(summaries) > 1 else summaries[0]
-
-
-def _summarize(data: Tensor) -> Tensor:
-    if len(data) <= _SAMPLED_BYTES:
-        return data
-    aligned = data.clone() if data.storage_offset() % 8 else data
-    total = aligned[: len(data) // 8 * 8].view(torch.int64).sum(0, keepdim=True)
-    return torch.cat([total.view(torch.uint8), data[-8:], data[:: len(data) // _SAMPLED_BYTES | 1]])
 
 
 def have_same_items(first: Any, second: Any) -> bool:

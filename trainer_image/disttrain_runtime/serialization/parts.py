@@ -1,0 +1,64 @@
+"""Divides any tensor into dense parts and chunks, which can be hashed, scanned or copied with little memory."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+
+import torch
+from torch import Tensor
+
+_CHUNK_BYTES = 16 * 1024 * 1024
+"""The largest temporary copy, on the host or on a device."""
+
+
+def split_into_chunks(tensor: Tensor, max_bytes: int = _CHUNK_BYTES) -> list[Tensor]:
+    """Return views of bounded size with the elements of a dense tensor in order. They do not depend on its strides."""
+    if tensor.nbytes <= max_bytes:
+        return [tensor]
+    if num_rows := max_bytes // tensor[0].nbytes:
+        return list(torch.split(tensor, num_rows))
+    return [chunk for row in tensor for chunk in split_into_chunks(row, max_bytes)]
+
+
+def flatten_to_bytes(tensor: Tensor) -> Tensor:
+    """Return the bytes of a dense tensor with the shape (nbytes,), as a view if the tensor is contiguous."""
+    return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+
+
+def list_dense_parts(tensor: Tensor) -> list[Tensor]:
+    """Return the ordinary, non-empty tensors that hold the values of a sharded, quantized, sparse or ordinary one."""
+    if type(tensor) is torch.nn.Parameter:
+        tensor = tensor.detach()
+    is_plain = type(tensor) is Tensor and tensor.layout is torch.strided and not tensor.requires_grad
+    if is_plain and not (tensor.is_quantized or tensor.is_meta or tensor.is_conj()):  # The common case is kept fast.
+        return [tensor] if _has_values(tensor) else []
+    if torch.nn.parameter.is_lazy(tensor) or tensor.is_meta:
+        return []
+    if hasattr(tensor, "__tensor_flatten__"):
+        inner = (getattr(tensor, name) for name in tensor.__tensor_flatten__()[0])
+        return [part for value in inner if isinstance(value, Tensor) for part in list_dense_parts(value)]
+    values = tensor.detach()
+    if values.layout != torch.strided:
+        values = values.to_sparse().coalesce()
+        return [*list_dense_parts(values.indices()), *list_dense_parts(values.values())]
+    if values.is_quantized:
+        values = values.int_repr()
+    return [values.resolve_conj()] if _has_values(values) else []
+
+
+def _has_values(tensor: Tensor) -> bool:
+    # FSDP frees the memory of a gathered parameter, but the parameter and its views keep their shapes.
+    return tensor.numel() > 0 and (type(tensor) is not Tensor or tensor.untyped_storage().nbytes() > 0)
+
+
+def identify_view(tensor: Tensor) -> Hashable | None:
+    """Return a key that only tensors with the same memory and layout share, or None for a tensor without memory."""
+    if tensor.layout != torch.strided or not tensor.numel() or not tensor.data_ptr():
+        return None
+    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+
+
+def identify_bytes(tensor: Tensor) -> Hashable | None:
+    """Return a key like `identify_view` that contiguous views of the same memory share, whatever their shape."""
+    view = identify_view(tensor)
+    return (tensor.device, tensor.data_ptr(), tensor.nbytes) if view and tensor.is_contiguous() else view
