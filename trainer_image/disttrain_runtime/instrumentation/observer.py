@@ -39,6 +39,7 @@ from disttrain_runtime.rank.connection import AgentConnection, connect, get_conn
 from disttrain_runtime.rank.features import guarded, is_enabled
 from disttrain_runtime.rank.identity import identify_training
 from disttrain_runtime.rank.step_timer import TIMER
+from disttrain_runtime.serialization.non_finite import ValueClass, scan_values
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.torch_compat.autograd import is_capturing_graph
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
@@ -100,7 +101,7 @@ class WeightMonitor:
         """Return whether the reported parameter is finite again. A model that was discarded stays reported."""
         parameter = self._broken() if self._broken is not None else None
         values = weights.get_local_values(parameter) if parameter is not None else None
-        return values is not None and bool(values.isfinite().all())
+        return values is not None and scan_values([[values]])[0].worst is ValueClass.FINITE
 
     def _report(self, broken: list[Tensor], kind: str) -> None:
         step = self._connection.heartbeat.step

@@ -1,13 +1,12 @@
 """Reads the weights of a script's optimizers, to find NaN values and to recognize a saved state.
 
-One pass computes the sum of each parameter. A sum is not finite if an element is not, and the sums together identify
-the weights. Only this rank's shards are read, so nothing here communicates.
+The scan for NaN computes the sum of each parameter, and these sums also identify the weights without a second pass.
+Only this rank's shards are read, so nothing here communicates.
 """
 
 from __future__ import annotations
 
 import hashlib
-import math
 import struct
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
@@ -17,6 +16,7 @@ from torch import Tensor
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
+from disttrain_runtime.serialization.non_finite import ValueClass, scan_values
 from disttrain_runtime.torch_compat.tensors import LOCAL_TENSOR
 
 
@@ -42,11 +42,11 @@ def summarize_weights(optimizer: Optimizer) -> WeightSummary:
     """Read all parameters of an optimizer. This waits once for each GPU."""
     parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
     shards = [(parameter, shard) for parameter in parameters if (shard := get_local_values(parameter)) is not None]
-    sums = _compute_sums([shard for _, shard in shards])
-    # A sum can also overflow, so the elements decide.
-    suspects = [pair for pair, total in zip(shards, sums, strict=True) if not math.isfinite(total)]
-    with_nan = [parameter for parameter, shard in suspects if shard.isnan().any()]
-    with_infinity = [parameter for parameter, shard in suspects if shard.isinf().any() and not shard.isnan().any()]
+    results = scan_values([[shard] for _, shard in shards])
+    classes = [(parameter, result.worst) for (parameter, _), result in zip(shards, results, strict=True)]
+    with_nan = [parameter for parameter, worst in classes if worst is ValueClass.NAN]
+    with_infinity = [parameter for parameter, worst in classes if worst is ValueClass.INFINITE]
+    sums = [result.total for result in results]
     fingerprint = hashlib.sha256(struct.pack(f"{len(sums)}d", *sums)).hexdigest()[:16] if any(sums) else ""
     return WeightSummary(fingerprint, with_nan, with_infinity)
 
@@ -76,13 +76,3 @@ def wait_for_gpus(optimizers: Iterable[Optimizer]) -> None:
         groups = (group for optimizer in optimizers for group in optimizer.param_groups)
         for device in {parameter.device for group in groups for parameter in group["params"] if parameter.is_cuda}:
             torch.cuda.current_stream(device).synchronize()
-
-
-def _compute_sums(tensors: list[Tensor]) -> list[float]:
-    sums = [tensor.sum(dtype=torch.promote_types(tensor.dtype, torch.float32)) for tensor in tensors]
-    result = [0.0] * len(sums)
-    for device in {total.device for total in sums}:
-        indices = [index for index, total in enumerate(sums) if total.device == device]
-        for index, value in zip(indices, torch.stack([sums[index] for index in indices]).tolist(), strict=True):
-            result[index] = value
-    return result

@@ -11,7 +11,8 @@ from torch.utils.checkpoint import checkpoint
 
 from disttrain_runtime.recovery.damage.suspects import Vote, find_minority, find_nan_origin
 from disttrain_runtime.recovery.damage.trace import GradientTrace
-from disttrain_runtime.recovery.damage.values import ValueCheck, ValueClass
+from disttrain_runtime.recovery.damage.values import ValueCheck
+from disttrain_runtime.serialization.non_finite import ValueClass
 from support.cases import more
 
 pytestmark = pytest.mark.torch

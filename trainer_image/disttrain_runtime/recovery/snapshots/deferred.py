@@ -27,12 +27,12 @@ import torch
 import xxhash
 from torch import Tensor
 
-from disttrain_runtime.recovery.damage.values import sum_chunk
 from disttrain_runtime.recovery.snapshots.schedule import Blocker
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.serialization.deferred_reads import DeferredRead, DeferredReads
 from disttrain_runtime.serialization.digests import SMALL_BYTES, compress_part, hash_bytes, hash_contents
 from disttrain_runtime.serialization.host_copy import HostCopy
+from disttrain_runtime.serialization.non_finite import sum_chunk
 from disttrain_runtime.serialization.packed import FlatState, Name, PackedState
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.system.write_protection import WriteProtection, select_whole_pages

@@ -21,8 +21,8 @@ from typing_extensions import override
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.distributed.buckets import average_, copy_all, count_all_reduce_bytes, count_bucket_bytes
 from disttrain_runtime.distributed.group import all_reduce_sum
-from disttrain_runtime.recovery.damage.values import sum_chunk
 from disttrain_runtime.serialization.host_copy import HostCopy
+from disttrain_runtime.serialization.non_finite import sum_chunk
 from disttrain_runtime.strategies.compression import make_compressor
 from disttrain_runtime.strategies.parallel.shard import ModelShard
 from disttrain_runtime.strategies.sync.diloco import DiLoCo
