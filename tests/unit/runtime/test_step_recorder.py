@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -11,14 +12,14 @@ from unittest.mock import Mock
 import pytest
 import torch
 from torch import nn
-from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 from typing_extensions import override
 
 from disttrain_contract.verification import VerificationPlan
 from disttrain_runtime.serialization.digests import digest_tensor
-from disttrain_runtime.torch_compat import autograd, optimizers
+from disttrain_runtime.torch_compat import autograd
+from disttrain_runtime.torch_compat.updates import AfterUpdate, add_update_listener
 from disttrain_runtime.verification import recorder
 from disttrain_runtime.verification.files import RecordFiles
 
@@ -41,11 +42,12 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RecordFil
     monkeypatch.setattr(nn.Module, "__call__", nn.Module.__call__)
     monkeypatch.setattr(DataLoader, "__iter__", DataLoader.__iter__)
     monkeypatch.setattr(autograd, "_listeners", [])
-    monkeypatch.setattr(optimizers, "_listeners", [])
     monkeypatch.setattr(recorder, "STEP_LISTENERS", listeners)
     monkeypatch.setattr(recorder, "FaultTrigger", Mock())
-    recorder.StepRecorder(VerificationPlan(steps=8), RecordFiles(tmp_path)).attach()
-    with register_optimizer_step_post_hook(lambda *_: listeners[0](next(steps), Mock())):
+    with ExitStack() as stack:
+        monkeypatch.setattr(recorder, "add_update_listener", lambda *args: stack.callback(add_update_listener(*args)))
+        recorder.StepRecorder(VerificationPlan(steps=8), RecordFiles(tmp_path)).attach()
+        stack.callback(add_update_listener(AfterUpdate.LOOP, lambda _: listeners[0](next(steps), Mock())))
         yield RecordFiles(tmp_path)
 
 

@@ -20,7 +20,6 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from disttrain_contract import env
 from disttrain_contract.failures import FailureClass
@@ -42,9 +41,9 @@ from disttrain_runtime.rank.step_timer import TIMER
 from disttrain_runtime.serialization.non_finite import ValueClass, scan_values
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.torch_compat.autograd import is_capturing_graph
-from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.lazy import has_default_group
 from disttrain_runtime.torch_compat.optimizers import INIT_OPTIMIZER_STATE, record_step
+from disttrain_runtime.torch_compat.updates import AfterUpdate, BeforeUpdate, add_update_listener
 
 CHECK_SECONDS, MAX_CHECK_FRACTION = 1.0, 0.002
 """The shortest interval between two periodic checks of the weights, and the fraction of the time that they may take."""
@@ -328,9 +327,8 @@ _initialized_by_empty_step: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
 def install() -> None:
     """Register the hooks."""
-    # torch.compile would otherwise trace the hooks of a compiled optimizer, and compile again for each step number.
-    register_optimizer_step_pre_hook(disable_dynamo(_before_step))
-    register_optimizer_step_post_hook(disable_dynamo(_after_step))
+    add_update_listener(BeforeUpdate.OBSERVER, _before_step)
+    add_update_listener(AfterUpdate.OBSERVER, _after_step)
     _DESTRUCTOR.replace(lambda _: _before_destruction)
     _LOAD_WEIGHTS.install(_record_load)
 
@@ -359,14 +357,14 @@ def _get_observer() -> ScriptObserver | None:
 
 
 @guarded(Feature.STEP_COUNTING)
-def _before_step(optimizer: Optimizer, *_: object) -> None:
+def _before_step(optimizer: Optimizer) -> None:
     record_step(optimizer)
     if not _is_helper and not _is_initializing_state(optimizer) and (observer := _get_observer() or _start_observer()):
         observer.begin_update(optimizer)
 
 
 @guarded(Feature.STEP_COUNTING)
-def _after_step(optimizer: Optimizer, *_: object) -> None:
+def _after_step(optimizer: Optimizer) -> None:
     if (observer := _get_observer()) is not None:
         observer.end_update(optimizer)
 

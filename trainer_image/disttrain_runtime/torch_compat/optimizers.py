@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import functools
 import re
 import weakref
-from collections.abc import Callable
 from typing import Any
 
 from torch.optim import Optimizer
 from torch.optim.optimizer import (
     _global_optimizer_post_hooks,
     _global_optimizer_pre_hooks,
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
 )
 
 from disttrain_runtime.system.patching import Feature, Patch, Scope
-from disttrain_runtime.torch_compat.compiler import disable_dynamo
 
 HAS_STEPPED = "_opt_called"
 """The attribute of an optimizer without which a scheduler warns that it steps first."""
@@ -78,29 +73,3 @@ def is_bookkeeping(name: object) -> bool:
     """Return whether an optimizer has an attribute or a default only for the present process or step."""
     is_hook_table = isinstance(name, str) and name.startswith("_optimizer_") and name.endswith("_hooks")
     return is_hook_table or name in _BOOKKEEPING
-
-
-UpdateListener = Callable[[Optimizer], None]
-_listeners: list[tuple[UpdateListener, UpdateListener]] = []
-
-
-def add_update_listener(before: UpdateListener, after: UpdateListener) -> Callable[[], None]:
-    """Call two functions around the step of each optimizer, and return one that ends this."""
-    _register_hooks()
-    _listeners.append((before, after))
-    return functools.partial(_listeners.remove, (before, after))
-
-
-@functools.cache
-def _register_hooks() -> None:
-    def notify_before(optimizer: Optimizer, *_: object) -> None:
-        for before, _after in _listeners:
-            before(optimizer)
-
-    def notify_after(optimizer: Optimizer, *_: object) -> None:
-        for _before, after in _listeners:
-            after(optimizer)
-
-    register_optimizer_step_pre_hook(disable_dynamo(notify_before))
-    handle: Any = register_optimizer_step_post_hook(disable_dynamo(notify_after))
-    handle.hooks_dict_ref().move_to_end(handle.id, last=False)  # Other hooks end the step of a script's loop.

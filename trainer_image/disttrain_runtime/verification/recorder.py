@@ -37,7 +37,7 @@ from disttrain_runtime.torch_compat.autograd import add_backward_listener, is_ba
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
 from disttrain_runtime.torch_compat.data import add_pass_listener
 from disttrain_runtime.torch_compat.modules import get_non_persistent_names
-from disttrain_runtime.torch_compat.optimizers import add_update_listener
+from disttrain_runtime.torch_compat.updates import AfterUpdate, BeforeUpdate, add_update_listener
 from disttrain_runtime.verification.faults import FaultTrigger, report_step
 from disttrain_runtime.verification.files import RecordFiles
 
@@ -126,7 +126,8 @@ class StepRecorder:
 
         add_pass_listener(self._begin_pass)
         _CALL_MODULE.replace(lambda _: call)
-        add_update_listener(self._begin_update, lambda optimizer: self._get_outcomes().end_update(optimizer))
+        add_update_listener(BeforeUpdate.VERIFICATION, self._begin_update)
+        add_update_listener(AfterUpdate.VERIFICATION, lambda optimizer: self._get_outcomes().end_update(optimizer))
         add_backward_listener(self._begin_backward)
         STEP_LISTENERS.append(self._end_step)
 

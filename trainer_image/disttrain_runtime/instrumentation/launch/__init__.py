@@ -30,7 +30,7 @@ SCRIPT_VARIABLE = "DISTTRAIN_COMMAND_SCRIPT"
 
 _HOOKS = (
     ("torch.distributed", "group", "watch_groups"),
-    ("torch.optim.optimizer", "group", "watch_steps"),
+    ("torch", "group", "watch_steps"),
     ("torch.distributed.launcher.api", "launchers", "replace_elastic_agent"),
     ("accelerate.utils.launch", "launchers", "replace_accelerate_launchers"),
     ("accelerate.state", "frameworks", "default_to_cpu_group"),

@@ -65,14 +65,17 @@ def watch_groups(dist: ModuleType) -> None:
     replacement.replace_copies(lambda module, value: module in _IMPORTERS and value is replacement.original)
 
 
-def watch_steps(optimizer_module: ModuleType) -> None:
+def watch_steps(_torch: ModuleType) -> None:
     """Report the first optimizer step, and one more after `CONFIRM_SECONDS`."""
+    # This module also loads while torch is still being imported.
+    from disttrain_runtime.torch_compat.updates import AfterUpdate, add_update_listener
+
     first_step_at: float | None = None
     is_done = False
 
-    def after_step(*_: object) -> None:
+    def after_step(_optimizer: object) -> None:
         nonlocal first_step_at, is_done
-        if is_done or _is_compiling():
+        if is_done:
             return
         if first_step_at is None:
             first_step_at = time.monotonic()
@@ -82,11 +85,7 @@ def watch_steps(optimizer_module: ModuleType) -> None:
             is_done = True
             _report_step(GroupEventKind.STILL_STEPPING)
 
-    optimizer_module.register_optimizer_step_post_hook(after_step)
-
-
-def _is_compiling() -> bool:
-    return bool(sys.modules["torch"].compiler.is_compiling())
+    add_update_listener(AfterUpdate.GROUP_CHECK, after_step)
 
 
 @guarded(Feature.QUIET_LOOKUPS)

@@ -44,7 +44,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from disttrain_runtime.distributed.arrival import wait_for_arrivals
 from disttrain_runtime.instrumentation.loops import marks
@@ -58,6 +57,7 @@ from disttrain_runtime.recovery.session import connect_for_training
 from disttrain_runtime.system.patching import Feature
 from disttrain_runtime.torch_compat.autograd import add_backward_listener
 from disttrain_runtime.torch_compat.compiler import disable_dynamo
+from disttrain_runtime.torch_compat.updates import AfterUpdate, BeforeUpdate, add_update_listener
 
 _ARRIVAL_SECONDS = 30
 """How long a rank waits for the others at a loop that may be its own."""
@@ -82,8 +82,8 @@ def install() -> None:
     cursor.install()
     script_group.install()
     outputs.install()
-    register_optimizer_step_pre_hook(disable_dynamo(_before_step))
-    register_optimizer_step_post_hook(disable_dynamo(_after_step))
+    add_update_listener(BeforeUpdate.LOOP, _before_step)
+    add_update_listener(AfterUpdate.LOOP, _after_step)
     add_backward_listener(_count_backward)
 
 
@@ -157,14 +157,14 @@ def _record_failure(call: LoopCall) -> Iterator[None]:
         raise
 
 
-def _before_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
+def _before_step(optimizer: torch.optim.Optimizer) -> None:
     if (call := _get_call()) is not None:
         with _record_failure(call):
             if call.is_own(optimizer):
                 call.begin_update(optimizer)
 
 
-def _after_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
+def _after_step(optimizer: torch.optim.Optimizer) -> None:
     if (call := _get_call()) is not None and call.is_own(optimizer):
         with _record_failure(call):
             call.end_update(optimizer)

@@ -23,7 +23,7 @@ from disttrain_runtime.torch_compat.autograd import (
     is_backward_running,
     is_capturing_graph,
 )
-from disttrain_runtime.torch_compat.optimizers import add_update_listener
+from disttrain_runtime.torch_compat.updates import AfterUpdate, BeforeUpdate, add_update_listener
 
 MAX_LOSSES = 40
 """Of a step with more backward passes, the earlier losses are added up."""
@@ -82,7 +82,11 @@ class OutcomeRecorder:
     @contextmanager
     def attach(self) -> Iterator[None]:
         """Record the backward passes and the updates inside the block."""
-        removers = add_backward_listener(self.add_losses), add_update_listener(self.begin_update, self.end_update)
+        removers = (
+            add_backward_listener(self.add_losses),
+            add_update_listener(BeforeUpdate.REPEATS, self.begin_update),
+            add_update_listener(AfterUpdate.REPEATS, self.end_update),
+        )
         try:
             yield
         finally:

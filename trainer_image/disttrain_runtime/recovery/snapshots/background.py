@@ -24,7 +24,7 @@ from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.step_timer import TIMER, Part
 from disttrain_runtime.recovery.snapshots.schedule import Blocker
 from disttrain_runtime.system.patching import Feature, Patch, Scope
-from disttrain_runtime.torch_compat.optimizers import add_update_listener
+from disttrain_runtime.torch_compat.updates import AfterUpdate, BeforeUpdate, add_update_listener
 
 DeferredCheck = Callable[[Group], Callable[[], None] | None]
 """Finishes a review on any thread. Collective. It returns None on all ranks unless the state is as healthy as before.
@@ -86,7 +86,8 @@ class BackgroundCopy:
         self._outcome: CopyOutcome | None = None
         self.waited_seconds = 0.0
         with ExitStack() as stack:
-            stack.callback(add_update_listener(self._begin_update, lambda _: self._may_check.set()))
+            stack.callback(add_update_listener(BeforeUpdate.SNAPSHOT, self._begin_update))
+            stack.callback(add_update_listener(AfterUpdate.SNAPSHOT, lambda _: self._may_check.set()))
             stack.enter_context(_FREE.apply(self._resize_storage))
             if device.type == "cuda":
                 stack.enter_context(_RELEASE.apply(self._call_after_end))

@@ -31,7 +31,7 @@ from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compi
 from disttrain_runtime.strategies.script.exchange import Exchange, GradientExchange, ParameterExchange, Traffic
 from disttrain_runtime.torch_compat import ddp as ddp_compat
 from disttrain_runtime.torch_compat.autograd import add_backward_listener
-from disttrain_runtime.torch_compat.optimizers import add_update_listener
+from disttrain_runtime.torch_compat.updates import BeforeUpdate, add_update_listener
 
 POWER_SGD_WARMUP_STEPS = 10
 """Without them, a small GPT-2 ended with a loss of 2.08 instead of 1.93. Thirty were no better than ten."""
@@ -79,7 +79,7 @@ class DDPStrategy(ScriptStrategy, Adapter):
             if self._group.world_size > 1:
                 self._target = target
                 stack.callback(add_backward_listener(self._begin_backward))
-                stack.callback(add_update_listener(self._begin_update, lambda _: None))
+                stack.callback(add_update_listener(BeforeUpdate.STRATEGY, self._begin_update))
                 stack.enter_context(watch_scalers(self._note_scaler, lambda _: None))
             yield
 
