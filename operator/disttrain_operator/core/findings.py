@@ -51,7 +51,7 @@ MAX_TOLERANCES = 32
 
 def find_failure(observed: ObservedJob, now: datetime) -> MemberFailure | None:
     """Return damaged state or a hang, if the job acts on it."""
-    return _find_damage(observed) or _find_hang(observed, now)
+    return _find_damage_failure(observed) or _find_hang(observed, now)
 
 
 def tolerate(status: Status, cause: MemberFailure, now: datetime, factor: float | None = None) -> Plan:
@@ -83,7 +83,7 @@ def explain_inaction(observed: ObservedJob, status: Status, failure_class: Failu
     elif failure_class is FailureClass.STRAGGLER:
         if obstacle := _describe_move_obstacle(observed):
             why = f"the worker is not moved, because {obstacle}"
-    elif (finding := find_damage(observed)) is not None:
+    elif (finding := find_reported_damage(observed)) is not None:
         why = _describe_damage_obstacle(observed, finding)
         if finding.may_be_harmless and status.find_tolerance(failure_class, HARMLESS_LOCATION):
             location = HARMLESS_LOCATION
@@ -97,7 +97,7 @@ def explain_inaction(observed: ObservedJob, status: Status, failure_class: Failu
 # Damaged state
 
 
-def find_damage(observed: ObservedJob) -> Finding | None:
+def find_reported_damage(observed: ObservedJob) -> Finding | None:
     """Return the earliest finding of this incarnation, preferring one for which the ranks wait, and then NaN."""
     incarnation = observed.job.status.incarnation
     reports = (pod.report for pod in group.member_pods(observed).values())
@@ -117,7 +117,8 @@ def describe_damage(observed: ObservedJob, status: Status, finding: Finding) -> 
 
 def release_ranks(observed: ObservedJob) -> Iterator[Assign]:
     """Let the ranks continue if they wait for the decision on a finding that the job does not act on."""
-    if (finding := find_damage(observed)) is None or not finding.is_waiting or _find_damage(observed) is not None:
+    finding = find_reported_damage(observed)
+    if finding is None or not finding.is_waiting or _find_damage_failure(observed) is not None:
         return
     job = observed.job
     own = () if finding.may_be_harmless else (finding.failure_class,)
@@ -133,8 +134,9 @@ def release_ranks(observed: ObservedJob) -> Iterator[Assign]:
             yield Assign(pod.uid, replace(notice, group_rank=group_rank))
 
 
-def _find_damage(observed: ObservedJob) -> MemberFailure | None:
-    finding = find_damage(observed)
+def _find_damage_failure(observed: ObservedJob) -> MemberFailure | None:
+    """Return the reported damage as a failure, or None if there is none or the job only warns of it."""
+    finding = find_reported_damage(observed)
     if finding is None or finding.failure_class in group.list_tolerated(observed.job):
         return None
     if finding.may_be_harmless and group.tolerates_harmless(observed.job):

@@ -902,7 +902,7 @@ def _update_learning(observed: ObservedJob, status: Status, now: datetime) -> St
     """Report NaN, differing replicas, and steps that do not change the parameters. The job keeps running."""
     kind = WarningType.LEARNING
     reported = progress.find_progress(observed)
-    if (finding := findings.find_damage(observed)) is not None:
+    if (finding := findings.find_reported_damage(observed)) is not None:
         message = findings.describe_damage(observed, status, finding)
         if finding.failure_class is FailureClass.NON_FINITE:
             return set_warning(status, kind, NON_FINITE_WEIGHTS, message, now)
