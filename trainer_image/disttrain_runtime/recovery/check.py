@@ -1,9 +1,16 @@
-"""Check: `Reviewer` finds out which state a recovery would restore while there is no failure.
+"""`Reviewer`: tests the live state while there is no failure, so that a recovery does not restore a wrong one.
 
-A *review* is a test of the live state that all ranks make together, after the first steps of a process and before each
-snapshot and checkpoint. They test that the state can be saved and loaded, and compare it between the replicas instead
-of assuming that it is equal. Where it has always differed, each rank gets files of its own in a checkpoint. NaN, and a
-difference between replicas that had agreed, are findings for the operator; see `damage`.
+All ranks make a *review* together, at a sync point after the first steps of a process and before each snapshot and
+checkpoint. It has two halves:
+
+1. `find_problems` tests that the state can be saved and loaded. A *problem* is state that a recovery would lose. The
+   job's status names it, and training continues unless the job requires exact recoveries.
+2. `check_state` looks for NaN and infinite values, and compares the replicas. A *finding* is damage that a return to an
+   earlier state may heal. It goes to the operator, which restarts the ranks or lets them continue.
+
+Scripts do on purpose much of what looks like damage: a mask contains infinities, `GradScaler` skips updates, and local
+SGD lets replicas differ. So only a change is a finding, such as a difference between replicas that had agreed. Where
+they have always differed, each rank gets files of its own in a checkpoint.
 """
 
 from __future__ import annotations
@@ -42,7 +49,7 @@ MAX_TIME_FRACTION = 0.004
 MAX_LOSS_REVIEW_FRACTION = 0.01
 """The fraction of the time for the reviews that losses request because they are not finite, which may be harmless."""
 EXTRA_TRACED_STEPS = 20
-"""For how many steps after `Membership.damaged_step` the gradients are still traced."""
+"""For how many steps after the step of an earlier finding the gradients are still traced."""
 MAX_UNCHECKED_SKIPS = 8
 """How many updates `GradScaler` may skip within one step of a loop before its scale is read."""
 
@@ -63,6 +70,8 @@ class _Compared:
         is_scale_below_one: Whether its scale has also fallen that far.
         has_trained: Whether any weights differ from the initial ones.
         has_changed: Whether any weights differ from the previous check.
+        has_news: Whether any rank has found something that the status does not say yet.
+        has_suspect_loss: Whether any rank has had a loss that was not finite since the previous check.
     """
 
     step: int
@@ -108,7 +117,9 @@ class Reviewer:
         self.num_shards = group.world_size if call.is_sharded else 1
         self._next_review = 0.0
         self._digest: str | None = None
+        """The digest of this rank's weights at the last check."""
         self._num_reported = -1
+        """How many of this rank's problems are published. It starts below zero, so that having none is news too."""
         self._handler = handler
         self.detector = DamageDetector(group, state)
         self._non_finite: Finding | None = None
@@ -117,8 +128,12 @@ class Reviewer:
         self._has_seen_suspect_loss = False
         self.loss_scale = LossScale()
         self._initial_digest: str | None = None
+        """The digest of this rank's weights before their first update."""
         self._has_begun = False
-        self._compared_step = self._unreduced_step = 0
+        self._compared_step = 0
+        """The last step after which the replicas were compared or restored."""
+        self._unreduced_step = 0
+        """The last step in which DDP did not average the gradients, as under `no_sync`."""
         self._intact_step = 0
         """The last step after which the state was checked or restored, and was finite."""
 
@@ -131,19 +146,24 @@ class Reviewer:
         if self._call.is_task:  # A script may still change its weights before its first step.
             self.begin_step(client)
         damaged_step = self._runtime.config.identity.damaged_step
-        if step < damaged_step and (step or self._call.is_task):
+        repeats_damaged_step = step < damaged_step
+        # Without a restored step, only a task is sure to repeat the same training. A script may have several calls.
+        is_same_training = step > 0 or self._call.is_task
+        if repeats_damaged_step and is_same_training:
             self._start_trace(damaged_step)
             if self._state.is_scale_falling:
                 lost = f"the updates that GradScaler had skipped up to step {step}"
                 self._runtime.checks.add_not_restored(lost, Check.WEIGHTS)
 
     def _start_trace(self, step: int) -> None:
+        """Record for each step until shortly after this one whether it is finite, to find where a NaN begins."""
         if self._call.compares_steps and not self.detector.trace.is_active:
             self.detector.trace.start(step + EXTRA_TRACED_STEPS)
 
     def begin_step(self, client: SessionClient) -> None:
         """Record the weights before their first update. Only that waits for the device."""
-        if not (self._has_begun or self._state.has_trained):
+        has_initial_weights = not self._has_begun and not self._state.has_trained
+        if has_initial_weights:
             self._has_begun = True
             with suppress(Exception):  # A lazy module has no values yet, so its first check takes this place.
                 read_digest, is_finite = start_weight_digest(client.list_weights())
@@ -158,9 +178,15 @@ class Reviewer:
         self.detector.end_step(client, step)
 
     def check_skipped_updates(self, client: SessionClient, step: int) -> None:
-        """See `TrainingSession.check_skipped_updates`."""
+        """Look for a collapsed loss scale in a loop for which a skipped update is not a step.
+
+        Such a loop reaches no sync point while `GradScaler` skips every update, so no review would notice. Collective
+        once the scale has collapsed.
+        """
         is_reported = self._non_finite is not None and not self._non_finite.may_be_harmless
-        if self.loss_scale.num_updates <= MAX_UNCHECKED_SKIPS or is_reported:
+        # A few skipped updates are normal while the scale settles, and reading it waits for the device.
+        has_many_skips = self.loss_scale.num_updates > MAX_UNCHECKED_SKIPS
+        if is_reported or not has_many_skips:
             return
         self.detector.end_step(client, step + 1)
         if (trend := self.loss_scale.read_trend(step)) is ScaleTrend.BELOW_ONE:
@@ -205,19 +231,21 @@ class Reviewer:
         return at >= self._next_review
 
     def review(self, client: SessionClient, step: int) -> bool:
-        """Test the state and compare it between the replicas. Return `is_finite`. Collective.
+        """Test the state, compare it between the replicas, and return whether it may be saved. Collective.
 
         Raises:
             InexactRecoveryError: Some state would be lost, and the job has set `spec.recovery.requireExact`.
         """
         began = self._runtime.clock()
         self.find_problems(client, step)
-        if self.check_state(client, step):
+        has_news = self.check_state(client, step)
+        if has_news:
             self.publish_news()
         now = self._runtime.clock()
-        self._next_review = now + (now - began - self.finding_seconds) / MAX_TIME_FRACTION
+        seconds = now - began - self.finding_seconds
+        self._next_review = now + seconds / MAX_TIME_FRACTION
         if self._has_seen_suspect_loss:
-            self._next_loss_review = now + (now - began - self.finding_seconds) / MAX_LOSS_REVIEW_FRACTION
+            self._next_loss_review = now + seconds / MAX_LOSS_REVIEW_FRACTION
         return self.is_finite
 
     def find_problems(self, client: SessionClient, step: int) -> None:
@@ -225,12 +253,15 @@ class Reviewer:
         checks = self._runtime.checks
         self.repeats.report_progress()
         client.prepare_review()
-        data_obstacle = STREAM_OBSTACLE if checks.has_stream_without_state else client.describe_data_obstacle()
+        data_obstacle = STREAM_OBSTACLE
+        if not checks.has_stream_without_state:
+            data_obstacle = client.describe_data_obstacle()
         self._status.report_restart_obstacle(script_files.current.describe_set_up_obstacle() or data_obstacle)
-        if self._num_reported < 0 and any(map(has_hook_state, client.list_wrappers())):
+        is_first_review = self._num_reported < 0
+        if is_first_review and _has_stateful_hook(client):
             lost = "the state of DDP's communication hook"
             self._status.add_problem(lost, "Use a hook without state, such as bf16_compress_hook")
-            if checks.is_pending:
+            if checks.is_pending:  # This process has restored a state, so the loss has already happened.
                 checks.add_not_restored(lost)
         while SAMPLER_PROBLEMS:
             self._status.add_problem(*SAMPLER_PROBLEMS.pop())
@@ -239,9 +270,17 @@ class Reviewer:
                 self._status.add_problem(lost, fix)
 
     def check_state(self, client: SessionClient, step: int, *, is_final: bool = False) -> bool:
-        """Look for damaged values and differing replicas, and return whether any rank `has_news`. Collective.
+        """Look for damaged values and differing replicas, which is the second half of a review. Collective.
 
         After a finding, this returns only if training continues with it.
+
+        Args:
+            client: The training call.
+            step: The number of completed steps.
+            is_final: Whether training has ended, after which a hook may have changed the weights of a single rank.
+
+        Returns:
+            Whether any rank has found something that the status does not say yet.
         """
         with reuse_lookups():
             compared = self._start_comparison(client, step)(self._group)
@@ -259,7 +298,7 @@ class Reviewer:
         names = (name for name in (_WEIGHTS, _RATES, _OPTIMIZER) if name in compared.differing)
         differing = {name: compared.checksums.get(name) for name in names}
         if (finding := self._find_divergence(client, step, differing, is_final=is_final)) is not None:
-            self._handle(finding)
+            self._report_finding(finding)
         self.detector.trace.clear()
         self._record_check(client, compared, finding, is_final=is_final)
         return compared.has_news
@@ -270,43 +309,63 @@ class Reviewer:
         return self.is_finite and not self._state.is_scale_falling
 
     def defer_check(self, client: SessionClient, step: int) -> DeferredCheck:
-        """Begin `check_state`, for a snapshot that reads the large tensors later. This does not communicate.
+        """Begin a check for a background snapshot, which reads the large tensors later. This does not communicate.
 
-        Such a check only confirms that nothing is new. Anything else is left to `check_state` at a later step, which
+        Such a check only confirms that nothing is new. Anything else is left to a blocking check at a later step, which
         has the live state to find the cause.
+
+        Returns:
+            A collective for the snapshot's thread. It returns a function that records the passed check, or None if the
+            snapshot must be discarded.
         """
-        compare, state = self._start_comparison(client, step), self._state
-        known = {_WEIGHTS, _RATES} if not state.are_replicas_equal else set()
-        known |= {_OPTIMIZER} if not state.are_optimizers_equal else set()
+        compare = self._start_comparison(client, step)
+        known_differences: set[str] = set()
+        if not self._state.are_replicas_equal:
+            known_differences |= {_WEIGHTS, _RATES}
+        if not self._state.are_optimizers_equal:
+            known_differences.add(_OPTIMIZER)
 
         def finish(group: Group) -> Callable[[], None] | None:
             compared = compare(group)
-            if compared.damage or compared.is_scale_falling or compared.has_suspect_loss or compared.differing - known:
+            may_be_damaged = bool(compared.damage) or compared.is_scale_falling or compared.has_suspect_loss
+            has_new_difference = bool(compared.differing - known_differences)
+            if may_be_damaged or has_new_difference:
                 return None
             return lambda: self._record_check(client, compared)
 
         return finish
 
     def _start_comparison(self, client: SessionClient, step: int) -> Callable[[Group], _Compared]:
-        """Measure this rank's state, and return a collective that needs the reads of `defer_reads`."""
+        """Measure this rank's state, and return a collective that compares it with the other ranks.
+
+        A background snapshot must have read the large tensors before it calls that collective.
+        """
         optimizers, num_shards = self._state.optimizers, self.num_shards
         weights = client.list_weights()
         read_digest, is_finite = start_weight_digest(weights)
         readers: dict[str, Callable[[], object]] = {}
-        if weights and num_shards < self._group.world_size and not self._state.has_local_steps:
+        has_replicas = bool(weights) and num_shards < self._group.world_size
+        if has_replicas and not self._state.has_local_steps:  # With a strategy such as DiLoCo, they differ by design.
             readers[_WEIGHTS] = read_digest
             if optimizers is not None:
-                rates, read_optimizers = digest_state(optimizers.list_learning_rates()), optimizers.start_checksums()
-                readers |= {_RATES: lambda: _hash(rates), _OPTIMIZER: lambda: _hash(read_optimizers())}
-        own = self.detector.check_values(client, are_weights_finite=is_finite)
+                rates = digest_state(optimizers.list_learning_rates())
+                read_optimizers = optimizers.start_checksums()
+                readers[_RATES] = lambda: _hash(rates)
+                readers[_OPTIMIZER] = lambda: _hash(read_optimizers())
+        own_damage = self.detector.check_values(client, are_weights_finite=is_finite)
         trend = self.loss_scale.read_trend(step)
-        own = max(own, Damage.LOSS_SCALE) if trend is ScaleTrend.COLLAPSED else own
-        numbers = [own, trend, self.has_news, self.repeats.non_finite_step]
-        earlier = self._initial_digest, self._digest
+        if trend is ScaleTrend.COLLAPSED:
+            own_damage = max(own_damage, Damage.LOSS_SCALE)
+        # These are read now, because training may have continued when the collective runs.
+        numbers = [own_damage, trend, self.has_news, self.repeats.non_finite_step]
+        initial_digest, previous_digest = self._initial_digest, self._digest
 
         def compare(group: Group) -> _Compared:
-            digest, checksums = read_digest(), {name: read() for name, read in readers.items()}
-            agreed = start_comparison(group, [*numbers, *(digest != each for each in earlier)], checksums, num_shards)()
+            digest = read_digest()
+            checksums = {name: read() for name, read in readers.items()}
+            changes = [digest != initial_digest, digest != previous_digest]
+            agreed = start_comparison(group, [*numbers, *changes], checksums, num_shards)()
+            # Each number is now the maximum over the ranks.
             damage, worst_trend, has_news, loss_step, has_trained, has_changed = agreed.numbers
             return _Compared(
                 step=step,
@@ -329,7 +388,7 @@ class Reviewer:
     ) -> None:
         """Record a check that has found finite values."""
         step = compared.step
-        if not compared.is_scale_falling:
+        if not compared.is_scale_falling:  # Finite weights prove nothing while the updates are skipped.
             self._intact_step = step
             if finding is None:
                 self._status.verified_step = step
@@ -339,59 +398,108 @@ class Reviewer:
         client.check_weights(
             WeightReview(step=step, has_changed=compared.has_changed, are_replicas_equal=are_equal, finding=finding)
         )
-        if compared.checksums or compared.differing:
+        # Shards without replicas, and the replicas of a strategy with local steps, are not compared.
+        were_replicas_compared = bool(compared.checksums or compared.differing)
+        if were_replicas_compared:
             self._record_replicas(compared.differing, step, is_final=is_final)
+
+    # Findings
 
     def _judge_values(self, damage: Damage, step: int) -> None:
         """Report damaged values when they appear, and when they are gone or have proved harmless. Collective."""
         known = self._non_finite
-        if known is not None and known.may_be_harmless and not damage.may_be_harmless:
-            self._runtime.reporter.report_observation(replace(known, is_resolved=True))
-            known = None  # The operator has not decided on this damage yet.
         if known is None:
             if damage:
-                are_replicas = self._intact_step and self._state.are_replicas_equal
-                num_shards = self.num_shards if are_replicas else self._group.world_size
-                found = self.detector.describe_non_finite(damage, step, self.repeats.non_finite_step, num_shards)
-                self._status.check_losses()
-                has_risen = bool(self._group.is_rank_zero and self._status.progress.has_rising_loss())
-                found = replace(found, follows_rising_loss=bool(self._group.all_reduce_max([has_risen])[0]))
-                self._handle(found)
-                self._non_finite = found
-                self._status.add_note(
-                    "the state has been NaN or infinite, and gets no snapshot or checkpoint while it is"
-                )
+                self._report_non_finite(damage, step)
+            return
+        # For example, training has continued with an infinite weight, and now there is a NaN. The operator has not
+        # decided on that yet.
+        has_worsened = known.may_be_harmless and not damage.may_be_harmless
+        if has_worsened:
+            self._report_resolved(known)
+            self._report_non_finite(damage, step)
             return
         # A moment that has overflowed, or a mask that was set late, must not cost a working model its checkpoints.
-        is_harmless = damage is Damage.OPTIMIZER or (
-            damage is Damage.INFINITE_WEIGHTS and not self._has_seen_suspect_loss
-        )
-        if not damage or (is_harmless and step > known.step):
+        is_overflowed_moment = damage is Damage.OPTIMIZER
+        is_late_mask = damage is Damage.INFINITE_WEIGHTS and not self._has_seen_suspect_loss
+        has_trained_since = step > known.step
+        has_proved_harmless = (is_overflowed_moment or is_late_mask) and has_trained_since
+        if not damage or has_proved_harmless:
             self.detector.allow_values()
             self._non_finite = None
-            self._runtime.reporter.report_observation(replace(known, is_resolved=True))
+            self._report_resolved(known)
+
+    def _report_non_finite(self, damage: Damage, step: int) -> None:
+        """Report new damage and the ranks on which it began. If training continues, it is not saved. Collective."""
+        # A rank stands out from its replicas only if they were once seen to be intact and equal.
+        num_shards = self._group.world_size
+        had_equal_replicas = self._intact_step > 0 and self._state.are_replicas_equal
+        if had_equal_replicas:
+            num_shards = self.num_shards
+        finding = self.detector.describe_non_finite(damage, step, self.repeats.non_finite_step, num_shards)
+        # A NaN after rising losses points to the training itself, such as its learning rate, and not to the hardware.
+        self._status.check_losses()
+        has_risen = bool(self._group.is_rank_zero and self._status.progress.has_rising_loss())
+        finding = replace(finding, follows_rising_loss=bool(self._group.all_reduce_max([has_risen])[0]))
+        self._report_finding(finding)
+        self._non_finite = finding
+        self._status.add_note("the state has been NaN or infinite, and gets no snapshot or checkpoint while it is")
+
+    def _report_resolved(self, finding: Finding) -> None:
+        self._runtime.reporter.report_observation(replace(finding, is_resolved=True))
 
     def _find_divergence(
         self, client: SessionClient, step: int, differing: Mapping[str, object], *, is_final: bool
     ) -> Finding | None:
-        """Return a finding if the replicas differ in a part in which they had agreed. Collective."""
+        """Return a finding if the replicas differ in a part in which they had agreed. Collective.
+
+        `differing` has this rank's checksum of each part that differs.
+        """
         state = self._state
-        if not differing or not state.are_replicas_equal:
+        is_new_difference = bool(differing) and state.are_replicas_equal
+        if not is_new_difference:
             return None
         # After the check of the last step, a final hook may change the weights of one rank.
-        had_agreed = state.has_trained and not (is_final and step == self._compared_step)
-        expected = {_WEIGHTS: had_agreed or self._call.is_task, _OPTIMIZER: had_agreed and state.are_optimizers_equal}
-        if not (parts := {name: checksum for name, checksum in differing.items() if expected.get(name)}):
+        follows_last_check = is_final and step == self._compared_step
+        # Equal initial weights prove nothing, because ranks that train separately may share a seed.
+        had_agreed = state.has_trained and not follows_last_check
+        must_be_equal = {
+            _WEIGHTS: had_agreed or self._call.is_task,  # The runtime itself synchronizes the replicas of a task.
+            _OPTIMIZER: had_agreed and state.are_optimizers_equal,  # Under ZeRO, each rank has always had its own.
+        }
+        parts = {name: checksum for name, checksum in differing.items() if must_be_equal.get(name)}
+        if not parts:
             return None
-        has_local_steps = self._unreduced_step > self._compared_step
-        has_local_steps |= any(map(has_hook_state, client.list_wrappers()))
-        has_own_updates = has_local_steps or _RATES in differing or not state.are_optimizers_equal
-        excused = set(Vote) if not self._call.is_task and (is_final or has_own_updates) else set()
-        if _OPTIMIZER in parts and not has_own_updates:  # Loading the best weights leaves the optimizer as it is.
-            excused.discard(Vote.MAJORITY)
+        excused = self._list_excused_votes(
+            client,
+            has_different_rates=_RATES in differing,
+            has_optimizer_diverged=_OPTIMIZER in parts,
+            is_final=is_final,
+        )
         return self.detector.describe_divergence(client, step, parts, self.num_shards, excused=excused)
 
-    def _handle(self, finding: Finding) -> None:
+    def _list_excused_votes(
+        self, client: SessionClient, *, has_different_rates: bool, has_optimizer_diverged: bool, is_final: bool
+    ) -> set[Vote]:
+        """Return the divisions of the replicas for which the script itself may have made most tensors differ."""
+        if self._call.is_task:
+            return set()
+        # A script may switch to local SGD after a warm-up, with `no_sync` or with a communication hook.
+        has_local_steps = self._unreduced_step > self._compared_step or _has_stateful_hook(client)
+        # The rates differ if, for example, a scheduler follows each rank's own validation loss.
+        has_own_updates = has_local_steps or has_different_rates or not self._state.are_optimizers_equal
+        if has_own_updates:
+            return set(Vote)
+        if not is_final:
+            return set()
+        # A final hook may load the best weights on one rank. That leaves the optimizer as it is, so it does not explain
+        # an optimizer that disagrees with the majority.
+        if has_optimizer_diverged:
+            return set(Vote) - {Vote.MAJORITY}
+        return set(Vote)
+
+    def _report_finding(self, finding: Finding) -> None:
+        """Hand a finding to the operator. This returns only if training continues with it."""
         began = self._runtime.clock()
         finding = replace(finding, verified_step=self._intact_step)
         with self._status.progress.paused():
@@ -399,12 +507,14 @@ class Reviewer:
         self.finding_seconds = self._runtime.clock() - began
 
     def _record_replicas(self, differing: frozenset[str], step: int, *, is_final: bool) -> None:
+        """Remember which parts differ between the replicas, so that each rank saves its own from now on."""
         state, checks = self._state, self._runtime.checks
         state.are_optimizers_equal &= _OPTIMIZER not in differing
         if names := " and ".join(sorted(differing - {_OPTIMIZER})):
             checks.add_failed(Check.REPLICAS)
             # A script may intend this, as in local SGD, and a final hook may change the weights of one rank.
-            if state.are_replicas_equal and not is_final:
+            has_begun_during_training = state.are_replicas_equal and not is_final
+            if has_begun_during_training:
                 self._status.add_note(
                     f"the {names} differ between the ranks after step {step}, so each rank is treated as a shard. If "
                     "the script does not intend that, check its synchronization and the hardware"
@@ -414,17 +524,19 @@ class Reviewer:
             checks.add_passed(Check.REPLICAS)
 
     def publish_news(self) -> None:
-        """Report what any rank `has_news` of. Collective.
+        """Put the problems and the results of checks of all ranks into the status. Collective.
 
         Raises:
-            InexactRecoveryError: See `review`.
+            InexactRecoveryError: Some state would be lost, and the job has set `spec.recovery.requireExact`.
         """
         if not self._runtime.checks.is_pending:
             self._runtime.checks.publish(self._group)
         self._num_reported = len(self._status.problems)
         merged = self._group.reduce_bytes_async(json.dumps(list(self._status.problems)).encode(), _merge_problems)()
         problems = tuple(json.loads(merged))
-        if problems or self._state.is_testable:
+        # An empty list says that all state is recoverable, which is not known of a state that cannot be tested.
+        is_conclusive = bool(problems) or self._state.is_testable
+        if is_conclusive:
             self._status.set_not_recoverable(problems)
         if problems and self._runtime.config.run.require_exact:
             self._group.barrier()  # The first rank that fails ends the others.
@@ -432,6 +544,11 @@ class Reviewer:
                 f"a recovery would not be exact: {'. '.join(problems)}. The job fails because "
                 "spec.recovery.requireExact is set"
             )
+
+
+def _has_stateful_hook(client: SessionClient) -> bool:
+    """Return whether DDP has a communication hook with state, such as PowerSGD or post-local SGD."""
+    return any(map(has_hook_state, client.list_wrappers()))
 
 
 def _merge_problems(messages: Sequence[bytes]) -> bytes:

@@ -1,13 +1,25 @@
 """`SyncPoints`: the actions between two steps, and their order.
 
-At most sync points, a rank only compares counters and reads the clock. The ranks have a barrier at their first ones,
-at fixed intervals of steps, and where a `StepCoordinator` has chosen one. There they review their state, take a
-snapshot, write a checkpoint and stop, as far as any rank asks for that. A periodic checkpoint follows a snapshot.
+A *sync point* is a place between two steps from which training could resume. The training session calls `run` at each.
+Usually a rank only compares counters and reads the clock there, and waits for neither its peers nor its device.
 
-A periodic snapshot of a large state is copied and reviewed during the next step. A later review waits for that first.
+Everything else needs all ranks, and so happens at a *barrier*. A sync point has one for either of two reasons:
 
-While a checkpoint is written from the snapshot, the next one is put off. The snapshot of a stop cancels the checkpoint
-instead.
+- A *fixed* request follows from facts that all ranks share, such as the step number, so they meet without a message.
+- A single rank wants something, for example because its clock says that a snapshot is due or it has received SIGTERM.
+  The ranks then choose one of the next sync points in the background.
+
+At the barrier, the requests of all ranks are combined into the *agreed* ones. Each decision that leads to a collective
+must rest on those, or on other values that are equal on all ranks. The ranks take the first action that applies:
+
+1. Stop, with a checkpoint.
+2. Write a checkpoint, after a snapshot.
+3. Take a snapshot, which copies the state into memory, after a review.
+4. Review the state: test that it can be saved, that it is finite, and that its replicas are equal.
+
+Two kinds of work continue while the next steps run. A periodic snapshot of a large state is copied and reviewed in the
+background, so later actions first wait for that copy. And a checkpoint is written from the memory of its snapshot, so
+the next snapshot is put off until the files are complete. A stop cancels that checkpoint instead.
 """
 
 from __future__ import annotations
@@ -57,11 +69,12 @@ class _StopEstimate:
     """One rank's input for the plan of a stop.
 
     Attributes:
-        seconds_left: The time until its pod is killed. See `Heartbeat.read_seconds_left`.
+        seconds_left: The time until its pod is killed, or None if the pod stays.
         save_seconds: The expected duration of a checkpoint.
         transfer_seconds: The expected duration of the transfer of a snapshot to the buddy.
         is_reading: Whether it is writing a checkpoint from the snapshot.
         is_saving_best: Whether that checkpoint has the best evaluation so far.
+        is_volume_hanging: Whether the volume has stopped answering its pod.
     """
 
     seconds_left: float | None
@@ -133,21 +146,35 @@ class SyncPoints:
         self._barriers = StepCoordinator(group)
         self._reports = StepCoordinator(group)
         run = runtime.config.run
-        intervals = [run.snapshot_every_steps or 0, run.checkpoint.every_steps or 0]
-        # Pods that were created at different times may have different settings.
-        self._snapshot_steps, self._save_steps = group.all_reduce_max(intervals if group.is_rank_zero else [0, 0])
+        # Pods that were created at different times may have different settings, so those of rank zero apply.
+        intervals = [0, 0]
+        if group.is_rank_zero:
+            intervals = [run.snapshot_every_steps or 0, run.checkpoint.every_steps or 0]
+        self._snapshot_steps, self._save_steps = group.all_reduce_max(intervals)
         self._stop_seconds = compute_stop_seconds(run.grace_seconds)
         self._has_volume = checkpoints.is_enabled and not run.checkpoint.is_remote_only
         self._requests = _NOTHING
+        """What this rank will ask for at the next barrier."""
         self._postponed: Request | None = None
         """The fixed requests of the last sync point, if it has postponed them."""
-        self._is_snapshot_lent = self._is_commit_requested = self._is_save_put_off = self._is_script_save_slow = False
+        self._is_snapshot_in_use = False
+        """Whether any rank writes a checkpoint from the last snapshot, which must therefore not be overwritten."""
+        self._is_commit_requested = False
+        """Whether this rank has written its shard of a checkpoint, and has asked for the barrier that commits it."""
+        self._is_save_put_off = False
+        """Whether a checkpoint was asked for while the previous one kept rank zero busy."""
+        self._is_script_save_slow = False
+        """Whether the script's last save took more than half of the time that a stop has."""
         self._snapshot_put_off_at: float | None = None
+        """Since when a snapshot has been waiting for a checkpoint to release the previous one."""
         self._continues_large_state = False
         """Whether earlier processes have made the first reviews, and snapshots in the background repeat them soon."""
         self._synced_at = runtime.clock()
         self._followed_save_at = -math.inf
-        self.step = self.count = self._synced_step = 0
+        """When a save of the script has last caused a request for a snapshot."""
+        self._synced_step = 0
+        """The step of the previous sync point. A loop may take several steps between two of them."""
+        self.step = self.count = 0
 
     def begin(self, client: SessionClient, step: int) -> None:
         """Start counting at the restored step. This does not communicate."""
@@ -164,8 +191,11 @@ class SyncPoints:
         self._checkpoints.wait()
         self._snapshots.finish_copy()
         checkpoint = self._checkpoints.committed_step or 0
-        snapshot = self._snapshots.latest.step if self._snapshots.latest is not None else 0
-        return snapshot if self._snapshots.is_enabled else checkpoint, checkpoint
+        if not self._snapshots.is_enabled:
+            return checkpoint, checkpoint
+        if self._snapshots.latest is None:
+            return 0, checkpoint
+        return self._snapshots.latest.step, checkpoint
 
     def discard_snapshot(self) -> None:
         """Drop this rank's parts, as the loss of its pod would. This does not communicate."""
@@ -175,9 +205,10 @@ class SyncPoints:
     def announce(self, *, is_training: bool = True) -> None:
         """Tell the agent from where a recovery would start. This does not communicate."""
         snapshots = self._snapshots
-        has_volume = self._checkpoints.is_enabled
-        mode = RecoveryMode.CHECKPOINT if has_volume else RecoveryMode.RESTART
-        effect = "returns to the last checkpoint" if has_volume else "starts training over, as there is no volume"
+        if self._checkpoints.is_enabled:
+            mode, effect = RecoveryMode.CHECKPOINT, "returns to the last checkpoint"
+        else:
+            mode, effect = RecoveryMode.RESTART, "starts training over, as there is no volume"
         if snapshots.obstacle:
             self._status.add_note(f"snapshots are off, so a failure {effect}: {snapshots.obstacle}", mode)
         if snapshots.shortage:
@@ -196,53 +227,88 @@ class SyncPoints:
         self.request_barrier()
 
     def request_save(self, *, is_snapshot_enough: bool) -> None:
-        """See `TrainingSession.request_save`."""
-        self.request(Request.SNAPSHOT if is_snapshot_enough and self._snapshots.is_enabled else Request.SAVE)
+        """Ask for a checkpoint soon, or only for a snapshot if that is enough. A single rank may call this."""
+        if is_snapshot_enough and self._snapshots.is_enabled:
+            self.request(Request.SNAPSHOT)
+        else:
+            self.request(Request.SAVE)
 
     def request_barrier(self) -> None:
         """Ask for a barrier at one of the next sync points. Any thread may call this."""
         self._barriers.request()
 
+    # Every sync point
+
     def run(self, *, script_saves: bool, is_last: bool, needs_snapshot: bool = False, postpones: bool = False) -> None:
-        """Pass a sync point. See `TrainingSession.sync`."""
+        """Pass a sync point, and review, take a snapshot, save, report or stop there if that is due.
+
+        Args:
+            script_saves: Whether the script saves this step itself, which takes the place of a periodic checkpoint.
+            is_last: Whether training ends here, so that the result is saved next.
+            needs_snapshot: Whether the steps so far must not be repeated, as before a private model is evaluated.
+            postpones: Whether this rank cannot resume well here, and wants all but a review to wait for the next point.
+
+        Raises:
+            TrainingStopped: The group has stopped, because this rank received SIGTERM.
+            PeerStoppedError: It has stopped for another rank.
+        """
         runtime = self._runtime
         self.count += 1
         step_seconds = self._measure_step()
         if runtime.stop_requested:
             self.request_barrier()
         self._follow_script_saves()
-        has_barrier = self._barriers.advance()
+        is_barrier_requested = self._barriers.advance()
         must_report = self._reports.advance()
-        fixed = self._plan_review(is_last=is_last)
-        if needs_snapshot and self._group.all_reduce_max([self._saver.is_reading])[0]:
+
+        # A snapshot that is needed cannot be put off, so training waits until no checkpoint uses the previous one.
+        if needs_snapshot and self._is_true_on_any_rank(self._saver.is_reading):
             self._saver.wait_for_files()
-        needs_snapshot |= script_saves and self._is_script_save_slow  # A drain could not wait for the end of that save.
-        if needs_snapshot or self._has_passed(self._snapshot_steps) or (is_last and self._snapshots.latest is not None):
-            fixed |= Request.SNAPSHOT
-        if has_barrier or fixed or self._has_passed(self._save_steps) or self._postponed is not None:
-            if postpones and self._postponed is None:  # Only once, or ranks that take turns would never stop.
+        # A drain could not wait for the end of a slow save of the script, so a snapshot precedes that save.
+        needs_snapshot |= script_saves and self._is_script_save_slow
+
+        fixed = self._find_fixed_requests(is_last=is_last, needs_snapshot=needs_snapshot)
+        is_barrier_fixed = bool(fixed) or self._has_passed(self._save_steps) or self._postponed is not None
+        if is_barrier_requested or is_barrier_fixed:
+            if self._postponed is not None:
+                fixed |= self._postponed
+                self._postponed = None
+            elif postpones:  # Never twice in a row, or ranks that take turns would never stop.
                 self._requests |= Request.POSTPONE
-            fixed, self._postponed = fixed | (self._postponed or _NOTHING), None
             self._run_barrier(fixed, script_saves=script_saves, is_last=is_last, needs_snapshot=needs_snapshot)
+
         self._reviewer.repeats.read_outcomes()
         if must_report:
             self._status.report(self.step, waits=False)
-            if self._snapshot_put_off_at is not None:
-                self.request_barrier()
-            if self._snapshots.is_memory_short():
-                self.request(Request.SNAPSHOT)
+            self._poll_snapshots()
         self._synced_step = self.step
         self._synced_at = runtime.clock()
         if not is_last:
             self._plan_next(self._synced_at + step_seconds, script_saves=script_saves)
         runtime.heartbeat.enter(Phase.BETWEEN_STEPS)
 
+    def _is_true_on_any_rank(self, condition: bool) -> bool:
+        """Return the same answer on all ranks. Collective."""
+        return bool(self._group.all_reduce_max([condition])[0])
+
+    def _poll_snapshots(self) -> None:
+        """Make the checks that would cost too much in every step, and so run only as often as the progress reports."""
+        if self._snapshot_put_off_at is not None:  # Only a barrier shows whether all ranks have written their files.
+            self.request_barrier()
+        if self._snapshots.is_memory_short():  # The next snapshot gives memory back before the pod runs out of it.
+            self.request(Request.SNAPSHOT)
+
     def _follow_script_saves(self) -> None:
         """Ask for a snapshot after a step that has saved, because a repetition would find that step's files."""
-        if not script_files.current.has_new_saves or (report := self._snapshots.describe()) is None:
+        if not script_files.current.has_new_saves:
+            return
+        report = self._snapshots.describe()
+        if report is None or not self._snapshots.is_enabled:
             return
         now = self._runtime.clock()
-        if self._snapshots.is_enabled and (now - self._followed_save_at) * MAX_FOLLOW_FRACTION >= report.pause_seconds:
+        # Some scripts save in every step.
+        is_affordable = (now - self._followed_save_at) * MAX_FOLLOW_FRACTION >= report.pause_seconds
+        if is_affordable:
             self._followed_save_at = now
             self.request(Request.SNAPSHOT)
 
@@ -254,114 +320,173 @@ class SyncPoints:
         self._snapshots.add_step(seconds)
         return seconds
 
-    def _plan_review(self, *, is_last: bool) -> Request:
+    def _find_fixed_requests(self, *, is_last: bool, needs_snapshot: bool) -> Request:
+        """Return the requests that every rank makes at this sync point without being told."""
+        fixed = _NOTHING
+        # With a large state, further early reviews would take longer than the steps that the recovery repeats.
+        is_early = self.count == 1 or (self.count in FIRST_REVIEWS and not self._continues_large_state)
         # The step at which the state was damaged before shows whether it is healed.
         has_passed_damage = self._synced_step < self._runtime.config.identity.damaged_step <= self.step
-        # With a large state, they would take longer than the steps that the recovery repeats.
-        is_early = self.count == 1 or (self.count in FIRST_REVIEWS and not self._continues_large_state)
-        return Request.REVIEW if is_early or is_last or has_passed_damage else _NOTHING
+        if is_early or is_last or has_passed_damage:
+            fixed |= Request.REVIEW
+        # A failure while the result is saved would otherwise return to an older snapshot.
+        needs_final_snapshot = is_last and self._snapshots.latest is not None
+        if needs_snapshot or needs_final_snapshot or self._has_passed(self._snapshot_steps):
+            fixed |= Request.SNAPSHOT
+        return fixed
 
     def _has_passed(self, interval: int) -> bool:
+        """Return whether the step has reached a multiple of the interval since the last sync point. 0 means never."""
         return bool(interval) and self.step // interval > self._synced_step // interval
 
     def _plan_next(self, at: float, *, script_saves: bool) -> None:
         """Request the actions that are due at the next sync point, which is expected at this reading of the clock."""
-        if self._reviewer.has_suspect_loss or self._reviewer.is_scale_falling:
+        # A loss that is not finite, or an update that GradScaler has skipped, may be the first sign of a fault.
+        may_be_damaged = self._reviewer.has_suspect_loss or self._reviewer.is_scale_falling
+        if may_be_damaged:
             self.request(Request.REVIEW)
         elif self._reviewer.has_news:
             self.request(Request.NEWS)
-        if self._saver.has_shards and not self._is_commit_requested and not self._saver.poll_shards():
+
+        # Each rank writes its shard of a checkpoint in the background, and asks once for the commit when it is done.
+        must_request_commit = self._saver.has_shards and not self._is_commit_requested
+        if must_request_commit and not self._saver.poll_shards():
             self._is_commit_requested = True
             self.request_barrier()
-        if not self._group.is_rank_zero:
+
+        if not self._group.is_rank_zero:  # One clock decides on the periodic actions.
             return
         if self._status.progress.is_report_due(self.step + 1, at):
             self._reports.request()
+        # The script's save, which follows this sync point, brings both a checkpoint and a snapshot.
         if self._is_save_due() and not script_saves:
             self.request_barrier()
         if self._is_snapshot_due(at) and not script_saves:
             self.request(Request.SNAPSHOT)
-        elif not self._snapshots.is_enabled and self._reviewer.is_due(at):
+        elif not self._snapshots.is_enabled and self._reviewer.is_due(at):  # Otherwise each snapshot has a review.
             self.request(Request.REVIEW)
 
     def _is_snapshot_due(self, at: float) -> bool:
-        is_due = self._snapshots.needs_retry or (not self._snapshot_steps and self._snapshots.is_due(at))
-        return is_due and self._snapshot_put_off_at is None
+        """Return whether rank zero should ask for a snapshot at this reading of the clock."""
+        if self._snapshot_put_off_at is not None:  # All ranks already ask for it at each barrier.
+            return False
+        if self._snapshots.needs_retry:  # A copy in the background was discarded.
+            return True
+        if self._snapshot_steps:  # An interval in steps makes fixed requests.
+            return False
+        return self._snapshots.is_due(at)
 
     def _is_save_due(self) -> bool:
-        is_due = self._checkpoints.is_due(self.step)
+        """Return whether rank zero should ask for a checkpoint."""
+        has_interval_passed = self._checkpoints.is_due(self.step)
         if not self._reviewer.is_finite:
             return False
-        return (is_due and bool(self._save_steps)) or ((is_due or self._is_save_put_off) and not self._saver.is_busy)
+        # A user who sets an interval in steps gets these very steps, even if training must wait for the volume.
+        if has_interval_passed and self._save_steps:
+            return True
+        is_wanted = has_interval_passed or self._is_save_put_off
+        return is_wanted and not self._saver.is_busy
 
-    def _reduce_requests(self, own: Request) -> tuple[Request, bool]:
+    # Barriers
+
+    def _reduce_requests(self, fixed: Request) -> tuple[Request, bool]:
         """Return the requests of all ranks, and whether any must stop."""
-        own, self._requests = own | self._requests, _NOTHING
+        own, self._requests = fixed | self._requests, _NOTHING
         if self._saver.poll_shards():
             own |= Request.UPLOADING
-        if self._saver.is_reading and not self._checkpoints.is_write_hung():
+        # A write to a volume that hangs may never end, and must not prevent all further snapshots.
+        is_using_snapshot = self._saver.is_reading and not self._checkpoints.is_write_hung()
+        if is_using_snapshot:
             own |= Request.READING
         if self._snapshot_put_off_at is not None:
             own |= Request.SNAPSHOT
-        if self._group.is_rank_zero and self._is_save_due():
-            own |= Request.SAVE
-        elif self._group.is_rank_zero and self._saver.is_busy:
-            own |= Request.BUSY
-        if self._group.is_rank_zero and self._is_snapshot_due(self._runtime.clock()):
-            own |= Request.SNAPSHOT
+        if self._group.is_rank_zero:
+            if self._is_save_due():
+                own |= Request.SAVE
+            elif self._saver.is_busy:
+                own |= Request.BUSY
+            if self._is_snapshot_due(self._runtime.clock()):
+                own |= Request.SNAPSHOT
         must_stop, *bits = self._group.all_reduce_max([self._runtime.stop_requested, *(own & bit for bit in Request)])
         return Request(sum(bits)), bool(must_stop)
 
     def _run_barrier(self, fixed: Request, *, script_saves: bool, is_last: bool, needs_snapshot: bool) -> None:
+        """Agree on the requests of all ranks, and carry them out."""
         self._runtime.heartbeat.enter(Phase.COORDINATING)
         agreed, must_stop = self._reduce_requests(fixed)
-        self._is_snapshot_lent = Request.READING in agreed
+        self._is_snapshot_in_use = Request.READING in agreed
         if Request.UPLOADING not in agreed:
             self._saver.commit_shards()
-        reviewed = self._complete_start() if self.count == 1 else None
-        if Request.NEWS in agreed and Request.REVIEW not in agreed and self.count > 1:
-            self._reviewer.publish_news()
+
+        reviewed = self._update_status(agreed)
+        needs_review = Request.REVIEW in agreed and reviewed is None
+
         if Request.POSTPONE in agreed:
-            self._postpone(fixed, agreed)
+            self._postpone(fixed, agreed, needs_review=needs_review)
             return
-        if must_stop and not is_last:  # Completing is better than stopping.
-            self.stop()
         if must_stop:
+            if not is_last:
+                self.stop()
+            # Completing is better than stopping. The snapshot keeps the last step if the pod is killed before that.
             fixed |= Request.SNAPSHOT
             agreed |= fixed
             self._cancel_save()
         self._put_off(agreed)
-        if Request.SAVE in agreed and not (script_saves or is_last or Request.BUSY in agreed):
+
+        is_other_save_next = script_saves or is_last  # The script's own save or the result will contain this step.
+        can_save = not is_other_save_next and Request.BUSY not in agreed
+        if Request.SAVE in agreed and can_save:
             self.save(SaveReason.PERIODIC)
-        elif Request.SNAPSHOT in agreed and self._snapshots.is_enabled and not self._is_snapshot_lent:
-            self._run_snapshot(fixed, agreed, reviewed, is_optional=not (is_last or must_stop or needs_snapshot))
-        elif Request.REVIEW in agreed and self.count > 1:
+        elif Request.SNAPSHOT in agreed and self._can_take_snapshot:
+            is_required = is_last or must_stop or needs_snapshot
+            self._run_snapshot(fixed, agreed, reviewed, is_optional=not is_required)
+        elif needs_review:
             self._review()
+        # Snapshots have been turned off, so a checkpoint replaces the last one, whose memory can then be freed.
         if self._has_outdated_snapshot and not is_last:
             self.save(SaveReason.PERIODIC)
 
+    def _update_status(self, agreed: Request) -> _Review | None:
+        """Publish the checks of the first step and return its review, or publish the news of a later step."""
+        if self.count == 1:
+            return self._complete_start()
+        has_only_news = Request.NEWS in agreed and Request.REVIEW not in agreed  # A review publishes them itself.
+        if has_only_news:
+            self._reviewer.publish_news()
+        return None
+
+    @property
+    def _can_take_snapshot(self) -> bool:
+        return self._snapshots.is_enabled and not self._is_snapshot_in_use
+
     def _run_snapshot(self, fixed: Request, agreed: Request, reviewed: _Review | None, *, is_optional: bool) -> None:
+        """Take the snapshot of a barrier, in the background if possible."""
         self._snapshots.finish_copy()
-        if is_optional and Request.REVIEW not in agreed and self._can_overlap:
+        # A copy in the background may be discarded, and the result of its review comes only after the next step.
+        can_finish_later = is_optional and Request.REVIEW not in agreed
+        if can_finish_later and self._can_overlap:
             self._start_snapshot()
             return
         # Only the default interval asks again for a snapshot that has waited for its memory.
         can_wait = Request.SNAPSHOT not in fixed and not self._snapshot_steps
         self._take_snapshot(can_wait=can_wait, is_optional=is_optional, reviewed=reviewed)
         if self.count == 1:
-            self._continues_large_state = self._can_overlap and self._synced_step >= FIRST_REVIEWS[-1]
+            has_resumed_after_first_reviews = self._synced_step >= FIRST_REVIEWS[-1]
+            self._continues_large_state = self._can_overlap and has_resumed_after_first_reviews
 
-    def _postpone(self, fixed: Request, agreed: Request) -> None:
+    def _postpone(self, fixed: Request, agreed: Request, *, needs_review: bool) -> None:
+        """Leave the snapshot and the checkpoint to the next sync point. A review saves nothing, so it need not wait."""
         self._postponed = fixed & Request.SNAPSHOT
         self._requests |= agreed & (Request.SNAPSHOT | Request.SAVE)
-        if Request.REVIEW in agreed and self.count > 1:
+        if needs_review:
             self._review()
 
     def _put_off(self, agreed: Request) -> None:
         """Remember the requests that must wait for the checkpoint that is being written."""
         now = self._runtime.clock()
         self._is_save_put_off |= Request.SAVE in agreed and Request.BUSY in agreed
-        if not (Request.SNAPSHOT in agreed and self._is_snapshot_lent):
+        is_snapshot_waiting = Request.SNAPSHOT in agreed and self._is_snapshot_in_use
+        if not is_snapshot_waiting:
             self._snapshot_put_off_at = None
         elif self._snapshot_put_off_at is None:
             self._snapshot_put_off_at = now
@@ -372,8 +497,11 @@ class SyncPoints:
             )
 
     def _cancel_save(self) -> None:
+        """Give up the checkpoint that is being written from the snapshot, so that a new snapshot can be taken."""
         self._saver.cancel()
-        self._is_snapshot_lent = False
+        self._is_snapshot_in_use = False
+
+    # Reviews and snapshots
 
     def _complete_start(self) -> _Review:
         """Check the first step. It completes a recovery, so it is reported only afterward."""
@@ -384,6 +512,7 @@ class SyncPoints:
         return reviewed
 
     def _review(self) -> _Review:
+        """Review the state while training waits. The duration leaves out the waits for the device and the operator."""
         self._snapshots.finish_copy()
         self._group.wait_for_device()
         began = self._runtime.clock()
@@ -393,6 +522,7 @@ class SyncPoints:
 
     @property
     def _can_overlap(self) -> bool:
+        """Whether both the copy and the review of the next snapshot can run during the next step."""
         return self._snapshots.can_overlap and self._reviewer.can_defer_check
 
     def _start_snapshot(self) -> None:
@@ -414,7 +544,17 @@ class SyncPoints:
         stop_at: float | None = None,
         reviewed: _Review | None = None,
     ) -> TakenSnapshot | None:
-        """Review the state unless it is `reviewed` and unchanged, and copy it unless it may be wrong."""
+        """Review the state, and copy it while training waits, unless it may be wrong.
+
+        Args:
+            can_wait: Whether the snapshot may be left to a later step while its memory is being allocated.
+            is_optional: Whether a snapshot of a later step would do as well.
+            stop_at: In a stop, the reading of the clock by which the snapshot must be complete.
+            reviewed: A review of this very state, which then is not repeated.
+
+        Returns:
+            The new snapshot, from which a checkpoint can be written, or None.
+        """
         snapshots = self._snapshots
         if not self.count:  # The source of the restored state stays until a new step has passed its checks.
             return None
@@ -424,41 +564,57 @@ class SyncPoints:
         with reuse_hashes(reviewed.hashes) as hashes:
             if not reviewed.is_finite:
                 snapshots.postpone(began)
-            elif is_optional and self._reviewer.is_scale_falling and self._has_earlier_state:
+            elif is_optional and self._should_keep_earlier_state:
                 self.request(Request.SNAPSHOT)  # If the scale collapses, the skipped updates must be repeated.
                 return None
-            elif snapshots.is_enabled and not self._is_snapshot_lent:
+            elif self._can_take_snapshot:
                 self._snapshot_put_off_at = None
                 taken = snapshots.take(self.client, self.step, began, can_wait=can_wait, stop_at=stop_at)
                 self._reviewer.repeats.note_snapshot(self.step)
                 self.announce()
-        if snapshots.obstacle and snapshots.latest is None:
+        # Snapshots have been turned off, and their memory holds no complete one.
+        is_memory_unused = bool(snapshots.obstacle) and snapshots.latest is None
+        if is_memory_unused:
             snapshots.drop()
         self._requests &= ~Request.SNAPSHOT
-        return replace(taken, hashes=hashes) if taken else None
+        if taken is None:
+            return None
+        return replace(taken, hashes=hashes)
 
     @property
-    def _has_earlier_state(self) -> bool:
+    def _should_keep_earlier_state(self) -> bool:
+        """Whether `GradScaler` is skipping updates, and a recovery could still return to an earlier state."""
+        if not self._reviewer.is_scale_falling:
+            return False
         return self._snapshots.latest is not None or self._runtime.checks.has_restored
+
+    # Checkpoints
 
     def save(self, reason: SaveReason) -> None:
         """Take a snapshot, and have the client write a checkpoint."""
         phase = self._runtime.heartbeat.phase
         self._snapshots.finish_copy()
         self._is_commit_requested = self._is_save_put_off = False
-        if can_save := self.client.prepare_save(self._saver, reason):
-            self._is_snapshot_lent = False
-            taken = self._take_snapshot() if reason is not SaveReason.RESULT else None
+        needs_snapshot = reason is not SaveReason.RESULT  # No step follows the result.
+        can_save = self.client.prepare_save(self._saver, reason)
+        if can_save:
+            self._is_snapshot_in_use = False
+            taken = None
+            if needs_snapshot:
+                taken = self._take_snapshot()
             self._status.check_losses()
             self._write_checkpoint(reason, taken)
-        elif reason is not SaveReason.RESULT:
-            self._is_snapshot_lent = bool(self._group.all_reduce_max([self._saver.is_reading])[0])
+        elif needs_snapshot:
+            self._is_snapshot_in_use = self._is_true_on_any_rank(self._saver.is_reading)
             self._take_snapshot()
-        if reason is SaveReason.PERIODIC and (can_save or not self._checkpoints.is_enabled):
+        # If the job has storage that could not take this checkpoint, an outdated snapshot stays for the next attempt.
+        is_save_outstanding = not can_save and self._checkpoints.is_enabled
+        if reason is SaveReason.PERIODIC and not is_save_outstanding:
             self._drop_outdated_snapshot()
         self._runtime.heartbeat.enter(phase)
 
     def _write_checkpoint(self, reason: SaveReason, taken: TakenSnapshot | None) -> None:
+        """Have the client write a finite state, from the snapshot of this step if one was taken."""
         if not self._reviewer.is_finite:
             return
         # The save may fail, and it may need the memory. Storing the snapshot needs none.
@@ -469,6 +625,7 @@ class SyncPoints:
 
     @property
     def _has_outdated_snapshot(self) -> bool:
+        """Whether a snapshot remains although no more are taken, as when the pod has become short of memory."""
         return bool(self._snapshots.obstacle) and self._snapshots.latest is not None
 
     def _drop_outdated_snapshot(self) -> None:
@@ -483,7 +640,12 @@ class SyncPoints:
 
     @contextmanager
     def save_with_script(self, source: Path) -> Iterator[Draft | None]:
-        """See `TrainingSession.save_with_script`."""
+        """Make a checkpoint of what the script saves to `source` inside the block, and then take a snapshot.
+
+        Yields:
+            The draft of the checkpoint, for further files. It is None if the state is not finite or no volume is
+            usable.
+        """
         phase = self._runtime.heartbeat.phase
         self._is_commit_requested = False
         self._snapshots.finish_copy()
@@ -498,18 +660,25 @@ class SyncPoints:
             began = self._runtime.clock()
             yield draft
             is_slow = self._runtime.clock() - began > self._stop_seconds / 2
-            self._is_script_save_slow = bool(self._group.all_reduce_max([is_slow])[0])
+            self._is_script_save_slow = self._is_true_on_any_rank(is_slow)
             self._take_snapshot()
             self._runtime.heartbeat.enter(Phase.SAVING)
         self._reviewer.repeats.note_checkpoint(self.step)
         self._drop_outdated_snapshot()
         self._runtime.heartbeat.enter(phase)
 
+    # Stops
+
     def stop(self) -> NoReturn:
-        """See `TrainingSession.stop`."""
+        """Take a snapshot, write a checkpoint and end training on all ranks, because one has received SIGTERM.
+
+        Raises:
+            TrainingStopped: This rank received it.
+            PeerStoppedError: Another rank did.
+        """
         runtime = self._runtime
         self._snapshots.finish_copy()
-        rank = self._group.all_reduce_max([self._group.rank if runtime.stop_requested else 0])[0]
+        signaled_rank = self._group.all_reduce_max([self._group.rank if runtime.stop_requested else 0])[0]
         self._status.report(self.step, is_final=True)
         try:
             self._save_for_stop()
@@ -519,7 +688,7 @@ class SyncPoints:
             logger.info("stopped at step %d after SIGTERM", self.step)
         if runtime.stop_requested:
             raise TrainingStopped
-        raise PeerStoppedError(f"rank {rank} was asked to stop, so the group stopped at step {self.step}")
+        raise PeerStoppedError(f"rank {signaled_rank} was asked to stop, so the group stopped at step {self.step}")
 
     def _plan_stop(self) -> tuple[StopPlan, bool]:
         """Return the plan, and whether a checkpoint that is being written from the snapshot is worth a wait."""
@@ -534,60 +703,85 @@ class SyncPoints:
             is_volume_hanging=is_volume_hanging(),
         )
         ranks = group.all_gather(own)
-        seconds_left = [rank.seconds_left for rank in ranks[:: group.local_world_size]]
+        seconds_left = [rank.seconds_left for rank in ranks[:: group.local_world_size]]  # One for each pod.
         save_seconds = max(rank.save_seconds for rank in ranks)
         transfer_seconds = max(rank.transfer_seconds for rank in ranks)
         plan = plan_stop(seconds_left, save_seconds, transfer_seconds, has_volume=self._has_volume)
         # A blocked checkpoint would keep the ranks of the other pods from restarting.
         if plan.is_drain and any(rank.is_volume_hanging for rank in ranks):
             return plan_stop(seconds_left, math.inf, transfer_seconds, has_volume=self._has_volume), False
-        is_needed = any(rank.is_saving_best for rank in ranks) or (plan.is_too_slow and not plan.is_drain)
+        # No later checkpoint would have the weights of the best evaluation.
+        is_best = any(rank.is_saving_best for rank in ranks)
+        # The time is too short for a new checkpoint, and no other pods keep the whole snapshot, as in a suspension.
+        is_last_possible = plan.is_too_slow and not plan.is_drain
+        is_needed = is_best or is_last_possible
         return plan, is_needed and any(rank.is_reading for rank in ranks)
 
     def _save_for_stop(self) -> None:
         """Hand a new snapshot over and write a checkpoint, so that neither a slow link nor the volume delays both."""
         runtime, snapshots = self._runtime, self._snapshots
-        plan, waits = self._plan_stop()
+        plan, waits_for_checkpoint = self._plan_stop()
         began = runtime.clock()
         deadline, transfer_deadline = began + plan.seconds, began + plan.transfer_seconds
-        if waits:
+        if waits_for_checkpoint:
             self._saver.wait(min(plan.seconds, self._stop_seconds) / 2)
         self._cancel_save()
-        taken = timer = None
-        if plan.takes_snapshot and snapshots.wait(transfer_deadline - runtime.clock()):
-            taken = self._take_snapshot(stop_at=deadline if plan.keeps_pods else math.inf)
-        elif self.count:
-            self._review()  # The checkpoint needs the comparison of the replicas.
-        if plan.is_drain and snapshots.is_enabled and snapshots.latest is not None:
+        taken = self._take_stop_snapshot(plan, deadline, transfer_deadline)
+
+        # In a drain, the next ranks start from the snapshot in the pods that stay. Its transfer therefore comes first,
+        # and a timer ends these ranks if the checkpoint outlasts the pod that leaves.
+        timer = None
+        resumes_from_memory = plan.is_drain and snapshots.is_enabled and snapshots.latest is not None
+        if resumes_from_memory:
             snapshots.wait(transfer_deadline - runtime.clock())
             timer = runtime.exit_after(deadline - runtime.clock())
         self._write_stop_checkpoint(plan, taken)
+
         is_late = False  # A rank whose wait fails has missed a collective, and must not join another one.
         with suppress(RuntimeError, WorkerError):  # The volume gets this step too.
-            is_late = not snapshots.wait(transfer_deadline - runtime.clock()) or taken is None
+            has_transfer_ended = snapshots.wait(transfer_deadline - runtime.clock())
+            is_late = not has_transfer_ended or taken is None
         runtime.heartbeat.enter(Phase.SAVING)
         self._checkpoints.finish(is_result=False)
-        if plan.keeps_pods and snapshots.latest is not None and is_late:
+        # After a slow transfer, the pods that stay would offer the next ranks a snapshot of an earlier step.
+        keeps_older_snapshot = plan.keeps_pods and snapshots.latest is not None and is_late
+        if keeps_older_snapshot:
             with suppress(RuntimeError, WorkerError):
                 self._finish_late_handover(plan, deadline)
         if timer is not None:
             timer.cancel()  # The script's own handler runs next.
 
+    def _take_stop_snapshot(self, plan: StopPlan, deadline: float, transfer_deadline: float) -> TakenSnapshot | None:
+        """Take a snapshot if the transfer of the previous one ends in time, and otherwise only review the state."""
+        has_time = plan.takes_snapshot and self._snapshots.wait(transfer_deadline - self._runtime.clock())
+        if not has_time:
+            if self.count:
+                self._review()  # The checkpoint needs the comparison of the replicas.
+            return None
+        if plan.keeps_pods:
+            return self._take_snapshot(stop_at=deadline)
+        return self._take_snapshot(stop_at=math.inf)  # No pod stays that the snapshot would have to reach in time.
+
     def _write_stop_checkpoint(self, plan: StopPlan, taken: TakenSnapshot | None) -> None:
-        if self._snapshots.is_enabled and (kept := self._snapshots.latest) is not None and not plan.writes_checkpoint:
+        """Write a checkpoint, unless it would take too long and a snapshot can take its place."""
+        kept = self._snapshots.latest
+        prefers_snapshot = self._snapshots.is_enabled and not plan.writes_checkpoint
+        if prefers_snapshot and kept is not None:
             if self._group.is_rank_zero:
                 logger.warning("a checkpoint would outlast the grace period, so step %d has only a snapshot", kept.step)
         elif self.client.prepare_save(self._saver, SaveReason.STOP):
             self._write_checkpoint(SaveReason.STOP, taken)
-            if self._saver.has_shards:
+            if self._saver.has_shards:  # No later barrier will commit them.
                 self._saver.wait()
 
     def _finish_late_handover(self, plan: StopPlan, deadline: float) -> None:
         """Let the checkpoint of this step replace the last complete snapshot, or else give the transfer more time."""
         # Without a volume, a committed checkpoint may exist only in the pod that terminates.
         is_saved = self._has_volume and self._checkpoints.committed_step == self.step
-        if self._group.all_reduce_max([self._group.is_rank_zero and is_saved])[0]:
+        # In other stops, the agents need the remaining time to store their parts on the volume.
+        depends_on_transfer = plan.is_drain or not self._has_volume
+        if self._is_true_on_any_rank(self._group.is_rank_zero and is_saved):
             self._snapshots.abort_transfers()
             self._snapshots.give_up_before(self.step)
-        elif plan.is_drain or not self._has_volume:  # Otherwise the agents need the time to store their parts.
+        elif depends_on_transfer:
             self._snapshots.wait(deadline - self._runtime.clock())
