@@ -105,7 +105,7 @@ def test_rewritten_loop_keeps_its_behavior_and_its_lines() -> None:
     ],
 )
 def test_variables_that_are_read_again_are_live(body: str, live: set[str]) -> None:
-    from disttrain_runtime.integrations.loops.liveness import find_live_variables
+    from disttrain_runtime.integrations.loop_common.liveness import find_live_variables
 
     after = "g(result)" if "result" in body else "pass"
     assert find_live_variables(ast.parse(f"for x in data:\n    {body}\n{after}"))[1] - {"data", "f", "g"} == live

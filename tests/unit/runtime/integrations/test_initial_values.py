@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from disttrain_runtime.integrations.loop_common.roots import find_objects
 from disttrain_runtime.integrations.loops.initial_values import record_values, restore_values
-from disttrain_runtime.integrations.loops.roots import find_objects
 
 pytestmark = pytest.mark.torch
 

@@ -10,7 +10,7 @@ pytest.importorskip("torch")
 
 import torch
 
-from disttrain_runtime.integrations.loops.loss import StepLoss
+from disttrain_runtime.integrations.loop_common.loss import StepLoss
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("without_opacus")]
 

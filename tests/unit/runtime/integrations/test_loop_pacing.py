@@ -2,7 +2,7 @@
 
 import pytest
 
-from disttrain_runtime.integrations.loops.pacing import SaveFollower, choose_gap, find_next_multiple
+from disttrain_runtime.integrations.loop_common.pacing import SaveFollower, choose_gap, find_next_multiple
 
 pytestmark = pytest.mark.torch
 

@@ -21,8 +21,8 @@ from torch.optim.swa_utils import AveragedModel
 
 from disttrain.sdk.export import FolderSource, export_model
 from disttrain_contract.loop_shards import SHARD_INDEX, SHARD_WEIGHTS, ShardIndex
-from disttrain_runtime.integrations.loops.partition import describe_shard, list_named_weights
-from disttrain_runtime.integrations.loops.roots import LoopObjects, find_objects
+from disttrain_runtime.integrations.loop_common.partition import describe_shard, list_named_weights
+from disttrain_runtime.integrations.loop_common.roots import LoopObjects, find_objects
 from disttrain_runtime.recovery.dtensors import get_local_tensor
 from support.job_files import write_checkpoint
 

@@ -7,7 +7,7 @@ import pytest
 
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry
 from disttrain_runtime.errors import ForeignCheckpointError, StateVersionError
-from disttrain_runtime.integrations.loops.files import encode_position
+from disttrain_runtime.integrations.loop_common.files import encode_position
 from disttrain_runtime.integrations.loops.position import (
     CursorPosition,
     FeedMark,

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from disttrain_runtime import protect
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.errors import PositionError, UsageError
-from disttrain_runtime.integrations.loops.roots import LoopObjects
+from disttrain_runtime.integrations.loop_common.roots import LoopObjects
 from disttrain_runtime.integrations.protect.loader import EpochPosition, TrainingLoader
 from disttrain_runtime.integrations.protect.usage import UsageCheck
 from disttrain_runtime.rank.checks import RecoveryChecks

@@ -11,16 +11,11 @@ for epoch in range(10):  # With `spec.recovery.resumeLoops`, a restarted script 
 The outermost loop that may train is one training call. It has a sync point between two iterations of the step loop. Its
 position says how far each open loop is, and its state consists of the objects that their frames' variables refer to.
 
-- `client`: the session, and the weights in snapshots and checkpoints.
 - `call`: steps, sync points and checkpoints.
 - `nest`, `updates`: the open loops, and the backward passes and updates that make a step.
-- `state`, `position`, `files`: the state besides the weights, and the form in which it is saved.
+- `state`, `position`: the state besides the weights, and the form in which it is saved.
 - `resume`: the way of a new process to a position.
-- `entry`: the settings with which the outermost loop starts, which tell its executions apart.
-- `roots`: finds the models, the optimizers and the other objects when the outermost loop starts.
-- `partition`, `pipelines`: which part of the model each rank holds, and the extra forward pass of a pipeline.
 - `engines`: the updates of DeepSpeed.
-- `variables`, `liveness`: reads and writes the variables that are still needed, in the frames of the open loops.
 - `cursor`: the position of an iterator, and of the data loaders behind it.
 - `seek_time`: names the iterators that make a recovery slower the longer training has run.
 - `sources`, `threads`: the iterators and queues in variables and objects, and the threads that fill those queues.
@@ -28,8 +23,8 @@ position says how far each open loop is, and its state consists of the objects t
 - `fallback`: where the loops continue if their exact position is lost.
 - `initial_values`: undoes the script's own resume if that has gone beyond the position.
 - `outputs`: gives the loop its folder back after the set-up has refused, numbered or dated it.
-- `outside_input`: notices input that a restart could not get again.
-- `pacing`: when a checkpoint follows one of the script's, and how often a short outer loop has a sync point.
+
+The parts that `protect` needs too are in `integrations.loop_common`.
 """
 
 from __future__ import annotations
@@ -47,9 +42,9 @@ import torch.distributed as dist
 
 from disttrain_runtime.distributed.arrival import wait_for_arrivals
 from disttrain_runtime.instrumentation.loops import marks
+from disttrain_runtime.integrations.loop_common.roots import find_objects
 from disttrain_runtime.integrations.loops import cursor, outputs
 from disttrain_runtime.integrations.loops.call import LoopCall
-from disttrain_runtime.integrations.loops.roots import find_objects
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.features import guard, switch_off
 from disttrain_runtime.recovery import script_group

@@ -34,21 +34,22 @@ from disttrain_runtime.instrumentation.observer import read_optimizer_step
 from disttrain_runtime.instrumentation.records import get_incarnation
 from disttrain_runtime.integrations.deepspeed.support import describe_overridden_settings
 from disttrain_runtime.integrations.frames import find_iteration
-from disttrain_runtime.integrations.loops import cursor, fallback, files, outputs, streams
-from disttrain_runtime.integrations.loops.client import LoopClient, get_config
+from disttrain_runtime.integrations.loop_common import files
+from disttrain_runtime.integrations.loop_common.client import LoopClient, get_config
+from disttrain_runtime.integrations.loop_common.entry import describe_entry, has_zero_rates, list_values
+from disttrain_runtime.integrations.loop_common.loss import StepLoss
+from disttrain_runtime.integrations.loop_common.pacing import SyncSchedule
+from disttrain_runtime.integrations.loop_common.roots import LoopObjects
+from disttrain_runtime.integrations.loop_common.variables import read_scalars
+from disttrain_runtime.integrations.loops import cursor, fallback, outputs, streams
 from disttrain_runtime.integrations.loops.cursor import Cursor
 from disttrain_runtime.integrations.loops.engines import report_updates
-from disttrain_runtime.integrations.loops.entry import describe_entry, has_zero_rates, list_values
 from disttrain_runtime.integrations.loops.layers import list_layers
-from disttrain_runtime.integrations.loops.loss import StepLoss
 from disttrain_runtime.integrations.loops.nest import LoopNest, OpenLoop
-from disttrain_runtime.integrations.loops.pacing import SyncSchedule
 from disttrain_runtime.integrations.loops.position import IterationStart, LoopPosition
 from disttrain_runtime.integrations.loops.resume import Resume
-from disttrain_runtime.integrations.loops.roots import LoopObjects
 from disttrain_runtime.integrations.loops.state import LoopState
 from disttrain_runtime.integrations.loops.updates import GradientWatcher, StepPart, UpdateCounter
-from disttrain_runtime.integrations.loops.variables import read_scalars
 from disttrain_runtime.rank.connection import report_fixed_workers
 from disttrain_runtime.rank.losses import LossSource
 from disttrain_runtime.recovery.client import Finished, Fresh, FromScript, SaveReason, Start, is_from_memory

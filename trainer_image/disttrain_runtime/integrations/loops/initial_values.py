@@ -28,7 +28,7 @@ from typing import Any
 
 from disttrain_runtime.checkpoint.framework import hash_description
 from disttrain_runtime.integrations.frames import convert_to_scalar, read_frame, write_frame
-from disttrain_runtime.integrations.loops.roots import LoopObjects
+from disttrain_runtime.integrations.loop_common.roots import LoopObjects
 from disttrain_runtime.recovery.tracking.graph import MISSING, Scope
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify, replace_items
 from disttrain_runtime.recovery.tracking.tracker import build_graph

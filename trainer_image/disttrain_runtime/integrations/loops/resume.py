@@ -25,10 +25,10 @@ from disttrain_runtime.checkpoint.framework.calls import LoopEntry
 from disttrain_runtime.errors import EntrypointError, InexactRecoveryError, PositionError, RecoveryError
 from disttrain_runtime.instrumentation.observer import resume_saves
 from disttrain_runtime.integrations.frames import write_frame
+from disttrain_runtime.integrations.loop_common.client import get_config
+from disttrain_runtime.integrations.loop_common.entry import apply_hyperparameters
 from disttrain_runtime.integrations.loops import fallback, initial_values
-from disttrain_runtime.integrations.loops.client import get_config
 from disttrain_runtime.integrations.loops.cursor import Cursor
-from disttrain_runtime.integrations.loops.entry import apply_hyperparameters
 from disttrain_runtime.integrations.loops.layers import keep_own_state, list_layers, needs_variables
 from disttrain_runtime.integrations.loops.nest import LoopNest, OpenLoop
 from disttrain_runtime.integrations.loops.position import CursorPosition, IterationStart, LoopPosition, OpenLoopPosition

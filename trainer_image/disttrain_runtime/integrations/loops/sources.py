@@ -32,11 +32,11 @@ from torch import nn
 
 from disttrain_runtime.errors import PositionError
 from disttrain_runtime.integrations.frames import read_frame, write_frame
+from disttrain_runtime.integrations.loop_common.variables import list_live_names
 from disttrain_runtime.integrations.loops import cursor, expressions, streams, threads
 from disttrain_runtime.integrations.loops.cursor import Cursor, LoaderPass
 from disttrain_runtime.integrations.loops.layers import Layer, list_layers
 from disttrain_runtime.integrations.loops.position import CursorPosition, SourcePositions
-from disttrain_runtime.integrations.loops.variables import list_live_names
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.tracking.classes import get_package, is_buffer, read_attributes
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify, classify_type, is_script_module

@@ -16,15 +16,15 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry
+from disttrain_runtime.integrations.loop_common.pipelines import ShapeInference
+from disttrain_runtime.integrations.loop_common.roots import LoopObjects
+from disttrain_runtime.integrations.loop_common.variables import FrameVariables
 from disttrain_runtime.integrations.loops import cursor, initial_values
 from disttrain_runtime.integrations.loops.nest import LoopNest
 from disttrain_runtime.integrations.loops.outputs import OutputFiles
-from disttrain_runtime.integrations.loops.pipelines import ShapeInference
 from disttrain_runtime.integrations.loops.position import LoopPosition
-from disttrain_runtime.integrations.loops.roots import LoopObjects
 from disttrain_runtime.integrations.loops.seek_time import describe_slow_seeks
 from disttrain_runtime.integrations.loops.sources import BatchSources
-from disttrain_runtime.integrations.loops.variables import FrameVariables
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.recovery.rank_state import capture_rng
 from disttrain_runtime.recovery.session import TrainingSession

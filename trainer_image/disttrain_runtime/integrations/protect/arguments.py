@@ -17,8 +17,8 @@ from typing_extensions import override
 
 from disttrain_runtime.errors import UsageError
 from disttrain_runtime.integrations.frames import read_frame
-from disttrain_runtime.integrations.loops.roots import LoopObjects, search_objects
-from disttrain_runtime.integrations.loops.variables import list_live_names
+from disttrain_runtime.integrations.loop_common.roots import LoopObjects, search_objects
+from disttrain_runtime.integrations.loop_common.variables import list_live_names
 from disttrain_runtime.recovery.data.digests import digest_contents
 from disttrain_runtime.recovery.tracking.adapters import StateDict, check_restorable, has_state_methods
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type, get_first_item

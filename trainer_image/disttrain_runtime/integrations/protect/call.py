@@ -23,12 +23,12 @@ from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.instrumentation.loops import marks
 from disttrain_runtime.instrumentation.observer import resume_saves
 from disttrain_runtime.integrations.frames import find_iteration
-from disttrain_runtime.integrations.loops import files
-from disttrain_runtime.integrations.loops.client import LoopClient, get_config
-from disttrain_runtime.integrations.loops.entry import apply_hyperparameters, describe_entry, has_zero_rates
-from disttrain_runtime.integrations.loops.loss import StepLoss
-from disttrain_runtime.integrations.loops.pipelines import ShapeInference
-from disttrain_runtime.integrations.loops.roots import LoopObjects
+from disttrain_runtime.integrations.loop_common import files
+from disttrain_runtime.integrations.loop_common.client import LoopClient, get_config
+from disttrain_runtime.integrations.loop_common.entry import apply_hyperparameters, describe_entry, has_zero_rates
+from disttrain_runtime.integrations.loop_common.loss import StepLoss
+from disttrain_runtime.integrations.loop_common.pipelines import ShapeInference
+from disttrain_runtime.integrations.loop_common.roots import LoopObjects
 from disttrain_runtime.integrations.protect.arguments import (
     keep_own_state,
     list_owners,

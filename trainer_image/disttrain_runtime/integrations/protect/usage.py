@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
 from disttrain_runtime.errors import UsageError
-from disttrain_runtime.integrations.loops.roots import LoopObjects, search_objects
+from disttrain_runtime.integrations.loop_common.roots import LoopObjects, search_objects
 from disttrain_runtime.integrations.protect.loader import TrainingLoader
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.recovery.tracking.adapters import get_ignored_state, get_registered_state

@@ -20,7 +20,7 @@ from typing import Any
 
 import torch
 
-from disttrain_runtime.integrations.loops.roots import unwrap_stage
+from disttrain_runtime.integrations.loop_common.roots import unwrap_stage
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.recovery.tracking.carried import CarriedState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots

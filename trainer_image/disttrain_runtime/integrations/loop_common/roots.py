@@ -34,7 +34,7 @@ from typing_extensions import override
 from disttrain_runtime.integrations.deepspeed.state import ZeroState, get_local_part
 from disttrain_runtime.integrations.deepspeed.support import find_obstacle, is_engine
 from disttrain_runtime.integrations.frames import read_frame
-from disttrain_runtime.integrations.loops.variables import list_live_names
+from disttrain_runtime.integrations.loop_common.variables import list_live_names
 from disttrain_runtime.recovery.data.passes import OtherLoaders, unwrap_loader
 from disttrain_runtime.recovery.dtensors import get_local_tensor, is_dtensor
 from disttrain_runtime.recovery.tracking.graph import BASE_ATTRIBUTES, list_module_variables

@@ -30,7 +30,7 @@ from disttrain_contract.loop_shards import ShardIndex, ShardTensor
 from disttrain_runtime.checkpoint.framework import hash_description
 from disttrain_runtime.checkpoint.task.slices import DimSplit, compute_slice_bounds
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.integrations.loops.roots import LoopObjects, list_master_weights, unwrap_stage
+from disttrain_runtime.integrations.loop_common.roots import LoopObjects, list_master_weights, unwrap_stage
 from disttrain_runtime.recovery.buffers import list_buffers
 from disttrain_runtime.recovery.dtensors import get_local_tensor, is_dtensor
 from disttrain_runtime.recovery.rank_state import export_weights

@@ -39,7 +39,7 @@ from disttrain_runtime.integrations.frames import (
     list_script_frames,
     read_frame,
 )
-from disttrain_runtime.integrations.loops.roots import LoopObjects, list_outer_variables
+from disttrain_runtime.integrations.loop_common.roots import LoopObjects, list_outer_variables
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type
 from disttrain_runtime.serialization.digests import digest_tensors
 

@@ -36,16 +36,16 @@ from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.linked_group import link_ranks
 from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.integrations.deepspeed.state import ZeroState
-from disttrain_runtime.integrations.loops import files, pacing
-from disttrain_runtime.integrations.loops.outside_input import OutsideInput
-from disttrain_runtime.integrations.loops.partition import (
+from disttrain_runtime.integrations.loop_common import files, pacing
+from disttrain_runtime.integrations.loop_common.outside_input import OutsideInput
+from disttrain_runtime.integrations.loop_common.partition import (
     describe_shard,
     find_partition,
     list_named_buffers,
     list_named_weights,
     list_prefixes,
 )
-from disttrain_runtime.integrations.loops.roots import LoopObjects
+from disttrain_runtime.integrations.loop_common.roots import LoopObjects
 from disttrain_runtime.rank.connection import get_connection, report_fixed_workers
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery import dtensors

@@ -20,7 +20,7 @@ from types import FrameType, ModuleType, SimpleNamespace
 from typing import Any
 
 from disttrain_runtime.integrations.frames import read_frame, write_frame
-from disttrain_runtime.integrations.loops.liveness import Names, find_live_variables
+from disttrain_runtime.integrations.loop_common.liveness import Names, find_live_variables
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify, is_script_module
 
 
