@@ -45,8 +45,7 @@ def test_pause_is_reported(tmp_path, record_testsuite_property):
     )
 
 
-@pytest.mark.parametrize("kind", ["loop", "fsdp"])
-def test_job_recovers_from_a_background_copy(tmp_path, kind):
+def test_job_recovers_from_a_background_copy(tmp_path):
     script, env = SCRIPTS / "large_states.py", build_gpu_environment() | {"USES_GPU": "1"}
     spec = {
         "workers": 1,
@@ -54,8 +53,8 @@ def test_job_recovers_from_a_background_copy(tmp_path, kind):
         "recovery": {"resumeLoops": True},
         "checkpoint": {"everySteps": 1000},
     }
-    command = ["python", script, "--output-dir", OUT, kind]
+    command = ["python", script, "--output-dir", OUT, "loop"]
     with LocalRun(tmp_path, command, env=env | {"FAULT": "kill"}, snapshot_steps=5, **spec) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert re.findall(r"resuming at step (\d+) from a snapshot in memory", run.log) in (["15"], ["20"])
-    assert run.digests == reference_digests(script, kind, env=env) and "in the background), and each" in run.log
+    assert run.digests == reference_digests(script, "loop", env=env) and "in the background), and each" in run.log

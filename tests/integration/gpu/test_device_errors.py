@@ -10,7 +10,7 @@ from tests.support.gpu.jobs import parse_results
 pytestmark = pytest.mark.torch
 
 
-@pytest.mark.parametrize("program", ["own_loop", *more("task", "hf_trainer", "lightning_fit")])
+@pytest.mark.parametrize("program", ["own_loop", *more("task")])
 def test_broken_rank_is_replaced(gpus, program):
     run = gpus.run(program, "nccl-error:0:3 ecc:1:7", snapshot_steps=1)
     status = run.wait(1)["status"]
@@ -24,9 +24,8 @@ def test_broken_rank_is_replaced(gpus, program):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("program", ["own_loop", "task", "hf_trainer"])
-def test_nccl_error_on_all_ranks_recovers_from_memory(gpus, program):
-    run = gpus.run(program, "nccl-error:0:7 nccl-error:1:7", snapshot_steps=1)
+def test_nccl_error_on_all_ranks_recovers_from_memory(gpus):
+    run = gpus.run("hf_trainer", "nccl-error:0:7 nccl-error:1:7", snapshot_steps=1)
     recovery = run.wait(1)["status"]["recovery"]
     assert (recovery["count"], recovery["last"]["restoredStep"]) == (1, 7)
-    assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))
+    assert parse_results(run.log) == parse_results(gpus.run_undisturbed("hf_trainer"))

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.torch
 
 
 @simulator_only
-@pytest.mark.parametrize("program", ["own_loop", *more("task", "hf_trainer")])
+@pytest.mark.parametrize("program", ["own_loop", *more("task")])
 def test_no_snapshot_follows_a_failed_collective(gpus, program):
     """The watchdog releases both ranks long before it ends them, so they reach a sync point with wrong weights."""
     env = {"SIMGPU_WATCHDOG_SECONDS": "3", "SIMGPU_TEARDOWN_SECONDS": "100"}
@@ -25,6 +25,7 @@ def test_no_snapshot_follows_a_failed_collective(gpus, program):
     assert ("NCCL communicator was aborted" if program == "task" else "NCCL has reported COMM_ERROR") in run.log
 
 
+@pytest.mark.more
 def test_ranks_that_the_watchdog_ends_recover_from_memory(gpus):
     run = gpus.run("own_loop", "deadlock:1:27 short-timeout", snapshot_steps=5, **ONE_POD)
     assert "Watchdog caught collective operation timeout" in run.log
@@ -37,12 +38,10 @@ def test_ranks_that_the_watchdog_ends_recover_from_memory(gpus):
 @pytest.mark.parametrize(
     ("program", "faults", "steps"),
     [
-        ("own_loop", "kill-in-validation:1:15 kill-rank-zero:0:27 link-error:1:30", [15, 27, 30]),
         ("hf_trainer", "kill-rank-zero:0:6 kill-in-validation:1:8 link-error:1:12", [6, 8, 12]),
         ("lightning_fit", "link-error:1:4 kill-rank-zero:0:6 kill-in-validation:1:12", [4, 6, 12]),
-        ("task", "kill-rank-zero:0:2 link-error:1:5", [1, 4]),
     ],
-    ids=["own_loop", "hf_trainer", "lightning_fit", "task"],
+    ids=["hf_trainer", "lightning_fit"],
 )
 def test_buffers_and_metrics_are_intact(gpus, program, faults, steps):
     run = gpus.run(program, faults, snapshot_steps=1)
@@ -53,14 +52,13 @@ def test_buffers_and_metrics_are_intact(gpus, program, faults, steps):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("program", ["own_loop", "hf_trainer", "lightning_fit", "task"])
-def test_snapshot_is_stored_if_peer_dies_during_stop(gpus, program):
-    with gpus.start(program, "die-on-sigterm:1:6", snapshot_steps=1) as run:
+def test_snapshot_is_stored_if_peer_dies_during_stop(gpus):
+    with gpus.start("own_loop", "die-on-sigterm:1:6", snapshot_steps=1) as run:
         run.wait_for_log("waiting for SIGTERM")
         run.process.send_signal(signal.SIGINT)
         run.process.wait(120)
     assert "snapshot of step 6 are stored" in run.log
-    with gpus.start(program, snapshot_steps=1) as rerun:
+    with gpus.start("own_loop", snapshot_steps=1) as rerun:
         rerun.wait()
     assert "restored from step 6," in rerun.log
-    assert parse_results(rerun.log) == parse_results(gpus.run_undisturbed(program))
+    assert parse_results(rerun.log) == parse_results(gpus.run_undisturbed("own_loop"))

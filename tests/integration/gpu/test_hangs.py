@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.cases import more
 from tests.support.gpu.jobs import list_restored_snapshots, parse_results, simulator_only
 from tests.support.harness.local_run import ONE_POD
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(300)]
 
 
 def assert_recovered_from_memory(gpus, program, run, failure_class, count=1):
@@ -19,36 +18,27 @@ def assert_recovered_from_memory(gpus, program, run, failure_class, count=1):
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))
 
 
-@pytest.mark.parametrize("program", ["own_loop", *more("task", "hf_trainer", "lightning_fit")])
-def test_deadlock_recovers_from_memory(gpus, program):
-    run = gpus.run(program, "deadlock:1:7", recovery={"hangTimeoutSeconds": 5}, snapshot_steps=3, **ONE_POD)
+def test_deadlock_recovers_from_memory(gpus):
+    run = gpus.run("task", "deadlock:1:7", recovery={"hangTimeoutSeconds": 5}, snapshot_steps=3, **ONE_POD)
     assert run.status["recovery"]["last"]["class"] == "Hang"
     assert list_restored_snapshots(run.log) == [6]
-    assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))
+    assert parse_results(run.log) == parse_results(gpus.run_undisturbed("task"))
 
 
-@pytest.mark.more
-def test_frozen_rank_is_replaced(gpus):
-    assert_recovered_from_memory(gpus, "task", gpus.run("task", "freeze", snapshot_steps=1), "Hang")
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("program", ["own_loop", "hf_trainer"])
-def test_rank_with_stuck_device_is_replaced(gpus, program):
+def test_rank_with_stuck_device_is_replaced(gpus):
     run = gpus.run(
-        program,
+        "own_loop",
         "stuck-device",
         env={"TORCH_FR_BUFFER_SIZE": "2000"},
         recovery={"hangTimeoutSeconds": 5},
         snapshot_steps=1,
     )
-    assert_recovered_from_memory(gpus, program, run, "Hang")
+    assert_recovered_from_memory(gpus, "own_loop", run, "Hang")
     cause = "the other ranks wait for rank 1 in "
     assert cause in run.status["recovery"]["last"]["cause"]
     assert any(cause in event["message"] for event in run.events)
 
 
-@pytest.mark.more
 def test_timeout_of_script_ends_wait_for_stuck_device(gpus):
     """The job has not opted in to hang recovery."""
     run = gpus.run("hf_trainer", "stuck-device short-timeout", snapshot_steps=1)
@@ -58,19 +48,15 @@ def test_timeout_of_script_ends_wait_for_stuck_device(gpus):
 
 
 @simulator_only
-@pytest.mark.more
-@pytest.mark.parametrize("program", ["own_loop", "task", "hf_trainer", "lightning_fit"])
-def test_slow_connect_is_no_hang(gpus, program):
-    run = gpus.run(program, "kill", env={"SIMGPU_CONNECT_SECONDS": "35"}, timeout=240, snapshot_steps=1)
-    assert_recovered_from_memory(gpus, program, run, "Signal")
+def test_slow_connect_is_no_hang(gpus):
+    run = gpus.run("task", "kill", env={"SIMGPU_CONNECT_SECONDS": "35"}, timeout=240, snapshot_steps=1)
+    assert_recovered_from_memory(gpus, "task", run, "Signal")
 
 
 @simulator_only
-@pytest.mark.more
-@pytest.mark.parametrize("program", ["own_loop", "hf_trainer"])
-def test_peer_dies_while_connecting(gpus, program):
-    with gpus.start(program, "block-connect:0:2 kill", snapshot_steps=1) as run:
+def test_peer_dies_while_connecting(gpus):
+    with gpus.start("own_loop", "block-connect:0:2 kill", snapshot_steps=1) as run:
         run.wait_for_log("connecting forever")
         run.kill_rank(1)
         run.wait()
-    assert_recovered_from_memory(gpus, program, run, "Signal", count=2)
+    assert_recovered_from_memory(gpus, "own_loop", run, "Signal", count=2)

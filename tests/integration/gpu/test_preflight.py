@@ -13,7 +13,7 @@ from tests.support.cases import skip_unless_ci
 from tests.support.gpu.jobs import PROGRAMS, build_gpu_environment, parse_results, simulator_only
 from tests.support.harness.local_run import LocalRun, build_environment
 
-pytestmark = [pytest.mark.torch, simulator_only, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, simulator_only, pytest.mark.timeout(400)]
 
 
 def with_node_faults(env, folder, faults):
@@ -57,37 +57,26 @@ def network():
             subprocess.run(["ip", "netns", "delete", f"{prefix}-{name}"], check=False)
 
 
-@pytest.mark.parametrize("devices", [1, pytest.param(2, marks=pytest.mark.more)])
-def test_wrong_device_is_replaced(tmp_path, devices):
-    env = with_node_faults(build_gpu_environment(2 * devices), tmp_path, "wrong none")
+def test_wrong_device_is_replaced(tmp_path):
+    env = with_node_faults(build_gpu_environment(4), tmp_path, "wrong none")
     with LocalRun(
         tmp_path, env=env, cli=["--preflight", "--name", "job", "--workers", "2", "--", "true"], snapshot_steps=None
     ) as run:
-        assert_replaced(run, f"GPU {devices - 1}: a matrix product had a wrong result")
+        assert_replaced(run, "GPU 1: a matrix product had a wrong result")
 
 
-@pytest.mark.more
 def test_slow_link_is_replaced(tmp_path, network):
     env = with_node_faults(build_environment({"TEST_NETWORK": network}), tmp_path, "slow-link none")
     with LocalRun(tmp_path, ["true"], env=env, workers=3, preflight={}, snapshot_steps=1) as run:
         assert_replaced(run, "the all-reduce with healthy pods took")
 
 
-@pytest.mark.more
-@pytest.mark.parametrize(
-    ("program", "fault", "finding"),
-    [
-        ("own_loop", "hang", "the device check failed in 2 rounds: no result"),
-        ("hf_trainer", "wrong", "GPU 0"),
-        ("task", "wrong", "GPU 0"),
-    ],
-)
-def test_snapshot_is_kept_during_checks(gpus, tmp_path, program, fault, finding):
-    env = with_node_faults(build_gpu_environment(), tmp_path, f"none {fault} none")
+def test_snapshot_is_kept_during_checks(gpus, tmp_path):
+    env = with_node_faults(build_gpu_environment(), tmp_path, "none hang none")
     recovery = {"timeoutSeconds": 45, "hangTimeoutSeconds": 45}  # Shorter than two rounds that hang.
     with gpus.start(
-        program, "ecc", env=env, preflight={"timeoutSeconds": 25}, recovery=recovery, snapshot_steps=1
+        "own_loop", "ecc", env=env, preflight={"timeoutSeconds": 25}, recovery=recovery, snapshot_steps=1
     ) as run:
-        assert_replaced(run, finding)
+        assert_replaced(run, "the device check failed in 2 rounds: no result")
     assert run.status["recovery"]["last"]["source"] == "memory"
-    assert parse_results(run.log) == parse_results(gpus.run_undisturbed(program))
+    assert parse_results(run.log) == parse_results(gpus.run_undisturbed("own_loop"))

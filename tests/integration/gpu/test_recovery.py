@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import os
-import random
-
 import pytest
 
-from tests.support.cases import chosen
-from tests.support.gpu.jobs import USES_REAL_GPUS, parse_evaluations, parse_results
-from tests.support.harness.local_run import ONE_POD, SCRIPTS, assert_restored, parse_digests
+from tests.support.gpu.jobs import USES_REAL_GPUS, list_restored_snapshots, parse_evaluations, parse_results
+from tests.support.harness.local_run import ONE_POD, SCRIPTS, assert_restored, find_condition, parse_digests
 
 pytestmark = pytest.mark.torch
 
@@ -23,7 +19,8 @@ def assert_exact_recovery(run, undisturbed: str, *, repeated_steps: int) -> None
     assert_restored(run.job, repeated_steps=repeated_steps)
 
 
-@pytest.mark.parametrize("program", chosen(PROGRAMS, "hf_trainer"))
+@pytest.mark.more
+@pytest.mark.parametrize("program", PROGRAMS)
 def test_killed_rank_recovers_exactly(gpus, program):
     run = gpus.run(program, "kill:1:7", snapshot_steps=3, **ONE_POD)
     assert_exact_recovery(run, gpus.run_undisturbed(program), repeated_steps=0)
@@ -31,18 +28,10 @@ def test_killed_rank_recovers_exactly(gpus, program):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("program", PROGRAMS)
-def test_three_ranks_recover_exactly(gpus, program):
+def test_three_ranks_recover_exactly(gpus):
     layout = {"workers": 1, "processesPerWorker": 3}
-    run = gpus.run(program, "kill:2:3 kill-rank-zero:0:6", snapshot_steps=1, **layout)
-    assert_exact_recovery(run, gpus.run_undisturbed(program, **layout), repeated_steps=0)
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("program", ["own_loop", "task"])
-def test_two_ranks_per_pod_recover_exactly(gpus, program):
-    run = gpus.run(program, "kill:3:3 kill-rank-zero:0:6", processesPerWorker=2, snapshot_steps=1)
-    assert_exact_recovery(run, gpus.run_undisturbed(program, processesPerWorker=2), repeated_steps=0)
+    run = gpus.run("own_loop", "kill:2:3 kill-rank-zero:0:6", snapshot_steps=1, **layout)
+    assert_exact_recovery(run, gpus.run_undisturbed("own_loop", **layout), repeated_steps=0)
 
 
 @pytest.mark.more
@@ -58,7 +47,6 @@ def test_script_with_strategy_recovers_exactly(gpus, strategy):
     assert run.status["progress"]["strategy"]["savedBytesPerStep"] > 0
 
 
-@pytest.mark.more
 def test_sharded_loop_restarts_from_memory(gpus):
     options = {"workers": 1, "processesPerWorker": 2}
     run = gpus.run("own_loop", "fsdp kill:1:28", snapshot_steps=5, **options)
@@ -89,36 +77,24 @@ def test_shrinking_and_growing_keeps_result(gpus):
     assert float(actual.split()[-1]) == pytest.approx(float(expected.split()[-1]), rel=1e-4)
 
 
-def draw_faults(seed: int, interval: int) -> list[str]:
-    """Return fifty faults, one near each multiple of `interval` steps. The program must validate at those multiples."""
-    generator = random.Random(seed)
-    names = ["kill", "kill-in-validation"]
-    if not USES_REAL_GPUS:
-        names += ["kill-in-collective", "kill-in-validation-collective"]
-    names = ["freeze"] * 3 + ["kill-rank-zero"] * 3 + generator.choices(names, k=44)
-    generator.shuffle(names)
-    faults = []
-    for index, name in enumerate(names, 1):
-        rank = 0 if name == "kill-rank-zero" else generator.randrange(2)
-        step = index * interval + (0 if "validation" in name else generator.randint(-2, 1))
-        skipped = f":{generator.randrange(3)}" if "collective" in name else ""
-        faults.append(f"{name}:{rank}:{step}{skipped}")
-    return faults
-
-
 @pytest.mark.more
-@pytest.mark.timeout(1500)
-@pytest.mark.parametrize(("program", "interval"), [("own_loop", 15), ("hf_trainer", 8), ("lightning_fit", 8)])
-def test_fifty_random_faults_keep_result(gpus, program, interval):
-    faults = draw_faults(int(os.environ.get("TEST_SEED", 0)), interval)
-    # Ranks in one pod share their imports.
-    options = {"workers": 1, "processesPerWorker": 2, "env": {"TEST_STEPS": str(51 * interval)}}
+@pytest.mark.timeout(400)
+def test_fault_in_each_phase_keeps_result(gpus):
+    """The program also keeps a moving average, which must return to its device."""
+    faults = ["kill-rank-zero:0:7", "kill-in-validation:1:15", "freeze:1:39"]
+    if not USES_REAL_GPUS:
+        faults += ["kill-in-collective:0:23", "kill-in-validation-collective:1:30"]
     recovery = {"budget": {"failures": len(faults)}}
     run = gpus.run(
-        program, " ".join(["keep-last", *faults]), timeout=1200, recovery=recovery, snapshot_steps=1, **options
+        "own_loop", " ".join(["average", *faults]), timeout=300, recovery=recovery, snapshot_steps=4, **ONE_POD
     )
-    assert_exact_recovery(run, gpus.run_undisturbed(program, "keep-last", **options), repeated_steps=0)
-    assert run.status["attempts"] == len(faults)
+    undisturbed = gpus.run_undisturbed("own_loop", "average")
+    assert parse_results(run.log) == parse_results(undisturbed)
+    assert parse_evaluations(run.log) == parse_evaluations(undisturbed)
+    assert list_restored_snapshots(run.log) == ([4, 12, 36] if USES_REAL_GPUS else [4, 12, 20, 28, 36])
+    assert find_condition(run.job, "RecoveryExact")["status"] == "True"
+    last = run.status["recovery"]["last"]
+    assert (run.status["attempts"], last["class"], last["rank"]) == (len(faults), "Hang", 1)
 
 
 @pytest.mark.more

@@ -20,7 +20,7 @@ from disttrain_runtime.distributed.group import find_backend_error
 from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT
 from tests.support.gpu.jobs import simulator_only
 
-pytestmark = [pytest.mark.torch, simulator_only]
+pytestmark = [pytest.mark.torch, pytest.mark.more, simulator_only]
 
 GPU = "simgpu"
 

@@ -10,10 +10,10 @@ import pytest
 from tests.support.gpu.jobs import DEVICE_TYPE, PROGRAMS, build_gpu_environment
 from tests.support.harness.local_run import build_environment
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(400)]
 
 
-@pytest.mark.parametrize("device", ["cpu", pytest.param(DEVICE_TYPE, marks=pytest.mark.more)])
+@pytest.mark.parametrize("device", ["cpu", DEVICE_TYPE])
 def test_delay_is_attributed(device, tmp_path):
     env = build_environment({} if device == "cpu" else build_gpu_environment())
     launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]

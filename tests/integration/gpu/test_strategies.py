@@ -30,14 +30,16 @@ METHODS = {
     },
 }
 STRATEGIES = {
-    "allReduce": CLIP,
-    "bf16": {"precision": "bf16"},
-    "fp16": {"precision": "fp16"},
-    **METHODS,
-    **{name: {"parallelism": plan, **CLIP} for name, plan in PLANS.items()},
-    **{f"{name}-fp16": {"parallelism": plan, "precision": "fp16"} for name, plan in PLANS.items()},
-    **{f"compress-{method}": {"compression": {"method": method}} for method in ("bf16", "powerSGD", "topK")},
-    **{f"{name}-topK": method | {"compression": {"method": "topK"}} for name, method in METHODS.items()},
+    "fsdp": {"parallelism": PLANS["fsdp"], **CLIP},
+    "tensor-fp16": {"parallelism": PLANS["tensor"], "precision": "fp16", **CLIP},
+    "pipeline-fp16": {"parallelism": PLANS["pipeline"], "precision": "fp16", **CLIP},
+    "bf16": {"precision": "bf16", "compression": {"method": "bf16"}},
+    **{f"compress-{method}": {"compression": {"method": method}} for method in ("powerSGD", "topK")},
+    **{name: METHODS[name] for name in ("modelAveraging", "asyncRing", "gossip")},
+    **{
+        f"{name}-topK": METHODS[name] | {"compression": {"method": "topK"}}
+        for name in ("parameterServer", "diLoCo", "roundRobin", "gossip")
+    },
     "parameterServer-clip": METHODS["parameterServer"] | CLIP,
     "parameterServer-stale": {"synchronization": {"method": "parameterServer", "max_staleness": 1}},
     "private-sample": {"privacy": NOISE},

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from benchmarks.scripts.device_waits import LOOPS, find_added_waits, select_ordinary
-from tests.support.cases import chosen
+from benchmarks.scripts.device_waits import find_added_waits, select_ordinary
 from tests.support.gpu.jobs import simulator_only
 
-pytestmark = [pytest.mark.torch, simulator_only]
+pytestmark = [pytest.mark.torch, pytest.mark.more, simulator_only]
 
 REVIEWS_AFTER_OVERFLOW = {"trainer": [3], "lightning": [3]}
 """If a review finds that `GradScaler` has skipped an update, the next step is reviewed too. The programs are seeded."""
 
 
-@pytest.mark.parametrize("loop", chosen(LOOPS, "loop_without_waits"))
+@pytest.mark.parametrize("loop", ["loop_without_waits", "task", "trainer", "lightning"])
 def test_ordinary_step_adds_no_wait(tmp_path, loop):
     for waits, snapshots in find_added_waits(loop, 30, tmp_path, snapshot_every_steps=12):
         assert snapshots == [12, 24, 30]

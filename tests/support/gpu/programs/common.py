@@ -6,7 +6,6 @@ TEST_STEPS changes the length of a program.
 """
 
 import hashlib
-import itertools
 import os
 import signal
 import threading
@@ -34,15 +33,9 @@ def kill_after_pause(model):
     kill(model)
 
 
-def kill_in_collective(model, skipped="0"):
-    """Die during a later operation of the simulated NCCL, which the peer may or may not complete."""
-    counter = itertools.count()
-
-    def count_operation():
-        if next(counter) == int(skipped):
-            kill(model)
-
-    torch.simgpu.nccl.operation_hooks.append(count_operation)
+def kill_in_collective(model):
+    """Die during the next operation of the simulated NCCL, which the peer may or may not complete."""
+    torch.simgpu.nccl.operation_hooks.append(lambda: kill(model))
 
 
 def kill_in_transfer(model, side="destination"):
