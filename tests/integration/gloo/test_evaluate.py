@@ -11,10 +11,9 @@ pytest.importorskip("torch")
 from support.harness.gloo_group import run_on_ranks
 from support.tasks.counted import evaluate_class_counts, evaluate_f1
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(("samples", "accuracy", "f1"), [(7, 4 / 7, 4 / 7), (1, 1.0, 1.0)])
 def test_counted_metric_uses_counts_of_all_ranks(samples: int, accuracy: float, f1: float) -> None:
     """Seven samples give 2 true positives, 2 false positives and 1 false negative in total.

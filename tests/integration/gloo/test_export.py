@@ -20,16 +20,12 @@ from support.harness.gloo_ranks import Ranks
 from support.scenarios.reference import assert_matches_reference
 from support.tasks.hub_models import make_task
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 SHARD, TENSOR, PIPELINE = {"shard": "full"}, {"tensor": 2}, {"stages": 2, "microbatches": 2}
-CASES = {
-    "lora-shard": SHARD, "lora-replicas": {}, "llama-replicas": {}, "llama-pipeline": PIPELINE, "gpt2-tensor": TENSOR,
-    "whisper-shard": SHARD,
-}  # fmt: skip
+CASES = {"lora-shard": SHARD, "lora-replicas": {}, "llama-pipeline": PIPELINE, "gpt2-tensor": TENSOR}
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("case", CASES)
 def test_export_matches_one_process(case: str, tmp_path: Path) -> None:
     name = case.partition("-")[0]

@@ -13,11 +13,10 @@ import pytest
 from dev.overlays import ensure_overlay
 from tests.support.harness.local_run import SCRIPTS, build_environment
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(400)]
 
 
-@pytest.mark.more
-@pytest.mark.parametrize("overlay", ["deepspeed", "deepspeed-0.19"])
+@pytest.mark.parametrize("overlay", ["deepspeed", pytest.param("deepspeed-0.19", marks=pytest.mark.release)])
 def test_new_processes_continue_exactly(tmp_path: Path, overlay: str) -> None:
     env = build_environment()
     env["PYTHONPATH"] = f"{ensure_overlay(overlay)}{os.pathsep}{env['PYTHONPATH']}"

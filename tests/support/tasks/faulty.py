@@ -44,18 +44,6 @@ def raise_system_exit(step: int) -> None:
     sys.exit(0)
 
 
-class SpinningBackward(torch.autograd.Function):
-    """Spins forever in the backward pass."""
-
-    @staticmethod
-    def forward(ctx: Any, value: Tensor) -> Tensor:
-        return value.clone()
-
-    @staticmethod
-    def backward(ctx: Any, *gradients: Tensor) -> Any:
-        loop_forever(0)
-
-
 class DeadlockingBackward(torch.autograd.Function):
     """Blocks forever in the backward pass, holding the GIL."""
 
@@ -163,7 +151,6 @@ ACTIONS: dict[str, Callable[[int], None]] = {
 }
 
 GRADIENTS: dict[str, type[torch.autograd.Function]] = {
-    "backward": SpinningBackward,
     "backward_blocked": BlockedBackward,
     "backward_deadlock": DeadlockingBackward,
     "backward_recv": ReceivingBackward,

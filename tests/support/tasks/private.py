@@ -16,9 +16,9 @@ from support.tasks import basic
 NUM_SAMPLES = 200
 
 
-def make_random_labels(*, is_member: bool) -> tuple[Tensor, Tensor]:
-    """Return points with random binary labels: the training set, or a held-out set of the same size."""
-    generator = torch.Generator().manual_seed(1 if is_member else 2)
+def make_random_labels() -> tuple[Tensor, Tensor]:
+    """Return points with random binary labels."""
+    generator = torch.Generator().manual_seed(1)
     return torch.randn(NUM_SAMPLES, 30, generator=generator), torch.randint(0, 2, (NUM_SAMPLES,), generator=generator)
 
 
@@ -31,7 +31,7 @@ def build(steps: int = 150) -> Task:
     """Return a task whose labels can be memorized but not learned."""
     return Task(
         model=build_model(),
-        train_data=TensorDataset(*make_random_labels(is_member=True)),
+        train_data=TensorDataset(*make_random_labels()),
         loss=nn.functional.cross_entropy,
         optimizer=partial(torch.optim.Adam, lr=0.01),
         batch_size=40,

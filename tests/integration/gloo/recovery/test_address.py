@@ -15,7 +15,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure
 from support.harness.gloo_ranks import DEADLINE, Ranks, checkpoint_digests, rank_variables
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(120)]
 
 STEPS = 12
 TASK = RunConfig(
@@ -25,7 +25,6 @@ TASK = RunConfig(
 )
 
 
-@pytest.mark.more
 def test_rank_of_another_job_cannot_join_or_disturb_group(tmp_path: Path) -> None:
     port = allocate_port()
     env_a = {"MASTER_PORT": str(port), "TORCHELASTIC_RUN_ID": "job-a"}

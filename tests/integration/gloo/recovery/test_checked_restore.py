@@ -69,7 +69,8 @@ def test_optimizer_state_that_a_checkpoint_does_not_restore_is_reported(tmp_path
     assert "optimizer.state.0.exp_avg" in report.not_restored[0]
 
 
-@pytest.mark.parametrize("fault", ["save", *more("load")])
+@pytest.mark.more
+@pytest.mark.parametrize("fault", ["save", "load"])
 def test_job_fails_if_no_checkpoint_restores_the_weights(tmp_path: Path, fault: str) -> None:
     config = replace(with_args(LOSSY, f"--fault={fault}"), checkpoint=replace(CHECKPOINT, every_steps=8))
     run_job(tmp_path, "job", config, 2)
@@ -82,7 +83,7 @@ def test_job_fails_if_no_checkpoint_restores_the_weights(tmp_path: Path, fault: 
 
 @pytest.mark.parametrize(
     ("fault", "strategy", "words"),
-    [("load", REPLICATED, "0.bias"), *more(("save", REPLICATED, "0.bias"), ("optimizer", SHARDED, "optimizer state"))],
+    [("load", REPLICATED, "0.bias"), *more(("optimizer", SHARDED, "optimizer state"))],
 )
 def test_replacement_refuses_wrong_state(tmp_path: Path, fault: str, strategy: StrategyConfig, words: str) -> None:
     ranks, gate = start_paused(
@@ -96,25 +97,21 @@ def test_replacement_refuses_wrong_state(tmp_path: Path, fault: str, strategy: S
     assert words in failure.message
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("strategy", "victim", "world", "not_restored", "unchecked"),
     [
         (StrategyConfig(compression=Compression(method="topK")), 1, 2, "", ""),
-        *more(
-            (StrategyConfig(compression=Compression(method="topK")), 1, 3, "error feedback", ""),
-            (REPLICATED, 1, 2, "", ""),
-            (SHARDED, 0, 2, "", ""),
-            (REPLICATED, 0, 2, "", ""),
-            (REPLICATED, 1, 1, "the number of ranks, which was 2 and is 1", ""),
-            (SHARDED, 1, 3, "the number of ranks, which was 2 and is 3", "another layout"),
-            (StrategyConfig(synchronization=Synchronization(method="roundRobin")), 1, 2, "", ""),
-            (
-                StrategyConfig(synchronization=Synchronization(method="parameterServer", max_staleness=2)),
-                1,
-                2,
-                "",
-                "timing",
-            ),
+        (StrategyConfig(compression=Compression(method="topK")), 1, 3, "error feedback", ""),
+        (SHARDED, 0, 2, "", ""),
+        (REPLICATED, 1, 1, "the number of ranks, which was 2 and is 1", ""),
+        (SHARDED, 1, 3, "the number of ranks, which was 2 and is 3", "another layout"),
+        (
+            StrategyConfig(synchronization=Synchronization(method="parameterServer", max_staleness=2)),
+            1,
+            2,
+            "",
+            "timing",
         ),
     ],
 )

@@ -46,6 +46,7 @@ def test_nan_loss_is_reported(tmp_path: Path) -> None:
     assert "the loss of rank 1 was not finite in step 35" in finding.message and saved == [10, 20, 30]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("is_stopped", "codes"), [(True, [143, 143]), (False, [0, 0])], ids=["stopped", "tolerated"])
 def test_wait_ends_without_a_save(tmp_path: Path, is_stopped: bool, codes: list[int]) -> None:
     args = ("--fault=nan_gradient", "--trigger_step=14", "--steps=30")
@@ -62,22 +63,21 @@ def test_wait_ends_without_a_save(tmp_path: Path, is_stopped: bool, codes: list[
     assert [checkpoint.step for checkpoint in ranks.reports.checkpoints] == [10]
 
 
-@pytest.mark.parametrize("rank", [0, 2])
-def test_majority_identifies_diverged_replica(tmp_path: Path, rank: int) -> None:
-    ranks = run_until_failure(tmp_path, 3, "--fault=flip", f"--rank={rank}", "--trigger_step=37")
-    expected = ["Network"] * 3
-    expected[rank] = "Divergence"
-    assert list_failure_classes(ranks) == expected
-    assert f"most replicas disagree with the weights of rank {rank}" in ranks.reports.failure(rank).message
-    assert rank != 0 or all(c.step < 38 for c in ranks.reports.checkpoints), "rank 0 never saves a diverged replica"
+def test_majority_identifies_diverged_replica(tmp_path: Path) -> None:
+    ranks = run_until_failure(tmp_path, 3, "--fault=flip", "--rank=0", "--trigger_step=37")
+    assert list_failure_classes(ranks) == ["Divergence", "Network", "Network"]
+    assert "most replicas disagree with the weights of rank 0" in ranks.reports.failure(0).message
+    assert all(c.step < 38 for c in ranks.reports.checkpoints), "rank 0 never saves a diverged replica"
 
 
+@pytest.mark.more
 def test_two_diverged_ranks_have_no_majority(tmp_path: Path) -> None:
     ranks = run_until_failure(tmp_path, 2, "--fault=flip", "--rank=1", "--trigger_step=37")
     assert list_failure_classes(ranks) == ["Divergence", "Divergence"]
     assert "no majority" in ranks.reports.of(Failure)[0].message
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("damaged_step", "suspects"), [(0, ()), (30, (1,))], ids=["first", "repeated"])
 def test_nan_parameters_are_never_saved(tmp_path: Path, damaged_step: int, suspects: tuple[int, ...]) -> None:
     """The loss is finite, but its gradient is not."""

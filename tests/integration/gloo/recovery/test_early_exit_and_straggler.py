@@ -13,10 +13,9 @@ from support.harness.limits import temporary_cgroup
 from tests.support.harness.agent_process import until
 from tests.support.harness.agent_server import Rig
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(180)]
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(("fault", "blamed"), [("os_exit", FailureClass.NETWORK), ("sys_exit", FailureClass.CODE)])
 async def test_early_exit_with_code_zero_is_a_failure(
     start: StartAgent, rig: Rig, fault: str, blamed: FailureClass
@@ -37,7 +36,6 @@ async def test_early_exit_with_code_zero_is_a_failure(
     assert await agent.wait_for_exit() == 0, agent.output
 
 
-@pytest.mark.more
 async def test_throttled_rank_is_reported_as_straggler(start: StartAgent, rig: Rig) -> None:
     agent = start("--steps=1000000", url=f"wss://localhost:{rig.port}", ca=rig.certificates.ca)
     await until(lambda: rig.hub.assign(UID, assignment(1)), "the agent")

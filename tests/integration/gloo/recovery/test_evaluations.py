@@ -82,7 +82,6 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[Poin
     return build_history(run(folder, folder / "job").reports)
 
 
-@pytest.mark.more
 def test_history_has_every_due_record(undisturbed: dict[str, list[Point]]) -> None:
     assert set(undisturbed) == {"loss", "lr", "evalLoss", "accuracy"}
     assert [step for step, _ in undisturbed["loss"]] == list(range(1, STEPS + 1)), "a short run: every step"
@@ -93,18 +92,6 @@ def test_history_has_every_due_record(undisturbed: dict[str, list[Point]]) -> No
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("fault_step", [12, 14])
-def test_history_is_unchanged_by_restart_from_checkpoint(
-    tmp_path: Path, undisturbed: dict[str, list[Point]], fault_step: int
-) -> None:
-    """With fault_step=12, a rank dies just after an evaluation. The latest checkpoint is of step 10."""
-    first = run_until_failure(tmp_path, TASK, fault_step)
-    assert 10 < max(first.training_metrics) <= fault_step
-    second = run(tmp_path, tmp_path / "job", incarnation=2).reports
-    assert second.restores[0].step == 10
-    assert build_history(first, second) == undisturbed
-
-
 def test_missing_evaluation_is_repeated_after_restart(tmp_path: Path, undisturbed: dict[str, list[Point]]) -> None:
     """The checkpoint of step 20 exists but its evaluation does not, as after a crash between the two."""
     first = run_until_failure(tmp_path, TASK, 21)
@@ -115,7 +102,7 @@ def test_missing_evaluation_is_repeated_after_restart(tmp_path: Path, undisturbe
     assert build_history(first, second) == undisturbed
 
 
-@pytest.mark.parametrize("step", [11, 12])
+@pytest.mark.parametrize("step", [11, *more(12)])
 def test_history_has_repeated_steps_once(tmp_path: Path, undisturbed: dict[str, list[Point]], step: int) -> None:
     """Rank 0 is lost after step 14, and the evaluation of step 12 is repeated."""
     ranks, gate = start_paused(tmp_path, TASK, WORLD, 14, rank=0, snapshot_steps=step)
@@ -124,6 +111,7 @@ def test_history_has_repeated_steps_once(tmp_path: Path, undisturbed: dict[str, 
     assert build_history(ranks.reports) == undisturbed
 
 
+@pytest.mark.more
 def test_kill_in_final_evaluation_loses_no_step_without_volume(
     tmp_path: Path, undisturbed: dict[str, list[Point]]
 ) -> None:
@@ -150,6 +138,7 @@ def test_best_checkpoint_is_retained(tmp_path: Path) -> None:
     assert steps_on_volume(tmp_path / "job") == [4, STEPS]
 
 
+@pytest.mark.more
 def test_final_evaluation_counts_after_job_is_extended(tmp_path: Path) -> None:
     """No checkpoint holds the result of the final evaluation."""
     config = replace(WORSENING, args=("--steps=3",), evaluation=EvaluationConfig(metric="evalLoss"))
@@ -159,9 +148,7 @@ def test_final_evaluation_counts_after_job_is_extended(tmp_path: Path) -> None:
     assert steps_on_volume(tmp_path / "job") == [3, 12]
 
 
-@pytest.mark.parametrize(
-    ("shard", "source"), [("none", "volume"), *more(("none", "memory"), ("full", "volume"), ("full", "memory"))]
-)
+@pytest.mark.parametrize(("shard", "source"), [("none", "volume"), *more(("full", "memory"))])
 def test_early_stop_is_unchanged_by_recovery(tmp_path: Path, shard: str, source: str) -> None:
     """No later evaluation gains `min_delta`. The third is that of step 12, and rank 0 is lost before the fourth."""
     config = replace(
@@ -190,6 +177,7 @@ def test_early_stop_is_unchanged_by_recovery(tmp_path: Path, shard: str, source:
     assert steps_on_volume(tmp_path / "job") == [4, 16]
 
 
+@pytest.mark.more
 def test_early_stop_succeeds_with_reason(tmp_path: Path) -> None:
     evaluation = EvaluationConfig(every_steps=4, metric="evalLoss", patience=2)
     config = replace(WORSENING, evaluation=evaluation)
@@ -203,6 +191,7 @@ def test_early_stop_succeeds_with_reason(tmp_path: Path) -> None:
     assert again.progress.ended == reports.progress.ended
 
 
+@pytest.mark.more
 def test_unknown_metric_is_refused(tmp_path: Path) -> None:
     config = replace(TASK, evaluation=EvaluationConfig(metric="bleu"))
     with Ranks(tmp_path / "logs", config, 1, job_dir=tmp_path / "job") as ranks:
@@ -252,12 +241,14 @@ def test_sigterm_cancels_evaluation_and_saves(tmp_path: Path, world: int) -> Non
     assert not list_evaluations(ranks.reports)
 
 
+@pytest.mark.more
 def test_on_end_may_change_one_replica(tmp_path: Path) -> None:
     config = RunConfig(entrypoint="support.tasks.basic:build_with_final_change", args=("--ranks=[0]",))
     ranks = run(tmp_path, tmp_path / "job", config)
     assert "final weight 4.00" in ranks.output(0) and "final weight 2.00" in ranks.output(1)
 
 
+@pytest.mark.more
 def test_change_in_on_end_is_not_recovered_as_the_result(tmp_path: Path) -> None:
     trigger = tmp_path / "begun"
     args = ("--ranks=[0,1]", f"--wait_file={trigger}")

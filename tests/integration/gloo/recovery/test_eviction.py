@@ -18,13 +18,12 @@ from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.model import ContainerExit, Pod
 from disttrain_operator.kube import observe_agent
 from disttrain_runtime.agent.state_machine import ABANDON_SECONDS
-from support.cases import more
 from support.snapshots import make_job, make_pod, run_plan
 from tests.support.harness.agent_process import AgentProcess, is_alive, until
 from tests.support.harness.agent_server import Rig, pod
 from tests.support.harness.local_run import parse_digests, reference_digests, with_fault
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(240)]
 
 TRAIN = f"""
 import os, pathlib, signal, sys, time, torch, torch.distributed as dist
@@ -104,7 +103,7 @@ class LocalJob:
 
 @pytest.mark.parametrize(
     ("launcher", "processes", "exit_code", "standby"),
-    [("", 1, 0, 1), *more(("", 1, 0, 0), ("", 2, 143, 0), ("torch.distributed.run", 1, 0, 0))],
+    [("", 1, 0, 1), ("", 2, 143, 0), ("torch.distributed.run", 1, 0, 0)],
 )
 async def test_eviction_keeps_save_in_other_pod(
     rig: Rig, tmp_path: Path, launcher: str, processes: int, exit_code: int, standby: int
@@ -130,7 +129,6 @@ async def test_eviction_keeps_save_in_other_pod(
             agent.cleanup()
 
 
-@pytest.mark.more
 @pytest.mark.timeout(400)
 async def test_trainer_runs_until_replacement_has_imported(
     rig: Rig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

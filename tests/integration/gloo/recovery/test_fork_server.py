@@ -13,7 +13,7 @@ pytest.importorskip("torch")
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from tests.support.harness.agent_process import AgentProcess, until
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(240)]
 
 THREADS = "2"
 """With more than one thread, the way sums are split shows in their last bits."""
@@ -62,7 +62,6 @@ async def train(folder: Path, before: str) -> tuple[str, dict[str, str], str]:
     return agent.output, digests, threads
 
 
-@pytest.mark.more
 async def test_forked_rank_matches_executed_rank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", THREADS)
     forked_output, forked, forked_threads = await train(tmp_path / "forked", "")

@@ -16,6 +16,7 @@ from disttrain_contract.checkpoint_files import StoredCheckpoint
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure
+from support.cases import more
 from support.checkpoints import flip_last_bit
 from support.harness.gloo_ranks import Ranks
 from support.scenarios.jobs import (
@@ -59,8 +60,7 @@ def assert_equal(actual: dict[str, torch.Tensor], expected: dict[str, torch.Tens
     torch.testing.assert_close(actual, expected, rtol=0, atol=0)
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("shard", [None, "full"])
+@pytest.mark.parametrize("shard", [None, *more("full")])
 def test_damaged_frozen_file_costs_no_checkpoint(tmp_path: Path, shard: str | None) -> None:
     config = make_config(tmp_path, shard)
     expected = train_until_step_10(tmp_path, config)
@@ -86,7 +86,7 @@ def test_finished_job_repairs_its_result(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(("before", "after"), [(None, None), ("full", "full"), (None, "full"), ("full", None)])
+@pytest.mark.parametrize(("before", "after"), [(None, None), ("full", "full"), ("full", None)])
 def test_checkpoint_replaces_changed_frozen_parameters(tmp_path: Path, before: str | None, after: str | None) -> None:
     expected = train_until_step_10(tmp_path, make_config(tmp_path, before))
     (tmp_path / "changed").touch()

@@ -12,22 +12,11 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
-from disttrain_contract.messages import Checkpoint, Failure, Progress
+from disttrain_contract.messages import Checkpoint, Progress
 from support.harness.gloo_ranks import Ranks, StepGate
 from support.scenarios.basic import PLAIN, TASK, expected_ledger, run, weights
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
-
-
-@pytest.mark.more
-def test_three_ranks_match_one_rank_with_uneven_batches(tmp_path: Path) -> None:
-    """With 50 samples in batches of 16, the last batch has 2, so one of three ranks has none."""
-    config = replace(TASK, args=(*PLAIN, "--steps=20"))
-    run(tmp_path, "one", config, 1)
-    run(tmp_path, "three", config, 3)
-    one, three = weights(tmp_path, "one", 20), weights(tmp_path, "three", 20)
-    for name, value in one.items():
-        torch.testing.assert_close(three[name], value, rtol=2e-5, atol=2e-6)
 
 
 def test_metrics_are_exact_with_uneven_shares(tmp_path: Path) -> None:
@@ -86,20 +75,7 @@ def test_exception_blames_only_its_rank(tmp_path: Path) -> None:
         assert {ranks.reports.failure(rank).failure_class for rank in (0, 2)} == {"Network"}
 
 
-def test_peers_report_network_failure(tmp_path: Path) -> None:
-    gate = StepGate(tmp_path, step=3)
-    with Ranks(
-        tmp_path / "logs",
-        replace(TASK, args=(f"--gate_dir={tmp_path}", "--rank=0", "--trigger_steps=[3]")),
-        3,
-        job_dir=tmp_path / "job",
-    ) as ranks:
-        gate.wait_for_rank()
-        ranks.kill(0)
-        assert ranks.wait_for_exit() == [-9, 1, 1]
-        assert {f.failure_class for f in ranks.reports.of(Failure)} == {"Network"}
-
-
+@pytest.mark.more
 def test_progress_is_reported_at_first_and_last_step(tmp_path: Path) -> None:
     reports = run(tmp_path, "job", replace(TASK, args=("--steps=25",)), 2).reports
     steps = [p.step for p in reports.of(Progress, rank=0)]

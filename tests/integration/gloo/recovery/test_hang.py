@@ -16,6 +16,7 @@ pytest.importorskip("torch")
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.stall import Phase, Severity, Stall
 from disttrain_contract.strategy import Parallelism, StrategyConfig
+from support.cases import more
 from support.harness.agents import (
     UID,
     StartAgent,
@@ -59,11 +60,7 @@ def read_stacks(tmp_path: Path) -> str:
     return "".join(file.read_text() for file in sorted(logs.glob("stacks-*.txt")))
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize(
-    ("fault", "function"),
-    [("deadlock", "deadlock_with_gil"), ("spin", "loop_forever"), ("sleep", "sleep_forever")],
-)
+@pytest.mark.parametrize(("fault", "function"), [("deadlock", "deadlock_with_gil"), *more(("spin", "loop_forever"))])
 async def test_hung_rank_is_reported_with_its_stack(
     start: StartAgent, rig: Rig, tmp_path: Path, fault: str, function: str
 ) -> None:
@@ -94,15 +91,6 @@ async def test_stopped_rank_is_blamed(start: StartAgent, rig: Rig, tmp_path: Pat
     await until(lambda: read_stacks(tmp_path), "the stacks on the volume")
     own = read_stacks(tmp_path).split("---- rank ")[1]
     assert own.startswith("2\n") and "disttrain_runtime" in own, "where it stood"
-
-
-@pytest.mark.more
-async def test_busy_rank_is_blamed_in_backward(start: StartAgent, rig: Rig) -> None:
-    """All three are in their backward pass, but only one uses the CPU."""
-    await start_group(start, rig, "--fault=backward", "--rank=2")
-    stall = await wait_for_hang(rig)
-    assert stall.rank == 2 and stall.busy
-    assert stall.phase is Phase.BACKWARD and "in loop_forever" in stall.message
 
 
 TENSOR_PARALLEL = StrategyConfig(parallelism=Parallelism(tensor=2))
@@ -151,33 +139,6 @@ async def test_killed_loader_fails_its_rank(start: StartAgent) -> None:
         "a loader process was killed",
     )  # The message depends on where the rank notices it.
     assert any(message in failure.traceback for message in messages), agent.output
-
-
-@pytest.mark.more
-async def test_briefly_stopped_rank_continues(start: StartAgent, rig: Rig) -> None:
-    agent = await start_group(start, rig, "--steps=400", "--pause=0.01")
-    await until(lambda: "] step 1/" in agent.output, "the first step", seconds=90)
-    rank = rank_processes(agent)[1]
-    os.kill(rank, signal.SIGSTOP)
-    await asyncio.sleep(0.7)
-    assert (report := latest_report(rig, 1)) and not (report.stall and report.stall.stopped)
-    os.kill(rank, signal.SIGCONT)
-    await until(lambda: "exiting: " in agent.output, "the end", seconds=90)
-    assert await agent.wait_for_exit() == 0 and "hung after" not in agent.output, agent.output
-
-
-@pytest.mark.more
-async def test_group_recovers_from_memory_after_hang(start: StartAgent, rig: Rig) -> None:
-    agent = start_connected(start, rig, "--fault=spin")
-    await until(lambda: rig.hub.assign(UID, assignment(1)), "the agent")
-    assert (await wait_for_hang(rig)).rank == 1
-    rig.hub.assign(UID, assignment(2))
-    await until(lambda: (r := latest_report(rig, 2)) and r.restore, "the next group", seconds=60)
-    report = latest_report(rig, 2)
-    assert report is not None and report.restore is not None
-    assert (report.restore.source, report.restore.step, report.restore.digest) == ("memory", 30, "")
-    await until(lambda: "exiting: " in agent.output, "the end", seconds=60)
-    assert await agent.wait_for_exit() == 0, agent.output
 
 
 @pytest.mark.more

@@ -114,5 +114,6 @@ def load_first_shard(join_group):
     return "loaded"
 
 
+@pytest.mark.more
 def test_shard_of_another_rank_is_refused():
     assert run_on_ranks(2, load_first_shard) == ["loaded", "refused"]

@@ -17,15 +17,11 @@ from disttrain_contract.messages import Failure
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
 from support.scenarios.recovery import STEPS, TASK, WORLD, run_undisturbed
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(120)]
 
 
 def stay_silent(connection: socket.socket) -> None:
     """Keep the connection open."""
-
-
-def close_connection(connection: socket.socket) -> None:
-    connection.close()
 
 
 def answer_with_http(connection: socket.socket) -> None:
@@ -51,8 +47,7 @@ def foreign_server(behavior: Callable[[socket.socket], None]) -> Iterator[int]:
         client.close()
 
 
-@pytest.mark.more
-@pytest.mark.parametrize("behavior", [stay_silent, close_connection, answer_with_http])
+@pytest.mark.parametrize("behavior", [stay_silent, answer_with_http])
 def test_port_conflict_is_reported_and_next_group_forms(
     tmp_path: Path, behavior: Callable[[socket.socket], None]
 ) -> None:

@@ -13,7 +13,7 @@ from disttrain_contract.strategy import Parallelism, StrategyConfig
 from support.harness.planner_loop import PlannerLoop
 from tests.support.harness.agent_server import Rig
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 SITECUSTOMIZE = """
 import fcntl, os, pathlib, signal, sys
@@ -30,7 +30,6 @@ with pathlib.Path(__file__).with_name("programs").open("a") as programs:
 """
 
 
-@pytest.mark.more
 async def test_recovery_without_memfd_and_pidfd(rig: Rig, tmp_path: Path) -> None:
     site = tmp_path / "site"
     site.mkdir()

@@ -18,6 +18,7 @@ from disttrain_runtime.checkpoint.previous_run import check_previous_run, read_r
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.config import from_command_line
 from disttrain_runtime.errors import RunChangedError
+from support.cases import more
 from support.harness.agents import UID, assignment
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
 from tests.support.harness.agent_process import AgentProcess, until
@@ -59,8 +60,7 @@ def job_dir(finished: Path, tmp_path: Path) -> Path:
     return tmp_path / "job"
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("place", ["job", "remote"])
+@pytest.mark.parametrize("place", ["job", *more("remote")])
 def test_changed_args_stop_before_training(job_dir: Path, tmp_path: Path, place: str) -> None:
     if place == "remote":
         shutil.rmtree(job_dir)
@@ -72,6 +72,7 @@ def test_changed_args_stop_before_training(job_dir: Path, tmp_path: Path, place:
     assert not ranks.reports.restores and read_files(tmp_path / place) == before
 
 
+@pytest.mark.more
 def test_unchanged_rerun_reports_the_earlier_model(job_dir: Path) -> None:
     ranks = run_job(job_dir, "second", build_config("--steps=8"))
     assert ranks.exit_codes == [0, 0] and not ranks.reports.checkpoints

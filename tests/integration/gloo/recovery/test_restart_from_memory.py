@@ -60,8 +60,7 @@ def lose_rank_1(ranks: Ranks) -> None:
 
 @pytest.mark.quick
 @pytest.mark.parametrize(
-    ("victim", "every", "step", "extra"),
-    [(1, 1, 13, ()), (0, 5, 10, ()), *more((2, 4, 12, ()), (0, 5, 10, ("--width=20000",)))],
+    ("victim", "every", "step", "extra"), [(0, 5, 10, ()), *more((1, 1, 13, ()), (0, 5, 10, ("--width=20000",)))]
 )
 def test_killed_rank_changes_no_bit(tmp_path: Path, victim: int, every: int, step: int, extra: tuple[str, ...]) -> None:
     """This includes rank 0, which hosts the store, reports progress and saves checkpoints, and large buffers."""
@@ -214,6 +213,7 @@ def test_shrinking_and_growing_uses_each_sample_once(tmp_path: Path) -> None:
     assert abs(seen - expected_ledger(44, 8, 18).numpy()).max() < 1e-5
 
 
+@pytest.mark.more
 def test_single_rank_grows_without_volume(tmp_path: Path) -> None:
     """Without noise and dropout, the result does not depend on the number of ranks."""
     config = RunConfig(entrypoint=TASK.entrypoint, args=(*TASK.args, *PLAIN, "--noise=0", "--dropout=0"), elastic=True)

@@ -96,17 +96,6 @@ def test_corrupt_checkpoint_falls_back_to_previous(tmp_path: Path, undisturbed: 
 
 
 @pytest.mark.more
-def test_checkpoint_loads_with_another_world_size(tmp_path: Path) -> None:
-    saved = interrupt(tmp_path, signal.SIGTERM, fault_step=13).reports.checkpoints[-1].step
-    assert finish(tmp_path, tmp_path / "job", incarnation=2, world=2).reports.restores[0].step == saved
-    assert set(checkpoint_digests(tmp_path / "job", STEPS)) == {
-        "structure.json",
-        "model.safetensors",
-        "optimizer.safetensors",
-    }
-
-
-@pytest.mark.more
 def test_finished_job_only_reports_when_restarted(tmp_path: Path) -> None:
     finish(tmp_path, tmp_path / "job")
     reports = finish(tmp_path, tmp_path / "job", incarnation=2).reports

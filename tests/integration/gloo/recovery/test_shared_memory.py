@@ -13,7 +13,7 @@ from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
 from tests.support.harness.agent_process import AgentProcess, until
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(180)]
 
 
 def limit_shared_memory(size: str) -> tuple[str, ...]:
@@ -21,7 +21,6 @@ def limit_shared_memory(size: str) -> tuple[str, ...]:
     return ("unshare", "--mount", "sh", "-c", f'mount -t tmpfs -o size={size} shm /dev/shm && exec "$@"', "sh")
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("size", "words"), [("4k", "Raise spec.sharedMemory"), ("64k", "unable to allocate shared memory")]
 )

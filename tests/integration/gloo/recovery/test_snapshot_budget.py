@@ -13,13 +13,12 @@ pytest.importorskip("torch")
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Instrumentation
-from support.cases import more
 from support.harness.gloo_ranks import Ranks, StepGate
 from support.harness.limits import temporary_cgroup
 from support.scenarios.jobs import assert_succeeds, list_restores
 from support.scenarios.memory_limits import GATE_STEP, GROWTH_STEP, MEBIBYTE
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(120)]
 
 
 @contextmanager
@@ -56,12 +55,11 @@ def test_snapshots_that_do_not_fit_name_a_sufficient_limit(tmp_path: Path) -> No
     assert "would need" not in run_under_limit(tmp_path, int(needed[1]) + 20)
 
 
-@pytest.mark.more
 def test_earlier_peak_counts(tmp_path: Path) -> None:
     assert "would need" in run_under_limit(tmp_path, 1000, "--peak=420")
 
 
-@pytest.mark.parametrize("storage", ["failing saves", *more("volume", "none")])
+@pytest.mark.parametrize("storage", ["failing saves", "volume", "none"])
 def test_last_snapshot_is_stored_and_freed_when_use_grows(tmp_path: Path, storage: str) -> None:
     first_growth, growth, gate = (StepGate(tmp_path, step) for step in (GROWTH_STEP - 1, GROWTH_STEP, GATE_STEP))
     job_dir = tmp_path / "job" if storage != "none" else None

@@ -19,7 +19,6 @@ import torch
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.strategy import Privacy, StrategyConfig, Synchronization
-from support.cases import more
 from support.harness.gloo_ranks import DEADLINE, Ranks
 from support.scenarios.jobs import (
     assert_succeeds,
@@ -87,10 +86,9 @@ def test_replacement_continues_from_state_of_stream(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(("world", "to"), [(3, 2), (2, 3)])
-def test_resize_keeps_batches(tmp_path: Path, world: int, to: int) -> None:
+def test_resize_keeps_batches(tmp_path: Path) -> None:
     job = replace(make_job("plain", "--samples=100", "--loaders=2"), elastic=True)
-    run_with_failure(tmp_path, job, sample=59, victim=world - 1, world=world, to=to, snapshot_steps=1)
+    run_with_failure(tmp_path, job, sample=59, victim=2, world=3, to=2, snapshot_steps=1)
     assert_trained_on(tmp_path, cut(range(100)) + cut(range(99, -1, -1)))
 
 
@@ -164,9 +162,10 @@ PRIVATE = StrategyConfig(privacy=Privacy(noise_multiplier=1.0, max_grad_norm=1.0
 GOSSIP = Synchronization(method="gossip")
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("job", "message", "world"),
-    more(
+    [
         (make_job("by-rank"), "different samples on different ranks", 2),
         (make_job("unseeded"), "yields other samples for step 1", 1),
         (make_job("empty"), "yields no samples", 1),
@@ -174,7 +173,7 @@ GOSSIP = Synchronization(method="gossip")
         (replace(make_job("parts"), elastic=True), "Remove spec.elastic", 1),
         (with_strategy(make_job("parts"), synchronization=GOSSIP), "Use allReduce", 2),
         (replace(make_job("plain"), strategy=PRIVATE), "strategy.privacy draws samples", 1),
-    ),
+    ],
 )
 def test_unsuitable_stream_is_refused(tmp_path: Path, job: RunConfig, message: str, world: int) -> None:
     assert_refused(tmp_path, job, message, world)

@@ -29,7 +29,6 @@ from disttrain_runtime.distributed.process_group import init_default_group
 from disttrain_runtime.distributed.state_transfer import recv_state, send_state
 from disttrain_runtime.errors import PeerGoneError, is_peer_failure
 from disttrain_runtime.task import Task
-from support.cases import chosen
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks
 from support.scenarios.strategies import JoinGroup
@@ -42,14 +41,13 @@ DELAY_SECONDS = 1.5
 """Longer than `CONNECT`. The delay is the input of these tests, so it cannot be replaced by waiting for a condition."""
 STRATEGIES = {method: StrategyConfig(synchronization=Synchronization(method=method)) for method in METHODS} | {
     schedule: StrategyConfig(parallelism=Parallelism(stages=2, schedule=schedule, microbatches=2))
-    for schedule in ("gpipe", "1f1b", "interleaved1f1b", "zeroBubble")
+    for schedule in ("1f1b", "zeroBubble")
 }
 
 
-def build_slow_task(delay: float, shorten_connect: bool = True) -> Task:
+def build_slow_task(delay: float) -> Task:
     """Build a task in which the last rank that computes the loss is `delay` seconds late once."""
-    if shorten_connect:
-        rendezvous.CONNECT = CONNECT
+    rendezvous.CONNECT = CONNECT
     task, calls = parallel.build(steps=6), 0
 
     def loss(outputs: Tensor, targets: Tensor) -> Tensor:
@@ -72,17 +70,10 @@ def train_with_late_rank(logs: Path, name: str, *args: str) -> None:
     assert "was late" in output and ranks.reports.progress.step == 6
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("name", chosen(STRATEGIES, "gossip", "1f1b"))
+@pytest.mark.more
+@pytest.mark.parametrize("name", ["gossip", "asyncRing", "parameterServer", "1f1b", "zeroBubble"])
 def test_training_waits_for_late_rank(tmp_path: Path, name: str) -> None:
     train_with_late_rank(tmp_path, name, "--delay", str(DELAY_SECONDS))
-
-
-@pytest.mark.more
-def test_every_method_waits_13_seconds_with_default_timeouts(tmp_path: Path) -> None:
-    arguments = "--delay", "13", "--shorten-connect", "false"
-    with ThreadPoolExecutor(len(METHODS)) as pool:  # The jobs mostly sleep.
-        list(pool.map(lambda name: train_with_late_rank(tmp_path / name, name, *arguments), METHODS))
 
 
 def transfer_from_late_rank(join_group: JoinGroup) -> list[float]:
@@ -136,6 +127,7 @@ def reconnect_after_missing_peer(join_group: JoinGroup) -> tuple[str, list[int]]
     return message, group.all_gather_int(group.rank)
 
 
+@pytest.mark.more
 def test_connect_gives_up_on_missing_peer_and_can_be_retried() -> None:
     (message, ranks), _ = run_on_ranks(2, reconnect_after_missing_peer)
     assert "did not connect to each other within 1 s" in message

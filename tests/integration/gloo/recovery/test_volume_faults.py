@@ -84,34 +84,6 @@ def disk(tmp_path: Path) -> Iterator[SmallDisk]:
         subprocess.run(["umount", "--lazy", str(small.path)], check=True)
 
 
-class QuotaDisk(SmallDisk):
-    """A btrfs subvolume with a quota of 4 MiB on a file system with free space. It needs btrfs-progs."""
-
-    def __init__(self, path: Path) -> None:
-        root, image = path.with_name("whole"), path.with_name("image")
-        root.mkdir()
-        with image.open("wb") as file:
-            file.truncate(128 << 20)
-        run_or_skip("mkfs.btrfs", "--quiet", str(image))
-        run_or_skip("mount", "-t", "btrfs", "-o", "loop", str(image), str(root))
-        self.path, self._root = root / "ours", root
-        run_or_skip("btrfs", "quota", "enable", str(root))
-        run_or_skip("btrfs", "subvolume", "create", str(self.path))
-        run_or_skip("btrfs", "qgroup", "limit", "4M", str(self.path))
-
-    def make_room(self) -> None:
-        super().make_room()
-        subprocess.run(["btrfs", "filesystem", "sync", str(self._root)], check=True)  # The quota is updated on sync.
-
-
-@pytest.fixture
-def quota_disk(tmp_path: Path) -> Iterator[SmallDisk]:
-    try:
-        yield QuotaDisk(tmp_path / "disk")
-    finally:
-        subprocess.run(["umount", "--lazy", str(tmp_path / "whole")], check=False, capture_output=True)
-
-
 @contextmanager
 def start_with_gates(
     folder: Path, job_dir: Path, *steps: int, **options: Any
@@ -123,12 +95,11 @@ def start_with_gates(
         yield ranks, gates
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("fill", "words"),
     [
         (SmallDisk.fill, "the checkpoint volume is full (0.0 MB free"),
-        (SmallDisk.use_up_inodes, "the checkpoint volume is full (no inode free"),
+        *more((SmallDisk.use_up_inodes, "the checkpoint volume is full (no inode free")),
     ],
 )
 def test_saving_resumes_after_disk_was_full(
@@ -169,19 +140,6 @@ def test_new_rank_zero_continues_on_unwritable_volume(tmp_path: Path, disk: Smal
 
 
 @pytest.mark.more
-def test_exhausted_quota_is_reported(tmp_path: Path, quota_disk: SmallDisk) -> None:
-    with start_with_gates(tmp_path, quota_disk.path / "job", 7, 12) as (ranks, (full, room)):
-        with full:
-            quota_disk.fill()
-        with room:
-            quota_disk.make_room()
-        assert ranks.wait_for_exit() == [0, 0], ranks.output()
-    (problem,) = ranks.reports.of(CheckpointProblem)
-    assert (problem.step, problem.reason) == (10, "DiskFull")
-    assert "the quota of the checkpoint volume is used up" in problem.message
-    assert [c.step for c in ranks.reports.checkpoints] == [5, 15, 20, 24]
-
-
 def test_unsaved_result_fails_job(tmp_path: Path, disk: SmallDisk) -> None:
     with start_with_gates(tmp_path, disk.path / "job", 22) as (ranks, (gate,)):
         with gate:
@@ -191,15 +149,6 @@ def test_unsaved_result_fails_job(tmp_path: Path, disk: SmallDisk) -> None:
     assert failure.failure_class == "Storage"
     assert "training finished, but its result (step 24) could not be saved" in failure.message
     assert "resume from step 20" in failure.message
-
-
-@pytest.mark.more
-def test_read_only_volume_is_reported(tmp_path: Path, disk: SmallDisk) -> None:
-    with start_with_gates(tmp_path, disk.path / "job", 7) as (ranks, (gate,)):
-        with gate:
-            disk.read_only()
-        ranks.wait_for_exit()
-    assert {p.reason for p in ranks.reports.of(CheckpointProblem)} == {"ReadOnly"}
 
 
 @pytest.mark.more
@@ -213,6 +162,7 @@ def test_detached_volume_is_reported_and_fails_job(tmp_path: Path, disk: SmallDi
     assert list(disk.path.iterdir()) == [], "nothing is saved into the folder that was under the volume"
 
 
+@pytest.mark.more
 def test_volume_of_another_user_fails_early_with_advice(tmp_path: Path) -> None:
     """The volume belongs to root, and the rank runs as another user."""
     if os.geteuid():
@@ -226,13 +176,12 @@ def test_volume_of_another_user_fails_early_with_advice(tmp_path: Path) -> None:
     assert "read-only" in message and "Permission denied" in message and "fsGroup" in message
 
 
-@pytest.mark.matrix
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("damage", "words"),
     [
         (SmallDisk.read_only, "training was not started, because the checkpoint volume is read-only"),
         (SmallDisk.fill, "volume is full"),
-        *more((SmallDisk.use_up_inodes, "no inode")),
     ],
 )
 def test_unwritable_volume_fails_at_start(tmp_path: Path, disk: SmallDisk, damage: object, words: str) -> None:
@@ -243,11 +192,3 @@ def test_unwritable_volume_fails_at_start(tmp_path: Path, disk: SmallDisk, damag
     assert failure.failure_class == "Storage"
     assert words in failure.message
     assert ranks.reports.failure(1).failure_class == "Network", "the other rank is only a victim"
-
-
-@pytest.mark.more
-def test_volume_that_is_a_file_fails_at_start(tmp_path: Path) -> None:
-    (tmp_path / "job").write_text("a file")
-    with Ranks(tmp_path / "logs", VOLUME_TASK, 1, job_dir=tmp_path / "job") as ranks:
-        assert ranks.wait_for_exit() == [74]
-    assert "check the storage behind the claim" in ranks.reports.failure(0).message

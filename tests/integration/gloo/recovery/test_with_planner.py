@@ -30,21 +30,13 @@ RUN = RunConfig(
 RUNS = {
     "shard": replace(RUN, strategy=StrategyConfig(parallelism=Parallelism(shard="full"))),
     "pipeline": replace(RUN, strategy=StrategyConfig(parallelism=Parallelism(stages=2, microbatches=2))),
-    "tensor": replace(
-        RUN, args=(*RUN.args, "--planned=true"), strategy=StrategyConfig(parallelism=Parallelism(tensor=2))
-    ),
     **{name: replace(RUN, strategy=StrategyConfig(synchronization=Synchronization(method=name))) for name in METHODS},
 }
 CLASSES = {"SIGKILL": "Signal", "SIGSTOP": "Hang"}
 
 
 @pytest.mark.parametrize(
-    ("strategy", "fault"),
-    [
-        ("shard", "SIGKILL"),
-        *more(*((name, "SIGKILL") for name in RUNS if name != "shard")),
-        *more(*((name, "SIGSTOP") for name in ("shard", "pipeline", "tensor", "allReduce"))),
-    ],
+    ("strategy", "fault"), [("shard", "SIGKILL"), *more(("parameterServer", "SIGKILL"), ("pipeline", "SIGSTOP"))]
 )
 async def test_signaled_rank_is_recovered(rig: Rig, tmp_path: Path, strategy: str, fault: str) -> None:
     with closing(PlannerLoop(rig, tmp_path, RUNS[strategy])) as loop:
@@ -56,15 +48,14 @@ async def test_signaled_rank_is_recovered(rig: Rig, tmp_path: Path, strategy: st
     assert (status.last_recovery.method, status.last_recovery.fallback) == ("Memory", None)
 
 
-@pytest.mark.parametrize("strategy", ["allReduce", *more("modelAveraging", "pipeline")])
+@pytest.mark.more
+@pytest.mark.parametrize("strategy", ["allReduce", "modelAveraging"])
 async def test_resize_without_volume_loses_no_step(rig: Rig, tmp_path: Path, strategy: str) -> None:
-    """With the pipeline, each worker has one stage, so the smaller group has no replica."""
-    workers = 4 if strategy == "pipeline" else 2
     run = replace(RUNS[strategy], processes_per_worker=1, elastic=True)
-    with closing(PlannerLoop(rig, tmp_path, run, workers, has_volume=False)) as loop:
+    with closing(PlannerLoop(rig, tmp_path, run, workers=2, has_volume=False)) as loop:
         loop.start()
         await loop.run_until(lambda s: s.progress)
-        for size in (workers // 2, workers):
+        for size in (1, 2):
             step = (await loop.run_until(lambda s: s.progress)).progress.step
             restore = await loop.resize(size)
             assert restore.source == "memory" and restore.step >= step

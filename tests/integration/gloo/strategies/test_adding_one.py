@@ -88,6 +88,7 @@ def test_documented_local_method_trains_under_every_plan(tmp_path: Path) -> None
     assert set(re.findall(r"test_matches_formula\[(\w+)\] PASSED", output)) == set(PLANS)
 
 
+@pytest.mark.more
 def test_registry_line_reaches_crd(tmp_path: Path) -> None:
     add_method_to_copy(tmp_path)
     crd = yaml.safe_load(run_module(tmp_path, "disttrain.api.crd"))

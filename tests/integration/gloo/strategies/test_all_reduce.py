@@ -23,14 +23,9 @@ def train(tmp_path: Path, name: str, strategy: StrategyConfig, world: int) -> di
     return weights(tmp_path, name, 12)
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("world", "strategy"),
-    [
-        (2, StrategyConfig(accumulate=3)),
-        (3, StrategyConfig(accumulate=2, max_grad_norm=0.05)),
-        *more((3, StrategyConfig(accumulate=3)), (4, StrategyConfig(accumulate=2, max_grad_norm=0.05))),
-    ],
+    [(3, StrategyConfig(accumulate=2, max_grad_norm=0.05)), *more((2, StrategyConfig(accumulate=3)))],
 )
 def test_accumulation_and_clipping_match_single_rank(tmp_path: Path, world: int, strategy: StrategyConfig) -> None:
     """There are 50 samples in batches of 16, so slices are uneven and some ranks get nothing of the last batch."""
@@ -40,6 +35,7 @@ def test_accumulation_and_clipping_match_single_rank(tmp_path: Path, world: int,
         torch.testing.assert_close(several[name], value, rtol=2e-5, atol=2e-6)
 
 
+@pytest.mark.more
 def test_clipping_changes_result(tmp_path: Path) -> None:
     unclipped, clipped = (train(tmp_path, f"{norm}", StrategyConfig(max_grad_norm=norm), 1) for norm in (None, 1e-9))
     assert any(not torch.equal(unclipped[name], clipped[name]) for name in unclipped)

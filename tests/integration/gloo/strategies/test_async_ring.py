@@ -19,13 +19,13 @@ from support.scenarios.sync_references import simulate_async_ring
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
-@pytest.mark.parametrize(("world", "accumulate"), [(3, 1), *more((2, 1), (4, 3))])
-def test_zero_staleness_averages_progress_in_every_step(tmp_path: Path, world: int, accumulate: int) -> None:
-    run(tmp_path, "job", config("asyncRing", accumulate=accumulate, max_staleness=0, global_sync_every_steps=7), world)
-    torch.testing.assert_close(weights(tmp_path, "job"), simulate_async_ring(world, 1, 0, 7), rtol=1e-4, atol=1e-5)
+@pytest.mark.more
+def test_zero_staleness_averages_progress_in_every_step(tmp_path: Path) -> None:
+    run(tmp_path, "job", config("asyncRing", accumulate=3, max_staleness=0, global_sync_every_steps=7), 4)
+    torch.testing.assert_close(weights(tmp_path, "job"), simulate_async_ring(4, 1, 0, 7), rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.parametrize(("every", "staleness"), [(1, 3), (2, 4)])
+@pytest.mark.parametrize(("every", "staleness"), [(1, 3), *more((2, 4))])
 def test_overlapping_rounds_count_once(tmp_path: Path, every: int, staleness: int) -> None:
     """Every round is delayed for as long as is allowed, which makes the result deterministic."""
     job = config("asyncRing", every_steps=every, max_staleness=staleness, global_sync_every_steps=11)
@@ -35,6 +35,7 @@ def test_overlapping_rounds_count_once(tmp_path: Path, every: int, staleness: in
     )
 
 
+@pytest.mark.more
 def test_staleness_is_measured_and_bounded(tmp_path: Path) -> None:
     reports = run(tmp_path, "job", config("asyncRing", max_staleness=2, global_sync_every_steps=5)).reports
     metrics = [p.metrics for p in reports.of(Progress) if "staleness" in p.metrics]

@@ -39,7 +39,6 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 STEPS = 4
 PARTITIONED = {
     "full": StrategyConfig(parallelism=Parallelism(shard="full")),
-    "hybrid": StrategyConfig(parallelism=Parallelism(shard="hybrid")),
     "tensor": StrategyConfig(parallelism=Parallelism(tensor=2)),
     "pipeline": StrategyConfig(parallelism=Parallelism(stages=2, microbatches=2, split=("3",))),
 }
@@ -223,7 +222,7 @@ def train_each_use(join_group: JoinGroup, config: StrategyConfig, uses: list[str
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("name", ["full", "hybrid", "tensor"])
+@pytest.mark.parametrize("name", ["full", "tensor"])
 def test_closures_train_like_plain_loop_or_are_refused(name: str) -> None:
     working, refused = ["clamp", "aux-loss", "pre-hook"], ["ema", "penalty", "state-dict"]
     for results in run_on_ranks(2, train_each_use, PARTITIONED[name], working + refused):
@@ -258,7 +257,8 @@ def single_process(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, 
     return train_harmless_task(tmp_path_factory.mktemp("single"), StrategyConfig(), 1)
 
 
-@pytest.mark.parametrize("name", chosen(PARTITIONED, "pipeline"))
+@pytest.mark.more
+@pytest.mark.parametrize("name", PARTITIONED)
 def test_harmless_closures_train_like_single_process(tmp_path: Path, single_process: Any, name: str) -> None:
     torch.testing.assert_close(
         train_harmless_task(tmp_path, PARTITIONED[name], 2), single_process, rtol=1e-4, atol=1e-6

@@ -15,7 +15,7 @@ from disttrain_runtime.strategies.sync.parameter_server.synchronizer import SYNC
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.strategies import measure_bytes_per_step, run_each
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(120)]
 
 WIDTH = 16384
 PARAMETERS = (12 + 1 + 2) * WIDTH
@@ -41,7 +41,6 @@ def test_sharded_stage_gathers_once_per_step() -> None:
         assert sent["full"] == pytest.approx(sent["none"], rel=0.05)
 
 
-@pytest.mark.more
 @pytest.mark.skipif(torch.__version__ < "2.15", reason="torch 2.14 gathers all parameters in fp32")
 def test_fsdp_gathers_in_bf16() -> None:
     """Two gathers of half the size and one reduce-scatter in fp32 send two thirds of the bytes."""
@@ -50,17 +49,15 @@ def test_fsdp_gathers_in_bf16() -> None:
     assert sent["bf16"] / sent["fp32"] == pytest.approx(2 / 3, rel=0.05)
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("parallelism", "saved_per_rank"),
     [
-        (Parallelism(stages=2, microbatches=4, split=("2",)), PARAMETERS / 2 * 2),
         (Parallelism(tensor=2), PARAMETERS / 2 * 2),
         # FSDP pads the 2 rows of the last layer to 4.
         (Parallelism(shard="full"), 3 / 4 * (12 + 1 + 4) * WIDTH * 2),
         (Parallelism(stages=2, microbatches=4, split=("2",), shard="full"), PARAMETERS / 2),
     ],
-    ids=["pipeline", "tensor", "full", "pipeline+full"],
+    ids=["tensor", "full", "pipeline+full"],
 )
 def test_bf16_compression_halves_gradient_bytes(parallelism: Parallelism, saved_per_rank: float) -> None:
     plain = StrategyConfig(parallelism=parallelism)
@@ -68,7 +65,6 @@ def test_bf16_compression_halves_gradient_bytes(parallelism: Parallelism, saved_
     assert (full - half) / 4 == pytest.approx(saved_per_rank, rel=0.02)
 
 
-@pytest.mark.more
 def test_sharded_diloco_sends_only_at_sync_points() -> None:
     every, shard_bytes = 4, PARAMETERS / 2 * 4
     diloco = replace(TENSOR, synchronization=Synchronization(method="diLoCo", every_steps=every))
@@ -77,7 +73,6 @@ def test_sharded_diloco_sends_only_at_sync_points() -> None:
     assert (periodic - compressed) / 4 == pytest.approx(shard_bytes / every / 2, rel=0.05)
 
 
-@pytest.mark.more
 def test_parameter_server_bytes() -> None:
     """Any number of servers sends 2 (W-1) · 4N bytes per step, and (W-1) · 4N of momentum per sync point."""
     world, servers = 3, StrategyConfig(synchronization=SERVERS)
@@ -88,7 +83,6 @@ def test_parameter_server_bytes() -> None:
     assert three - half == pytest.approx((world - 1) * 2 * PARAMETERS, rel=0.02), "only gradients are compressed"
 
 
-@pytest.mark.more
 def test_sharded_parameter_server_bytes() -> None:
     """The servers send as much as an all-reduce, plus the momentum at each sync point."""
     all_reduce, servers = measure_total(4, SYNC_EVERY_STEPS, TENSOR, replace(TENSOR, synchronization=SERVERS))

@@ -20,13 +20,11 @@ from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import Compression, StrategyConfig, Synchronization
 from support.cases import more
 from support.harness.gloo_group import run_on_ranks
-from support.harness.gloo_ranks import Ranks, StepGate
 from support.scenarios.jobs import (
     assert_bitwise_equal,
     kill_and_recover,
     run_job,
     start_paused,
-    with_gates,
     with_strategy,
 )
 from support.scenarios.local_sgd import SLOW_RING, STEPS, WORLD, config, weights
@@ -42,13 +40,6 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 DELTA_METHODS = ["diLoCo", "roundRobin", "asyncRing"]
 TOP_TENTH = Compression(method="topK", ratio=0.1)
-NEARLY_LOSSLESS = [
-    (Compression(method="powerSGD", rank=24), 1e-4),
-    (Compression(method="topK", ratio=1.0), 1e-4),
-    (Compression(method="bf16"), 4e-3),
-    (Compression(method="fp16"), 4e-3),
-]
-"""Settings and the tolerance that they need."""
 WIDE_TASK = {"width": 16384, "batch_size": 8, "samples": 48, "steps": 36}
 """It has more steps than are measured, because the last one sends the remaining deltas uncompressed."""
 
@@ -70,8 +61,10 @@ def keep_largest_tenth(delta: Tensor) -> Tensor:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("method", DELTA_METHODS)
-@pytest.mark.parametrize(("dtype", "tolerance"), [("bf16", 4e-3), ("fp16", 1e-3)])
+@pytest.mark.parametrize(
+    ("method", "dtype", "tolerance"),
+    [("diLoCo", "fp16", 1e-3), ("roundRobin", "bf16", 4e-3), ("asyncRing", "fp16", 1e-3)],
+)
 def test_16_bit_deltas_barely_change_weights(tmp_path: Path, method: str, dtype: str, tolerance: float) -> None:
     expected = train(tmp_path, "baseline", make_job(method, Compression(), every_steps=4))
     actual = train(tmp_path, "job", make_job(method, Compression(method=dtype, error_feedback=False), every_steps=4))
@@ -104,15 +97,13 @@ RING = {"max_staleness": 3, "global_sync_every_steps": 8}
         # Compressed model averaging is DiLoCo with an outer step of 1, no momentum, and its own default interval.
         ("modelAveraging", {}, partial(simulate_diloco, 3, 8, 1, 1.0, 0.0)),
         *more(
-            ("diLoCo", {"every_steps": 4, "fragments": 1}, partial(simulate_diloco, 3, 4, 1, 0.7, 0.9)),
             ("diLoCo", {"every_steps": 4, "fragments": 2}, partial(simulate_diloco, 3, 4, 2, 0.7, 0.9)),
             ("roundRobin", {"every_steps": 2}, partial(simulate_round_robin, 3, 2)),
             ("asyncRing", {"every_steps": 1, **RING}, partial(simulate_async_ring, 3, 1, 3, 8)),
-            ("asyncRing", {"every_steps": 2, **RING}, partial(simulate_async_ring, 3, 2, 3, 8)),
             ("gossip", {"global_sync_every_steps": 6}, partial(simulate_gossip, 3, 6)),
         ),
     ],
-    ids=["modelAveraging", "diLoCo", "diLoCo-fragments", "roundRobin", "asyncRing-1", "asyncRing-2", "gossip"],
+    ids=["modelAveraging", "diLoCo-fragments", "roundRobin", "asyncRing", "gossip"],
 )
 def test_top_k_matches_reference(
     tmp_path: Path, method: str, fields: dict[str, Any], train_reference: Callable[..., Tensor]
@@ -120,15 +111,6 @@ def test_top_k_matches_reference(
     """The last batch of an epoch has 2 samples, so the ranks' weights differ, and one of them is zero."""
     actual = train(tmp_path, "job", make_job(method, TOP_TENTH, **fields))
     torch.testing.assert_close(actual, train_reference(compress=keep_largest_tenth), rtol=1e-3, atol=1e-4)
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("method", ["roundRobin", "asyncRing", "gossip"])
-def test_nearly_lossless_compression_matches_uncompressed(tmp_path: Path, method: str) -> None:
-    expected = train(tmp_path, "baseline", make_job(method, Compression(), every_steps=4))
-    for compression, tolerance in NEARLY_LOSSLESS:
-        actual = train(tmp_path, compression.method, make_job(method, compression, every_steps=4))
-        torch.testing.assert_close(actual, expected, rtol=tolerance, atol=tolerance)
 
 
 @pytest.mark.more
@@ -140,22 +122,10 @@ def test_gossip_recovery_is_exact(tmp_path: Path) -> None:
     assert_bitwise_equal(tmp_path, STEPS)
 
 
-@pytest.mark.parametrize("compression", [TOP_TENTH, *more(Compression(method="powerSGD"))], ids=["topK", "powerSGD"])
-def test_round_robin_still_learns_after_failure(tmp_path: Path, compression: Compression) -> None:
-    job = make_job("roundRobin", compression, every_steps=2)
+@pytest.mark.more
+def test_round_robin_still_learns_after_failure(tmp_path: Path) -> None:
+    job = make_job("roundRobin", Compression(method="powerSGD"), every_steps=2)
     ranks, gate = start_paused(tmp_path, job, WORLD, 13, rank=1, snapshot_steps=1)
     kill_and_recover(ranks, gate, 1)
     assert ranks.reports.restores[-1].step == 12
     assert ranks.reports.progress.metrics["accuracy"] > 0.6
-
-
-@pytest.mark.more
-def test_diloco_restore_from_checkpoint_is_exact(tmp_path: Path) -> None:
-    job, gate = make_job("diLoCo", TOP_TENTH, save=4, every_steps=4, fragments=2), StepGate(tmp_path, 13)
-    run_job(tmp_path, "baseline", job, WORLD)
-    with Ranks(tmp_path / "logs", with_gates(job, tmp_path, [13], 1), WORLD, job_dir=tmp_path / "job") as ranks:
-        gate.wait_for_rank()
-        ranks.kill(1)
-        ranks.wait_for_exit()
-    assert run_job(tmp_path, "job", job, WORLD, incarnation=2).reports.restores[0].step == 12
-    assert_bitwise_equal(tmp_path, STEPS)

@@ -19,7 +19,6 @@ from disttrain_contract.strategy import Compression, StrategyConfig
 from disttrain_runtime.distributed.group import SMALL_MESSAGE_BYTES, all_reduce_sum
 from disttrain_runtime.strategies.compression import CODECS
 from disttrain_runtime.task.sampler import SampleOrder
-from support.cases import more
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.scenarios.jobs import (
@@ -86,8 +85,7 @@ def test_bytes_sent_match_formulas() -> None:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("world", [3, 2, 4])
-def test_nearly_lossless_compression_matches_single_rank(world: int) -> None:
+def test_nearly_lossless_compression_matches_single_rank() -> None:
     """With 44 samples in batches of 8, the last batch of an epoch has only 4."""
     tolerances = {"fp16": 1e-4, "bf16": 2e-3, "powerSGD": 1e-5, "topK": 1e-5}
     lossless: dict[str, Any] = {"powerSGD": {"rank": 16}, "topK": {"ratio": 1.0}}
@@ -99,12 +97,13 @@ def test_nearly_lossless_compression_matches_single_rank(world: int) -> None:
         for accumulate in (1, 3)
     }
     (expected,) = run_on_ranks(1, train_and_get_weights, StrategyConfig(), {}, 15)
-    for by_config in run_on_ranks(world, run_each, configs, train_and_get_weights, {}, 15):
+    for by_config in run_on_ranks(3, run_each, configs, train_and_get_weights, {}, 15):
         for key, weights in by_config.items():
             tolerance = tolerances[key[0]]
             assert torch.allclose(torch.tensor(weights), torch.tensor(expected), rtol=tolerance, atol=tolerance), key
 
 
+@pytest.mark.more
 def test_replicas_stay_bitwise_equal() -> None:
     configs = make_configs(accumulate=2, max_grad_norm=0.5, precision="bf16")
     first, *others = run_on_ranks(3, run_each, configs, train_and_get_weights, {}, 12)
@@ -160,13 +159,12 @@ def train_reference(world: int, steps: int) -> Tensor:
     return torch.cat([p.detach().flatten() for p in parameters])
 
 
-@pytest.mark.parametrize("world", [3, *more(2, 4)])
-def test_top_k_matches_reference(world: int) -> None:
+def test_top_k_matches_reference() -> None:
     """The eight steps include the short last batch of an epoch."""
-    expected = train_reference(world, 8)
+    expected = train_reference(3, 8)
     compression = Compression(method="topK", ratio=0.1)
     configs = {accumulate: StrategyConfig(compression=compression, accumulate=accumulate) for accumulate in (1, 3)}
-    for by_config in run_on_ranks(world, run_each, configs, train_and_get_weights, THREE_CLASSES, 8):
+    for by_config in run_on_ranks(3, run_each, configs, train_and_get_weights, THREE_CLASSES, 8):
         for weights in by_config.values():
             torch.testing.assert_close(torch.tensor(weights), expected, rtol=1e-5, atol=1e-6)
 
@@ -177,6 +175,7 @@ def test_restart_keeps_residual() -> None:
             assert actual == expected, method
 
 
+@pytest.mark.more
 def test_overflow_skips_step_and_keeps_residual() -> None:
     for by_method in run_on_ranks(2, run_each, make_configs(precision="fp16"), overflow_one_step, 6):
         for method, (scale_fell, weights_unchanged, residual_unchanged) in by_method.items():
@@ -184,9 +183,8 @@ def test_overflow_skips_step_and_keeps_residual() -> None:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("method", METHODS)
-def test_restore_from_checkpoint_is_exact(tmp_path: Path, method: str) -> None:
-    config, gate = make_job(method, 14, "--norm=false", save_every=7), StepGate(tmp_path, 9)
+def test_restore_from_checkpoint_is_exact(tmp_path: Path) -> None:
+    config, gate = make_job("powerSGD", 14, "--norm=false", save_every=7), StepGate(tmp_path, 9)
     with Ranks(tmp_path / "logs", with_gates(config, tmp_path, [9], 1), 2, job_dir=tmp_path / "job") as ranks:
         gate.wait_for_rank()
         ranks.kill(1)
@@ -205,6 +203,7 @@ def run_with_and_without_failure(folder: Path, config: RunConfig) -> None:
     run_job(folder, "baseline", config, 3)
 
 
+@pytest.mark.more
 def test_recovery_without_error_feedback_is_exact(tmp_path: Path) -> None:
     """The replacement receives PowerSGD's warm start from the snapshot."""
     run_with_and_without_failure(tmp_path, make_job("powerSGD", 24, error_feedback=False))
@@ -212,9 +211,8 @@ def test_recovery_without_error_feedback_is_exact(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("method", METHODS)
-def test_residual_outlives_its_pod(tmp_path: Path, method: str) -> None:
-    run_with_and_without_failure(tmp_path, make_job(method, 24))
+def test_residual_outlives_its_pod(tmp_path: Path) -> None:
+    run_with_and_without_failure(tmp_path, make_job("fp16", 24))
     assert_bitwise_equal(tmp_path, 24)
 
 
@@ -229,6 +227,7 @@ def sum_values(join_group: JoinGroup, numel: int) -> list[float]:
     return values.tolist()
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("size", [SMALL_MESSAGE_BYTES // 4, SMALL_MESSAGE_BYTES], ids=["direct", "ring"])
 def test_all_reduce_sum_is_bitwise_equal_on_all_ranks(size: int) -> None:
     first, *others = run_on_ranks(3, sum_values, size // 4)

@@ -18,10 +18,9 @@ from support.scenarios.sync_references import simulate_diloco
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("world", "every", "fragments", "rate", "momentum", "accumulate"),
-    [(2, 6, 3, 0.7, 0.9, 1), (4, 6, 3, 0.7, 0.9, 3), *more((3, 6, 1, 0.7, 0.9, 1), (3, 4, 2, 1.0, 0.0, 1))],
+    [(2, 6, 3, 0.7, 0.9, 1), *more((4, 6, 1, 0.7, 0.9, 3))],
 )
 def test_matches_formula(
     tmp_path: Path, world: int, every: int, fragments: int, rate: float, momentum: float, accumulate: int

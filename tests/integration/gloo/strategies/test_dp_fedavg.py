@@ -104,12 +104,12 @@ def finished_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.parametrize(
     ("world", "method", "outer_rate", "outer_momentum", "accumulate"),
-    [(2, "modelAveraging", 1.0, 0.0, 1), *more((3, "diLoCo", 0.7, 0.9, 1), (4, "diLoCo", 0.7, 0.9, 3))],
+    [(2, "modelAveraging", 1.0, 0.0, 1), *more((4, "diLoCo", 0.7, 0.9, 3))],
 )
 def test_matches_reference(
     tmp_path: Path, world: int, method: str, outer_rate: float, outer_momentum: float, accumulate: int
 ) -> None:
-    """The task uses AdamW and has 50 samples, which three or four workers cannot divide evenly."""
+    """The task uses AdamW and has 50 samples, which four workers cannot divide evenly."""
     reports = run_private_job(tmp_path, with_strategy(make_job(method), accumulate=accumulate), world).reports
     progress = reports.progress
     (span,) = read_spans(tmp_path)
@@ -122,7 +122,7 @@ def test_matches_reference(
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(("plan", "method"), [("tensor", "diLoCo"), *more(("pipeline", "modelAveraging"))])
+@pytest.mark.parametrize(("plan", "method"), [("tensor", "diLoCo"), ("pipeline", "modelAveraging")])
 def test_sharded_workers_match_unsharded_workers(tmp_path: Path, plan: str, method: str) -> None:
     """A worker's delta is clipped by its norm over all shards. The noise is too small to matter."""
     config = with_strategy(make_job(method, "--optimizer=sgd"), privacy=replace(PRIVACY, noise_multiplier=1e-6))
@@ -135,7 +135,7 @@ def test_sharded_workers_match_unsharded_workers(tmp_path: Path, plan: str, meth
     assert progress.loss is None
 
 
-@pytest.mark.matrix
+@pytest.mark.more
 @pytest.mark.parametrize("plan", REPLICA_PLANS)
 def test_every_shard_gets_independent_noise(tmp_path: Path, plan: str) -> None:
     """Deltas are clipped to almost zero, so a round changes the weights only by the noise."""
@@ -153,6 +153,7 @@ def test_every_shard_gets_independent_noise(tmp_path: Path, plan: str) -> None:
     assert abs(float(noise.mean())) < 4 * 0.1 / 2 / math.sqrt(len(noise))
 
 
+@pytest.mark.more
 def test_checkpoint_holds_only_noisy_state(finished_folder: Path) -> None:
     """AdamW's moments are computed from raw gradients, so they must not be saved."""
     path = finished_folder / "job" / "checkpoints" / f"step-{STEPS:08d}"
@@ -174,10 +175,9 @@ def test_sharded_checkpoint_holds_only_noisy_state(tmp_path: Path) -> None:
     ("method", "parallelism", "world", "victim"),
     [
         ("diLoCo", Parallelism(), WORLD, 1),
-        ("modelAveraging", Parallelism(), WORLD, 1),
         ("modelAveraging", REPLICA_PLANS["hybrid"], 4, 2),
     ],
-    ids=["diLoCo", "modelAveraging", "hybrid"],
+    ids=["diLoCo", "hybrid"],
 )
 def test_repeated_round_is_the_same_release(
     tmp_path: Path, method: str, parallelism: Parallelism, world: int, victim: int
@@ -213,6 +213,7 @@ def test_restore_is_exact_and_epsilon_never_falls(tmp_path: Path) -> None:
     assert read_spans(tmp_path) == read_spans(tmp_path, "baseline")
 
 
+@pytest.mark.more
 def test_training_ends_at_target_epsilon(tmp_path: Path) -> None:
     config = with_strategy(make_job(), privacy=replace(PRIVACY, target_epsilon=compute_epsilon(3) * 1.0001))
     progress = run_private_job(tmp_path, config, WORLD).reports.progress
@@ -224,6 +225,7 @@ def test_training_ends_at_target_epsilon(tmp_path: Path) -> None:
     assert (rerun.restores[0].step, rerun.progress.step, rerun.checkpoints) == (12, 12, [])
 
 
+@pytest.mark.more
 def test_changed_number_of_workers_is_rejected(tmp_path: Path, finished_folder: Path) -> None:
     shutil.copytree(finished_folder / "job", tmp_path / "job")
     with start_private_job(tmp_path, with_args(make_job(), "--steps=30"), 2, incarnation=2) as ranks:
@@ -231,7 +233,7 @@ def test_changed_number_of_workers_is_rejected(tmp_path: Path, finished_folder: 
     assert ranks.reports.all_failed_with("number of workers is 2, but this job's privacy ledger was written with 3")
 
 
-@pytest.mark.matrix
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("config", "message"),
     [

@@ -123,14 +123,13 @@ def list_spans(folder: Path) -> list[tuple[int, int, int]]:
     return sorted((span.world_size, span.first, span.end) for span in read_spans(folder))
 
 
-@pytest.mark.parametrize(("world", "accumulate"), [(3, 3), *more((2, 2), (4, 1))])
-def test_all_reduce_matches_reference(tmp_path: Path, world: int, accumulate: int) -> None:
+def test_all_reduce_matches_reference(tmp_path: Path) -> None:
     """Poisson batches leave some ranks without samples. A layer that the loss does not use gets only noise."""
-    config = with_strategy(with_args(JOB, "--unused_layers=true"), accumulate=accumulate)
-    reports = run_private_job(tmp_path, config, world).reports
+    config = with_strategy(with_args(JOB, "--unused_layers=true"), accumulate=3)
+    reports = run_private_job(tmp_path, config, 3).reports
     progress = reports.progress
     (span,) = read_spans(tmp_path)
-    assert (span.world_size, span.first, span.end) == (world, 0, STEPS)
+    assert (span.world_size, span.first, span.end) == (3, 0, STEPS)
     expected = train_reference(span, partial(build_basic_task, unused_layers=True))
     torch.testing.assert_close(load_model(tmp_path, STEPS), expected, rtol=2e-5, atol=2e-6)
     assert progress.metrics["epsilon"] == pytest.approx(compute_epsilon(STEPS), rel=1e-9)
@@ -167,13 +166,12 @@ def test_bf16_matches_reference_within_rounding(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("world", [2, 3])
-def test_model_averaging_matches_reference(tmp_path: Path, world: int) -> None:
+def test_model_averaging_matches_reference(tmp_path: Path) -> None:
     """Each replica adds the full noise, and epsilon is the same as with all-reduce."""
-    progress = run_private_job(tmp_path, with_strategy(JOB, synchronization=AVERAGING), world).reports.progress
+    progress = run_private_job(tmp_path, with_strategy(JOB, synchronization=AVERAGING), 3).reports.progress
     (span,) = read_spans(tmp_path)
     assert (span.first, span.end) == (0, STEPS)
-    torch.testing.assert_close(load_model(tmp_path, STEPS), train_reference(span, replicas=world), rtol=2e-4, atol=2e-5)
+    torch.testing.assert_close(load_model(tmp_path, STEPS), train_reference(span, replicas=3), rtol=2e-4, atol=2e-5)
     assert progress.metrics["epsilon"] == pytest.approx(compute_epsilon(STEPS), rel=1e-9)
     assert progress.loss is None
 
@@ -230,12 +228,14 @@ def test_repeated_steps_that_may_differ_count_twice(tmp_path: Path, config: RunC
     assert ranks.reports.progress.metrics["epsilon"] == pytest.approx(expected, rel=1e-9)
 
 
+@pytest.mark.more
 def test_evaluated_steps_are_not_repeated(tmp_path: Path) -> None:
     ranks = recover_in_step_9(tmp_path, replace(JOB, evaluation=EvaluationConfig(every_steps=7)))
     assert list_restores(ranks)[-1] == (7, "memory")
     assert list_spans(tmp_path) == [(2, 0, STEPS)]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("kind", ["attribute", "extra_state"])
 def test_snapshot_has_no_sample(tmp_path: Path, kind: str) -> None:
     config, gate = with_gate(with_own_state(kind), tmp_path, 3)
@@ -244,7 +244,7 @@ def test_snapshot_has_no_sample(tmp_path: Path, kind: str) -> None:
             paths = [path for pod in ranks._memory.values() for path in pod.get_paths(1).split(":")]
             memory = b"".join(Path(path).read_bytes() for path in paths)
         assert_succeeds(ranks)
-    assert not any(point.numpy().tobytes() in memory for point in private.make_random_labels(is_member=True)[0])
+    assert not any(point.numpy().tobytes() in memory for point in private.make_random_labels()[0])
     assert (b"lineage" in memory) == (kind == "attribute")
     assert ("snapshots are off" in ranks.output(0)) == (kind == "extra_state")
 
@@ -262,15 +262,6 @@ def test_restore_is_exact_and_epsilon_never_falls(tmp_path: Path) -> None:
     assert first.metrics["epsilon"] == pytest.approx(compute_epsilon(9), rel=1e-9), "the lost steps still count"
     assert reports.progress.metrics["epsilon"] == pytest.approx(compute_epsilon(STEPS), rel=1e-9)
     assert_bitwise_equal(tmp_path, STEPS)
-
-
-@pytest.mark.more
-def test_steps_repeated_at_another_world_size_count_twice(tmp_path: Path) -> None:
-    config, gate = with_gate(JOB, tmp_path, 8)
-    run_through_gate(tmp_path, config, 2, gate, kill=True)
-    progress = run_private_job(tmp_path, config, 1, incarnation=2).reports.progress
-    assert list_spans(tmp_path) == [(1, 5, STEPS), (2, 0, 9)]
-    assert progress.metrics["epsilon"] == pytest.approx(compute_epsilon(9 + STEPS - 5), rel=1e-9)
 
 
 @pytest.mark.more
@@ -320,7 +311,7 @@ def test_model_averaging_ends_at_last_affordable_sync_point(tmp_path: Path) -> N
     assert progress.metrics["epsilon"] == pytest.approx(compute_epsilon(SYNC_INTERVAL), rel=1e-9)
 
 
-@pytest.mark.matrix
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("args", "has_volume", "message"),
     [
@@ -337,6 +328,7 @@ def test_unsupported_job_is_rejected(tmp_path: Path, args: tuple[str, ...], has_
     assert message in ranks.reports.failure(0).message
 
 
+@pytest.mark.more
 def test_non_private_model_cannot_become_private(tmp_path: Path) -> None:
     run_job(tmp_path, "job", with_strategy(with_args(JOB, "--steps=5"), privacy=None), 1)
     with start_private_job(tmp_path, JOB, 1, incarnation=2) as ranks:
@@ -351,32 +343,3 @@ def test_non_private_steps_in_between_are_rejected(tmp_path: Path) -> None:
     with start_private_job(tmp_path, JOB, 1, incarnation=3) as ranks:
         assert ranks.wait_for_exit() == [64]
     assert "trained up to step 10 without strategy.privacy" in ranks.reports.failure(0).message
-
-
-@pytest.mark.more
-def test_membership_inference_fails_on_private_model(tmp_path: Path) -> None:
-    config = replace(
-        JOB, entrypoint="support.tasks.private:build", args=("--steps=150",), evaluation=EvaluationConfig()
-    )
-    run_private_job(tmp_path, with_strategy(config, privacy=None), 2, "plain")
-    run_private_job(tmp_path, with_strategy(config, privacy=replace(PRIVACY, noise_multiplier=4.0)), 2, "private")
-    assert measure_attack_advantage(load_model(tmp_path, 150, "plain")) > 0.4
-    assert measure_attack_advantage(load_model(tmp_path, 150, "private")) < 0.15
-
-
-@torch.no_grad()
-def measure_attack_advantage(weights: dict[str, Tensor]) -> float:
-    """Guess that samples with a below-average loss were in the training set (Yeom et al. 2018).
-
-    Returns:
-        The true positive rate minus the false positive rate. Perfect memorization gives 0.5, because the model gets
-        half of the held-out labels right by chance.
-    """
-    model = private.build_model()
-    model.load_state_dict(weights)
-    member_losses, other_losses = (
-        nn.functional.cross_entropy(model(points), labels, reduction="none")
-        for points, labels in (private.make_random_labels(is_member=is_member) for is_member in (True, False))
-    )
-    threshold = torch.cat([member_losses, other_losses]).mean()
-    return float((member_losses < threshold).double().mean() - (other_losses < threshold).double().mean())

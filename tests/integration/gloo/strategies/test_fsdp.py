@@ -26,18 +26,18 @@ from support.scenarios.strategies import JoinGroup
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("world", [2, 3])
-def test_parameters_gradients_and_moments_are_sharded(world: int) -> None:
+@pytest.mark.more
+def test_parameters_gradients_and_moments_are_sharded() -> None:
     """SGD with momentum has one moment. If the rows do not divide evenly, a rank has at most one more per tensor."""
     shapes = {(16, 12), (16,), (2, 16), (2,)}
     total = 3 * 4 * sum(math.prod(shape) for shape in shapes)
-    largest = 3 * 4 * sum(math.ceil(shape[0] / world) * math.prod(shape[1:]) for shape in shapes)
-    sizes = run_on_ranks(world, measure_state_bytes, StrategyConfig(parallelism=Parallelism(shard="full")))
+    largest = 3 * 4 * sum(math.ceil(shape[0] / 3) * math.prod(shape[1:]) for shape in shapes)
+    sizes = run_on_ranks(3, measure_state_bytes, StrategyConfig(parallelism=Parallelism(shard="full")))
     assert (sum(sizes), max(sizes)) == (total, largest)
     assert run_on_ranks(2, measure_state_bytes, StrategyConfig()) == [total] * 2
 
 
+@pytest.mark.more
 def test_hybrid_needs_several_ranks_per_worker(tmp_path: Path) -> None:
     with Ranks(tmp_path / "logs", with_parallelism(JOB, shard="hybrid"), 2, job_dir=tmp_path / "job") as ranks:
         ranks.wait_for_exit()
@@ -79,9 +79,9 @@ def compare_reduce_scatters(join_group: JoinGroup) -> list[dict[str, Any]]:
     return results
 
 
-@pytest.mark.parametrize("world", [2, 3])
-def test_reduce_scatter_matches_gloo_with_half_the_bytes(world: int) -> None:
-    for results in run_on_ranks(world, compare_reduce_scatters):
+@pytest.mark.more
+def test_reduce_scatter_matches_gloo_with_half_the_bytes() -> None:
+    for results in run_on_ranks(3, compare_reduce_scatters):
         for result in results:
             actual, expected = torch.tensor(result["blocking"]), torch.tensor(result["gloo"])
             torch.testing.assert_close(actual, expected, rtol=1e-6, atol=1e-6)

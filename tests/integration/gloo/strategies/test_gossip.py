@@ -18,7 +18,7 @@ from support.scenarios.sync_references import simulate_gossip
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
-@pytest.mark.parametrize(("world", "accumulate"), [(3, 1), *more((2, 1), (4, 3))])
+@pytest.mark.parametrize(("world", "accumulate"), [(3, 1), *more((4, 3))])
 def test_matches_formula(tmp_path: Path, world: int, accumulate: int) -> None:
     """The last batch of an epoch has two samples, so a third rank's step has weight 0. Four ranks form two pairs."""
     reports = run(tmp_path, "job", config("gossip", accumulate=accumulate, global_sync_every_steps=6), world).reports

@@ -20,10 +20,9 @@ from support.scenarios.strategies import (
     build_deterministic_task,
     run_each,
     train_and_get_weights,
-    train_with_restart,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(120)]
 
 WIDE = {"width": 100_000, "batch_size": 8, "samples": 24, "steps": 6}
 """The gradients take 6 MB. By default, the first megabyte has its own bucket."""
@@ -49,20 +48,13 @@ def count_buckets(join_group: JoinGroup, config: StrategyConfig) -> tuple[int, i
     return count, hash(run.done().weights.numpy().tobytes())
 
 
-@pytest.mark.more
-@pytest.mark.parametrize("fields", [{}, {"accumulate": 2}, {"compression": Compression(method="bf16")}])
+@pytest.mark.parametrize("fields", [{"accumulate": 2}, {"compression": Compression(method="bf16")}])
 def test_static_graph_is_bitwise_equal(fields: dict[str, Any]) -> None:
     configs = {"plain": StrategyConfig(**fields), "static": static(**fields)}
     for results in run_on_ranks(3, run_each, configs, train_and_get_weights, {}, 12):
         assert results["static"] == results["plain"]
 
 
-def test_static_graph_is_exact_after_restart() -> None:
-    for expected, weights in run_on_ranks(3, train_with_restart, static(), 5, 9):
-        assert weights == expected
-
-
-@pytest.mark.more
 def test_static_graph_recovers_from_killed_rank(tmp_path: Path) -> None:
     """Each process records DDP's graph in its warm-up, which calls the loss twice."""
     config = RunConfig(

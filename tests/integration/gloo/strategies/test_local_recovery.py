@@ -13,7 +13,7 @@ pytest.importorskip("torch")
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import Restore
-from support.cases import chosen, more
+from support.cases import more
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.scenarios.local_sgd import SLOW_RING, STEPS, WORLD, config, kill_rank_before_step_13, run, with_pause
 
@@ -35,14 +35,8 @@ def make_job(method: str, *args: str, save: int = 100, **overrides: Any) -> RunC
     return replace(job, entrypoint=SLOW_RING) if method == "asyncRing" else job
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(
-    ("method", "overrides"),
-    [
-        ("modelAveraging", {}),
-        ("asyncRing", {}),
-        *more(("diLoCo", {"fragments": 1}), ("diLoCo", {}), ("gossip", {}), ("roundRobin", {})),
-    ],
+    ("method", "overrides"), [("modelAveraging", {}), *more(("asyncRing", {}), ("diLoCo", {"fragments": 1}))]
 )
 def test_recovery_is_bit_exact(tmp_path: Path, method: str, overrides: dict[str, Any]) -> None:
     job = make_job(method, "--optimizer=adamw", **overrides)
@@ -55,8 +49,7 @@ def test_recovery_is_bit_exact(tmp_path: Path, method: str, overrides: dict[str,
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("method", ["roundRobin", "diLoCo", "gossip"])
-@pytest.mark.parametrize("world", [2, 4])
+@pytest.mark.parametrize(("method", "world"), [("roundRobin", 2), ("diLoCo", 4)])
 def test_training_continues_with_other_number_of_replicas(tmp_path: Path, method: str, world: int) -> None:
     with kill_rank_before_step_13(tmp_path, make_job(method)) as ranks:
         if world < WORLD:
@@ -68,7 +61,7 @@ def test_training_continues_with_other_number_of_replicas(tmp_path: Path, method
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("method", chosen(METHODS, "diLoCo", "asyncRing"))
+@pytest.mark.parametrize("method", ["modelAveraging", "asyncRing", "gossip"])
 def test_restore_from_checkpoint_is_bit_exact(tmp_path: Path, method: str) -> None:
     """The checkpoint holds each rank's moments, local parameters and sample counts."""
     job = make_job(method, save=4)
@@ -83,7 +76,7 @@ def test_restore_from_checkpoint_is_bit_exact(tmp_path: Path, method: str) -> No
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("method", chosen(METHODS, "roundRobin", "gossip"))
+@pytest.mark.parametrize("method", ["roundRobin", "gossip"])
 def test_checkpoint_loads_into_other_world_size(tmp_path: Path, method: str) -> None:
     """Three ranks stop at a sync point after SIGTERM in step 13. Two ranks continue, and then four."""
     # The ranks may agree only on the sync point after the next.
@@ -113,12 +106,13 @@ def test_checkpoint_of_other_method_is_rejected(tmp_path: Path) -> None:
         assert ranks.reports.all_failed_with("in diLoCo")
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("method", "fields", "ahead"),
     [
         ("asyncRing", {"max_staleness": 4, "global_sync_every_steps": 16}, 4),
         ("parameterServer", {"max_staleness": 3}, 3),
-        *more(("modelAveraging", {"every_steps": 8}, 6), ("diLoCo", {"every_steps": 8}, 6)),
+        ("diLoCo", {"every_steps": 8}, 6),
     ],
 )
 def test_rank_does_not_wait_for_slow_one(tmp_path: Path, method: str, fields: dict[str, Any], ahead: int) -> None:

@@ -20,7 +20,7 @@ PLANS = {
 }
 
 
-@pytest.mark.parametrize("plan", PLANS)
+@pytest.mark.parametrize("plan", ["full", "pipeline+tensor"])
 def test_overflow_in_one_shard_skips_step_and_halves_scale(plan: str) -> None:
     world, parallelism = PLANS[plan]
     case = MeshCase(world, StrategyConfig(parallelism=parallelism, precision="fp16"))

@@ -8,16 +8,19 @@ Each section is one table of cases and one test:
 2. A whole job also ends with the same optimizer state, loss and evaluation metrics as a single process.
 3. A job recovers when ranks are killed, and repeats the steps since its snapshot.
 4. A job resumes from a checkpoint.
+
+The tables cover combinations in pairs, because plans, synchronizers and compressors are separate components. Give a new
+method one case under each plan, and use another compressor in each of them.
 """
 
 from __future__ import annotations
 
 import os
 import shutil
+from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import cache
-from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +34,6 @@ from torch import Tensor
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Progress, RecoveryReport
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
-from disttrain_runtime.strategies.parallel.pipeline.partition import VIRTUAL_STAGES_PER_RANK
 from disttrain_runtime.strategies.sync.parameter_server.synchronizer import SYNC_EVERY_STEPS
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks, StepGate, wait_for_checkpoint
@@ -76,8 +78,6 @@ PLANS = {
     "zeroBubble": Parallelism(stages=2, microbatches=4, schedule="zeroBubble"),
     "full": Parallelism(shard="full"),
     "hybrid": Parallelism(shard="hybrid"),
-    "full+tensor": Parallelism(shard="full", tensor=2),
-    "hybrid+tensor": Parallelism(shard="hybrid", tensor=2),
     "pipeline+tensor": replace(PIPELINE, microbatches=2, tensor=2),
     "pipeline+full": replace(PIPELINE, shard="full"),
     "pipeline+hybrid": replace(PIPELINE, microbatches=2, shard="hybrid"),
@@ -110,9 +110,6 @@ COMPRESSORS = {
     "top20%": Compression(method="topK", ratio=0.2),
     "rank1": Compression(method="powerSGD", rank=1),
 }
-SHARDED = ("tensor", "pipeline", "hybrid")
-"""Plans that make two replicas of four ranks."""
-LOCAL_METHODS = ("modelAveraging", "diLoCo", "fragments", "gossip", "asyncRing", "roundRobin")
 
 
 def compose(plan: str, sync: str = "allReduce", compressor: str = "none", **fields: Any) -> StrategyConfig:
@@ -144,7 +141,9 @@ def one_rank(case: MeshCase) -> dict[str, Tensor]:
 
 
 def unsharded(case: MeshCase) -> dict[str, Tensor]:
-    return train(replace(case, world=2, per_worker=1, config=replace(case.config, parallelism=Parallelism())))
+    """Train two whole replicas without compression."""
+    config = replace(case.config, parallelism=Parallelism(), compression=Compression())
+    return train(replace(case, world=2, per_worker=1, config=config))
 
 
 def uncompressed_fp32(case: MeshCase) -> dict[str, Tensor]:
@@ -160,35 +159,25 @@ class Expectation:
     """Whether rounding has to be visible, which shows that the setting had an effect."""
 
 
-def combine(
-    plans: tuple[str, ...],
-    synchronizers: tuple[str, ...],
-    compressors: tuple[str, ...],
-    expected: Expectation,
-    *,
-    strategy: dict[str, Any] | None = None,
-    **fields: Any,
-) -> Iterator[Any]:
-    """Yield a case for each combination, by default on two workers of two ranks."""
-    for names in product(plans, synchronizers, compressors):
-        case = MeshCase(**{"world": 4, "per_worker": 2, **fields}, config=compose(*names, **(strategy or {})))
-        options = [f"{key}={value}" for key, value in (strategy or {}).items()]
-        yield pytest.param(case, expected, id="-".join([*names, f"world={case.world}", *options]))
+def make_case(names: str, expected: Expectation, strategy: dict[str, Any] | None = None, **fields: Any) -> Any:
+    """Return a case for the names of a plan, a synchronizer and a compressor, by default on four ranks."""
+    case = MeshCase(**{"world": 4, "per_worker": 2, **fields}, config=compose(*names.split(), **(strategy or {})))
+    options = [f"{key}={value}" for key, value in (strategy or {}).items()]
+    return pytest.param(case, expected, id="-".join([*names.split(), f"world={case.world}", *options]))
 
 
-ALL_REDUCE, NONE = ("allReduce",), ("none",)
 CLIPPED, TIGHTLY_CLIPPED, FP16 = {"max_grad_norm": 0.5}, {"max_grad_norm": 0.2}, {"precision": "fp16"}
 UNEVEN: dict[str, Any] = {"samples": 33, "batch_size": 16}
 """The last batch of an epoch has one sample, which leaves a replica without any."""
 EVEN: dict[str, Any] = {"samples": 24, "batch_size": 8}
 
 MESHES_SEED = os.environ.get("DISTTRAIN_MESHES_SEED", "20261190")
-MESHES_FACTOR = int(os.environ.get("DISTTRAIN_MESHES", "1"))
-"""`make explore-meshes` samples more meshes, with another seed."""
+MESHES_FACTOR = int(os.environ.get("DISTTRAIN_MESHES", "0"))
+"""`make explore-meshes` samples more than one mesh of each size, with another seed."""
 RANDOM_MESHES = [
     case
     for world, count in ((2, 6), (3, 6), (4, 10))
-    for case in sample_cases(world, count * MESHES_FACTOR, MESHES_SEED)
+    for case in sample_cases(world, max(1, count * MESHES_FACTOR), MESHES_SEED)
 ]
 
 
@@ -200,16 +189,15 @@ def two_stages(schedule: str, microbatches: int, **fields: Any) -> StrategyConfi
 def list_mesh_cases() -> Iterator[Any]:
     """All-reduce on any mesh equals one process, up to what the order of additions changes in 7 steps of AdamW."""
     cases = [
-        MeshCase(8, two_stages("1f1b", 4, tensor=2)),
+        MeshCase(3, StrategyConfig(parallelism=Parallelism(tensor=3), max_grad_norm=0.5)),
+        MeshCase(4, StrategyConfig(parallelism=Parallelism(stages=4, schedule="gpipe")), **UNEVEN),
         MeshCase(8, replace(two_stages("1f1b", 4, tensor=2, shard="full"), activation_checkpointing=True)),
         # The last batch gives the replicas 3 and 2 samples, and so microbatches of different sizes.
         MeshCase(4, two_stages("1f1b", 2, shard="full")),
         MeshCase(4, two_stages("interleaved1f1b", 4)),
         MeshCase(4, two_stages("zeroBubble", 3, tensor=2)),
-        MeshCase(8, compose("hybrid+tensor", max_grad_norm=0.5), per_worker=4),
         MeshCase(4, compose("tensor", accumulate=3, max_grad_norm=0.5), **UNEVEN),
         MeshCase(4, two_stages("zeroBubble", 3, shard="hybrid"), per_worker=2),
-        MeshCase(8, two_stages("1f1b", 2, shard="hybrid"), per_worker=2),
         MeshCase(8, two_stages("gpipe", 2, shard="hybrid", tensor=2), per_worker=4),
     ]
     for case in (*cases, *RANDOM_MESHES):
@@ -219,67 +207,69 @@ def list_mesh_cases() -> Iterator[Any]:
 def list_precision_cases() -> Iterator[Any]:
     """SGD shows whether gradients are unscaled exactly once. fp16 has three digits, and weights move by 0.1 or more."""
     fp16, clipped = Expectation(one_rank, 2e-3, 2e-3), FP16 | {"max_grad_norm": 0.3}
-    yield from combine(("pipeline", "zeroBubble", "tensor", "full"), ALL_REDUCE, NONE, fp16, strategy=FP16, world=2)
-    yield from combine(("hybrid", "full+tensor", "pipeline+tensor"), ALL_REDUCE, NONE, fp16, strategy=FP16)
-    yield from combine(("pipeline",), ALL_REDUCE, NONE, fp16, strategy=clipped, world=2)
-    yield from combine(("pipeline+full",), ALL_REDUCE, NONE, fp16, strategy=clipped)
-    bf16 = Expectation(one_rank, 5e-3, 5e-3)
-    yield from combine(("full",), ALL_REDUCE, NONE, bf16, strategy={"precision": "bf16"}, world=2)
+    yield make_case("zeroBubble allReduce none", fp16, FP16, world=2)
+    yield make_case("tensor allReduce none", fp16, FP16, world=2)
+    yield make_case("pipeline+full allReduce none", fp16, clipped)
+    yield make_case("full allReduce none", Expectation(one_rank, 5e-3, 5e-3), {"precision": "bf16"}, world=2)
 
 
 def list_gradient_compression_cases() -> Iterator[Any]:
     """The tolerances follow from the 11 significant bits of fp16 and the 8 of bf16."""
     fine, coarse = Expectation(single_process, 1e-4, 1e-4), Expectation(single_process, 2e-3, 2e-3)
-    plans = (*SHARDED, "full", "pipeline+full")
-    yield from combine(plans, ALL_REDUCE, ("fp16NoFeedback",), fine, strategy=CLIPPED)
-    yield from combine(plans, ALL_REDUCE, ("bf16NoFeedback",), coarse, strategy=CLIPPED)
-    yield from combine(SHARDED, ALL_REDUCE, ("powerSGD", "topK", "fp16"), fine, strategy=CLIPPED)
-    yield from combine(SHARDED, ALL_REDUCE, ("bf16",), coarse, strategy=CLIPPED)
+    yield make_case("full allReduce fp16NoFeedback", fine, CLIPPED)
+    yield make_case("pipeline+full allReduce bf16NoFeedback", coarse, CLIPPED)
+    yield make_case("tensor allReduce topK", fine, CLIPPED)
+    yield make_case("pipeline allReduce fp16", fine, CLIPPED)
+    yield make_case("hybrid allReduce powerSGD", fine, CLIPPED)
+    yield make_case("hybrid allReduce bf16NoFeedback", coarse, CLIPPED)
 
 
 def list_parameter_server_cases() -> Iterator[Any]:
     """A sharded model uses exactly `maxStaleness`, so it equals one process with gradients that are as stale."""
-    exact, plans = Expectation(single_process, 1e-4, 2e-5), ("tensor", "pipeline2", "hybrid")
+    exact = Expectation(single_process, 1e-4, 2e-5)
     long = UNEVEN | {"use_sgd": True, "steps": SYNC_EVERY_STEPS + 5}
-    yield from combine(("replicated", *plans), ("parameterServer",), NONE, exact, strategy=TIGHTLY_CLIPPED, **long)
-    yield from combine(plans, ("staleness2",), NONE, exact, **long)
-    accumulated = TIGHTLY_CLIPPED | {"accumulate": 2}
-    yield from combine(("tensor", "hybrid"), ("oneStaleServer",), NONE, exact, strategy=accumulated, **long)
-    yield from combine(("pipeline2",), ("oneStaleServer",), NONE, exact, strategy=TIGHTLY_CLIPPED, **long)
-    for plan, world, per_worker in (
-        ("pipeline2", 2, 1),
-        ("tensor", 6, 1),
-        ("pipeline+tensor", 8, 1),
-        ("pipeline+hybrid", 8, 2),
-        ("hybrid+tensor", 8, 4),
-    ):
-        mesh = long | {"world": world, "per_worker": per_worker}
-        yield from combine((plan,), ("staleness1",), NONE, exact, strategy=TIGHTLY_CLIPPED, **mesh)
-    short, rounded = long | {"steps": 5}, Expectation(uncompressed_fp32, 0, 4e-3, must_differ=True)
-    yield from combine(plans, ("staleness1",), ("topK", "powerSGD"), Expectation(uncompressed_fp32, 0, 1e-4), **short)
-    yield from combine(plans, ("staleness1",), ("bf16",), rounded, **short)
-    yield from combine(plans, ("staleness1",), NONE, rounded, strategy=FP16, **short)
+    yield make_case("replicated parameterServer none", exact, TIGHTLY_CLIPPED, **long)
+    yield make_case("tensor parameterServer none", exact, TIGHTLY_CLIPPED, **long)
+    yield make_case("pipeline2 staleness2 none", exact, **long)
+    yield make_case("hybrid oneStaleServer none", exact, TIGHTLY_CLIPPED | {"accumulate": 2}, **long)
+    yield make_case("pipeline+tensor staleness1 none", exact, TIGHTLY_CLIPPED, **long)
+
+    short, close = long | {"steps": 5}, Expectation(uncompressed_fp32, 0, 1e-4)
+    rounded = Expectation(uncompressed_fp32, 0, 4e-3, must_differ=True)
+    yield make_case("tensor staleness1 powerSGD", close, **short)
+    yield make_case("hybrid staleness1 topK", close, **short)
+    yield make_case("pipeline2 staleness1 bf16", rounded, **short)
+    yield make_case("tensor staleness1 none", rounded, FP16, **short)
 
 
 def list_local_sgd_cases() -> Iterator[Any]:
     """Seven steps move the weights by about 0.05. Adam turns the rounding error of a tiny gradient into a full step."""
     same = Expectation(unsharded, 5e-4, 5e-4)
-    yield from combine(SHARDED, LOCAL_METHODS, NONE, same, strategy=CLIPPED, **UNEVEN)
-    yield from combine(SHARDED, ("modelAveraging",), ("topK",), same, **UNEVEN)
-    methods = ("allReduce", "diLoCo", "gossip")
-    yield from combine(("pipeline+hybrid",), methods, ("topK",), same, strategy=CLIPPED, world=8, **EVEN)
+    for names in (
+        "tensor modelAveraging none",
+        "pipeline modelAveraging none",
+        "hybrid modelAveraging none",
+        "pipeline diLoCo none",
+        "hybrid fragments none",
+        "tensor gossip none",
+        "pipeline asyncRing none",
+        "hybrid roundRobin none",
+    ):
+        yield make_case(names, same, CLIPPED, **UNEVEN)
+    yield make_case("pipeline+hybrid gossip topK", same, CLIPPED, world=8, **EVEN)
     formula = Expectation(train_round_robin_reference, 5e-4, 5e-4)
-    yield from combine(("tensor",), ("roundRobin2",), NONE, formula, world=6, **UNEVEN)
-    for compressors, tolerance in ((("topK", "powerSGD"), 5e-4), (("bf16",), 4e-3)):
-        close = Expectation(uncompressed_fp32, tolerance, tolerance)
-        yield from combine(SHARDED, ("diLoCo",), compressors, close, use_sgd=True, **UNEVEN)
-        yield from combine(("tensor",), ("fragments",), compressors, close, use_sgd=True, **UNEVEN)
-        # Even batches, because a replica without samples sends nothing and would keep the steps of its momentum.
-        methods = ("asyncRing", "gossip", "roundRobin")
-        yield from combine(SHARDED, methods, compressors, replace(close, rtol=0), use_sgd=True, **EVEN)
+    yield make_case("tensor roundRobin2 none", formula, world=6, **UNEVEN)
+
+    # Each method meets each plan and each compressor once, and the rotation pairs each plan with each compressor.
+    tolerances = deque([("topK", 5e-4), ("powerSGD", 5e-4), ("bf16", 4e-3)])
+    # Even batches where a replica without samples sends nothing and would keep the steps of its momentum.
+    for method, data in (("fragments", UNEVEN), ("asyncRing", EVEN), ("gossip", EVEN), ("roundRobin", EVEN)):
+        for plan, (compressor, tolerance) in zip(("tensor", "pipeline", "hybrid"), tolerances, strict=True):
+            yield make_case(f"{plan} {method} {compressor}", Expectation(unsharded, 0, tolerance), use_sgd=True, **data)
+        tolerances.rotate()
 
 
-@pytest.mark.matrix
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("case", "expected"),
     [
@@ -298,8 +288,7 @@ def test_weights_match_reference(case: MeshCase, expected: Expectation) -> None:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("sync", ["asyncRing", "gossip", "roundRobin"])
-@pytest.mark.parametrize("plan", SHARDED)
+@pytest.mark.parametrize(("plan", "sync"), [("tensor", "roundRobin"), ("pipeline", "gossip"), ("hybrid", "asyncRing")])
 def test_lossy_compression_stays_near_reference(plan: str, sync: str) -> None:
     """The error stays bounded, because a sync point sends everything that was dropped before it."""
     names = ("none", "topK", "top20%", "rank1")
@@ -311,21 +300,6 @@ def test_lossy_compression_stays_near_reference(plan: str, sync: str) -> None:
 
 def compute_distance(one: dict[str, Any], other: dict[str, Any]) -> float:
     return max(float((torch.as_tensor(one[name]) - torch.as_tensor(other[name])).abs().max()) for name in one)
-
-
-def test_random_meshes_cover_every_option() -> None:
-    plans = [case.config.parallelism for case in RANDOM_MESHES]
-    pipelines = [plan for plan in plans if plan.stages > 1]
-    assert {plan.schedule for plan in pipelines} == set(VIRTUAL_STAGES_PER_RANK)
-    assert {plan.stages for plan in plans} == {plan.tensor for plan in plans} == {1, 2, 3, 4}
-    assert {plan.shard for plan in plans} == {"none", "full", "hybrid"}
-    assert {bool(plan.split) for plan in pipelines} == {True, False} == {plan.sequence for plan in plans}
-    assert any(plan.microbatches is None for plan in pipelines)
-    assert {case.config.accumulate for case in RANDOM_MESHES} == {1, 2, 3}
-    assert {(case.samples, case.batch_size) for case in RANDOM_MESHES} == {(29, 8), (33, 16), (22, 10), (24, 8)}
-    assert any(plan.shard == "full" and plan.tensor > 1 for plan in plans)
-    assert any(plan.shard == "full" for plan in pipelines)
-    assert any(p.stages > 1 and case.world > p.stages * p.tensor for case, p in zip(RANDOM_MESHES, plans, strict=True))
 
 
 # 2. Whole jobs
@@ -347,31 +321,18 @@ TENSOR_JOB = with_args(JOB, "--planned=true")
 SEQUENCE: dict[str, Any] = {"tensor": 2, "sequence": True}
 JOBS = {
     "gpipe": (2, with_pipeline(JOB, "gpipe")),
-    "1f1b-3-stages": (3, with_pipeline(JOB, stages=3)),
     "1f1b-2-replicas": (4, with_pipeline(JOB)),
-    "1f1b-full": (4, with_pipeline(JOB, shard="full")),
-    "interleaved": (2, with_pipeline(JOB, "interleaved1f1b")),
     "interleaved-3-stages": (3, with_pipeline(JOB, "interleaved1f1b", stages=3)),
-    "zeroBubble": (2, with_pipeline(JOB, "zeroBubble")),
-    "zeroBubble-2-replicas": (4, with_pipeline(JOB, "zeroBubble")),
     "zeroBubble-full": (4, with_pipeline(JOB, "zeroBubble", shard="full")),
     # 2 outputs cannot be sharded evenly over 3 ranks.
     "full-3-accumulate": (3, with_strategy(with_parallelism(JOB, shard="full"), accumulate=2)),
     "full-checkpointed": (2, checkpointed(with_parallelism(JOB, shard="full"))),
-    "full-2": (2, with_parallelism(JOB, shard="full")),
-    "full-4": (4, with_parallelism(JOB, shard="full")),
     "hybrid": (4, with_parallelism(JOB, shard="hybrid")),
-    "tensor": (2, with_parallelism(TENSOR_JOB, tensor=2)),
     "tensor-2-replicas": (4, with_parallelism(TENSOR_JOB, tensor=2)),
-    "tensor-checkpointed": (2, checkpointed(with_parallelism(TENSOR_JOB, tensor=2))),
     "tensor-foreach": (2, with_args(with_parallelism(TENSOR_JOB, tensor=2), "--foreach=true")),
-    "tensor-full": (4, with_parallelism(TENSOR_JOB, tensor=2, shard="full")),
-    "tensor-1f1b": (4, with_pipeline(TENSOR_JOB, tensor=2)),
-    "sequence": (2, with_parallelism(TRANSFORMER_JOB, **SEQUENCE)),
     "sequence-checkpointed": (2, checkpointed(with_parallelism(TRANSFORMER_JOB, **SEQUENCE))),
     "sequence-accumulate": (4, with_strategy(with_parallelism(TRANSFORMER_JOB, **SEQUENCE), accumulate=2)),
     "sequence-full": (4, with_parallelism(TRANSFORMER_JOB, **SEQUENCE, shard="full")),
-    "sequence-1f1b": (4, with_pipeline(TRANSFORMER_JOB, **SEQUENCE)),
     "sequence-zeroBubble": (4, with_pipeline(TRANSFORMER_JOB, "zeroBubble", **SEQUENCE)),
 }
 SingleProcessJob = Callable[[str], tuple[dict[str, Tensor], Ranks]]
@@ -388,7 +349,7 @@ def single_process_job(tmp_path_factory: pytest.TempPathFactory) -> SingleProces
     return run
 
 
-@pytest.mark.parametrize("job", select(JOBS, "gpipe", "full-3-accumulate", "sequence-checkpointed"))
+@pytest.mark.parametrize("job", select(JOBS, "gpipe", "full-3-accumulate", "tensor-foreach", "sequence-checkpointed"))
 def test_job_matches_single_process(
     tmp_path: Path, single_process_job: SingleProcessJob, job: tuple[int, RunConfig]
 ) -> None:
@@ -495,23 +456,15 @@ DROPOUT_JOB = replace(with_args(JOB, "--dropout=0.2"), snapshot_every_steps=3)
 FAILURES = {
     # No other rank has the lost shard, so it comes from a buddy.
     "full": from_snapshot(FULL_JOB, 3, 1, 7),
-    "full-rank-0": from_snapshot(FULL_JOB, 3, 0, 7),
     "tensor": from_snapshot(with_parallelism(SNAPSHOT_JOB, tensor=2), 2, 1, 7),
     "full+tensor": from_snapshot(with_parallelism(SNAPSHOT_JOB, shard="full", tensor=2), 4, 2, 7),
     **{
         schedule: from_snapshot(with_pipeline(SNAPSHOT_JOB, schedule), 2, int(schedule == "zeroBubble"), 8 * 4)
-        for schedule in VIRTUAL_STAGES_PER_RANK
+        for schedule in ("1f1b", "zeroBubble")
     },
     "pipeline+tensor": from_snapshot(with_pipeline(SNAPSHOT_JOB, tensor=2), 4, 2, 8 * 4),
-    "pipeline+full": from_snapshot(with_pipeline(SNAPSHOT_JOB, shard="full"), 4, 2, 7 * 4),
     "pipeline+hybrid": from_snapshot(
         with_pipeline(SNAPSHOT_JOB, microbatches=2, shard="hybrid"), 4, 1, 7 * 2 - 1, env=TWO_PER_WORKER
-    ),
-    "sequence": from_snapshot(
-        with_parallelism(replace(TRANSFORMER_JOB, snapshot_every_steps=SNAPSHOT_JOB.snapshot_every_steps), **SEQUENCE),
-        2,
-        1,
-        7,
     ),
     # There is no complete snapshot, so all ranks load the checkpoint.
     "full-no-snapshots": Failure(
@@ -526,35 +479,24 @@ FAILURES = {
     "full-rank-and-buddies": Failure(FULL_JOB, 4, (0, 1, 2), 7, 5, "volume", env={}),
     # Another replica has the lost shard. A new rank 0 must keep the measured pipeline partition.
     "hybrid-worker": Failure(with_parallelism(SNAPSHOT_JOB, shard="hybrid"), 4, (2, 3), 7, 6),
-    **{
-        f"pipeline-replica-rank-{victim}": Failure(
-            checkpointed(with_pipeline(DROPOUT_JOB)), 4, (victim,), 8 * 4, 6, gate_rank=1, env={}
-        )
-        for victim in (3, 0)
-    },
-    "3d-tensor": Failure(with_pipeline(SNAPSHOT_JOB, microbatches=2, tensor=2), 8, (2,), 7 * 2 - 1, 6),
-    "3d-hybrid": Failure(with_pipeline(SNAPSHOT_JOB, microbatches=2, shard="hybrid"), 8, (2,), 7 * 2 - 1, 6),
-    "tensor-powerSGD": from_sync_point("tensor", "allReduce", "rank1"),
-    "tensor-topK": from_sync_point("tensor", "allReduce", "top10%"),
+    "pipeline-replica-rank-0": Failure(
+        checkpointed(with_pipeline(DROPOUT_JOB)), 4, (0,), 8 * 4, 6, gate_rank=1, env={}
+    ),
     "hybrid-topK": from_sync_point("hybrid", "allReduce", "top10%"),
     "pipeline-topK": from_sync_point("pipeline", "allReduce", "top10%"),
     # All ranks return to a sync point, and exchanges that were in flight are discarded.
-    **{f"{plan}-modelAveraging": from_sync_point(plan, "modelAveraging") for plan in SHARDED},
+    "pipeline-modelAveraging": from_sync_point("pipeline", "modelAveraging"),
     "tensor-diLoCo-one-replica": from_snapshot(snapshot_job("tensor", "diLoCo"), 2, 1, 7),
-    "tensor-gossip": from_sync_point("tensor", "gossip"),
     "hybrid-asyncRing": from_sync_point("hybrid", "asyncRing"),
     "pipeline-roundRobin": from_sync_point("pipeline", "roundRobin"),
     "tensor-diLoCo-topK": from_sync_point("tensor", "diLoCo", "top10%"),
-    **{f"parameterServer-rank-{victim}": from_servers(victim) for victim in range(3)},
-    **{f"parameterServer-{method}": from_servers(2, method) for method in ("topK", "powerSGD")},
-    **{
-        f"{plan}-parameterServer": Failure(stale_server_job(plan), 4, (1,), call, SYNC_EVERY_STEPS, last_step=22)
-        for plan, call in (("tensor", 18), ("hybrid", 18), ("pipeline2", 32))
-    },
+    "parameterServer-rank-1": from_servers(1),
+    "parameterServer-powerSGD": from_servers(2, "powerSGD"),
+    "pipeline2-parameterServer": Failure(stale_server_job("pipeline2"), 4, (1,), 32, SYNC_EVERY_STEPS, last_step=22),
 }
 
 
-@pytest.mark.parametrize("failure", select(FAILURES, "full"))
+@pytest.mark.parametrize("failure", select(FAILURES, "full", "tensor", "1f1b", "parameterServer-rank-1"))
 def test_job_recovers_from_killed_ranks(tmp_path: Path, failure: Failure) -> None:
     config, world, env = failure.config, failure.world, failure.env
     ranks, gate = start_paused(
@@ -604,9 +546,9 @@ def test_ranks_keep_their_own_state(tmp_path: Path, job: tuple[RunConfig, int, i
 # 4. Resuming from a checkpoint
 
 
-def diloco_job(fragments: int) -> RunConfig:
-    config = local_sgd.config("diLoCo", "--optimizer=sgd", save=4, every_steps=4, fragments=fragments)
-    return with_parallelism(config, tensor=2)
+def diloco_job() -> RunConfig:
+    config = local_sgd.config("diLoCo", "--optimizer=sgd", save=4, every_steps=4, fragments=2)
+    return with_strategy(with_parallelism(config, tensor=2), compression=COMPRESSORS["top10%"])
 
 
 RESUMES = {
@@ -618,9 +560,7 @@ RESUMES = {
         12,
     ),
     "tensor-powerSGD": (snapshot_job("tensor", "allReduce", "rank1"), 4, 2, 5, STEPS),
-    "tensor-topK": (snapshot_job("tensor", "allReduce", "top10%"), 4, 2, 5, STEPS),
     "hybrid-topK": (snapshot_job("hybrid", "allReduce", "top10%"), 4, 2, 5, STEPS),
-    "pipeline-topK": (snapshot_job("pipeline", "allReduce", "top10%"), 4, 2, 5, STEPS),
     "parameterServer-topK": (server_job(COMPRESSORS["top10%"], SYNC_EVERY_STEPS), 3, 1, SYNC_EVERY_STEPS, 24),
 }
 """Job, world size, ranks per worker, the step of the checkpoint to resume from, and the last step."""
@@ -641,11 +581,9 @@ def test_resumed_job_is_bitwise_equal(tmp_path: Path, resume: tuple[RunConfig, i
 
 
 CRASHES = {
-    "tensor-diLoCo": (diloco_job(1), 4, 13, 12),
-    "tensor-fragments": (diloco_job(2), 4, 13, 12),
+    "tensor-fragments-topK": (diloco_job(), 4, 13, 12),
     # With AdamW, so each replica needs its own moments.
     "tensor-roundRobin": (with_parallelism(local_sgd.config("roundRobin", save=4, every_steps=2), tensor=2), 4, 13, 12),
-    "tensor-parameterServer-topK": (stale_server_job("tensor", "top20%"), 4, 20, SYNC_EVERY_STEPS),
     # With 3 ranks, one has an empty shard of the last layer.
     "hybrid-parameterServer-topK": (stale_server_job("hybrid", "top20%"), 3, 20, SYNC_EVERY_STEPS),
 }

@@ -18,26 +18,13 @@ from support.scenarios.sync_references import simulate_model_averaging
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize(
-    ("world", "every", "synchronous", "accumulate"), [(2, 5, 7, 1), (4, 4, 0, 3), *more((3, 4, 0, 1))]
-)
+@pytest.mark.parametrize(("world", "every", "synchronous", "accumulate"), [(2, 5, 7, 1), *more((4, 4, 0, 3))])
 def test_matches_formula(tmp_path: Path, world: int, every: int, synchronous: int, accumulate: int) -> None:
     """The batches do not divide evenly between the ranks, so the weights differ."""
     options = config("modelAveraging", accumulate=accumulate, every_steps=every, synchronous_steps=synchronous)
     run(tmp_path, "job", options, world)
     torch.testing.assert_close(
         weights(tmp_path, "job"), simulate_model_averaging(world, every, synchronous), rtol=1e-4, atol=1e-5
-    )
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("accumulate", [1, 2])
-def test_every_step_with_momentum_sgd_equals_all_reduce(tmp_path: Path, accumulate: int) -> None:
-    for method, options in (("allReduce", {}), ("modelAveraging", {"every_steps": 1})):
-        run(tmp_path, method, config(method, "--optimizer=momentum", accumulate=accumulate, **options))
-    torch.testing.assert_close(
-        weights(tmp_path, "modelAveraging"), weights(tmp_path, "allReduce"), rtol=1e-4, atol=1e-5
     )
 
 

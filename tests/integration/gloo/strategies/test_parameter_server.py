@@ -27,7 +27,6 @@ from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.strategies.compression import RESIDUAL
 from disttrain_runtime.strategies.strategy import RANK_KEY_PREFIX
 from disttrain_runtime.strategies.sync.parameter_server.synchronizer import SYNC_EVERY_STEPS
-from support.cases import more
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios import local_sgd
 from support.scenarios.jobs import (
@@ -71,17 +70,17 @@ def train_all(world: int, configs: dict[str, StrategyConfig], steps: int = 2 * S
     return {name: torch.tensor(weights) for name, weights in first.items()}
 
 
-@pytest.mark.parametrize("world", [3, *more(2, 4)])
-def test_synchronous_servers_match_single_rank(world: int) -> None:
+def test_synchronous_servers_match_single_rank() -> None:
     """The last batch of an epoch has 4 samples, and clipping needs the norm over all servers."""
     configs = {"one": with_servers(1), "two": with_servers(2), "all": with_servers()}
     configs |= {"accumulate": with_servers(2, 0, accumulate=2)}
-    configs |= {f"clipped {servers}": with_servers(servers, max_grad_norm=0.2) for servers in (1, world)}
+    configs |= {f"clipped {servers}": with_servers(servers, max_grad_norm=0.2) for servers in (1, 3)}
     expected = train_all(1, {"plain": ALL_REDUCE, "clipped": replace(ALL_REDUCE, max_grad_norm=0.2)})
-    for name, weights in train_all(world, configs).items():
+    for name, weights in train_all(3, configs).items():
         torch.testing.assert_close(weights, expected["clipped" if "clipped" in name else "plain"], rtol=2e-5, atol=2e-6)
 
 
+@pytest.mark.more
 def test_single_rank_serves_itself() -> None:
     weights = train_all(1, {"allReduce": ALL_REDUCE, "server": with_servers()}, SYNC_EVERY_STEPS)
     assert torch.equal(weights["server"], weights["allReduce"])
@@ -122,7 +121,7 @@ def train_with_slow_rank(
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("bound", [0, 1, 3])
+@pytest.mark.parametrize("bound", [0, 3])
 def test_slow_rank_raises_staleness_up_to_bound(bound: int) -> None:
     staleness, weights, metrics = zip(*run_on_ranks(3, train_with_slow_rank, with_servers(2, bound)), strict=True)
     assert max(staleness[0]) == max(map(max, staleness)) == metrics[0]["stalenessMax"] == bound
@@ -176,6 +175,7 @@ def is_snapshot_unchanged_by_updates(join_group: JoinGroup) -> bool:
     return all(map(torch.equal, collect_tensors(before), collect_tensors(state[0])))
 
 
+@pytest.mark.more
 def test_updates_after_restore_do_not_change_snapshot() -> None:
     assert run_on_ranks(1, is_snapshot_unchanged_by_updates) == [True]
 

@@ -21,6 +21,7 @@ from support.scenarios.strategies import JoinGroup, RankTrainer, build_determini
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
 
+@pytest.mark.more
 def test_stage_reports_waiting_for_first_microbatch() -> None:
     """Otherwise it would be blamed when the previous stage hangs."""
     _, last = run_on_ranks(2, record_phases, StrategyConfig(parallelism=Parallelism(stages=2, microbatches=4)))

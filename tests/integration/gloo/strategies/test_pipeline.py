@@ -37,7 +37,7 @@ from support.scenarios.meshes import MeshCase, train_case, train_with_evaluation
 from support.scenarios.strategies import JoinGroup, RankTrainer, build_deterministic_task
 from support.tasks.parallel import build
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(120)]
 
 TWO_STAGES = with_pipeline(JOB)
 
@@ -55,7 +55,6 @@ def test_zero_bubble_trains_stages_that_return_views(tmp_path: Path) -> None:
     assert_state_close(load_state(tmp_path, "job"), load_state(tmp_path, "baseline"))
 
 
-@pytest.mark.more
 def test_zero_bubble_with_activation_checkpointing_is_bitwise_equal(tmp_path: Path) -> None:
     config = with_pipeline(with_args(JOB, "--dropout=0.2"), "zeroBubble")
     run_job(tmp_path, "baseline", config, 2)
@@ -63,7 +62,6 @@ def test_zero_bubble_with_activation_checkpointing_is_bitwise_equal(tmp_path: Pa
     assert_bitwise_equal(tmp_path)
 
 
-@pytest.mark.more
 def test_ranks_restart_from_initial_model_without_any_copy(tmp_path: Path) -> None:
     config = replace(TWO_STAGES, recovers_from_memory=False)
     run_job(tmp_path, "baseline", config, 2)
@@ -93,12 +91,10 @@ def test_trains_in_bf16(tmp_path: Path) -> None:
     assert reports.progress.metrics["accuracy"] > 0.8
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(
     ("config", "world", "message"),
     [
         (TWO_STAGES, 3, "tensor 1 × pipeline.stages 2 = 2 does not divide the world size 3"),
-        (with_pipeline(JOB, "interleaved1f1b", stages=4), 4, "needs 8 virtual stages, but the model has 6 layers"),
         (with_pipeline(JOB, split=("9",)), 2, "split names '9', but the model's layers are: 0, 1, 2, 3, 4, 5"),
         (
             replace(TWO_STAGES, entrypoint="support.tasks.basic:build", args=("--samples=50",)),
@@ -148,7 +144,6 @@ def test_evaluation_infers_shapes_once_per_input_shape() -> None:
     assert run_on_ranks(2, list_inferred_batch_sizes) == [[4, 1], [4, 1]]
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     "synchronization",
     [

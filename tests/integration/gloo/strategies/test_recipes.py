@@ -97,11 +97,7 @@ def assert_matches(folder: Path, expected: dict[str, Any], *, averages: bool = T
 
 @pytest.mark.parametrize(
     ("first", "second"),
-    [
-        ("allReduce", "allReduce"),
-        ("allReduce", "shard"),
-        *more(("shard", "pipeline"), ("pipeline", "tensor"), ("tensor", "allReduce")),
-    ],
+    [("allReduce", "allReduce"), *more(("allReduce", "shard"), ("shard", "pipeline"), ("pipeline", "tensor"))],
 )
 def test_recipe_resumes_under_any_strategy(tmp_path: Path, first: str, second: str) -> None:
     """The checkpoint of step 6 precedes the evaluation of that step, which the schedule must see once."""
@@ -148,7 +144,7 @@ def test_average_in_optimizer_hook_continues(tmp_path: Path) -> None:
     assert saved["closure.n_averaged"] == saved["partial.n_averaged"] == 8
 
 
-@pytest.mark.matrix
+@pytest.mark.more
 @pytest.mark.parametrize("name", ["partial", "closure"])
 def test_unregistered_average_is_refused(tmp_path: Path, name: str) -> None:
     job = RunConfig(

@@ -45,6 +45,7 @@ def list_file_stems(job_dir: Path) -> set[str]:
     return {name.partition(".")[0] for name in checkpoint_files(job_dir, 5)}
 
 
+@pytest.mark.more
 def test_each_rank_writes_its_shard_and_final_model_is_full(tmp_path: Path) -> None:
     run_job(tmp_path, "job", FULL, 3)
     assert list_file_stems(tmp_path / "job") == {f"{kind}_{r}" for r in range(3) for kind in ("structure", "part")}

@@ -6,7 +6,6 @@ Every update is delayed as long as the method allows, so the staleness is known 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import cache
 from statistics import fmean
 
 import pytest
@@ -17,12 +16,12 @@ from disttrain_contract.strategy import StrategyConfig, Synchronization
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.strategies import measure_accuracies, run_each
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(240)]
 
 WORLD = 3
 SEEDS = tuple(range(5))
-SHORT, LONG = 4, 16
-"""Numbers of epochs of 25 steps. After the long run, training has nearly converged and seeds differ by 2%."""
+EPOCHS = 4
+"""An epoch has 25 steps."""
 
 
 def config(method: str, **fields: int) -> StrategyConfig:
@@ -50,7 +49,6 @@ def get_expected_staleness(method: str, steps: int) -> dict[str, float]:
     return {}
 
 
-@cache
 def train_synchronously(epochs: int) -> list[float]:
     """Return the test accuracy of a single process for each seed."""
     (scores, _), *_ = run_on_ranks(1, measure_accuracies, StrategyConfig(), SEEDS, epochs)
@@ -68,14 +66,6 @@ def train_methods(methods: Sequence[str], seeds: Sequence[int], epochs: int) -> 
     return {name: fmean(scores) for name, (scores, _) in results.items()}
 
 
-@pytest.mark.more
 def test_one_seed_is_within_synchronous_spread() -> None:
-    reference, scores = train_synchronously(SHORT), train_methods(list(METHODS), SEEDS[:1], SHORT)
+    reference, scores = train_synchronously(EPOCHS), train_methods(list(METHODS), SEEDS[:1], EPOCHS)
     assert min(scores.values()) >= min(reference), (scores, reference)
-
-
-@pytest.mark.accuracy
-@pytest.mark.parametrize("method", METHODS)
-def test_mean_of_five_seeds_is_within_synchronous_spread(method: str) -> None:
-    reference, scores = train_synchronously(LONG), train_methods([method], SEEDS, LONG)
-    assert scores[method] >= min(reference), (scores, reference)

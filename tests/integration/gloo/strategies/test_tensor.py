@@ -13,7 +13,6 @@ pytest.importorskip("torch")
 from disttrain_contract.env import RunConfig
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
-from support.cases import more
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks
 from support.scenarios.jobs import JOB, assert_state_close, load_state, run_job, with_args, with_parallelism
@@ -21,11 +20,10 @@ from support.scenarios.meshes import MeshCase, get_unsharded_parameters
 from support.scenarios.strategies import run_each
 from support.scenarios.unusual_models import train_after_restart
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(120)]
 
 
-@pytest.mark.more
-@pytest.mark.parametrize("by", ["row", *more("column")])
+@pytest.mark.parametrize("by", ["row", "column"])
 def test_sharded_embedding_matches_single_process(tmp_path: Path, by: str) -> None:
     config = with_args(replace(JOB, entrypoint="support.tasks.parallel:build_words"), f"--by={by}", "--sgd=0.5")
     run_job(tmp_path, "baseline", config, 1)
@@ -33,7 +31,6 @@ def test_sharded_embedding_matches_single_process(tmp_path: Path, by: str) -> No
     assert_state_close(load_state(tmp_path, "job"), load_state(tmp_path, "baseline"))
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("builder", "argument", "message"),
     [
@@ -66,14 +63,12 @@ def two_replicas(compression: Compression, steps: int = 7, **synchronization: An
     return MeshCase(4, config, 33, 16, per_worker=2, steps=steps)
 
 
-@pytest.mark.more
 def test_compression_keeps_unsharded_parameters_identical() -> None:
     """Each rank compresses independently, and could drop different values of a norm or bias."""
     results = run_on_ranks(4, get_unsharded_parameters, two_replicas(Compression(method="topK", ratio=0.1)), 5)
     assert results[0] == results[1] and results[2] == results[3]
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("compression", [Compression(), Compression(method="topK", ratio=0.2)], ids=["none", "topK"])
 def test_async_ring_keeps_unsharded_parameters_identical(compression: Compression) -> None:
     """A round completes at a different time on each rank, but the ranks of a replica must apply it in the same step."""
@@ -83,7 +78,6 @@ def test_async_ring_keeps_unsharded_parameters_identical(compression: Compressio
     assert results[0] != results[2], "replicas differ between sync points"
 
 
-@pytest.mark.more
 def test_parameter_server_keeps_unsharded_parameters_identical() -> None:
     compressions = (Compression(), Compression(method="topK", ratio=0.1))
     cases = {c.method: two_replicas(c, 21, method="parameterServer", max_staleness=2) for c in compressions}
@@ -91,7 +85,6 @@ def test_parameter_server_keeps_unsharded_parameters_identical() -> None:
     assert all(result == first for result in others)
 
 
-@pytest.mark.more
 def test_restart_keeps_unsharded_parameters_identical() -> None:
     case = two_replicas(Compression(), method="diLoCo", every_steps=3)
     results = run_on_ranks(4, train_after_restart, case)

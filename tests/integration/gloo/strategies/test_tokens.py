@@ -19,6 +19,7 @@ from disttrain_contract.strategy import Parallelism, Privacy, StrategyConfig, Sy
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.task.sampler import SampleOrder
+from support.cases import more
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import RankMessages
 from support.scenarios.jobs import assert_bitwise_equal, kill_and_recover, list_restores, run_job, start_paused
@@ -82,9 +83,8 @@ def _mean(outputs: Tensor, targets: Tensor) -> Tensor:
     return nn.functional.cross_entropy(outputs.flatten(0, 1), targets.flatten(), ignore_index=PADDING)
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(
-    ("world", "configs"), [(1, ALL_REDUCE), (2, ALL_REDUCE | TWO_RANKS), (3, ANY_WORLD_SIZE), (4, TWO_REPLICAS)]
+    ("world", "configs"), [(3, ANY_WORLD_SIZE), *more((2, ALL_REDUCE | TWO_RANKS), (4, TWO_REPLICAS))]
 )
 def test_unequal_lengths_match_single_process(world: int, configs: dict[str, StrategyConfig]) -> None:
     """Many microbatches contain only padding, so that their mean loss is NaN, and some ranks get no sample."""
@@ -112,6 +112,7 @@ def test_batches_without_tokens_leave_weights_unchanged() -> None:
         assert not metrics
 
 
+@pytest.mark.more
 def test_round_robin_weights_updates_by_tokens() -> None:
     """All replicas synchronize after the last step, so a job of one step equals one step of a single process."""
     results = run_on_ranks(
@@ -120,6 +121,7 @@ def test_round_robin_weights_updates_by_tokens() -> None:
     torch.testing.assert_close(torch.tensor(results[0]["turns"][0]), torch.tensor(results[0]["one"][0]))
 
 
+@pytest.mark.more
 def test_reports_do_not_depend_on_world_size(tmp_path: Path) -> None:
     one, three = (run_job(tmp_path, f"{world}", TASK, world).reports for world in (1, 3))
     assert three.of(Progress)[0].loss == pytest.approx(one.of(Progress)[0].loss, rel=1e-5)
