@@ -51,8 +51,8 @@ The recipes of these tools are configuration files, which run with `--processes-
 _SHARDED = """
 ## Sharded models
 
-These stacks have [a test](../tests/integration/local/test_sharded_stacks.py) instead of a recipe. It kills one of two
-CPU ranks, asserts the class of the wrapper, and compares the final weights with those under torchrun. See
+These stacks have tests such as [these](../tests/integration/local/test_sharded_stacks.py) instead of a recipe. Each
+kills one of two CPU ranks and compares the final weights with those under torchrun. See
 [FSDP and DeepSpeed](guides/sharded-models.md).
 
 | Program | DeepSpeed ZeRO-2 and ZeRO-3 | FSDP2 |

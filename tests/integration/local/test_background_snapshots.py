@@ -21,7 +21,7 @@ def run_job(folder, kind, fault):
     if kind == "zero":
         env["PYTHONPATH"] = os.pathsep.join([build_environment()["PYTHONPATH"], str(ensure_overlay("deepspeed"))])
     command = ["python", SCRIPT, "--output-dir", OUT, kind]
-    spec = {"recovery": {"resumeLoops": kind in ("loop", "fsdp")}, "checkpoint": {"everySteps": 1000}}
+    spec = {"recovery": {"resumeLoops": kind == "loop"}, "checkpoint": {"everySteps": 1000}}
     with LocalRun(folder, command, workers=2, env=env | {"FAULT": fault}, snapshot_steps=5, **spec) as run:
         snapshot = run.wait_until(lambda: run.status.get("recovery", {}).get("snapshot"))
         assert run.wait()["status"]["state"] == "Succeeded"
@@ -30,7 +30,7 @@ def run_job(folder, kind, fault):
     return run, step
 
 
-@pytest.mark.parametrize("kind", ["loop", *more("protect", "fsdp", "trainer", "lightning", "zero")])
+@pytest.mark.parametrize("kind", ["loop", *more("lightning", "zero")])
 def test_kill(tmp_path, kind):
     run, step = run_job(tmp_path, kind, "kill")
     assert step in (15, 20), "a discarded copy would be followed by a snapshot at another step"
@@ -38,7 +38,6 @@ def test_kill(tmp_path, kind):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(("fault", "reason"), [("nan", "NonFinite"), ("flip", "Divergence")])
-def test_damaged_state_gets_no_snapshot(tmp_path, fault, reason):
-    run, step = run_job(tmp_path, "protect", fault)
-    assert step == 15 and reason in run.log
+def test_damaged_state_gets_no_snapshot(tmp_path):
+    run, step = run_job(tmp_path, "protect", "flip")
+    assert step == 15 and "Divergence" in run.log

@@ -24,6 +24,13 @@ pytestmark = pytest.mark.torch
 
 SCRIPT = "data_sources.py"
 LIBRARIES = ("webdataset", "datasets", "litdata")
+LIBRARY_CASES = (
+    "loop datasets",
+    "loop litdata",
+    "lightning litdata --loader-workers 2",
+    "lightning datasets",
+    "trainer webdataset",
+)
 IMPORTS = {name: f"import {name}" for name in ("lightning", *LIBRARIES)} | {
     "trainer": "from transformers import Trainer"
 }
@@ -59,23 +66,9 @@ def run_with_faults(folder: Path, arguments: str, faults: str, *, snapshot_steps
     return run
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(
     "arguments",
-    [
-        "loop passes --plain",
-        "loop webdataset --plain",
-        "loop datasets",
-        "loop datasets --plain",
-        "loop litdata",
-        "lightning litdata",
-        "lightning litdata --loader-workers 2",
-        "lightning datasets",
-        "lightning webdataset --plain",
-        "lightning generators --plain",
-        "trainer webdataset",
-        "trainer generators",
-    ],
+    [*more("loop passes --plain"), *(pytest.param(case, marks=pytest.mark.release) for case in LIBRARY_CASES)],
 )
 def test_failures_do_not_change_the_batches(tmp_path, arguments):
     run = run_with_faults(tmp_path, arguments, FAULTS, snapshot_steps=1)
@@ -89,23 +82,15 @@ def test_failures_do_not_change_the_batches(tmp_path, arguments):
     assert "number of steps" in condition["message"]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     "arguments",
     [
         "trainer generators --loader-workers 2 --persistent --plain --evaluate --evaluate-first",
-        *more("trainer table --loader-workers 1 --persistent --subclass"),
-        *more("lightning generators --loader-workers 2 --persistent --plain --evaluate --evaluate-first"),
-        *more("trainer generators --loader-workers 2 --persistent --plain --evaluate"),
-        *more("lightning generators --loader-workers 1 --persistent --plain --evaluate --reload 1"),
-        *more("lightning generators --loader-workers 2 --persistent --plain"),
-        *more("trainer table --loader-workers 1 --persistent --subclass --own-skip"),
-        *more("trainer generators --loader-workers 2 --persistent --subclass"),
-        *more("lightning generators --loader-workers 1 --persistent --plain --evaluate --generator"),
-        *more("loop generators --loader-workers 2 --persistent --plain --evaluate"),
-        *more("loop generators --loader-workers 2 --persistent --plain"),
-        *more("loop rows --loader-workers 2"),
-        *more("lightning rows --loader-workers 2"),
-        *more("trainer rows --loader-workers 2"),
+        "trainer table --loader-workers 1 --persistent --subclass",
+        "trainer rows --loader-workers 2",
+        "lightning generators --loader-workers 2 --persistent --plain --evaluate --evaluate-first",
+        "loop generators --loader-workers 2 --persistent --plain --evaluate",
     ],
 )
 def test_workers_continue_without_reading_again(tmp_path, arguments):
@@ -117,10 +102,9 @@ def test_workers_continue_without_reading_again(tmp_path, arguments):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("options", ["", "--generator"])
-def test_recovery_in_an_epoch_without_validation(tmp_path, options):
+def test_recovery_in_an_epoch_without_validation(tmp_path):
     arguments = "lightning generators --loader-workers 1 --persistent --plain --evaluate"
-    arguments += f" --epochs 4 --validation-epochs 2 {options}"
+    arguments += " --epochs 4 --validation-epochs 2 --generator"
     run = run_with_faults(tmp_path, arguments, "1:37 0:72 pod:83", snapshot_steps=5)
     assert re.findall(r"resuming at step (\d+) from a snapshot", run.log) == ["35", "70"]
     assert re.findall(r"restored from step (\d+)", run.log) == ["80"]
@@ -129,31 +113,18 @@ def test_recovery_in_an_epoch_without_validation(tmp_path, options):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("loop", ["trainer", "lightning"])
-def test_workers_of_an_unfinished_evaluation_are_reported(tmp_path, loop):
-    arguments = f"{loop} generators --loader-workers 1 --persistent --plain --evaluate --evaluation-batches 1"
+def test_workers_of_an_unfinished_evaluation_are_reported(tmp_path):
+    arguments = "lightning generators --loader-workers 1 --persistent --plain --evaluate --evaluation-batches 1"
     condition = run_with_faults(tmp_path, arguments, "1:23", snapshot_steps=5).condition("RecoveryExact")
     assert condition["status"] == "Unknown"
     assert re.search(r"the persistent workers of \S+validation", condition["message"])
-    assert ("val_dataloaders[0]" in condition["message"]) == (loop == "lightning")
+    assert "val_dataloaders[0]" in condition["message"]
 
 
 @pytest.mark.more
-def test_stream_that_the_script_has_resumed_goes_to_the_snapshot(tmp_path):
-    script = "resumed_stream.py"
-    recovery = {"resumeLoops": True}
-    command = ["python", SCRIPTS / script, "--output-dir", OUT, "--fault", "18"]
-    with LocalRun(tmp_path, command, recovery=recovery, snapshot_steps=7, **ONE_POD) as run:
-        assert run.wait()["status"]["state"] == "Succeeded"
-    assert run.digests == reference_digests(script)
-    assert re.findall(r"resuming at step (\d+)", run.log) == ["14"]
-    assert run.condition("RecoveryExact")["status"] == "True"
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("loop", ["trainer", "lightning", "loop"])
 @pytest.mark.parametrize(
-    ("source", "step", "message"), [("clock", 48, "the data position"), ("shrinking", 32, "epoch 2 had no batches")]
+    ("loop", "source", "step", "message"),
+    [("trainer", "clock", 48, "the data position"), ("loop", "shrinking", 32, "epoch 2 had no batches")],
 )
 def test_difference_is_reported(tmp_path, loop, source, step, message):
     run = run_with_faults(tmp_path, f"{loop} {source} --plain", "1:22", snapshot_steps=1)

@@ -1,4 +1,4 @@
-"""State that a forward pass changes survives the loss of either rank and of their pod, under each kind of loop."""
+"""State that a forward pass changes survives the loss of either rank and of their pod."""
 
 from __future__ import annotations
 
@@ -6,23 +6,11 @@ import re
 
 import pytest
 
-from tests.support.cases import more
 from tests.support.gpu.jobs import build_gpu_environment
-from tests.support.harness.local_run import SCRIPTS, LocalRun, assert_restored, run_reference
+from tests.support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, assert_restored, run_reference
 
 pytestmark = pytest.mark.torch
 RESTORES = ["resuming at step 3", "resuming at step 6", "restored from step 9"]
-
-
-def run_job(folder, loop, env):
-    program = {"command": ["python", SCRIPTS / "forward_state.py", loop], "recovery": {"resumeLoops": loop == "loop"}}
-    if loop == "task":
-        program = {"entrypoint": "support.scripts.forward_state:build"}
-    checkpoint = {"everySteps": 3, "async": False}
-    with LocalRun(
-        folder, env=env, workers=1, processesPerWorker=2, checkpoint=checkpoint, snapshot_steps=1, **program
-    ) as run:
-        return run.wait(), run.log
 
 
 def list_restores(log):
@@ -33,38 +21,25 @@ def read_last_steps(log):
     return dict(re.findall(r"counts rank=(\d) (.*)", log))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
-    ("device", "loop"),
+    ("device", "loop", "counts"),
     [
-        pytest.param("cpu", "trainer", marks=pytest.mark.quick),
-        *more(("gpu", "trainer"), ("gpu", "lightning"), ("gpu", "loop"), ("gpu", "task")),
+        pytest.param("gpu", "lightning", "[12, 12, 12, 12]", id="gpu"),
+        # FSDP drops what a forward pass writes to a gathered parameter.
+        pytest.param("cpu", "fsdp", "[12, 12, 1, 12]", id="fsdp"),
     ],
 )
-def test_every_kind_of_state_is_restored(tmp_path, loop, device):
+def test_every_kind_of_state_is_restored(tmp_path, device, loop, counts):
     """`e2e/test_clients.py` has the same kinds of state on CPUs, for every client."""
     env = {} if device == "cpu" else build_gpu_environment()
-    job, log = run_job(tmp_path / "faults", loop, {"FAULTS": str(tmp_path)} | env)
+    command = ["python", SCRIPTS / "forward_state.py", loop]
+    spec = {"checkpoint": {"everySteps": 3, "async": False}, **ONE_POD}
+    with LocalRun(tmp_path / "faults", command, env={"FAULTS": str(tmp_path)} | env, snapshot_steps=1, **spec) as run:
+        job = run.wait()
 
     assert job["status"]["state"] == "Succeeded"
-    assert list_restores(log) == RESTORES
-    assert [line.partition(" loss")[0] for line in read_last_steps(log).values()] == ["[12, 12, 12, 12]"] * 2
-    is_unchanged_script = loop != "task"
-    reference = (
-        run_reference("forward_state.py", loop, env=env) if is_unchanged_script else run_job(tmp_path, loop, env)[1]
-    )
-    assert read_last_steps(log) == read_last_steps(reference)
-    if is_unchanged_script:
-        assert job["status"]["instrumentation"]["integration"] == loop.capitalize()
-    assert_restored(job, repeated_steps=0)
-
-
-@pytest.mark.more
-def test_state_of_an_fsdp_model_is_restored(tmp_path):
-    job, log = run_job(tmp_path / "faults", "fsdp", {"FAULTS": str(tmp_path)})
-
-    assert job["status"]["state"] == "Succeeded"
-    assert list_restores(log) == RESTORES
-    # FSDP drops what a forward pass writes to a gathered parameter.
-    assert [line.partition(" loss")[0] for line in read_last_steps(log).values()] == ["[12, 12, 1, 12]"] * 2
-    assert read_last_steps(log) == read_last_steps(run_reference("forward_state.py", "fsdp"))
+    assert list_restores(run.log) == RESTORES
+    assert [line.partition(" loss")[0] for line in read_last_steps(run.log).values()] == [counts] * 2
+    assert read_last_steps(run.log) == read_last_steps(run_reference("forward_state.py", loop, env=env))
     assert_restored(job, repeated_steps=0)

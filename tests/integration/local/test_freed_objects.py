@@ -10,6 +10,7 @@ from support.harness.local_run import SCRIPTS, LocalRun
 pytestmark = pytest.mark.torch
 
 
+@pytest.mark.more
 def test_loop_frees_model_data_and_workers(tmp_path: Path) -> None:
     command = ["python", SCRIPTS / "freed_objects.py"]
     with LocalRun(

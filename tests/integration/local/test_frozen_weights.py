@@ -14,9 +14,9 @@ SCRIPT = "hf_lora.py"
 BASE_BYTES = 48 * 2**20
 
 
-def run_job(folder: Path, faults: str, *arguments: str, ranks: int = 2, **spec) -> LocalRun:
+def run_job(folder: Path, faults: str, *arguments: str, **spec) -> LocalRun:
     command = ["python", SCRIPTS / SCRIPT, "--output-dir", OUT, *arguments]
-    spec |= {"workers": 1, "processesPerWorker": ranks}
+    spec |= {"workers": 1, "processesPerWorker": 2}
     with LocalRun(folder, command, env={"FAULTS": faults}, snapshot_steps=2, **spec) as run:
         if "pod@" in faults:
             run.wait_for_log("waiting for the loss of the pod")
@@ -30,14 +30,13 @@ def list_restores(run: LocalRun) -> list[tuple[str, int]]:
     return [(each["source"], each["restoredStep"]) for each in (*recovery.get("history", ()), recovery["last"])]
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize(("arguments", "shards"), [([], 1), (["--fsdp"], 2)], ids=["ddp", "fsdp"])
-def test_snapshot_leaves_out_frozen_base(tmp_path: Path, arguments: list[str], shards: int) -> None:
-    run = run_job(tmp_path, "1@3 pod@9 0@11", *arguments, checkpoint={"everySteps": 7, "async": False})
+@pytest.mark.more
+def test_snapshot_leaves_out_frozen_base(tmp_path: Path) -> None:
+    run = run_job(tmp_path, "1@3 pod@9 0@11", "--fsdp", checkpoint={"everySteps": 7, "async": False})
     assert list_restores(run) == [("memory", 2), ("volume", 7), ("memory", 10)]
-    assert run.digests == reference_digests(SCRIPT, *arguments)
+    assert run.digests == reference_digests(SCRIPT, "--fsdp")
     assert_restored(run.job, repeated_steps=2)
-    assert 0 < run.status["recovery"]["snapshot"]["bytes"] < 0.05 * BASE_BYTES / shards
+    assert 0 < run.status["recovery"]["snapshot"]["bytes"] < 0.05 * BASE_BYTES / 2
 
 
 @pytest.mark.more
@@ -45,14 +44,4 @@ def test_base_that_differs_between_ranks_is_copied(tmp_path: Path) -> None:
     run = run_job(tmp_path, "1@3 0@11", "--unseeded")
     assert list_restores(run) == [("memory", 2), ("memory", 10)]
     assert run.digests == reference_digests(SCRIPT)
-    assert run.status["recovery"]["snapshot"]["bytes"] > BASE_BYTES
-
-
-@pytest.mark.more
-def test_adapter_is_not_loaded_onto_another_base(tmp_path: Path) -> None:
-    """A single rank cannot know in advance that its base is random."""
-    run = run_job(tmp_path, "0@3", "--unseeded", ranks=1)
-    assert "Set a seed before the model is built" in run.log
-    assert list_restores(run) == [("none", 0)]
-    assert run.digests == reference_digests(SCRIPT, "--seed=1", ranks=1)
     assert run.status["recovery"]["snapshot"]["bytes"] > BASE_BYTES

@@ -6,7 +6,6 @@ import re
 
 import pytest
 
-from tests.support.cases import more
 from tests.support.harness.local_run import OUT, SCRIPTS, LocalRun, reference_digests
 
 pytestmark = pytest.mark.torch
@@ -15,7 +14,7 @@ SCRIPT = SCRIPTS / "held_iterators.py"
 
 def recover(folder, kinds, faults, ranks):
     command = ["python", SCRIPT, "--output-dir", OUT, *kinds]
-    spec = {"workers": 1, "processesPerWorker": ranks, "recovery": {"resumeLoops": True}}
+    spec = {"workers": 1, "processesPerWorker": ranks, "recovery": {"resumeLoops": True, "budget": {"failures": 20}}}
     with LocalRun(folder, command, env={"FAULTS": " ".join(map(str, faults))}, snapshot_steps=5, **spec) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert re.findall(r"resuming at step (\d+)", run.log) == [str(step - 4) for step in faults]
@@ -25,17 +24,14 @@ def recover(folder, kinds, faults, ranks):
     return run
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("kinds", "ranks"),
     [
-        ("progress ahead thread cycle", 2),
-        *more(
-            ("reused reused lazy two_holders", 1),
-            ("thread_in_generator thread_over_epochs thread_with_workers", 1),
-            ("progress_over_list filter", 1),
-            ("slow", 1),
-        ),
+        ("progress ahead thread cycle progress_over_list filter", 2),
+        ("reused reused lazy two_holders thread_in_generator thread_over_epochs thread_with_workers slow", 1),
     ],
+    ids=["two-ranks", "one-rank"],
 )
 def test_loop_is_exact(kinds, ranks, tmp_path):
     recover(tmp_path, kinds.split(), range(19, 20 * len(kinds.split()), 20), ranks)

@@ -21,7 +21,7 @@ from support.harness.local_run import ONE_POD, ROOT, LocalRun, build_environment
 from support.scenarios.privacy import compute_opacus_epsilon, load_model
 from support.scenarios.reference import Weights, copy_weights, find_differences, sum_clipped_gradients, train_reference
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = [pytest.mark.torch, pytest.mark.release]
 
 PRIVACY = Privacy(noise_multiplier=0.3, max_grad_norm=1.0, delta=1e-3)
 STRATEGIES = {

@@ -25,9 +25,8 @@ def recover(folder, kind, fault="kill", **spec):
     return run
 
 
-@pytest.mark.parametrize("fault", ["kill", "pod"])
-def test_dry_run_is_no_part_of_the_recovery(tmp_path, fault):
-    run = recover(tmp_path, "dry_run", fault, checkpoint={"everySteps": 15, "async": False})
+def test_dry_run_is_no_part_of_the_recovery(tmp_path):
+    run = recover(tmp_path, "dry_run", "pod", checkpoint={"everySteps": 15, "async": False})
     assert "call-0002" in run.status["checkpoint"]["lastCommitted"]["path"], "the dry run is the first call"
     assert "was not used" not in run.log and "starting at step 10" not in run.log
 

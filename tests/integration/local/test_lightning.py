@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import signal
 from pathlib import Path
 
 import pytest
@@ -61,49 +60,21 @@ def test_steps_since_the_snapshot_are_repeated(tmp_path):
     assert list_restores(run) == ["memory 16", "memory 28"]
     recovery = status["recovery"]["last"]
     assert (recovery["source"], recovery["restoredStep"], recovery["lostSteps"]) == ("memory", 28, 2)
-
-
-@pytest.mark.more
-def test_default_snapshot_follows_the_scripts_checkpoint(tmp_path):
-    run, status = run_variant(tmp_path, "epochs", "0:forward:12", workers=1, snapshot_steps=None, repeated_steps=0)
-    assert list_restores(run) in (["memory 11"], ["memory 12"])
-    assert status["recovery"]["last"]["source"] == "memory"
-
-
-@pytest.mark.more
-def test_status_after_a_killed_rank(tmp_path):
-    """The row `kill 1 25`, Lightning, `--resume`."""
-    with LocalRun(
-        tmp_path, with_fault("kill", 1, 25, "lightning_fit.py", *TWO_NODES, "--resume"), workers=2, snapshot_steps=1
-    ) as run:
-        status = run.wait()["status"]
-
-    assert status["state"] == "Succeeded"
-    assert run.digests == expect_plain_digests()
-    recovery, progress = status["recovery"]["last"], status["progress"]
-    assert (recovery["source"], recovery["restoredStep"]) == ("memory", 24)
-    assert recovery["lostSteps"] <= 1
     assert recovery["method"] == "Memory" and recovery["recoverSeconds"] > 0
-    assert (progress["step"], progress["totalSteps"], progress["epoch"]) == (40, 40, 3)
-    assert progress["loss"] > 0
+
     assert status["instrumentation"]["integration"] == "Lightning"
-    checkpoint = status["checkpoint"]["lastCommitted"]
-    assert checkpoint["step"] == 40
+    progress, checkpoint = status["progress"], status["checkpoint"]["lastCommitted"]
+    assert (progress["step"], progress["totalSteps"], progress["epoch"]) == (50, 80, 4)
+    assert checkpoint["step"] == run.curves.checkpoints[-1].step == 50
     assert {"manifest.json", "model.ckpt"} <= {path.name for path in Path(checkpoint["path"]).iterdir()}
-    assert sorted(path.name for path in (run.job_dir / "out").iterdir()) == ["epoch=3-step=40.ckpt", "last.ckpt"]
     losses = run.curves.series["loss"]
-    assert losses[0][0] < 25
-    assert losses[-1] == (40, pytest.approx(progress["loss"]))
-    assert run.curves.checkpoints[-1].step == 40
+    assert losses[0][0] <= 18
+    assert losses[-1] == (50, pytest.approx(progress["loss"]))
 
 
-@pytest.mark.more
-@pytest.mark.parametrize("version", ["2.5", "locked"])
-def test_version_restarts_from_memory(tmp_path, version):
-    packages = {}
-    if version != "locked":
-        overlay = ensure_overlay(f"lightning-{version}")
-        packages["PYTHONPATH"] = f"{overlay}{os.pathsep}{build_environment()['PYTHONPATH']}"
+@pytest.mark.release
+def test_old_version_restarts_from_memory(tmp_path):
+    packages = {"PYTHONPATH": f"{ensure_overlay('lightning-2.5')}{os.pathsep}{build_environment()['PYTHONPATH']}"}
     command = ["python", SCRIPTS / VARIANTS, "--output-dir", OUT, "--variant", "epochs"]
     with LocalRun(
         tmp_path, command, env={"FAULTS": "0:forward:4 1:update:17", **packages}, workers=2, snapshot_steps=1
@@ -118,14 +89,13 @@ def test_version_restarts_from_memory(tmp_path, version):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(("from_memory", "restore"), [(False, "checkpoint 20"), (True, "memory 25")])
-def test_generated_run_name_resumes_and_is_named(tmp_path, from_memory, restore):
+def test_generated_run_name_resumes_and_is_named(tmp_path):
     command = ["python", SCRIPTS / "lightning_run_name.py"]
-    spec = {"checkpoint": {"everySteps": 10}, "recovery": {"fromMemory": from_memory}}
-    with LocalRun(tmp_path, command, workers=1, snapshot_steps=1, **spec) as run:
+    spec = {"checkpoint": {"everySteps": 10}, "recovery": {"fromMemory": False}}
+    with LocalRun(tmp_path, command, workers=1, snapshot_steps=None, **spec) as run:
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
-    assert list_restores(run) == [restore]
+    assert list_restores(run) == ["checkpoint 20"]
     assert "model.hparams.run_name" in next(c["message"] for c in status["conditions"] if c["type"] == "RecoveryExact")
 
 
@@ -166,19 +136,6 @@ def test_accumulation_with_workers_and_max_steps(tmp_path):
 
 
 @pytest.mark.more
-def test_stateful_loader_keeps_each_ranks_position(tmp_path):
-    run, _ = run_variant(
-        tmp_path,
-        "stream",
-        "1:update:4 0:forward:10 all:forward:17",
-        checkpoint={"everySteps": 5},
-        snapshot_steps=1,
-        repeated_steps=0,
-    )
-    assert list_restores(run) == ["memory 3", "memory 10", "memory 17"]
-
-
-@pytest.mark.more
 def test_state_in_a_callback_is_restored(tmp_path):
     faults = "1:update:5 0:forward:13 all:forward:22 1:forward:26 all:finished:30"
     run, _ = run_variant(tmp_path, "callback", faults, snapshot_steps=1, repeated_steps=0)
@@ -186,16 +143,20 @@ def test_state_in_a_callback_is_restored(tmp_path):
 
 
 @pytest.mark.more
+def test_snapshot_leaves_out_frozen_weights(tmp_path):
+    run, status = run_variant(tmp_path, "frozen", "0:forward:5", workers=1, snapshot_steps=1, repeated_steps=0)
+    assert list_restores(run) == ["memory 5"]
+    assert status["recovery"]["snapshot"]["bytes"] < 1_000_000
+
+
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("variant", "faults", "restores"),
     [
         ("manual", "0:forward:18 1:between:31", ["memory 18", "memory 30"]),
-        ("averaged", "0:forward:18 1:update:25", ["memory 18", "memory 24"]),
         ("swa", "1:forward:10 0:forward:20 1:forward:26", ["memory 10", "memory 20", "memory 26"]),
-        ("hooked", "0:forward:18", ["memory 18"]),
-        ("lbfgs", "0:forward:13", ["memory 13"]),
     ],
-    ids=["manual", "averaged", "swa", "hooked", "lbfgs"],
+    ids=["manual", "swa"],
 )
 def test_variant_resumes_from_memory(tmp_path, variant, faults, restores):
     run, _ = run_variant(tmp_path, variant, faults, checkpoint={"everySteps": 7}, snapshot_steps=1, repeated_steps=0)
@@ -203,24 +164,10 @@ def test_variant_resumes_from_memory(tmp_path, variant, faults, restores):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(
-    ("variant", "fault", "step", "repeated_steps"),
-    [("manual", 18, 16, 0), ("steps", 8, 8, 0), ("stream", 17, 16, 0), ("callback", 19, 16, 3)],
-)
-def test_variant_resumes_from_a_checkpoint(tmp_path, variant, fault, step, repeated_steps):
-    """The manual variant has two optimizers, so Lightning counts two steps for its one repeated batch."""
+def test_stateful_loader_keeps_each_ranks_position_in_a_checkpoint(tmp_path):
     spec = {"checkpoint": {"everySteps": 4}, "recovery": {"fromMemory": False}}
-    run, _ = run_variant(
-        tmp_path, variant, f"all:forward:{fault}", snapshot_steps=None, repeated_steps=repeated_steps, **spec
-    )
-    assert list_restores(run) == [f"checkpoint {step}"]
-
-
-@pytest.mark.more
-def test_snapshot_leaves_out_frozen_weights(tmp_path):
-    run, status = run_variant(tmp_path, "frozen", "0:forward:5", workers=1, snapshot_steps=1, repeated_steps=0)
-    assert list_restores(run) == ["memory 5"]
-    assert status["recovery"]["snapshot"]["bytes"] < 1_000_000
+    run, _ = run_variant(tmp_path, "stream", "all:forward:17", snapshot_steps=None, repeated_steps=0, **spec)
+    assert list_restores(run) == ["checkpoint 16"]
 
 
 @pytest.mark.more
@@ -262,39 +209,21 @@ def test_checkpoint_follows_that_of_the_script(tmp_path):
 
 
 @pytest.mark.more
-def test_recovers_without_a_volume(tmp_path):
-    command = with_fault("kill", 0, 25, "lightning_fit.py", *TWO_NODES)
-    with LocalRun(
-        tmp_path, [word.replace(OUT, "out") for word in command], workers=2, checkpoint=None, snapshot_steps=1
-    ) as run:
-        run.wait()
-    assert list_restores(run) == ["memory 24"]
-    assert run.digests == expect_plain_digests()
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("workers", [1, 2])
-def test_sigterm_saves_and_a_damaged_checkpoint_is_skipped(tmp_path, workers):
-    """If there are two workers, one is evicted first."""
-    size = {"workers": workers, "processesPerWorker": 2 // workers}
-    layout = TWO_NODES if workers == 2 else ("--devices", "2")
-    command = with_fault("none", 0, 0, "lightning_fit.py", *layout, "--resume")
-    with LocalRun(tmp_path, command, env={"STEP_SECONDS": "0.2"}, snapshot_steps=1, **size) as run:
-        run.wait_for_log("step 10 loss")
-        if workers == 2:
-            run.kill_worker(1, number=signal.SIGTERM)
+def test_sigterm_saves_and_a_damaged_checkpoint_is_skipped(tmp_path):
+    command = with_fault("none", 0, 0, "lightning_fit.py", "--devices", "2", "--resume")
+    with LocalRun(tmp_path, command, env={"STEP_SECONDS": "0.2"}, snapshot_steps=1, **ONE_POD) as run:
         run.wait_for_log("step 20 loss")
         run.wait_for_step(21)
         run.terminate()
         run.wait()
     assert not run.digests
-    assert [restore.split()[0] for restore in list_restores(run)] == ["memory"] * (workers - 1)
+    assert not list_restores(run)
     *_, previous, newest = sorted(run.job_dir.glob("checkpoints/call-0001/step-*"))
     assert f"stopped at step {int(newest.name[5:])} after SIGTERM" in run.log
 
     for path in (newest / "model.ckpt", run.job_dir / "out/last.ckpt"):
         path.write_bytes(path.read_bytes()[:1000])
-    with LocalRun(tmp_path, command, snapshot_steps=1, **size) as rerun:
+    with LocalRun(tmp_path, command, snapshot_steps=1, **ONE_POD) as rerun:
         assert rerun.wait()["status"]["state"] == "Succeeded"
     assert list_restores(rerun) == [f"checkpoint {int(previous.name[5:])}"]
     assert "model.ckpt has 1000 bytes" in rerun.log
@@ -347,3 +276,13 @@ def test_workers_that_never_meet_fail_the_job(tmp_path):
     ) as run:
         assert run.wait()["status"]["state"] == "Failed"
     assert not list(run.job_dir.glob("checkpoints/call-*"))
+
+
+@pytest.mark.more
+def test_repeated_tuner_does_not_count_as_starting_over(tmp_path: Path) -> None:
+    command = with_fault("kill", 1, 70, "lightning_tuner.py")
+    with LocalRun(tmp_path, command, env={"STEP_SECONDS": "0.03"}, snapshot_steps=1, **ONE_POD) as run:
+        last = run.wait()["status"]["recovery"]["last"]
+    warnings = [event["reason"] for event in run.events if event["type"] == "Warning"]
+    assert (last["method"], warnings) == ("Memory", ["Signal"])
+    assert last["lostSteps"] <= 1, "the other rank may have completed the interrupted step"

@@ -15,15 +15,15 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(400)]
 SCRIPT = SCRIPTS / "sharded_lightning.py"
 
 
-def recover(folder: Path, faults: str, *arguments: str, repeated_steps: int, **spec: Any) -> list[dict[str, Any]]:
+def recover(folder: Path, faults: str, *arguments: str, repeated_steps: int) -> list[dict[str, Any]]:
     """Check that the job ends with the undisturbed weights, and return its recoveries."""
     command = ["python", SCRIPT, "--output-dir", OUT, *arguments]
-    spec |= {"checkpoint": {"everySteps": 10}}
+    spec = {"checkpoint": {"everySteps": 10}}
     with LocalRun(folder, command, env={"FAULTS": faults}, workers=2, snapshot_steps=5, **spec) as run:
         status = run.wait(300)["status"]
     assert status["state"] == "Succeeded"
     assert "not saved" not in run.log
-    assert run.digests == reference_digests(SCRIPT, *arguments, ranks=2 * spec.get("processesPerWorker", 1))
+    assert run.digests == reference_digests(SCRIPT, *arguments)
     if not faults:
         return []
     assert_restored(run.job, repeated_steps=repeated_steps)
@@ -47,14 +47,10 @@ def test_drain_and_killed_rank(tmp_path: Path) -> None:
 
 @pytest.mark.more
 @pytest.mark.parametrize(
-    ("arguments", "processes"),
-    [("--manual", 1), ("--tensor=2 --one-file --loader-workers=1", 1), ("--tensor=2", 2)],
-    ids=["gathered-root", "tensor", "mesh"],
+    "arguments", ["--manual", "--tensor=2 --one-file --loader-workers=1"], ids=["gathered-root", "tensor"]
 )
-def test_loss_of_all_pods_and_of_one(tmp_path: Path, arguments: str, processes: int) -> None:
-    recoveries = recover(
-        tmp_path, "1:all:13:pod 2:0:18:pod", *arguments.split(), processesPerWorker=processes, repeated_steps=3 + 3
-    )
+def test_loss_of_all_pods_and_of_one(tmp_path: Path, arguments: str) -> None:
+    recoveries = recover(tmp_path, "1:all:13:pod 2:0:18:pod", *arguments.split(), repeated_steps=3 + 3)
     assert list_restores(recoveries) == [("Checkpoint", 10), ("Memory", 15)]
     if arguments == "--manual":  # A second submission loads the result.
-        recover(tmp_path, "", arguments, processesPerWorker=processes, repeated_steps=0)
+        recover(tmp_path, "", arguments, repeated_steps=0)

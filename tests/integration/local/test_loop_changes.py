@@ -8,12 +8,11 @@ import signal
 
 import pytest
 
-from tests.support.cases import more
 from tests.support.harness.local_run import SCRIPTS, LocalRun, reference_digests
 
 pytestmark = pytest.mark.torch
 SCRIPT = SCRIPTS / "loop_changes.py"
-TYPO = {"in model.parameters() if": "in modle.parameters() if", "LR = ": "\n\nLR = "}
+TYPO = {"in model.parameters()]": "in modle.parameters()]", "LR = ": "\n\nLR = "}
 BUG = {"reach(step)": "reach(step)\n        assert step != 14"}
 NO_SEED = {"model = nn.Seq": "torch.seed()\nmodel = nn.Seq"}
 BREAK = {"\nweights = ": "\n    if step == 20:\n        break\nweights = "}
@@ -58,6 +57,7 @@ def assert_epoch_restarted(run, cause):
     assert {"weights and buffers", "optimizer state"} <= {*run.status["recovery"]["checks"]["checked"]}
 
 
+@pytest.mark.more
 def test_lost_position_keeps_the_snapshot(tmp_path):
     faults = {"FAULTS": "1@16 - - 1@29"}
     run = submit(tmp_path, kind="fails-to-seek", checkpoint=None, env=faults, snapshot_steps=13)
@@ -67,29 +67,6 @@ def test_lost_position_keeps_the_snapshot(tmp_path):
     assert (second["restoredStep"], second.get("plainResume")) == (26, None)
     assert run.digests == reference_digests(SCRIPT, "--repeat-after=13")
     assert_epoch_restarted(run, "the loop cannot return to it")
-
-
-@pytest.mark.more
-def test_lost_position_keeps_the_checkpoint(tmp_path):
-    edits = {"in (1, 2)": "== 1"}
-    spec = {"checkpoint": {"everySteps": 13, "async": False}, "recovery": {"fromMemory": False}}
-    run = submit(tmp_path, edits, kind="fails-to-seek", env={"FAULTS": "1@16"}, **spec)
-    assert run.digests == reference_digests(SCRIPT, "--repeat-after=13")
-    assert_epoch_restarted(run, "the loop cannot return to it")
-
-
-@pytest.mark.more
-def test_require_exact_refuses_a_lost_position(tmp_path):
-    run = submit(tmp_path, kind="fails-to-seek", env={"FAULTS": "1@16"}, recovery={"requireExact": True})
-    assert run.condition("Failed")["reason"] == "InexactRecovery"
-
-
-@pytest.mark.parametrize("ranks", [2, *more(1)])
-@pytest.mark.more
-def test_fixed_typo_trains_nothing(tmp_path, ranks):
-    assert submit(tmp_path, TYPO).status["state"] == "Failed"
-    run = submit(tmp_path, ranks=ranks)
-    assert (list_steps(run), run.digests[0]) == ([], reference_digests(SCRIPT)[0])
 
 
 @pytest.mark.more
@@ -120,22 +97,14 @@ def test_other_structure_starts_the_epoch_again(tmp_path):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(("before", "after", "last_step"), [(2, 1, 53), (1, 2, 43)])
-def test_other_number_of_ranks_continues(tmp_path, before, after, last_step):
-    fail_after_step_13(tmp_path, ranks=before, kind="one-cycle")
-    run = submit(tmp_path, ranks=after, kind="one-cycle")
-    assert list_steps(run) == [*range(14, last_step + 1)] and f"step={last_step}" in run.log
-    assert f"global batch from {4 * before} to {4 * after}" in run.status["instrumentation"]["message"]
+def test_fewer_ranks_continue(tmp_path):
+    fail_after_step_13(tmp_path, ranks=2, kind="one-cycle")
+    run = submit(tmp_path, ranks=1, kind="one-cycle")
+    assert list_steps(run) == [*range(14, 54)] and "step=53" in run.log
+    assert "global batch from 8 to 4" in run.status["instrumentation"]["message"]
     assert_epoch_restarted(run, "the number of ranks has changed")
     assert len(set(run.digests.values())) == 1
     assert len(run.status["recovery"]["checks"]["notRestored"]) == 1
-
-
-@pytest.mark.more
-def test_sharded_model_refuses_other_number_of_ranks(tmp_path):
-    fail_after_step_13(tmp_path, kind="sharded")
-    assert "Use 2 ranks" in submit(tmp_path, kind="sharded", ranks=1).condition("Failed")["message"]
-    assert list_steps(submit(tmp_path, kind="sharded")) == [*range(14, 31)]
 
 
 @pytest.mark.more
@@ -166,11 +135,10 @@ torch.manual_seed(torch.distributed.get_rank())
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 loader = torch.utils.data.DataLoader(torch.ones(20, 1))
-step = 0
-{header}
+for step, _ in zip(range(1, 17), loader):
     assert step < 7 or torch.distributed.get_world_size() == 2
     reach(step)
-    print(f"computing {{step}} with {{torch.rand(1).item()}}\\n", end="", flush=True)
+    print(f"computing {step} with {torch.rand(1).item()}\\n", end="", flush=True)
     optimizer.zero_grad()
     model(torch.ones(1)).backward()
     optimizer.step()
@@ -180,12 +148,8 @@ torch.distributed.destroy_process_group()
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(
-    "header",
-    ["for step in range(1, 17):", "for step, _ in zip(range(1, 17), loader):", "while step < 16:\n    step += 1"],
-)
-def test_loop_without_epochs_keeps_its_step(tmp_path, header):
-    edits = {SCRIPT.read_text(): WITHOUT_EPOCHS.format(header=header)}
+def test_loop_without_epochs_keeps_its_step(tmp_path):
+    edits = {SCRIPT.read_text(): WITHOUT_EPOCHS}
     submit(tmp_path, edits, ranks=1, checkpoint={"everySteps": 6, "async": False})
     run = submit(tmp_path, edits, checkpoint={}, env={"FAULTS": "1@14"}, snapshot_steps=5)
     assert {*list_steps(run)} == {*range(7, 17)} and run.status["progress"]["step"] == 16

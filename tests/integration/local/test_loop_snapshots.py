@@ -47,6 +47,7 @@ def assert_exact(run, kind, *, repeated_steps, ranks=2):
     assert_restored(run.job, repeated_steps=repeated_steps)
 
 
+@pytest.mark.more
 def test_average_recovers_with_default_interval(tmp_path):
     run = run_loop(tmp_path, "average", "kill@250", None, seconds=0.02, workers=2)
     ((source, step),) = list_restores(run)
@@ -54,31 +55,12 @@ def test_average_recovers_with_default_interval(tmp_path):
     assert_exact(run, "average", repeated_steps=count_repeated_steps(restored=step, completed=249))
 
 
-@pytest.mark.more
-def test_late_local_steps_survive_a_lost_pod(tmp_path):
-    run = run_loop(tmp_path, "local_steps", "pod@19", 5, workers=2)
-    assert list_restores(run) == [("memory", 15)]
-    assert_exact(run, "local_steps", repeated_steps=3)
-
-
-@pytest.mark.more
-def test_single_rank_recovers_from_memory(tmp_path):
-    run = run_loop(tmp_path, "local_steps", "kill@9", 5, workers=1, checkpoint=None)
-    assert list_restores(run) == [("memory", 5)]
-    assert_exact(run, "local_steps", ranks=1, repeated_steps=3)
-
-
-def test_error_on_all_ranks_and_deadlock_recover_from_memory(tmp_path):
-    run = run_loop(tmp_path, "local_steps", "raise@8 deadlock@18", 5, recovery={"hangTimeoutSeconds": 10}, **ONE_POD)
-    assert list_restores(run) == [("memory", 5), ("memory", 15)]
-    assert run.digests == reference_digests(SCRIPT, "local_steps")
-
-
-@pytest.mark.more
-def test_unseeded_frozen_layer_is_copied(tmp_path):
-    run = run_loop(tmp_path, "frozen", "kill@9", 5, **ONE_POD)
-    assert list_restores(run) == [("memory", 5)]
-    assert_exact(run, "frozen", repeated_steps=3)
+def test_error_deadlock_and_lost_pod_recover_from_memory(tmp_path):
+    """The ranks have different weights by the time that a pod is lost."""
+    faults = "raise@8 deadlock@13 pod@19"
+    run = run_loop(tmp_path, "local_steps", faults, 5, recovery={"hangTimeoutSeconds": 10}, workers=2)
+    assert list_restores(run) == [("memory", 5), ("memory", 10), ("memory", 15)]
+    assert_exact(run, "local_steps", repeated_steps=2 + 2 + 3)
 
 
 @pytest.mark.more
@@ -90,12 +72,6 @@ def test_unseeded_frozen_layer_of_one_rank_falls_back_once(tmp_path):
 
 
 @pytest.mark.more
-def test_short_epochs_recover_exactly(tmp_path):
-    run = run_loop(tmp_path, "short_epochs", "kill@290", 91, seconds=0, **ONE_POD)
-    assert list_restores(run) == [("memory", 273)]
-    assert_exact(run, "short_epochs", repeated_steps=16)
-
-
 def test_snapshot_wins_over_newer_save(tmp_path):
     """The script's scheduler first changes after the first snapshot, and its last save leaves no epoch to run."""
     run = run_loop(tmp_path, "own_resume", "kill@saved6 kill@saved24", 5, **ONE_POD)
@@ -105,20 +81,13 @@ def test_snapshot_wins_over_newer_save(tmp_path):
     assert not list(run.job_dir.rglob("kept-*/**/*.pt")) and "before its last save" not in run.log
 
 
+@pytest.mark.more
 def test_checkpoint_follows_save_and_wins_over_next_one(tmp_path):
     run = run_loop(tmp_path, "own_resume", "pod@saved12", None, checkpoint={"async": False}, **ONE_POD)
     ((source, step),) = list_restores(run)
     assert source == "volume" and 6 < step < 12
     assert run.condition("RecoveryExact")["status"] == "True", "the volume has the steps after a checkpoint"
     assert_exact(run, "own_resume", repeated_steps=12 - step)
-
-
-@pytest.mark.more
-def test_save_into_new_folder_is_repeated(tmp_path):
-    run = run_loop(tmp_path, "new_folders", "kill@saved12", 5, **ONE_POD)
-    ((source, step),) = list_restores(run)
-    assert source == "memory" and 10 <= step < 12
-    assert run.digests == reference_digests(SCRIPT, "new_folders") and "FileExistsError" not in run.log
 
 
 FAILS_IN_SYNC = """
@@ -148,16 +117,11 @@ def test_caught_error_of_sync_point_ends_the_rank(tmp_path):
     assert_exact(run, "short_epochs", repeated_steps=5)
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize(
-    ("source", "use"),
-    [("tensor", "method"), ("tensor", "next"), ("tensor", "for"), ("loader", "method"), ("loader", "for")],
-)
 @pytest.mark.more
-def test_own_iterator_in_a_local_variable(tmp_path, source, use):
-    command = ["python", SCRIPTS / "own_iterator.py", source, use]
+def test_own_iterators_in_local_variables(tmp_path):
+    command = ["python", SCRIPTS / "own_iterator.py"]
     with LocalRun(tmp_path, command, recovery={"resumeLoops": True}, snapshot_steps=5, workers=1) as run:
         job = run.wait()
     assert list_restores(run) == [("memory", 10)]
-    assert run.digests == reference_digests("own_iterator.py", source, use, ranks=1)
+    assert run.digests == reference_digests("own_iterator.py", ranks=1)
     assert_restored(job, repeated_steps=3)

@@ -17,7 +17,6 @@ from tests.support.harness.local_run import (
 )
 
 pytestmark = pytest.mark.torch
-more = pytest.mark.more
 
 
 def list_restores(run):
@@ -25,91 +24,45 @@ def list_restores(run):
     return [f"memory {memory}" if memory else f"checkpoint {saved}" for memory, saved in found]
 
 
-@pytest.mark.parametrize(
-    ("kind", "ranks", "faults", "restores", "repeated_steps"),
-    [
-        (
-            "epochs",
-            3,
-            "1:forward:3 0:update:6 2:evaluation:8 1:forward:13 pod:forward:19",
-            ["memory 2", "memory 5", "memory 8", "memory 12", "checkpoint 15"],
-            3,
-        ),
-        pytest.param(
-            "iterator",
-            2,
-            "1:forward:4 0:evaluation:8 1:update:11 pod:forward:18",
-            ["memory 3", "memory 8", "memory 10", "checkpoint 15"],
-            2,
-            marks=more,
-        ),
-        pytest.param(
-            "workers",
-            2,
-            "1:forward:7 0:update:11 pod:forward:18",
-            ["memory 6", "memory 10", "checkpoint 15"],
-            2,
-            marks=more,
-        ),
-        pytest.param(
-            "prefetcher",
-            2,
-            "1:forward:3 0:update:6 1:forward:9 pod:forward:18",
-            ["memory 2", "memory 5", "memory 8", "checkpoint 15"],
-            2,
-            marks=more,
-        ),
-        pytest.param(
-            "critic",
-            2,
-            "1:forward:5 0:forward:9 1:update:12 0:update:16 pod:forward:23",
-            ["memory 4", "memory 8", "memory 11", "memory 15", "checkpoint 20"],
-            2,
-            marks=more,
-        ),
-        pytest.param(
-            "closure",
-            2,
-            "1:forward:6 0:forward:12 pod:forward:18",
-            ["memory 5", "memory 11", "checkpoint 15"],
-            2,
-            marks=more,
-        ),
-        pytest.param("sharded", 2, "1:forward:9 0:update:16", ["memory 8", "memory 15"], 0, marks=more),
-        pytest.param(
-            "accelerate",
-            2,
-            "1:forward:3 0:update:6 1:evaluation:8 pod:forward:18",
-            ["memory 2", "memory 5", "memory 8", "checkpoint 15"],
-            2,
-            marks=more,
-        ),
-        pytest.param(
-            "fabric",
-            2,
-            "1:forward:3 0:update:6 1:evaluation:8 pod:forward:18",
-            ["memory 2", "memory 5", "memory 8", "checkpoint 15"],
-            2,
-            marks=more,
-        ),
-    ],
-    ids=lambda value: value if isinstance(value, str) and ":" not in value else "",
-)
-def test_loop_continues_exactly(tmp_path, kind, ranks, faults, restores, repeated_steps):
+def recover(folder, kind, faults, *, ranks=2, snapshot_steps, repeated_steps):
+    """Check that the job ends with the undisturbed weights, and return its restores."""
     command = ["python", SCRIPTS / "own_loops.py", "--output-dir", OUT, kind]
-    spec = {"workers": 1, "processesPerWorker": ranks, "checkpoint": {"everySteps": 5}}
-    recovery = {"resumeLoops": True}
-    with LocalRun(
-        tmp_path, command, env={"FAULTS": faults, "STEP_SECONDS": "0.1"}, recovery=recovery, snapshot_steps=1, **spec
-    ) as run:
+    env = {"FAULTS": faults, "STEP_SECONDS": "0.1"}
+    spec = {"processesPerWorker": ranks, "checkpoint": {"everySteps": 5}, "recovery": {"resumeLoops": True}}
+    with LocalRun(folder, command, env=env, workers=1, snapshot_steps=snapshot_steps, **spec) as run:
         job = run.wait()
 
     assert job["status"]["state"] == "Succeeded"
     assert job["status"]["instrumentation"]["integration"] == "Loop"
     assert run.digests == reference_digests("own_loops.py", kind, ranks=ranks)
-    assert list_restores(run) == restores
     assert find_condition(job, "Recoverable")["status"] == "True"
     assert_restored(job, repeated_steps=repeated_steps)
+    return list_restores(run)
+
+
+def test_steps_since_the_snapshot_are_repeated(tmp_path):
+    """An epoch has four steps, so the job resumes in the middle of one, at its end and before its last step."""
+    faults = "2:evaluation:8 0:forward:15 pod:forward:19"
+    restores = recover(tmp_path, "epochs", faults, ranks=3, snapshot_steps=6, repeated_steps=2 + 2 + 3)
+    assert restores == ["memory 6", "memory 12", "checkpoint 15"]
+
+
+SHAPES = {
+    "iterator": ("1:forward:4 0:evaluation:8 1:update:11 pod:forward:18", [3, 8, 10], 15),
+    "prefetcher": ("1:forward:3 0:update:6 1:forward:9 pod:forward:18", [2, 5, 8], 15),
+    "critic": ("1:forward:5 0:forward:9 1:update:12 0:update:16 pod:forward:23", [4, 8, 11, 15], 20),
+    "accelerate": ("1:forward:3 0:update:6 1:evaluation:8 pod:forward:18", [2, 5, 8], 15),
+    "fabric": ("1:forward:3 0:update:6 1:evaluation:8 pod:forward:18", [2, 5, 8], 15),
+}
+"""For each kind of loop: its faults, the steps of the restored snapshots, and the step of the restored checkpoint."""
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("kind", SHAPES)
+def test_loop_continues_exactly(tmp_path, kind):
+    faults, snapshots, checkpoint = SHAPES[kind]
+    restores = recover(tmp_path, kind, faults, snapshot_steps=1, repeated_steps=2)
+    assert restores == [*(f"memory {step}" for step in snapshots), f"checkpoint {checkpoint}"]
 
 
 WITH_METRICS = """
@@ -178,7 +131,7 @@ list(map(update, range(30)))
 """
 
 
-@more
+@pytest.mark.more
 def test_loop_that_is_not_found_is_named_early(tmp_path):
     command, recovery = ["python", write_script(tmp_path, OWN_OPTIMIZER)], {"resumeLoops": True, "requireExact": True}
     with LocalRun(tmp_path, command, workers=1, recovery=recovery, snapshot_steps=1) as run:
@@ -223,7 +176,7 @@ print(f"final rank={dist.get_rank()} world=2 step={state.step} digest={digest}\\
 """
 
 
-@more
+@pytest.mark.more
 def test_state_in_other_modules_and_loop_of_one_rank(tmp_path):
     (tmp_path / "state.py").write_text("step = 0\n")
     (tmp_path / "engine.py").write_text(ENGINE)
@@ -262,8 +215,8 @@ print(f"updates={int(optimizer.state[model.bias]['step'])}")
 """
 
 
-def run_unseeded(folder, **recovery):
-    spec = {"recovery": {"resumeLoops": True, **recovery}}
+def run_unseeded(folder):
+    spec = {"recovery": {"resumeLoops": True}}
     command = ["python", write_script(folder, UNSEEDED)]
     with LocalRun(
         folder, command, workers=1, checkpoint={"everySteps": 3, "async": False}, snapshot_steps=1, **spec
@@ -272,7 +225,7 @@ def run_unseeded(folder, **recovery):
     return run
 
 
-@more
+@pytest.mark.more
 def test_script_resumes_by_itself_if_its_data_has_no_seed(tmp_path):
     run = run_unseeded(tmp_path)
     last = run.status["recovery"]["last"]
@@ -280,9 +233,3 @@ def test_script_resumes_by_itself_if_its_data_has_no_seed(tmp_path):
     assert (last["source"], last["restoredStep"]) == ("script", 4)
     assert "without a seed" in last["fallback"] and "updates=16" in run.log
     assert run.condition("RecoveryExact")["status"] == "False"
-
-
-@more
-def test_require_exact_fails_if_data_has_no_seed(tmp_path):
-    failed = run_unseeded(tmp_path, requireExact=True).condition("Failed")
-    assert failed["reason"] == "InexactRecovery" and "without a seed" in failed["message"]

@@ -19,7 +19,7 @@ from tests.support.harness.local_run import (
     with_fault,
 )
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = [pytest.mark.torch, pytest.mark.release]
 SCRIPT = "megatron_loop.py"
 
 

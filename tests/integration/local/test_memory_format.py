@@ -32,23 +32,10 @@ def build():
         model=model, train_data=[(x, x[:, :3, :3]) for x in inputs], batch_size=4, steps=8, optimizer=make_optimizer,
         loss=torch.nn.functional.mse_loss, on_step=lambda event: after_step(event.step),
     )
-
-if __name__ == "__main__":
-    optimizer = make_optimizer(model.parameters())
-    for step in range(8):
-        optimizer.zero_grad()
-        model(inputs).square().sum().backward()
-        optimizer.step()
-        after_step(step + 1)
 """
 
 
-@pytest.mark.parametrize("spec", [{"command": ["python", "train.py"]}, {"entrypoint": "train:build"}])
-@pytest.mark.parametrize(
-    ("recovery", "restore"),
-    [({}, "resuming at step 4"), ({"fromMemory": False}, "restored from step 4")],
-)
-def test_channels_last_resumes_exactly(tmp_path, spec, recovery, restore):
+def test_task_with_channels_last_resumes_exactly(tmp_path):
     results = []
     for step in ("0", "6"):
         folder = tmp_path / step
@@ -59,12 +46,12 @@ def test_channels_last_resumes_exactly(tmp_path, spec, recovery, restore):
             folder,
             env={"KILL_STEP": step},
             workers=1,
-            recovery={**recovery, "resumeLoops": "command" in spec},
+            recovery={"fromMemory": False},
             checkpoint=checkpoint,
-            snapshot_steps=4,
-            **spec,
+            snapshot_steps=None,
+            entrypoint="train:build",
         ) as run:
             run.wait()
         results.append(re.findall(r"RESULT (.*)", run.log))
-    assert restore in run.log
+    assert "restored from step 4" in run.log
     assert results[0] == results[1] != []

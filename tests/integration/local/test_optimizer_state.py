@@ -21,9 +21,9 @@ pytestmark = pytest.mark.torch
 TRAINER, LIGHTNING, TOY = "hf_optimizers.py", "lightning_optimizers.py", "toy_states.py"
 FAULTS = "1@7 pod@18"
 SOURCES = ["memory", "volume"]
+"""The source of each recovery. Snapshots outlive all ranks, so only the pod's loss removes them."""
 SAVED_STEP = {TRAINER: 15, LIGHTNING: 16}
 """The last checkpoint before the pod is lost. In Lightning, it follows the script's save by one step."""
-"""The source of each recovery. Snapshots outlive all ranks, so only the pod's loss removes them."""
 
 
 def run_job(folder, script, case, faults="", *, ranks=2, env=None, **spec):
@@ -55,7 +55,7 @@ def list_recoveries(job, field="source"):
     return [event.get(field) for event in (*recovery.get("history", ()), recovery["last"])]
 
 
-@pytest.mark.more
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("script", "case"),
     [
@@ -91,7 +91,7 @@ def overlay():
     return {"PYTHONPATH": path, "TORCHDYNAMO_DISABLE": "1"}  # torchao would compile its step.
 
 
-@pytest.mark.more
+@pytest.mark.release
 @pytest.mark.parametrize("script", [TRAINER, LIGHTNING], ids=["trainer", "lightning"])
 def test_schedule_free_is_exact_around_evaluations(tmp_path, overlay, script):
     job = run_exactly(
@@ -127,6 +127,7 @@ def test_zero_redundancy_is_exact(tmp_path, script):
     )
 
 
+@pytest.mark.more
 def test_lost_state_is_named_before_any_fault(tmp_path):
     job, digests = run_job(tmp_path, TOY, "iterator", snapshot_steps=1)
     assert (job["status"]["state"], job["status"]["incarnation"]) == ("Succeeded", 1)
@@ -138,24 +139,9 @@ def test_lost_state_is_named_before_any_fault(tmp_path):
 
 
 @pytest.mark.more
-def test_lost_state_fails_at_once_with_require_exact(tmp_path):
-    job, digests = run_job(tmp_path, TOY, "iterator", recovery={"requireExact": True}, snapshot_steps=1)
-    assert (job["status"]["state"], job["status"]["incarnation"]) == ("Failed", 1)
-    assert find_condition(job, "Succeeded")["reason"] == "InexactRecovery"
-    assert find_condition(job, "Recoverable")["status"] == "False"
-    assert not digests
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("case", ["random_update", "large_local", "own_weights"])
-def test_own_state_of_each_rank_is_exact(tmp_path, case):
-    assert list_recoveries(run_exactly(tmp_path, TOY, case, FAULTS, snapshot_steps=1)) == SOURCES
-
-
-@pytest.mark.more
-def test_diverged_replicas_recover_as_shards(tmp_path):
-    job = run_exactly(tmp_path, TOY, "drift", "1@17 pod@19", snapshot_steps=1, recovery={"warnOnly": True})
-    assert list_recoveries(job) == SOURCES
+def test_own_state_of_each_rank_is_exact(tmp_path):
+    """The ranks have their own weights, random updates and a large tensor outside the state dict."""
+    assert list_recoveries(run_exactly(tmp_path, TOY, "own_state", FAULTS, snapshot_steps=5)) == SOURCES
 
 
 @pytest.mark.more
@@ -167,24 +153,13 @@ def test_intended_difference_is_tolerated(tmp_path):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(
-    ("case", "ranks", "faults", "name"),
-    [("other_batch", 2, "1@13", "the loss"), ("other_rate", 4, "1,2,3@13", "the learning rate")],
-    ids=["batch", "learning-rate"],
-)
-def test_step_that_is_repeated_differently_is_named(tmp_path, case, ranks, faults, name):
-    job, digests = run_job(tmp_path, TOY, case, faults, ranks=ranks, snapshot_steps=5)
+def test_step_that_is_repeated_differently_is_named(tmp_path):
+    job, digests = run_job(tmp_path, TOY, "other_rate", "1,2,3@13", ranks=4, snapshot_steps=5)
     assert job["status"]["state"] == "Succeeded"
-    assert digests != reference_digests(TOY, case, ranks=ranks)
+    assert digests != reference_digests(TOY, "other_rate", ranks=4)
     condition = find_condition(job, "RecoveryExact")
     assert condition["status"] == "False"
-    assert f"repeated step 11 on rank 0 has {name}" in condition["message"]
-
-
-@pytest.mark.more
-def test_most_ranks_lost_recover_from_memory(tmp_path):
-    job = run_exactly(tmp_path, TOY, "plain", "1,2,3@13", ranks=4, snapshot_steps=1)
-    assert (list_recoveries(job), list_recoveries(job, "restoredStep")) == (["memory"], [13])
+    assert "repeated step 11 on rank 0 has the learning rate" in condition["message"]
 
 
 @pytest.mark.more

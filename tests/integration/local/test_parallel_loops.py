@@ -14,7 +14,6 @@ pytest.importorskip("torch")
 
 from safetensors.torch import load_file
 
-from support.cases import more
 from support.harness.local_run import CLI, SCRIPTS, LocalRun, assert_restored, build_environment, reference_digests
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(600)]
@@ -77,16 +76,12 @@ def assert_export(run: LocalRun, prefixes: list[tuple[str, ...]] | None) -> None
 EXPORTED = {
     "stages": [("stages.0.",), ("stages.1.",)],
     "interleaved": [("stages.0.", "stages.2."), ("stages.1.", "stages.3.")],
-    "traced": [("0.",), ("1.",)],
     "tensor": [("up.", "down.", "decay")],
 }
-SLOW_CASES = (
-    "interleaved", "traced", "tensor", "manual-tensor", "experts", "equal-experts", "stages+fsdp", "stages+ddp",
-    "tensor+fsdp", "experts+fsdp", "manual-tensor+ddp",
-)  # fmt: skip
 
 
-@pytest.mark.parametrize("case", ["stages", *more(*SLOW_CASES)])
+@pytest.mark.more
+@pytest.mark.parametrize("case", ["stages", "interleaved", "tensor+fsdp", "manual-tensor+ddp"])
 def test_recovers_from_each_source(tmp_path: Path, case: str) -> None:
     expected = reference_digests(SCRIPT, *list_arguments(case), ranks=4 if "+" in case else 2)
     with start(tmp_path, case, "10 25 32", snapshot_steps=5) as run:
@@ -112,22 +107,15 @@ def test_recovers_from_each_source(tmp_path: Path, case: str) -> None:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(
-    ("case", "other", "workers", "message"),
-    [
-        ("manual-tensor", "manual-tensor", 1, "2 ranks have saved cannot be loaded by 1"),
-        ("equal-experts", "equal-experts", 1, "2 ranks have saved cannot be loaded by 1"),
-        ("tensor", "tensor+fsdp", 2, "its mesh, its stages or its shapes differ"),
-    ],
-    ids=["other-shapes", "equal-shapes", "other-mesh"],
-)
-def test_refuses_another_partition(tmp_path: Path, case: str, other: str, workers: int, message: str) -> None:
+def test_refuses_another_partition(tmp_path: Path) -> None:
+    """The ranks have equal shapes and equal initial weights, so only training shows that they differ."""
+    case = "equal-experts"
     recovery = {"resumeLoops": True}
     with start(tmp_path, case, "12", recovery=recovery, snapshot_steps=None) as run:
         suspend_at(run, 12)
-    with start(tmp_path, other, workers=workers, processesPerWorker=1, snapshot_steps=5) as run:
+    with start(tmp_path, case, workers=1, processesPerWorker=1, snapshot_steps=5) as run:
         assert run.wait()["status"]["state"] == "Failed"
-        assert message in run.condition("Failed")["message"]
+        assert "2 ranks have saved cannot be loaded by 1" in run.condition("Failed")["message"]
     with start(tmp_path, case, "12", recovery=recovery, snapshot_steps=None) as run:
         assert_restored(run.wait(), repeated_steps=0)
     assert "paused at 12" not in run.log

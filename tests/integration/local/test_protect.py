@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from benchmarks.protect.trainers import LIBRARIES, count_added_lines, run_example
-from support.cases import more
 from support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, assert_restored, find_condition, reference_digests
 
 pytestmark = pytest.mark.torch
@@ -24,37 +23,27 @@ def list_steps(run: LocalRun) -> list[int]:
 
 
 @pytest.mark.parametrize(
-    ("style", "killed", "restored", "spec"),
+    ("style", "killed", "restored", "recovery"),
     [
-        ("engine", 19, 15, ONE_POD),
-        *more(
-            # The snapshot that is due after the last batch of an epoch is taken a step later.
-            ("epochs", 25, 21, {"workers": 1, "processesPerWorker": 3}),
-            ("engine", 24, 21, ONE_POD | {"recovery": {"resumeLoops": True}}),
-            ("steps", 29, 25, ONE_POD),
-            ("workers", 29, 25, ONE_POD),
-            ("stream", 24, 20, ONE_POD),
-            ("no-loader", 29, 25, ONE_POD),
-            ("fsdp", 29, 25, ONE_POD),
-        ),
+        pytest.param("engine", 19, 15, {}, id="engine", marks=pytest.mark.quick),
+        # The snapshot that is due after the last batch of an epoch is taken a step later.
+        pytest.param("workers", 25, 21, {}, id="workers", marks=pytest.mark.more),
+        pytest.param("workers", 25, 21, {"resumeLoops": True}, id="resume-loops", marks=pytest.mark.more),
+        pytest.param("steps", 29, 25, {}, id="steps", marks=pytest.mark.more),
+        pytest.param("no-loader", 29, 25, {}, id="no-loader", marks=pytest.mark.more),
+        pytest.param("fsdp-stream", 24, 20, {}, id="fsdp-stream", marks=pytest.mark.more),
     ],
 )
-def test_kill_resumes_from_snapshot(tmp_path: Path, style: str, killed: int, restored: int, spec: dict) -> None:
-    with LocalRun(tmp_path, build_command(style), env={"DIE": f"1@{killed}"}, snapshot_steps=5, **spec) as run:
+def test_kills_in_and_after_the_block(tmp_path: Path, style: str, killed: int, restored: int, recovery: dict) -> None:
+    env = {"DIE": f"1@{killed} 1@41"}
+    with LocalRun(tmp_path, build_command(style), env=env, snapshot_steps=5, recovery=recovery, **ONE_POD) as run:
         job = run.wait()
-    assert list_steps(run) == [*range(1, killed), *range(restored + 1, 41)]
+    assert job["status"]["incarnation"] == 3
+    # A loop that ignores `is_finished` makes one more step, which the end of the block undoes.
+    last = 41 if style == "no-loader" else 40
+    assert list_steps(run) == [*range(1, killed), *range(restored + 1, last + 1)]
     assert_restored(job, repeated_steps=killed - 1 - restored)
     assert find_condition(job, "Recoverable")["status"] == "True"
-    assert run.digests == reference_digests(SCRIPT, style, ranks=spec["processesPerWorker"])
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("style", ["epochs", "no-loader", "engine"])
-def test_finished_block_keeps_its_result(tmp_path: Path, style: str) -> None:
-    with LocalRun(tmp_path, build_command(style), env={"DIE": "1@41"}, snapshot_steps=7, **ONE_POD) as run:
-        job = run.wait()
-    assert job["status"]["incarnation"] == 2
-    assert list_steps(run).count(1) == 1
     assert run.digests == reference_digests(SCRIPT, style)
 
 
@@ -90,7 +79,7 @@ def test_mistakes_are_reported_before_a_failure(tmp_path: Path) -> None:
     assert "the gradients that remain from earlier steps" in recoverable["message"]
 
 
-@pytest.mark.more
+@pytest.mark.release
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("library", LIBRARIES)
 def test_library_example_survives_kill_and_stop(tmp_path: Path, library: str) -> None:

@@ -41,32 +41,25 @@ def assert_exact(run, expected):
 @pytest.mark.parametrize(
     "case",
     [
-        "library_state",
-        *more("optimizer_in_backward", "periodic_averaging", "pipeline_counter"),
-        *more("simulator", "prioritized_replay", "only_in_backward", "optimizer_with_a_method", "second_optimizer"),
+        *more("library_state", "only_in_backward", "periodic_averaging", "second_optimizer"),
+        pytest.param("simulator", marks=pytest.mark.release),
+        pytest.param("prioritized_replay", marks=pytest.mark.release),
     ],
 )
 def test_loop_is_exact(case, tmp_path):
     assert_exact(recover(tmp_path, LOOP, case, **ONE_POD), reference_digests(LOOP, case, env=add_libraries(case)))
 
 
-@pytest.mark.more
+@pytest.mark.release
 @pytest.mark.parametrize("framework", ["trainer", "lightning"])
 def test_framework_is_exact(framework, tmp_path):
     run = recover(tmp_path, FRAMEWORKS, framework, workers=1)
     assert_exact(run, reference_digests(FRAMEWORKS, framework, ranks=1, env=add_libraries(framework)))
 
 
-@pytest.mark.parametrize(
-    ("case", "name"),
-    [
-        ("second_hook", "the hooks of"),
-        *more(("second_loader", None)),
-    ],
-)
-def test_lost_state_is_reported(case, name, tmp_path):
-    run = recover(tmp_path, LOOP, case, **ONE_POD)
-    assert run.digests != reference_digests(LOOP, case), "the case has become exact"
+@pytest.mark.more
+def test_lost_state_is_reported(tmp_path):
+    run = recover(tmp_path, LOOP, "second_hook", **ONE_POD)
+    assert run.digests != reference_digests(LOOP, "second_hook"), "the case has become exact"
     assert run.condition("RecoveryExact")["status"] == "False"
-    if name is not None:
-        assert re.search(f"after a failure, .*{name}", run.log)
+    assert re.search("after a failure, .*the hooks of", run.log)

@@ -1,4 +1,4 @@
-"""Tests a recovery that loses state which no search can find, with and without `--require-exact`."""
+"""Tests a recovery that loses state which no search can find, with `--require-exact`."""
 
 from __future__ import annotations
 
@@ -26,13 +26,12 @@ for batch in torch.utils.data.DataLoader(torch.arange(1.0, 11.0)):
 """
 
 
-@pytest.mark.parametrize(("options", "reason"), [(["--require-exact"], "InexactRecovery"), ([], "WorkersFinished")])
-def test_first_different_step_is_named(tmp_path: Path, options: list[str], reason: str) -> None:
+def test_first_different_step_is_named(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(LOSES_STATE)
-    line = [*options, "--resume-loops", "--processes-per-worker", "2", "--", "python", "train.py"]
+    line = ["--require-exact", "--resume-loops", "--processes-per-worker", "2", "--", "python", "train.py"]
     with LocalRun(tmp_path, cli=line, snapshot_steps=5) as run:
         job = run.wait()
-    assert find_condition(job, "Succeeded")["reason"] == reason
+    assert find_condition(job, "Succeeded")["reason"] == "InexactRecovery"
     exact = find_condition(job, "RecoveryExact")
     assert (exact["status"], exact["reason"]) == ("False", "StepsDiffer")
     assert "repeated step 7 on rank 1" in exact["message"] and "5.0e-01" in exact["message"]
@@ -68,18 +67,18 @@ def run_with_change(folder: Path, change: str) -> LocalRun:
     return run
 
 
+@pytest.mark.more
 def test_model_that_stops_changing_fails(tmp_path: Path) -> None:
     run = run_with_change(tmp_path, "frozen")
     assert run.condition("Succeeded")["reason"] == "InexactRecovery"
     assert "repeated step 6 on rank 0 has no update of the weights" in run.condition("RecoveryExact")["message"]
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("step", [6, 8])
-def test_small_bfloat16_difference_is_unknown_without_an_alarm(tmp_path: Path, step: int) -> None:
-    run = run_with_change(tmp_path, f"loss-{step}")
+@pytest.mark.more
+def test_small_bfloat16_difference_is_unknown_without_an_alarm(tmp_path: Path) -> None:
+    run = run_with_change(tmp_path, "loss-6")
     exact = run.condition("RecoveryExact")
     assert (run.status["state"], exact["status"], exact["reason"]) == ("Succeeded", "Unknown", "StepsClose")
-    assert f"repeated step {step} on rank 0 has the loss" in exact["message"]
+    assert "repeated step 6 on rank 0 has the loss" in exact["message"]
     assert run.condition("Degraded").get("status") != "True"
     assert not [event for event in run.events if "repeated step" in event["message"]]

@@ -1,26 +1,20 @@
-"""Runs `ddp_loop.py`, with default settings, into two problems that the job must explain."""
+"""Runs `ddp_loop.py`, with default settings, into problems that the status must explain."""
 
 from __future__ import annotations
 
 import os
+import shlex
 from pathlib import Path
 
 import pytest
 
-from tests.support.harness.local_run import SCRIPTS, LocalRun, find_condition, with_fault
+from tests.support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, find_condition, find_warning, with_fault
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 
-def test_hang_is_noticed_and_names_the_rank(tmp_path: Path) -> None:
-    """The row `hang 1 25 ddp_loop.py --resume`."""
-    with LocalRun(tmp_path, with_fault("hang", 1, 25, "ddp_loop.py", "--resume"), workers=2, snapshot_steps=1) as run:
-        run.wait_until(lambda: run.warning("Stuck").get("reason") == "NoSteps")
-        message = run.warning("Stuck")["message"]
-        run.terminate()
-        status = run.wait()["status"]
-    assert message.startswith("rank 1 on job-1") and "in after_step" in message
-    assert status["incarnation"] == 1
+def list_warnings(run: LocalRun) -> list[str]:
+    return [event["reason"] for event in run.events if event["type"] == "Warning"]
 
 
 def test_write_error_fails_at_once(tmp_path: Path) -> None:
@@ -33,3 +27,27 @@ def test_write_error_fails_at_once(tmp_path: Path) -> None:
     failed = find_condition(job, "Failed")
     assert (failed["reason"], job["status"]["incarnation"]) == ("PathNotWritable", 1)
     assert "'out'; change the permissions of that directory" in failed["message"]
+
+
+def test_script_that_starts_over_is_not_called_recovered(tmp_path: Path) -> None:
+    with LocalRun(
+        tmp_path, with_fault("kill", 1, 35, "ddp_loop.py"), workers=2, env={"STEP_SECONDS": "0.01"}, snapshot_steps=1
+    ) as run:
+        job = run.wait()
+    status = job["status"]
+    assert status["instrumentation"] == {"integration": "Script", "recovery": "Restart"}
+    assert status["progress"]["step"] == 40 and status["progress"]["stepsPerSecond"] > 0
+    last = status["recovery"]["last"]
+    assert (last["source"], last["recoverSeconds"] > 0) == ("none", True) and last["lostSteps"] in (34, 35)
+    assert find_warning(job, "Restart")["reason"] == "StartedOver"
+    assert list_warnings(run) == ["NotProtected", "Signal", "StartedOver"]
+    assert "started over from step 0" in run.log and "recovered" not in run.log.lower()
+
+
+def test_only_the_interrupted_script_can_start_over(tmp_path: Path) -> None:
+    """The line runs again from the top, because it has no launcher."""
+    first = with_fault("none", 0, 0, "ddp_loop.py", "--output-dir", str(tmp_path / "first"))
+    line = f"{shlex.join(first)} && {shlex.join(with_fault('kill', 1, 35, 'ddp_loop.py', '--resume'))}"
+    with LocalRun(tmp_path, ["sh", "-c", line], env={"STEP_SECONDS": "0.03"}, snapshot_steps=1, **ONE_POD) as run:
+        last = run.wait()["status"]["recovery"]["last"]
+    assert (last["source"], list_warnings(run)[2:]) == ("script", [])

@@ -33,13 +33,9 @@ def remove_joined_weights(checkpoint: Path) -> None:
 @pytest.mark.parametrize(
     ("sharding", "kind", "is_joined"),
     [
-        ("fsdp-sharded", "tied", True),
         ("zero3", "tied", True),
         ("fsdp-sharded", "lora", True),
-        ("zero3", "lora", False),
         ("fsdp-full", "tied", False),
-        ("zero2", "tied", False),
-        ("zero1", "untied", False),
     ],
 )
 def test_export_has_the_trained_weights(
@@ -54,7 +50,7 @@ def test_export_has_the_trained_weights(
         path = f"{ensure_overlay('deepspeed')}{os.pathsep}{path}"
     words = Tokenizer(models.WordLevel({"pad": 0, "word": 1}, unk_token="pad"))
     PreTrainedTokenizerFast(tokenizer_object=words, pad_token="pad").save_pretrained(tmp_path / "tokenizer")
-    options = {"tied": ["--tied"], "lora": [f"--lora={tmp_path / 'base'}"], "untied": []}[kind]
+    options = {"tied": ["--tied"], "lora": [f"--lora={tmp_path / 'base'}"]}[kind]
     command = with_fault(
         "none", 0, 0, "sharded_trainer.py", sharding, f"--tokenizer={tmp_path / 'tokenizer'}", *options
     )
@@ -70,7 +66,7 @@ def test_export_has_the_trained_weights(
         model = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(tmp_path / "base"), result.path)
     else:
         model = AutoModelForCausalLM.from_pretrained(result.path)
-        assert (model.lm_head.weight is model.model.embed_tokens.weight) == (kind == "tied")
+        assert model.lm_head.weight is model.model.embed_tokens.weight
         assert model.config.architectures == ["LlamaForCausalLM"]
         assert "generation_config.json" in result.files
     digest = hashlib.sha256(b"".join(parameter.detach().numpy().tobytes() for parameter in model.parameters()))

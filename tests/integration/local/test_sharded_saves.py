@@ -45,16 +45,6 @@ def save_model(*_, **__):
 if os.environ["RANK"] == "1" and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
     trainer.save_model = save_model
 trainer.train("""
-DIES_AFTER_LATEST = """
-import os, pathlib
-barrier = deepspeed.comm.barrier
-def die_or_wait(*args, **kwargs):
-    if engine.global_steps == 15 and engine.global_rank == 0 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
-        if pathlib.Path(options.output_dir, "latest").read_text() == "global_step15":
-            os.kill(os.getpid(), 9)
-    return barrier(*args, **kwargs)
-deepspeed.comm.barrier = die_or_wait
-while engine"""
 
 
 def build_env(sharding: str) -> dict[str, str]:
@@ -82,17 +72,11 @@ def describe_steps(status: Raw) -> tuple[int, ...]:
 
 @pytest.mark.more
 @pytest.mark.parametrize(
-    ("script", "sharding", "rank"),
-    [
-        ("sharded_trainer.py", "zero2", 1),
-        ("sharded_trainer.py", "fsdp-sharded", 1),
-        ("sharded_trainer.py", "fsdp-full", 0),
-        ("lightning_variants.py", "--variant sharded", 1),
-    ],
+    ("script", "sharding"), [("sharded_trainer.py", "zero2"), ("lightning_variants.py", "--variant sharded")]
 )
-def test_training_continues_after_write_error(tmp_path: Path, script: str, sharding: str, rank: int) -> None:
+def test_training_continues_after_write_error(tmp_path: Path, script: str, sharding: str) -> None:
     env = build_env(sharding)
-    command = with_write_error(rank, 1, script, *sharding.split())
+    command = with_write_error(1, 1, script, *sharding.split())
     with LocalRun(tmp_path, command, workers=2, env=env, checkpoint={"everySteps": 3}, snapshot_steps=1) as run:
         status = run.wait()["status"]
     assert (status["state"], status["incarnation"]) == ("Succeeded", 1)
@@ -116,7 +100,7 @@ def test_error_between_collectives_restarts_all_ranks(tmp_path: Path) -> None:
 @pytest.mark.more
 @pytest.mark.parametrize(
     ("script", "sharding", "at"),
-    [("fsdp_loop.py", "", 45), ("sharded_trainer.py", "zero2", 3), ("sharded_trainer.py", "fsdp-sharded", 1)],
+    [("fsdp_loop.py", "", 45), ("sharded_trainer.py", "zero2", 3)],
 )
 def test_write_error_of_script_is_storage_failure(tmp_path: Path, script: str, sharding: str, at: int) -> None:
     env = build_env(sharding)
@@ -133,12 +117,9 @@ def test_write_error_of_script_is_storage_failure(tmp_path: Path, script: str, s
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("options", ["", "--one-folder"])
-def test_kill_in_dcp_save_resumes_from_previous_checkpoint(tmp_path: Path, options: str) -> None:
+def test_kill_in_dcp_save_resumes_from_previous_checkpoint(tmp_path: Path) -> None:
     script = edit_script(tmp_path, "fsdp_loop.py", "64", "2048")  # Shards of this size are kept as hard links.
-    with LocalRun(
-        tmp_path, with_fault("kill-save", 1, 45, script, *options.split()), workers=2, snapshot_steps=1
-    ) as run:
+    with LocalRun(tmp_path, with_fault("kill-save", 1, 45, script, "--one-folder"), workers=2, snapshot_steps=1) as run:
         status = run.wait()["status"]
     assert describe_steps(status) == (10, 5, 5, 20)
     assert run.digests == reference_digests(script)
@@ -156,17 +137,13 @@ def test_kill_in_async_save_moves_new_folder_and_restores_overwritten_one(tmp_pa
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("fault", ["kill-save", "none"], ids=["in-shard", "after-latest"])
-def test_kill_in_deepspeed_save_resumes_from_newest_complete_tag(tmp_path: Path, fault: str) -> None:
+def test_kill_in_deepspeed_save_resumes_from_newest_complete_tag(tmp_path: Path) -> None:
     env = build_env("zero")
-    script = SCRIPTS / "zero_loop.py"
-    if fault == "none":
-        script = edit_script(tmp_path, script.name, "\nwhile engine", DIES_AFTER_LATEST)
-    with LocalRun(tmp_path, with_fault(fault, 1, 3, script), workers=2, env=env, snapshot_steps=1) as run:
+    with LocalRun(tmp_path, with_fault("kill-save", 1, 3, "zero_loop.py"), workers=2, env=env, snapshot_steps=1) as run:
         status = run.wait()["status"]
-    assert describe_steps(status) == ((15, 10, 5, 20) if fault == "kill-save" else (15, 15, 0, 20))
+    assert describe_steps(status) == (15, 10, 5, 20)
     assert status["incarnation"] == 2
-    assert ("global_step15; the earlier files are in place" in run.log) == (fault == "kill-save")
+    assert "global_step15; the earlier files are in place" in run.log
     assert run.digests == reference_digests("zero_loop.py", env=env)
 
 

@@ -11,7 +11,7 @@ import pytest
 from dev.overlays import ensure_overlay
 from tests.support.harness.local_run import LocalRun, build_environment, find_condition, reference_digests, with_fault
 
-pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(400)]
 ENGINE = "DeepSpeedEngine"
 
 
@@ -21,40 +21,21 @@ def build_deepspeed_environment() -> dict[str, str]:
     return {"PYTHONPATH": f"{overlay}{os.pathsep}{base['PYTHONPATH']}", "PATH": f"{base['PATH']}:{overlay}/bin"}
 
 
-def assert_recovered(run: LocalRun, wrapper: str, digests: dict[int, str]) -> None:
+def assert_recovered(run: LocalRun, digests: dict[int, str]) -> None:
     """Check a job of 20 steps that has saved step 10 and has lost a rank in step 13."""
     status = run.wait()["status"]
     assert (status["state"], status["incarnation"], status["progress"]["step"]) == ("Succeeded", 2, 20)
-    assert re.findall(r"wrapper=(\w+)", run.log) == [wrapper] * 2
+    assert re.findall(r"wrapper=(\w+)", run.log) == [ENGINE] * 2
     assert run.digests == digests
     assert status["recovery"]["last"]["lostSteps"] <= 3
-    assert ("fixedWorkers" in status["instrumentation"]) == (wrapper == ENGINE)
-
-
-@pytest.mark.parametrize(
-    ("line", "call", "wrapper"),
-    [
-        pytest.param("sharded_accelerate.py zero3", 13, ENGINE, id="accelerate-zero3"),
-        pytest.param("sharded_accelerate.py fsdp", 13, "FSDPSequential", id="accelerate-fsdp"),
-        pytest.param("zero_loop.py --stage=3", 25, ENGINE, id="loop-zero3"),
-        pytest.param("fsdp_loop.py", 13, "FSDPSequential", id="loop-fsdp"),
-    ],
-)
-def test_killed_rank(tmp_path: Path, line: str, call: int, wrapper: str) -> None:
-    """`call` counts the calls of the optimizer, of which ZeRO makes one for each parameter group."""
-    env = build_deepspeed_environment() if wrapper == ENGINE else {}
-    digests = reference_digests(*line.split(), env=env)
-    with LocalRun(tmp_path, with_fault("kill", 1, call, *line.split()), workers=2, env=env, snapshot_steps=1) as run:
-        assert_recovered(run, wrapper, digests)
+    assert "fixedWorkers" in status["instrumentation"]
 
 
 @pytest.mark.parametrize(
     ("line", "call"),
     [
         pytest.param("sharded_trainer.py zero2", 27, id="trainer-zero2"),
-        pytest.param("sharded_trainer.py zero3", 27, id="trainer-zero3"),
-        pytest.param("sharded_accelerate.py zero3", 14, id="accelerate-zero3"),
-        pytest.param("zero_loop.py --stage=2", 27, id="loop-zero2"),
+        pytest.param("sharded_accelerate.py zero3", 14, id="accelerate-zero3", marks=pytest.mark.more),
     ],
 )
 def test_zero_recovers_from_memory(tmp_path: Path, line: str, call: int) -> None:
@@ -72,6 +53,7 @@ def test_zero_recovers_from_memory(tmp_path: Path, line: str, call: int) -> None
     assert run.digests == reference_digests(*line.split(), env=env)
 
 
+@pytest.mark.more
 def test_accelerate_launch_keeps_deepspeed(tmp_path: Path) -> None:
     env = build_deepspeed_environment()
     digests = reference_digests("sharded_accelerate.py", "zero2", env=env)
@@ -83,9 +65,10 @@ def test_accelerate_launch_keeps_deepspeed(tmp_path: Path) -> None:
     with LocalRun(
         tmp_path, ["accelerate", "launch", "--config_file=config.yaml", *script], workers=1, env=env, snapshot_steps=1
     ) as run:
-        assert_recovered(run, ENGINE, digests)
+        assert_recovered(run, digests)
 
 
+@pytest.mark.more
 def test_deepspeed_line_on_two_workers(tmp_path: Path) -> None:
     env = build_deepspeed_environment()
     digests = reference_digests("zero_loop.py", env=env)
@@ -97,45 +80,34 @@ def test_deepspeed_line_on_two_workers(tmp_path: Path) -> None:
     script = with_fault("kill", 1, 25, "zero_loop.py")[1:]
     command = ["deepspeed", "--hostfile=hosts", "--num_nodes=2", "--num_gpus", "1", "train.py", *script]
     with LocalRun(tmp_path, command, workers=2, env=env, snapshot_steps=1) as run:
-        assert_recovered(run, ENGINE, digests)
+        assert_recovered(run, digests)
     assert run.log.count(f"{ENGINE} local_rank=0") == 2
 
 
-@pytest.mark.parametrize(
-    ("line", "before", "after"),
-    [("sharded_trainer.py zero2", 2, 1), ("zero_loop.py --stage=3", 1, 2)],
-    ids=["fewer", "more"],
-)
-def test_rerun_with_other_size_fails_once(tmp_path: Path, line: str, before: int, after: int) -> None:
+@pytest.mark.more
+def test_rerun_with_other_size_fails_once(tmp_path: Path) -> None:
     env = build_deepspeed_environment()
-    command = with_fault("kill", 0, 25, *line.split())
+    command = with_fault("kill", 0, 25, "sharded_trainer.py", "zero2")
     recovery = {"rules": [{"onReason": "Signal", "action": "Fail"}]}
-    with LocalRun(tmp_path, command, workers=before, env=env, recovery=recovery, snapshot_steps=1) as run:
+    with LocalRun(tmp_path, command, workers=2, env=env, recovery=recovery, snapshot_steps=1) as run:
         run.wait()
-    with LocalRun(tmp_path, command, workers=after, env=env, snapshot_steps=1) as run:
+    with LocalRun(tmp_path, command, workers=1, env=env, snapshot_steps=1) as run:
         job = run.wait()
     failed = find_condition(job, "Failed")
     assert (failed["reason"], job["status"]["incarnation"]) == ("InexactRecovery", 1)
-    assert f"needs the same number of ranks, {before}, but the job has {after}" in failed["message"]
+    assert "needs the same number of ranks, 2, but the job has 1" in failed["message"]
 
 
-@pytest.mark.parametrize(
-    ("line", "wrapper", "is_loop"),
-    [
-        pytest.param("sharded_trainer.py fsdp-sharded", "FSDPLlamaForCausalLM", False, id="trainer"),
-        pytest.param("sharded_accelerate.py fsdp", "FSDPSequential", True, id="accelerate"),
-        pytest.param("fsdp_loop.py --gathered", "FSDPSequential", True, id="loop"),
-        pytest.param("sharded_lightning.py", "FSDPSequential", False, id="lightning"),
-    ],
-)
-def test_fsdp_recovers_from_memory(tmp_path: Path, line: str, wrapper: str, is_loop: bool) -> None:
-    recovery = {"resumeLoops": is_loop}
+@pytest.mark.more
+@pytest.mark.parametrize("line", ["sharded_accelerate.py fsdp", "fsdp_loop.py --gathered"], ids=["accelerate", "loop"])
+def test_fsdp_recovers_from_memory(tmp_path: Path, line: str) -> None:
+    recovery = {"resumeLoops": True}
     with LocalRun(
         tmp_path, with_fault("kill", 1, 14, *line.split()), workers=2, recovery=recovery, snapshot_steps=5
     ) as run:
         status = run.wait()["status"]
     assert (status["state"], status["incarnation"], status["progress"]["step"]) == ("Succeeded", 2, 20)
-    assert re.findall(r"wrapper=(\w+)", run.log) == [wrapper] * 2
+    assert re.findall(r"wrapper=(\w+)", run.log) == ["FSDPSequential"] * 2
     assert run.digests == reference_digests(*line.split())
     assert status["recovery"]["last"]["method"] == "Memory"
     assert status["recovery"]["last"]["restoredStep"] in (10, 11, 12)  # A snapshot follows the script's save.

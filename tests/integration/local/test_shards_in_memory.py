@@ -31,10 +31,14 @@ def recover(
     return [(each["method"], each["source"], each["restoredStep"], each["lostSteps"]) for each in recoveries]
 
 
-@pytest.mark.more
-def test_full_sharding_restarts_from_snapshots(tmp_path: Path) -> None:
-    """An evaluation leaves the model gathered before each snapshot and each restore."""
-    recoveries = recover(tmp_path, "1:1:7:rank 2:0:14:pod", "--gathered", snapshot_steps=4, repeated_steps=3 + 2)
+def test_killed_rank_and_lost_pod(tmp_path: Path) -> None:
+    """An evaluation leaves the model gathered before each snapshot and each restore.
+
+    At the first fault, the other rank is blocked. It has nothing to save, so it must not use its grace period.
+    """
+    faults = "1:0:7:block 1:1:7:rank 2:0:14:pod"
+    template = {"spec": {"terminationGracePeriodSeconds": 3600}}
+    recoveries = recover(tmp_path, faults, "--gathered", snapshot_steps=4, template=template, repeated_steps=3 + 2)
     assert recoveries == [("Memory", "memory", 4, 3), ("Memory", "memory", 12, 2)]
 
 
@@ -49,14 +53,6 @@ def test_shards_of_restored_step_are_written_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-def test_blocked_rank_does_not_use_grace_period(tmp_path: Path) -> None:
-    template = {"spec": {"terminationGracePeriodSeconds": 3600}}
-    assert recover(tmp_path, "1:0:7:block 1:1:7:rank", snapshot_steps=4, template=template, repeated_steps=3) == [
-        ("Memory", "memory", 4, 3)
-    ]
-
-
-@pytest.mark.more
 def test_hybrid_sharding_restarts_from_snapshots(tmp_path: Path) -> None:
     recoveries = recover(
         tmp_path, "1:3:7:rank 2:0:14:pod", "--hybrid", processesPerWorker=2, snapshot_steps=1, repeated_steps=0
@@ -65,18 +61,12 @@ def test_hybrid_sharding_restarts_from_snapshots(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-def test_damaged_snapshot_falls_back_to_checkpoint(tmp_path: Path) -> None:
-    assert recover(tmp_path, "1:1:18:damage", snapshot_steps=4, repeated_steps=8) == [("Checkpoint", "volume", 10, 8)]
-
-
-@pytest.mark.more
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("processes", [1, 2], ids=["tensor", "mesh"])
-def test_model_sharded_by_from_pretrained(tmp_path: Path, processes: int) -> None:
+def test_model_sharded_by_from_pretrained(tmp_path: Path) -> None:
     from transformers import AutoModelForCausalLM
 
-    faults = " ".join(f"1:{rank}:13:pods" for rank in range(2 * processes)) + " 2:1:19:rank"
-    spec = {"checkpoint": {"everySteps": 10}, "processesPerWorker": processes}
+    faults = " ".join(f"1:{rank}:13:pods" for rank in range(4)) + " 2:1:19:rank"
+    spec = {"checkpoint": {"everySteps": 10}, "processesPerWorker": 2}
     assert [
         each[:3] for each in recover(tmp_path, faults, "--tensor", snapshot_steps=4, repeated_steps=3 + 3, **spec)
     ] == [
@@ -89,4 +79,9 @@ def test_model_sharded_by_from_pretrained(tmp_path: Path, processes: int) -> Non
         export_model(source, tmp_path / "model", step=10)
     weights = AutoModelForCausalLM.from_pretrained(export_model(source, tmp_path / "model").path).state_dict()
     digest = hashlib.sha256(b"".join(value.numpy().tobytes() for value in weights.values())).hexdigest()[:16]
-    assert digest == reference_digests(SCRIPT, "--tensor", ranks=2 * processes)[0]
+    assert digest == reference_digests(SCRIPT, "--tensor", ranks=4)[0]
+
+
+@pytest.mark.more
+def test_damaged_snapshot_falls_back_to_checkpoint(tmp_path: Path) -> None:
+    assert recover(tmp_path, "1:1:18:damage", snapshot_steps=4, repeated_steps=8) == [("Checkpoint", "volume", 10, 8)]

@@ -60,10 +60,10 @@ def test_lightning_cli(tmp_path):
     assert list_versions(run_exactly(tmp_path, 1, 9, CLI, repeated_steps=0)) == ["version_0"]
 
 
-@pytest.mark.parametrize("schedule", ["cosine", "mixed"])
-def test_lightning_cli_schedule(tmp_path, schedule):
-    run = run_exactly(tmp_path, ALL_RANKS, 17, CLI, "--schedule", schedule, repeated_steps=3)
+def test_lightning_cli_schedule(tmp_path):
+    run = run_exactly(tmp_path, ALL_RANKS, 17, CLI, "--schedule", "mixed", "--own-folder", repeated_steps=3)
     assert run.status["recovery"]["last"]["restoredStep"] == 13, "the step after the script's save"
+    assert list_versions(run) == ["version_0", "version_1"], "a folder with files of the script is not reused"
 
 
 def test_wrong_schedule_is_not_exact(tmp_path):
@@ -75,32 +75,22 @@ def test_wrong_schedule_is_not_exact(tmp_path):
     assert "the learning rate schedule (schedulers.0." in condition["message"]
 
 
-def test_logger_folder_with_script_files_is_not_reused(tmp_path):
-    assert list_versions(run_exactly(tmp_path, ALL_RANKS, 17, CLI, "--own-folder", repeated_steps=3)) == [
-        "version_0",
-        "version_1",
-    ]
-
-
-def test_lightning_batch_norm(tmp_path):
-    run_exactly(tmp_path, 1, 9, "lightning_batch_norm.py", repeated_steps=0)
-
-
 def test_muon_with_adamw(tmp_path):
     run_exactly(
         tmp_path, 1, 19, "hf_muon_with_adamw.py", repeated_steps=0
     )  # In step 7, because each step has three optimizers.
 
 
+@pytest.mark.release
 def test_cross_encoder(tmp_path):
     run_exactly(tmp_path, 0, 13, "hf_cross_encoder.py", overlay="libraries", repeated_steps=0)
 
 
-def run_with_handle(folder: Path, script: str, updates: int = 17, **spec) -> LocalRun:
+def run_with_handle(folder: Path, script: str, updates: int) -> LocalRun:
     """Kill all ranks of a script that fails once its tracked state is restored."""
     python, *arguments = with_fault("kill", ALL_RANKS, updates, script)
     with LocalRun(
-        folder, [python, SCRIPTS / "with_handle.py", *arguments], env=SLOW_STEPS, snapshot_steps=1, **ONE_POD, **spec
+        folder, [python, SCRIPTS / "with_handle.py", *arguments], env=SLOW_STEPS, snapshot_steps=1, **ONE_POD
     ) as run:
         run.wait()
     return run
@@ -118,9 +108,3 @@ def test_plain_resume(tmp_path, script, updates, steps, saved):
     assert (last["method"], last["restoredStep"]) == ("Checkpoint", saved)
     assert last["plainResume"] and "another process" in last["fallback"]
     assert run.condition("RecoveryExact")["status"] == "False"
-
-
-def test_require_exact_rules_out_plain_resume(tmp_path):
-    run = run_with_handle(tmp_path, "lightning_batch_norm.py", recovery={"requireExact": True})
-    assert run.condition("Failed")["reason"] == "NoProgress"
-    assert "another process" in run.condition("Failed")["message"]

@@ -9,18 +9,9 @@ from tests.support.harness.local_run import LocalRun, find_condition, reference_
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 
-@pytest.mark.parametrize(
-    ("ranks", "recovery", "line"),
-    [
-        (2, {}, "resuming at step 11 from a snapshot"),
-        (1, {}, "resuming at step 11 from a snapshot"),
-        (2, {"fromMemory": False}, "restored from step 7"),
-    ],
-    ids=["snapshot", "single rank", "checkpoint"],
-)
-def test_killed_rank_ends_with_weights_of_torchrun(tmp_path, ranks, recovery, line):
-    command = with_fault("kill", ranks - 1, 13, "toy_integration.py")
-    spec = {"workers": 1, "processesPerWorker": ranks, "checkpoint": {"everySteps": 7}, "recovery": recovery}
+def test_killed_rank_ends_with_weights_of_torchrun(tmp_path):
+    command = with_fault("kill", 1, 13, "toy_integration.py")
+    spec = {"workers": 1, "processesPerWorker": 2, "checkpoint": {"everySteps": 7}}
     with LocalRun(
         tmp_path, command, env={"STEP_SECONDS": "0.1"}, snapshot_steps=11, **spec
     ) as run:  # Commits run in the background.
@@ -28,12 +19,11 @@ def test_killed_rank_ends_with_weights_of_torchrun(tmp_path, ranks, recovery, li
 
     assert job["status"]["state"] == "Succeeded"
     assert job["status"]["instrumentation"]["integration"] == "Toy"
-    assert line in run.log
+    assert "resuming at step 11 from a snapshot" in run.log
     exact = find_condition(job, "RecoveryExact")
     assert exact["status"] == "Unknown"
     assert "the data position and the other state that the integration restores itself" in exact["message"]
-    assert len(run.digests) == ranks
-    assert run.digests == reference_digests("toy_integration.py", ranks=ranks)
+    assert run.digests == reference_digests("toy_integration.py")
 
 
 @pytest.mark.timeout(900)

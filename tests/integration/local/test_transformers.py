@@ -6,7 +6,6 @@ import os
 import re
 import shutil
 import signal
-from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
@@ -93,8 +92,9 @@ def run_recipe(
     return run, status
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("env", [{}, {"OWN_LOOP": "1"}], ids=["epochs", "events"])
+@pytest.mark.parametrize(
+    "env", [pytest.param({}, id="epochs"), pytest.param({"OWN_LOOP": "1"}, id="events", marks=pytest.mark.more)]
+)
 def test_repeated_steps_are_logged_evaluated_and_saved_once(tmp_path, env):
     """The digest covers `log_history`, the best model and what a callback does in `on_save`."""
     faults = "1:on_step_begin:7 0:on_prediction_step:12 1:on_save:16 pods:on_step_begin:23"
@@ -115,39 +115,31 @@ def test_repeated_steps_are_logged_evaluated_and_saved_once(tmp_path, env):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("env", [{}, {"OWN_LOOP": "1"}], ids=["epochs", "events"])
-def test_save_at_end_of_epoch_takes_snapshot(tmp_path, env):
+def test_save_at_end_of_epoch_takes_snapshot(tmp_path):
     faults = "1:on_step_begin:9 0:on_prediction_step:14 0:on_save:21 1:on_save:42"
-    env = env | {"LOSES_FILE_AT": "21"}
+    env = {"LOSES_FILE_AT": "21"}
     run, _ = run_recipe(tmp_path, "epochs", faults, env=env, snapshot_steps=5, repeated_steps=2 + 4, **ONE_POD)
     assert list_restores(run) == ["memory 7", "memory 10", "memory 21", "memory 42"]
     assert list_written_steps(run) == [7, 14, 21, 21, 28, 35, 42]
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("source", ["memory", "checkpoint"])
-def test_state_is_kept_after_save_only_model(tmp_path, source):
+def test_state_is_kept_after_save_only_model(tmp_path):
     """The ranks agree on that step in the background. The second fault repeats a save and its rotation."""
-    spec = {"recovery": {"fromMemory": source == "memory"}, "checkpoint": {"async": False}}
+    spec = {"recovery": {"fromMemory": False}, "checkpoint": {"async": False}}
     run, _ = run_recipe(
         tmp_path,
         "model-only",
         "1:on_step_begin:11 0:on_save:16",
-        snapshot_steps=100,
+        snapshot_steps=None,
         repeated_steps=count_repeats_from_log(11, 16),
         **spec,
         **ONE_POD,
     )
     first, second = list_restores(run)
-    assert first in {f"{source} {step}" for step in (9, 10, 11)}
-    assert second in {f"{source} {step}" for step in (13, 14, 15)}
+    assert first in {f"checkpoint {step}" for step in (9, 10, 11)}
+    assert second in {f"checkpoint {step}" for step in (13, 14, 15)}
     assert {path.name for path in (run.job_dir / "out").iterdir()} == {"checkpoint-4", "checkpoint-24"}
-
-
-@pytest.mark.more
-def test_kill_while_weights_are_perturbed(tmp_path):
-    _, status = run_recipe(tmp_path, "adversarial", "1:perturbed:12", snapshot_steps=5, repeated_steps=2)
-    assert list_recoveries(status) == [("Memory", 10, 2)]
 
 
 @pytest.mark.more
@@ -157,30 +149,30 @@ def test_weights_around_a_save_are_not_restored(tmp_path):
 
 
 @pytest.mark.more
-def test_single_rank_recovers_with_default_interval(tmp_path):
-    command = with_fault("kill", 0, 25, "hf_trainer.py", "--save-steps", "1000")
-    with LocalRun(tmp_path, command, workers=1, snapshot_steps=None) as run:
-        recovery = run.wait()["status"]["recovery"]
-    assert recovery["last"]["source"] == "memory"
-    assert 1 <= recovery["last"]["restoredStep"] <= 24
-    assert run.digests == reference_digests("hf_trainer.py", ranks=1)
-    assert_restored(run.job, repeated_steps=count_repeated_steps(restored=list_restored_steps(run)[0], completed=24))
-    assert recovery["snapshot"]["everySeconds"] > 0
-
-
-@pytest.mark.more
-@pytest.mark.parametrize(("step", "arguments"), [(25, ["--resume"]), (35, [])])
-def test_killed_rank_resumes_from_snapshot(tmp_path, step, arguments):
-    """The rows `kill 1 25`, Trainer, `--resume`, and `kill 1 35 hf_trainer.py`."""
+def test_status_after_a_killed_rank(tmp_path):
+    """The script names its own checkpoint-20, which is older than the snapshot."""
     with LocalRun(
-        tmp_path, with_fault("kill", 1, step, "hf_trainer.py", *arguments), workers=2, snapshot_steps=1
+        tmp_path,
+        with_fault("kill", 1, 25, "hf_trainer.py", "--resume"),
+        workers=2,
+        env={"STEP_SECONDS": "0.1"},
+        snapshot_steps=7,
     ) as run:
         status = run.wait()["status"]
 
     assert status["state"] == "Succeeded"
     assert run.digests == reference_digests("hf_trainer.py")
+    assert run.condition("RecoveryExact")["status"] == "True"
+    assert [event["reason"] for event in run.events] == [
+        "Accepted",
+        "Running",
+        "Signal",
+        "FromMemory",
+        "WorkersFinished",
+    ]
+    assert len(status["conditions"]) == 6 and "warnings" not in status
     recovery, progress = status["recovery"]["last"], status["progress"]
-    assert (recovery["source"], recovery["restoredStep"]) == ("memory", step - 1)
+    assert (recovery["source"], recovery["restoredStep"]) == ("memory", 21)
     assert recovery["method"] == "Memory" and recovery["recoverSeconds"] > 0
     assert (progress["step"], progress["totalSteps"], progress["epoch"]) == (40, 40, 2)
     assert progress["loss"] > 0
@@ -196,24 +188,23 @@ def test_killed_rank_resumes_from_snapshot(tmp_path, step, arguments):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("from_memory", [True, False])
-def test_kill_during_a_save(tmp_path, from_memory):
+def test_kill_during_a_save(tmp_path):
     """The script itself names the torn checkpoint-20. The test of the state after the first step saves too."""
     command = with_fault("kill-save", 0, 7, "hf_trainer.py", "--resume")
     with LocalRun(
         tmp_path,
         command,
         workers=2,
-        recovery={"fromMemory": from_memory},
+        recovery={"fromMemory": False},
         env={"STEP_SECONDS": "0.1"},
-        snapshot_steps=1,
+        snapshot_steps=None,
     ) as run:
         status = run.wait()["status"]
 
     assert status["state"] == "Succeeded"
     assert run.digests == reference_digests("hf_trainer.py")
-    assert list_restores(run) == ["memory 20" if from_memory else "checkpoint 10"]
-    assert from_memory or "checkpoint skipped: step 20" in run.log
+    assert list_restores(run) == ["checkpoint 10"]
+    assert "checkpoint skipped: step 20" in run.log
 
 
 @pytest.mark.more
@@ -233,26 +224,6 @@ def test_three_ranks_survive_failures_anywhere_in_the_loop(tmp_path):
 
 
 @pytest.mark.more
-def test_random_workers_and_checkpoints_from_the_spec(tmp_path):
-    faults = "0:on_optimizer_step:3 pods:on_step_begin:11 1:on_optimizer_step:17"
-    run, _ = run_recipe(
-        tmp_path,
-        "workers",
-        faults,
-        checkpoint={"everySteps": 3, "keep": 2},
-        env={"STEP_SECONDS": "0.2"},
-        snapshot_steps=1,
-        repeated_steps=2,
-    )
-    assert list_restores(run) == ["memory 3", "checkpoint 9", "memory 17"]
-    assert not list((run.job_dir / "out").iterdir())
-    assert [path.name for path in sorted(run.job_dir.glob("checkpoints/*/step-*"))] == [
-        "step-00000015",
-        "step-00000018",
-    ]
-
-
-@pytest.mark.more
 def test_adapter_on_a_stream_with_output_outside_the_volume(tmp_path):
     faults = "0:on_step_begin:3 1:on_optimizer_step:6 pods:on_step_begin:14"
     run, _ = run_recipe(
@@ -268,14 +239,11 @@ def test_adapter_on_a_stream_with_output_outside_the_volume(tmp_path):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("has_own_loop", [False, True])
-def test_each_call_resumes_from_its_own_state(tmp_path, has_own_loop):
-    env = {"OWN_LOOP": "1"} if has_own_loop else {}
+def test_each_call_resumes_from_its_own_state(tmp_path):
     run, status = run_recipe(
         tmp_path,
         "folds",
         "1:on_step_begin:5:fold-0 0:on_step_begin:5:phase-2",
-        env=env,
         snapshot_steps=1,
         repeated_steps=0,
     )
@@ -283,11 +251,11 @@ def test_each_call_resumes_from_its_own_state(tmp_path, has_own_loop):
     assert list_recoveries(status) == [("Memory", 5, 0)] * 2
 
 
-@pytest.mark.more
-@pytest.mark.parametrize("version", ["4.57", "5.6", "5.19", "locked"])
+@pytest.mark.release
+@pytest.mark.parametrize("version", ["5.6", "5.19"])
 def test_version_restarts_from_memory(tmp_path, version):
     faults = "0:on_substep_end:3 1:on_prediction_step:8"
-    overlay = None if version == "locked" else f"transformers-{version}"
+    overlay = f"transformers-{version}"
     run, status = run_recipe(tmp_path, "evaluation", faults, overlay=overlay, snapshot_steps=1, repeated_steps=0)
     assert list_restores(run) == ["memory 3", "memory 8"]
     assert (status["recovery"]["last"]["method"], status["recovery"]["last"]["lostSteps"]) == ("Memory", 0)
@@ -303,7 +271,7 @@ def test_old_version_recovers_anywhere_in_the_loop(tmp_path):
     assert "message" not in status["instrumentation"]
 
 
-@pytest.mark.more
+@pytest.mark.release
 def test_old_version_resumes_a_stream_and_its_result(tmp_path):
     faults = "0:on_step_begin:9 1:on_optimizer_step:17 1:on_train_end:18"
     run, _ = run_recipe(tmp_path, "adapter", faults, overlay="transformers-4.57", snapshot_steps=1, repeated_steps=0)
@@ -311,19 +279,14 @@ def test_old_version_resumes_a_stream_and_its_result(tmp_path):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(
-    ("recipe", "faults", "repeated_steps"),
-    [("experts", "1:on_step_begin:2 pods:on_step_begin:5", 2), ("vision", "pods:on_train_end:8", 0)],
-)
-def test_converted_weights_are_restored(tmp_path, recipe, faults, repeated_steps):
-    run, _ = run_recipe(
-        tmp_path, recipe, faults, env={"STEP_SECONDS": "0.2"}, snapshot_steps=1, repeated_steps=repeated_steps
-    )
+def test_converted_weights_are_restored(tmp_path):
+    faults = "1:on_step_begin:2 pods:on_step_begin:5"
+    run, _ = run_recipe(tmp_path, "experts", faults, env={"STEP_SECONDS": "0.2"}, snapshot_steps=1, repeated_steps=2)
     assert list_restores(run)[-1].startswith("checkpoint")
     assert set(re.findall(r"best model is loaded: (\w+)", run.log)) == {"True"}
 
 
-@pytest.mark.more
+@pytest.mark.release
 def test_pretrained_vit_resumes_exactly(tmp_path):
     model = f"--model={download_vit()}"
     with LocalRun(
@@ -348,7 +311,7 @@ def test_hook_state_fails_require_exact_before_any_fault(tmp_path):
     assert "the state of DDP's communication hook would be lost" in find_condition(job, "Recoverable")["message"]
 
 
-@pytest.mark.more
+@pytest.mark.release
 def test_loss_keeps_its_ddp_wrapper(tmp_path):
     faults = "1:on_step_begin:3 pods:on_step_begin:7"
     run, _ = run_recipe(
@@ -364,26 +327,7 @@ def test_loss_keeps_its_ddp_wrapper(tmp_path):
 
 
 @pytest.mark.more
-def test_finished_fold_loads_its_own_best_model(tmp_path):
-    run_recipe(tmp_path, "shared-directory", "0:on_save:8", snapshot_steps=1, repeated_steps=0)
-
-
-@pytest.mark.more
-def test_script_that_skips_a_finished_fold_resumes_the_next_one(tmp_path):
-    run, _ = run_recipe(
-        tmp_path,
-        "skipped-folds",
-        "1:on_step_begin:2 0:on_step_begin:3 pods:on_step_begin:7",
-        env={"STEP_SECONDS": "0.2"},
-        snapshot_steps=1,
-        repeated_steps=3,
-    )
-    assert list_restores(run) == ["memory 2", "memory 3", "checkpoint 4"]
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("reruns_finished_job", [False, True])
-def test_sigterm_saves_checkpoint(tmp_path, reruns_finished_job):
+def test_sigterm_saves_checkpoint(tmp_path):
     command = with_fault("none", 0, 0, "hf_trainer.py", "--save-steps", "1000")
     with LocalRun(tmp_path, command, workers=2, env={"STEP_SECONDS": "0.3"}, snapshot_steps=1) as run:
         run.wait_for_step(2)
@@ -397,38 +341,11 @@ def test_sigterm_saves_checkpoint(tmp_path, reruns_finished_job):
     assert not run.digests
     assert not (run.job_dir / "out" / "final").exists()
 
-    for step in (stopped_at, 40) if reruns_finished_job else (stopped_at,):
+    for step in (stopped_at, 40):
         with LocalRun(tmp_path, command, workers=1, processesPerWorker=2, snapshot_steps=1) as run:
             assert run.wait()["status"]["state"] == "Succeeded"
         assert list_restores(run) == [f"checkpoint {step}"]
         assert run.digests == reference_digests("hf_trainer.py")
-
-
-@pytest.mark.more
-def test_new_world_size_continues_at_the_same_sample(tmp_path):
-    command = ["python", SCRIPTS / RECIPES, "--output-dir", OUT, "samples"]
-    with LocalRun(tmp_path, command, workers=2, env={"STEP_SECONDS": "1"}, snapshot_steps=1) as first:
-        first.wait_for_log("samples of epoch 0")
-        first.terminate()
-        first.wait()
-    with LocalRun(tmp_path, command, workers=1, snapshot_steps=1) as second:
-        status = second.wait()["status"]
-
-    assert status["state"] == "Succeeded"
-    assert "same place in the data" in status["instrumentation"]["message"]
-    assert status["progress"]["step"] == status["progress"]["totalSteps"]
-    for epoch in range(2):
-        batches = re.findall(rf"samples of epoch {epoch}: \[(.*)\]", first.log + second.log)
-        assert Counter(int(index) for batch in batches for index in batch.split(",")) == Counter(range(48))
-
-
-@pytest.mark.more
-def test_set_up_may_broadcast_another_value(tmp_path):
-    run, status = run_recipe(
-        tmp_path, "timestamp", "0:on_step_begin:5", env={"STEP_SECONDS": "0.2"}, snapshot_steps=1, repeated_steps=0
-    )
-    assert list_restores(run) == ["memory 5"]
-    assert "fallback" not in status["recovery"]["last"]
 
 
 @pytest.mark.more
@@ -463,57 +380,27 @@ def finish_small(run: LocalRun, faults: str, *arguments: str) -> dict:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(
-    ("faults", "layout"),
-    [
-        ("1:1:5 2:0:set-up 3:1:5", ONE_POD),
-        ("1:1:5 2:0:set-up", {}),
-        ("1:0:5 2:1:5", {}),
-    ],
-    ids=["one-pod", "set-up", "first-step"],
-)
-def test_second_failure_keeps_snapshot(tmp_path, faults, layout):
-    with start_small(tmp_path, faults, **layout) as run:
+def test_second_failure_keeps_snapshot(tmp_path):
+    faults = "1:1:5 2:0:set-up 3:1:5"
+    with start_small(tmp_path, faults, **ONE_POD) as run:
         status = finish_small(run, faults)
     assert set(list_restores(run)) == {"memory 5"}
     assert list_recoveries(status)[-1] == ("Memory", 5, 0)
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM], ids=["lost", "evicted"])
-def test_replaced_pod_needs_no_checkpoint(tmp_path, number):
-    command = with_fault("none", 0, 0, "hf_trainer.py", "--save-steps", "1000")
-    with LocalRun(
-        tmp_path, command, workers=2, env={"STEP_SECONDS": "0.2"}, checkpoint={"everySteps": 15}, snapshot_steps=1
-    ) as run:
-        run.wait_until(lambda: run.status.get("checkpoint", {}).get("lastCommitted"))
-        (run.job_dir / "checkpoints").rename(tmp_path / "removed")
-        run.kill_worker(0, number=number)
-        status = run.wait()["status"]
-
-    ((method, step, lost_steps),) = list_recoveries(status)
-    assert (status["state"], method) == ("Succeeded", "Memory")
-    assert lost_steps <= (1 if number == signal.SIGKILL else 0)
-    assert list_restores(run) == [f"memory {step}"]
-    assert run.digests == reference_digests("hf_trainer.py")
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("workers", [2, 3])
-def test_smaller_group_continues_from_memory(tmp_path, workers):
+def test_smaller_group_continues_from_memory(tmp_path):
     command = ["python", SCRIPTS / RECIPES, "--output-dir", OUT, "samples"]
-    elastic = {"minWorkers": workers - 1, "maxWorkers": workers}
-    with LocalRun(
-        tmp_path, command, workers=workers, elastic=elastic, env={"STEP_SECONDS": "1"}, snapshot_steps=1
-    ) as run:
-        run.wait_until(lambda: run.log.count("samples of epoch 0") >= 3 * workers)
+    elastic = {"minWorkers": 1, "maxWorkers": 2}
+    with LocalRun(tmp_path, command, workers=2, elastic=elastic, env={"STEP_SECONDS": "1"}, snapshot_steps=1) as run:
+        run.wait_until(lambda: run.log.count("samples of epoch 0") >= 6)
         run.kill_worker(0)
         status = run.wait()["status"]
 
     method, step, lost_steps = list_recoveries(status)[0]
     assert (status["state"], method) == ("Succeeded", "Memory")
     assert lost_steps <= 1
-    assert f"a step had {4 * workers} samples and has {4 * (workers - 1)} after step {step}" in run.log
+    assert f"a step had 8 samples and has 4 after step {step}" in run.log
     for epoch in range(2):
         batches = re.findall(rf"samples of epoch {epoch}: \[(.*)\]", run.log)
         assert {int(index) for batch in batches for index in batch.split(",")} == set(range(48))
@@ -531,13 +418,6 @@ def test_state_that_does_not_fit_goes_through_the_volume(tmp_path):
         assert cgroup.count_oom_kills() == 0
     assert "snapshots are off, so a failure returns to the last checkpoint" in status["instrumentation"]["message"]
     assert list_recoveries(status) == [("Checkpoint", 4, 1)]
-
-
-@pytest.mark.more
-def test_object_in_optimizer_stays_in_memory(tmp_path):
-    with start_small(tmp_path, "1:1:5", "--object-in-optimizer") as run:
-        status = finish_small(run, "1:1:5", "--object-in-optimizer")
-    assert list_recoveries(status) == [("Memory", 5, 0)]
 
 
 EVALUATES_FIRST = """

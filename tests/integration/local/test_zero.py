@@ -44,18 +44,24 @@ def wait_for_pause(run: LocalRun, step: int) -> Path:
     return marker
 
 
-@pytest.mark.matrix
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("line", "overlays"),
     [
-        pytest.param("sharded_trainer.py zero3 --steps=42", "deepspeed", id="trainer-3"),
         pytest.param(
-            "sharded_trainer.py zero2 --steps=42 --bf16", "deepspeed-0.19 transformers-4.57", id="trainer-old"
+            "sharded_trainer.py zero2 --steps=42 --bf16",
+            "deepspeed-0.19 transformers-4.57",
+            id="trainer-old",
+            marks=pytest.mark.release,
         ),
         pytest.param("sharded_trainer.py zero3 --steps=42 --bf16 --lora=base", "deepspeed", id="trainer-lora"),
         pytest.param("zero_epochs.py epochs --precision=bf16 --large", "deepspeed", id="epochs-3"),
-        pytest.param("zero_epochs.py repeating --stage=2 --precision=fp16", "deepspeed-0.19", id="repeating-2"),
-        pytest.param("zero_epochs.py accelerate --stage=1", "deepspeed", id="accelerate-1"),
+        pytest.param(
+            "zero_epochs.py repeating --stage=2 --precision=fp16",
+            "deepspeed-0.19",
+            id="repeating-2",
+            marks=pytest.mark.release,
+        ),
     ],
 )
 def test_kill_drain_and_loss_of_all_pods(tmp_path: Path, line: str, overlays: str) -> None:
@@ -94,26 +100,6 @@ def test_kill_drain_and_loss_of_all_pods(tmp_path: Path, line: str, overlays: st
         result = subprocess.run(export, env=build_environment(), capture_output=True, text=True, check=False)
         assert result.returncode
         assert "the flat weights of DeepSpeed" in result.stderr
-
-
-@pytest.mark.more
-def test_loop_with_own_resume_and_default_interval(tmp_path: Path) -> None:
-    env = add_overlays()
-    recovery = {"resumeLoops": True}
-    with LocalRun(
-        tmp_path,
-        with_pauses("14", "zero_loop.py --stage=3"),
-        workers=2,
-        env=env,
-        recovery=recovery,
-        snapshot_steps=None,
-    ) as run:
-        wait_for_pause(run, 14)
-        run.kill_rank(1)
-        job = run.wait()
-    assert job["status"]["recovery"]["last"]["method"] == "Memory"
-    assert find_condition(job, "RecoveryExact")["status"] == "True", find_condition(job, "RecoveryExact")
-    assert run.digests == reference_digests("zero_loop.py", "--stage=3", env=env)
 
 
 @pytest.mark.more

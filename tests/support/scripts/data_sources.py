@@ -40,12 +40,10 @@ parser.add_argument("--loader-workers", type=int, default=0)
 parser.add_argument("--plain", action="store_true", help="use torch's DataLoader")
 parser.add_argument("--persistent", action="store_true")
 parser.add_argument("--subclass", action="store_true", help="train on a subclass of DataLoader")
-parser.add_argument("--own-skip", action="store_true", help="override the Trainer's get_resumed_dataloader")
 parser.add_argument("--evaluate", action="store_true", help="read further loaders every eight steps")
 parser.add_argument("--evaluation-batches", type=int, help="end the passes of the model's loader early")
 parser.add_argument("--evaluate-first", action="store_true", help="also evaluate before training")
 parser.add_argument("--validation-epochs", type=int, default=1, help="Lightning's check_val_every_n_epoch")
-parser.add_argument("--reload", type=int, default=0, help="Lightning's reload_dataloaders_every_n_epochs")
 parser.add_argument("--generator", action="store_true", help="shuffle with a generator that only the loader holds")
 args = parser.parse_args()
 # The Trainer reads a stream on rank zero, and deals out the batches.
@@ -228,7 +226,7 @@ def train_with_lightning(tally):
             return self.tally(self.global_step, **batch)
 
         def val_dataloader(self):
-            return open_loader() if args.reload else validation
+            return validation
 
         def on_validation_start(self):
             if args.evaluate_first and self.global_step > 24:  # Running workers do not see this.
@@ -247,7 +245,7 @@ def train_with_lightning(tally):
         use_distributed_sampler=not args.evaluate, num_sanity_val_steps=2 * args.evaluate_first,
         limit_val_batches=args.evaluation_batches if args.evaluate else 0,
         val_check_interval=8 if args.evaluate else None,
-        check_val_every_n_epoch=args.validation_epochs, reload_dataloaders_every_n_epochs=args.reload,
+        check_val_every_n_epoch=args.validation_epochs,
     )  # fmt: skip
     trainer.fit(module := Module())
     if args.evaluate:
@@ -270,14 +268,10 @@ def train_with_trainer(tally):
             tally.score += inputs["scale"].mean().item()
             return None, None, None
 
-    if args.own_skip:
-        TallyTrainer.get_resumed_dataloader = lambda *arguments: Trainer.get_resumed_dataloader(*arguments)
     arguments = TrainingArguments(
         str(args.output_dir), max_steps=48, per_device_train_batch_size=BATCH, use_cpu=True, ddp_backend="gloo",
         optim="sgd", save_strategy="no", report_to=[], disable_tqdm=True, dataloader_num_workers=args.loader_workers,
         dataloader_persistent_workers=args.persistent, eval_strategy="steps" if args.evaluate else "no", eval_steps=8,
-        # See findings/accelerate-dispatcher-raises-on-an-empty-epoch.sh.
-        accelerator_config={"dispatch_batches": False} if args.source == "shrinking" else None,
     )  # fmt: skip
     trainer = TallyTrainer(tally, arguments, train_dataset=open_dataset(), eval_dataset=Augmented())
     if args.evaluate_first:  # After `evaluate()`, this release of the Trainer would train without DDP.

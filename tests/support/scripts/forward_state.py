@@ -1,4 +1,4 @@
-"""A model that counts its forward passes in every kind of state, under each kind of loop.
+"""A model that counts its forward passes in every kind of state, under Lightning or a Trainer with FSDP2.
 
 With FAULTS set to a folder, rank 1 is killed in step 4, rank 0 in step 7, and their pod in step 11.
 """
@@ -75,20 +75,9 @@ def create():
     return Net(), [{"x": x, "labels": x.sum(0, keepdim=True)} for x in torch.randn(256, 8)]
 
 
-def build():
-    from disttrain_runtime import Task
-
-    net, rows = create()
-    return Task(
-        model=net, train_data=rows, optimizer=lambda _: torch.optim.AdamW(net.layer.parameters(), 0.01), batch_size=8,
-        steps=STEPS,
-    )  # fmt: skip
-
-
 def run_trainer(net, rows, out, **options):
     from transformers import Trainer, TrainingArguments
 
-    options = options or {"use_cpu": not HAS_GPU, "ddp_backend": "nccl" if HAS_GPU else "gloo"}
     settings = TrainingArguments(
         out,
         max_steps=STEPS,
@@ -138,21 +127,7 @@ def run_lightning(net, rows, out):
     ).fit(Module(), torch.utils.data.DataLoader(rows, batch_size=4))
 
 
-def run_loop(net, rows, out):
-    device = torch.device(int(os.environ["LOCAL_RANK"]) if HAS_GPU else "cpu")
-    optimizer = torch.optim.AdamW(net.to(device).layer.parameters(), 0.01)
-    if HAS_GPU:
-        torch.accelerator.set_device_index(device.index)
-    torch.distributed.init_process_group("nccl" if HAS_GPU else "gloo")
-    ddp = nn.parallel.DistributedDataParallel(net)
-    for batch in torch.utils.data.DataLoader(rows[torch.distributed.get_rank() : 8 * STEPS : 2], batch_size=4):
-        optimizer.zero_grad()
-        ddp(batch["x"].to(device), batch["labels"].to(device))["loss"].backward()
-        optimizer.step()
-    torch.distributed.destroy_process_group()
-
-
-LOOPS = {"trainer": run_trainer, "fsdp": run_fsdp, "lightning": run_lightning, "loop": run_loop}
+LOOPS = {"fsdp": run_fsdp, "lightning": run_lightning}
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()

@@ -19,7 +19,6 @@ class Faults(TrainerCallback):
 parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir", required=True)
 parser.add_argument("--fsdp", action="store_true")
-parser.add_argument("--seed", type=int, default=0)
 parser.add_argument("--unseeded", action="store_true", help="build another base on each rank and after a restart")
 options = parser.parse_args()
 
@@ -36,7 +35,7 @@ arguments = TrainingArguments(
     options.output_dir, max_steps=14, per_device_train_batch_size=2, learning_rate=0.01, optim="adamw_torch",
     save_strategy="no", dataloader_pin_memory=False, disable_tqdm=True, report_to=[], **settings,
 )  # fmt: skip
-set_seed(10 * arguments.process_index + bool(count_restarts()) if options.unseeded else options.seed)
+set_seed(10 * arguments.process_index + bool(count_restarts()) if options.unseeded else 0)
 config = LlamaConfig(vocab_size=32, hidden_size=256, intermediate_size=2**14, num_hidden_layers=1)
 lora = peft.LoraConfig(target_modules=["q_proj", "v_proj"], lora_dropout=0.1, task_type="CAUSAL_LM")
 model = peft.get_peft_model(LlamaForCausalLM(config), lora)

@@ -16,7 +16,6 @@ from transformers import Trainer, TrainerCallback, TrainingArguments, set_seed
 parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir", default="out")
 parser.add_argument("--buffer-megabytes", type=int, default=0)
-parser.add_argument("--object-in-optimizer", action="store_true")
 options = parser.parse_args()
 
 
@@ -42,22 +41,6 @@ class Regression(nn.Module):
         return {"loss": nn.functional.mse_loss(self.net(inputs)[:, 0], labels)}
 
 
-class Decay:
-    factor = 1.0
-
-
-class DecayingSGD(torch.optim.Optimizer):
-    """Keeps an object of the script's own class in its state."""
-
-    def step(self, closure=None):
-        for group in self.param_groups:
-            for parameter in group["params"]:
-                decay = self.state[parameter].setdefault("decay", Decay())
-                decay.factor *= 0.9
-                parameter.data -= group["lr"] * decay.factor * parameter.grad
-
-
-torch.serialization.add_safe_globals([Decay])
 torch.set_num_threads(1)
 set_seed(0)
 arguments = TrainingArguments(
@@ -66,9 +49,8 @@ arguments = TrainingArguments(
 )  # fmt: skip
 inject("set-up")
 model = Regression()
-optimizer = DecayingSGD(model.net.parameters(), {"lr": 0.01}) if options.object_in_optimizer else None
 rows = [{"inputs": row, "labels": row.sum()} for row in torch.randn(40, 8)]
-trainer = Trainer(model, arguments, train_dataset=rows, optimizers=(optimizer, None), callbacks=[Faults()])
+trainer = Trainer(model, arguments, train_dataset=rows, callbacks=[Faults()])
 trainer.train()
 digest = hashlib.sha256()
 for tensor in model.state_dict().values():

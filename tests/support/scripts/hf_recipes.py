@@ -175,16 +175,6 @@ def train_with_evaluation(output_dir, strategy="steps", **settings):
     return trainer, [name, baseline, result.training_loss, losses, average.updates, *average.weights.values()]
 
 
-def train_with_workers(output_dir):
-    """Loader workers that draw random numbers, model_init and no checkpoints of the script's own."""
-    arguments = make_arguments(
-        output_dir, num_train_epochs=3, save_strategy="no", dataloader_num_workers=1, ddp_find_unused_parameters=True
-    )
-    trainer = Trainer(None, arguments, add_noise, make_points(48, 1), model_init=Classifier, callbacks=[Faults()])
-    trainer.train()
-    return trainer, []
-
-
 def train_adapter(output_dir):
     """LoRA on a stream without a length, with Seq2SeqTrainer and bfloat16."""
     import peft
@@ -193,27 +183,6 @@ def train_adapter(output_dir):
     lora = peft.LoraConfig(target_modules=["c_attn"], lora_dropout=0.1, fan_in_fan_out=True, task_type="CAUSAL_LM")
     model = peft.get_peft_model(make_gpt(), lora)
     trainer = Seq2SeqTrainer(model, arguments, train_dataset=Stream(), callbacks=[Faults()])
-    trainer.train()
-    return trainer, []
-
-
-def train_adversarially(output_dir):
-    """Perturbs the embeddings through `.data` for a second pass, in which the event `perturbed` happens."""
-
-    class AdversarialTrainer(Trainer):
-        def training_step(self, model, inputs, *args):
-            loss = super().training_step(model, inputs, *args)
-            table = self.model.get_input_embeddings().weight
-            original = table.data.clone()
-            table.data.add_(table.grad / table.grad.norm())
-            Faults().on_event("perturbed", self.args, self.state)
-            super().training_step(model, inputs, *args)
-            table.data = original
-            return loss
-
-    model = transformers.BertForSequenceClassification(transformers.BertConfig(**SIZES))
-    rows = [{"input_ids": ids, "labels": int(ids[0] % 2)} for ids in torch.randint(1, 30000, (200, 8))]
-    trainer = AdversarialTrainer(model, make_arguments(output_dir, max_steps=16, save_strategy="no"), None, rows)
     trainer.train()
     return trainer, []
 
@@ -249,38 +218,6 @@ def train_folds(output_dir):
     return trainer, results
 
 
-def train_folds_in_one_directory(output_dir):
-    """The second fold overwrites the best checkpoint of the first, and is the only one with faults."""
-    results = []
-    for fold in range(2):
-        arguments = make_arguments(
-            output_dir, max_steps=8, eval_strategy="steps", eval_steps=4, save_steps=4, load_best_model_at_end=True,
-            metric_for_best_model="loss",
-        )  # fmt: skip
-        points, callbacks = make_points(48, fold), [Faults()] if fold else []
-        trainer = Trainer(Classifier(), arguments, None, points, make_points(24, 2), callbacks=callbacks)
-        trainer.train()
-        results += [parameter.detach().clone() for parameter in trainer.model.parameters()]
-    return trainer, results
-
-
-def train_unfinished_folds(output_dir):
-    """Skips the folds that have a result. They differ only in their data, which also differs between the ranks."""
-    for fold in range(2):
-        arguments = make_arguments(output_dir, max_steps=8, save_steps=4)
-        result = Path(output_dir, f"fold-{fold}.pt")
-        if result.exists():
-            continue
-        set_seed(fold)
-        points = torch.utils.data.Subset(make_points(96, arguments.process_index), range(fold, 96, 2))
-        trainer = Trainer(Classifier(), arguments, None, points, callbacks=[Faults()] if fold else [])
-        trainer.train()
-        if arguments.process_index == 0:
-            torch.save(trainer.model.state_dict(), result)
-        dist.barrier()
-    return trainer, list(torch.load(Path(output_dir, "fold-0.pt")).values())
-
-
 def train_and_list_samples(output_dir):
     """Prints the samples of each batch, for runs whose world size changes."""
 
@@ -293,15 +230,6 @@ def train_and_list_samples(output_dir):
     points = [{"inputs": torch.full((8,), float(index)), "labels": index % 4} for index in range(48)]
     arguments = make_arguments(output_dir, num_train_epochs=2, save_steps=2)
     trainer = ListingTrainer(Classifier(), arguments, train_dataset=points, callbacks=[Faults()])
-    trainer.train()
-    return trainer, []
-
-
-def train_after_naming_the_run(output_dir):
-    """Rank zero broadcasts a value that its replacement cannot reproduce."""
-    arguments = make_arguments(output_dir, max_steps=8, save_steps=3)
-    dist.broadcast_object_list([time.monotonic()])
-    trainer = Trainer(make_gpt(), arguments, train_dataset=make_sequences(40), callbacks=[Faults()])
     trainer.train()
     return trainer, []
 
@@ -344,12 +272,6 @@ def train_experts(output_dir):
     return train_converted_model(output_dir, transformers.MixtralForCausalLM(config).bfloat16(), make_sequences(40))
 
 
-def train_vision(output_dir):
-    model = transformers.ViTForImageClassification(transformers.ViTConfig(**SIZES, image_size=8, patch_size=4))
-    rows = [{"pixel_values": torch.randn(3, 8, 8), "labels": index % 2} for index in range(40)]
-    return train_converted_model(output_dir, model, rows)
-
-
 def train_embeddings(output_dir):
     """The loss of sentence-transformers keeps the DDP wrapper, and its trainer has its own loader of weights."""
     import sentence_transformers as st
@@ -375,20 +297,14 @@ def train_embeddings(output_dir):
 
 RECIPES = {
     "experts": train_experts,
-    "vision": train_vision,
     "embeddings": train_embeddings,
     "power-sgd": train_with_power_sgd,
-    "timestamp": train_after_naming_the_run,
     "evaluation": train_with_evaluation,
     "epochs": partial(train_with_evaluation, strategy="epoch"),
     "model-only": partial(train_with_evaluation, save_only_model=True),
     "wrapped-save": train_with_wrapped_save,
-    "adversarial": train_adversarially,
-    "workers": train_with_workers,
     "adapter": train_adapter,
     "folds": train_folds,
-    "shared-directory": train_folds_in_one_directory,
-    "skipped-folds": train_unfinished_folds,
     "samples": train_and_list_samples,
 }
 

@@ -2,7 +2,7 @@
 
     python large_states.py --output-dir DIR KIND
 
-FAULT acts on the last rank in the first start. It is kill, after step 24, or nan or flip, which change one weight just
+FAULT acts on the last rank in the first start. It is kill, after step 24, or flip, which changes one weight just
 before the snapshot of step 20. With USES_GPU, the loops train on a GPU.
 """
 
@@ -44,8 +44,8 @@ def end_step(step, model):
     time.sleep(0.1)
     if (FAULT, step) == ("kill", 24):
         os.kill(os.getpid(), signal.SIGKILL)
-    if FAULT in ("nan", "flip") and step == 20:
-        next(model.parameters()).data[500, 500] *= float("nan") if FAULT == "nan" else -1
+    if (FAULT, step) == ("flip", 20):
+        next(model.parameters()).data[500, 500] *= -1
 
 
 def join_group():

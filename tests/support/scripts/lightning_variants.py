@@ -228,19 +228,6 @@ class Average(pl.Callback):
         module.load_state_dict(self.shadow, strict=False)
 
 
-class SecondOrder(pl.LightningModule):
-    def __init__(self):
-        super().__init__()
-        self.net = nn.Linear(16, 4)
-
-    def training_step(self, batch, _):
-        inject("forward", self.global_step)
-        return nn.functional.cross_entropy(self.net(batch[0]), batch[1])
-
-    def configure_optimizers(self):
-        return torch.optim.LBFGS(self.parameters(), lr=0.05, max_iter=2, history_size=3)
-
-
 class LockDuringBatch(pl.Callback):
     """Fails if one of its hooks runs without the other."""
 
@@ -321,25 +308,10 @@ def train_manual():
     return fit(Adversaries(), loader, max_epochs=3, strategy="ddp_find_unused_parameters_true"), []
 
 
-def train_averaged():
-    averaging = pl.callbacks.WeightAveraging(avg_fn=torch.optim.swa_utils.get_ema_avg_fn(0.9), use_buffers=False)
-    loaders = make_loader(80, shuffle=True), make_loader(24, seed=2)
-    return fit(Classifier(), *loaders, max_epochs=3, callbacks=[averaging]), []
-
-
 def train_swa():
     """Averages from step 10 on. A fifth epoch computes the statistics of BatchNorm."""
     averaging = pl.callbacks.StochasticWeightAveraging(0.01, swa_epoch_start=2, annealing_epochs=2)
     return fit(Classifier("step"), make_loader(80, shuffle=True), max_epochs=4, callbacks=[averaging]), []
-
-
-def train_hooked():
-    callbacks = [SavedByRankZero(), LockDuringBatch()]
-    return fit(Classifier(), make_loader(80, shuffle=True), max_epochs=2, callbacks=callbacks), []
-
-
-def train_lbfgs():
-    return fit(SecondOrder(), make_loader(80, shuffle=True), max_epochs=2), []
 
 
 def train_frozen():
@@ -351,7 +323,8 @@ def train_frozen():
 
 def train_callback():
     average = Average()
-    trainer = fit(Classifier(), make_loader(80, shuffle=True), max_epochs=3, callbacks=[average])
+    callbacks = [average, SavedByRankZero(), LockDuringBatch()]
+    trainer = fit(Classifier(), make_loader(80, shuffle=True), max_epochs=3, callbacks=callbacks)
     return trainer, [sum(average.outputs).item(), average.distance.item(), average.areas, average.scores.compute()]
 
 

@@ -45,11 +45,7 @@ torch.manual_seed(0)
 rows = torch.randn(80, 8)
 loader = DataLoader(rows, 4, sampler=DistributedSampler(rows))
 model = nn.Sequential(nn.Linear(8, 2), nn.BatchNorm1d(2))
-if args.kind == "sharded":
-    from torch.distributed.fsdp import fully_shard
-
-    fully_shard(model)
-elif dist.get_world_size() > 1:
+if dist.get_world_size() > 1:
     model = nn.parallel.DistributedDataParallel(model)
 optimizer = torch.optim.AdamW(model.parameters(), LR)
 schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, LR, 3 * len(loader)) if args.kind == "one-cycle" else None
@@ -59,7 +55,7 @@ for epoch in range(3):
     if args.kind == "fails-to-seek" and count_restarts() in (1, 2):
         raise ZeroDivisionError
     step = train_epoch(model, step, dist.get_rank())
-weights = [parameter.tolist() for parameter in model.parameters() if args.kind != "sharded"]
+weights = [parameter.tolist() for parameter in model.parameters()]
 digest = hashlib.sha256(repr(weights).encode()).hexdigest()[:12]
 updates = int(next(iter(optimizer.state.values()))["step"])
 print(

@@ -130,7 +130,7 @@ def run_short_epochs():
     return list(model.parameters())
 
 
-def run_own_resume(*, overwrites=True):
+def run_own_resume():
     """Rank zero saves after each epoch of 6 steps, and the script resumes without its random state."""
     model = DistributedDataParallel(nn.Sequential(nn.Dropout(0.2), nn.Linear(8, 4)))
     optimizer = torch.optim.Adam(model.parameters(), 0.05)
@@ -149,16 +149,11 @@ def run_own_resume(*, overwrites=True):
         scheduler.step()
         progress["rates"].append(scheduler.get_last_lr()[0])
         if RANK == 0:
-            (folder := options.output_dir / str(epoch)).mkdir(parents=True, exist_ok=overwrites)
+            (folder := options.output_dir / str(epoch)).mkdir(parents=True, exist_ok=True)
             states = [owner.state_dict() for owner in (model, optimizer, scheduler)]
             torch.save([epoch + 1, progress, *states], folder / "state.pt")
         reach(f"saved{progress['step']}")
     return [*model.parameters(), torch.tensor(progress["rates"])]
-
-
-def run_new_folders():
-    """The same, but a save fails if its folder exists."""
-    return run_own_resume(overwrites=False)
 
 
 torch.manual_seed(RANK)

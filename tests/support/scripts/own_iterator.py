@@ -1,6 +1,5 @@
-"""A function that trains from an iterator of the script's own class. Rank 0 is killed once, after step 13."""
+"""A function that trains from iterators of the script's own class. Rank 0 is killed once, after step 13."""
 
-import argparse
 import hashlib
 import os
 import signal
@@ -38,27 +37,25 @@ class LoaderBatches(Batches):
         return next(self.batches)
 
 
-def train(model, batches, use):
+def train(model):
+    """Takes batches with `for`, with `next` and with a method."""
     optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    looped, advanced, called, loaded = Batches(), Batches(), Batches(), LoaderBatches()
     step = 0
     for _ in range(3):
-        for item in batches if use == "for" else range(8):
+        for item in looped:
             if step == 13 and os.environ.get("DISTTRAIN_INCARNATION") == "1":
                 os.kill(os.getpid(), signal.SIGKILL)
-            inputs = item if use == "for" else next(batches) if use == "next" else batches.take()
+            inputs = item + next(advanced) + called.take() + loaded.take()
             optimizer.zero_grad()
             model(inputs).square().mean().backward()
             optimizer.step()
             step += 1
-        batches.reset()
+        for batches in (looped, advanced, called, loaded):
+            batches.reset()
 
 
-parser = argparse.ArgumentParser()
-parser.add_argument("--output-dir")
-parser.add_argument("source", choices=("tensor", "loader"))
-parser.add_argument("use", choices=("method", "next", "for"))
-options = parser.parse_args()
 torch.manual_seed(0)
 network = torch.nn.Linear(4, 4)
-train(network, Batches() if options.source == "tensor" else LoaderBatches(), options.use)
+train(network)
 print(f"final rank=0 world=1 step=24 digest={hashlib.sha256(network.weight.detach().numpy()).hexdigest()[:16]}")

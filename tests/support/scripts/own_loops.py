@@ -137,11 +137,6 @@ def run_epochs(wrap=lambda loader: loader, **loader_options):
     return step, [*model.state_dict().values(), *average.parameters(), torch.tensor(history)]
 
 
-def run_workers():
-    """Workers that start in each epoch."""
-    return run_epochs(num_workers=2)
-
-
 def run_prefetcher():
     """Persistent workers, behind an iterator that reads ahead and draws random numbers."""
     return run_epochs(Prefetcher, num_workers=2, persistent_workers=True)
@@ -239,27 +234,6 @@ def run_critic():
             probe.square().sum().backward()
             torch.optim.SGD([probe], 0.1).step()
     return step, [*model.parameters(), *critic.parameters()]
-
-
-def run_closure():
-    """The backward pass is in the closure of L-BFGS."""
-    model = DistributedDataParallel(build_model()[0::4])
-    optimizer = torch.optim.LBFGS(model.parameters(), 0.1, max_iter=2, history_size=3)
-    step = 0
-    for _ in range(4):
-        for inputs, targets in DataLoader(Noisy(20), batch_size=4):
-
-            def compute_loss(inputs=inputs, targets=targets):
-                optimizer.zero_grad()
-                loss = nn.functional.mse_loss(model(inputs), targets)
-                loss.backward()
-                dist.all_reduce(loss.detach())
-                return loss.detach()
-
-            inject("forward", step + 1)
-            optimizer.step(compute_loss)
-            step += 1
-    return step, list(model.parameters())
 
 
 def run_accelerate():

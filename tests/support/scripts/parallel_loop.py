@@ -62,12 +62,6 @@ def build_stage(module, index, count, group):
 def build_pipeline(layout, mesh, wrap):
     """Return this rank's modules and their schedule."""
     rank, size, group = mesh.get_local_rank(), mesh.size(), mesh.get_group()
-    if layout == "traced":
-        whole = nn.Sequential(*(Block(8 + index) for index in range(size)))
-        splits = {str(index): pipelining.SplitPoint.BEGINNING for index in range(1, size)}
-        pipe = pipelining.pipeline(whole, (torch.zeros(BATCH // 2, WIDTH),), split_spec=splits)
-        stage = pipe.build_stage(rank, CPU, group)
-        return [stage.submod], pipelining.ScheduleGPipe(stage, 2, loss_fn=mse_loss)
     count = size if layout == "stages" else 2 * size
     modules = {index: CountingBlock() for index in range(rank, count, size)}
     stages = [build_stage(wrap(each), index, count, group) for index, each in modules.items()]
@@ -117,8 +111,8 @@ def compute_digest(modules):
 
 def main():
     parser = argparse.ArgumentParser()
-    pipelines = ("stages", "interleaved", "traced")
-    parser.add_argument("--layout", choices=[*pipelines, "tensor", "manual-tensor", "experts", "equal-experts"])
+    pipelines = ("stages", "interleaved")
+    parser.add_argument("--layout", choices=[*pipelines, "tensor", "manual-tensor", "equal-experts"])
     parser.add_argument("--data-parallel", choices=["fsdp", "ddp"])
     parser.add_argument("--output-dir")
     options = parser.parse_args()

@@ -1,6 +1,7 @@
 """Loops that call `protect`, in several styles. An epoch has 10 steps, and training has 40.
 
-DIE=RANK@STEP kills a rank before the backward pass of that step, in the first start. Step 41 is after training.
+DIE lists one RANK@STEP for each start, which kills that rank before the backward pass of that step. Step 41 is after
+training.
 """
 
 import argparse
@@ -85,7 +86,8 @@ class Engine:
 
 def inject(step):
     time.sleep(float(os.environ.get("STEP_SECONDS", "0")))
-    if os.environ.get("DIE") == f"{RANK}@{step}" and os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") == "0":
+    faults = os.environ.get("DIE", "").split()[int(os.environ["TORCHELASTIC_RESTART_COUNT"]) :]
+    if faults[:1] == [f"{RANK}@{step}"]:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -110,6 +112,7 @@ def train_epochs():
             for index, batch in enumerate(loader, session.batch + 1):
                 session.end_step(update(batch, 10 * epoch + index, optimizer))
                 log_metrics(epoch=epoch)
+            optimizer.zero_grad()  # Once FSDP2 has gathered the model, `model.zero_grad` misses the shards.
             with torch.no_grad():
                 for batch in loader:
                     model(batch)
@@ -169,7 +172,7 @@ def train_with_mistakes():
 
 data = Rows()
 sampler = DistributedSampler(data)
-if options.style == "stream":
+if options.style == "fsdp-stream":
     loader = DataLoader(Stream(), 4)
 elif options.style == "steps":
     loader = DataLoader(torch.utils.data.Subset(data, range(RANK, len(data), WORLD)), 4, shuffle=True)
@@ -177,7 +180,7 @@ else:
     has_workers = options.style == "workers"
     loader = DataLoader(data, 4, sampler=sampler, num_workers=2 * has_workers, persistent_workers=has_workers)
 network = nn.Sequential(nn.Linear(8, 8), nn.Dropout(0.2), nn.Tanh(), nn.Linear(8, 1))
-if options.style == "fsdp":
+if options.style == "fsdp-stream":
     from torch.distributed.fsdp import fully_shard
 
     model = fully_shard(network, mesh=dist.device_mesh.init_device_mesh("cpu", (WORLD,)))
@@ -191,7 +194,7 @@ styles = {
     "mistakes": train_with_mistakes,
 }
 steps = styles.get(options.style, train_epochs)()
-if options.style == "fsdp":
+if options.style == "fsdp-stream":
     model.reshard()
 inject(steps + 1)
 weights = [getattr(parameter, "to_local", parameter.detach)().tolist() for parameter in model.parameters()]

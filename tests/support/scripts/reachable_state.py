@@ -1,4 +1,4 @@
-"""A loop of three epochs with one kind of state that the attributes of the script's own objects do not show."""
+"""A loop of three epochs with state that the attributes of the script's own objects do not show."""
 
 import argparse
 import hashlib
@@ -26,14 +26,6 @@ class Signum(torch.optim.Optimizer):
             self.update(parameter)
 
 
-class FadeIn(nn.Module):
-    calls = 0
-
-    def forward(self, inputs):
-        self.calls += 1
-        return inputs * self.calls / 60
-
-
 def compute_errors(inputs):
     return (model(inputs) - inputs.sin()).square().mean(1)
 
@@ -43,8 +35,6 @@ def train(optimizer, compute=compute_errors):
     for epoch in range(3):
         if epoch == 1 and case == "second_optimizer":
             optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.9)
-        if epoch == 1 and case == "second_loader":
-            loader = DataLoader(rows.flip(0), 4)
         if epoch == 1 and case == "second_hook":
             layers[0].weight.register_hook(lambda gradient: gradient.tril())
         for batch in loader:
@@ -54,21 +44,6 @@ def train(optimizer, compute=compute_errors):
             if optimizer is not None:
                 optimizer.step()
                 optimizer.zero_grad()
-
-
-def train_pipeline(optimizer):
-    from torch.distributed.pipelining import PipelineStage, Schedule1F1B
-
-    stage = PipelineStage(layers.append(FadeIn()), rank, 2, torch.device("cpu"))
-    schedule = Schedule1F1B(stage, 2, loss_fn=nn.functional.mse_loss)
-    for step in range(1, 22):
-        reach(step)
-        if rank == 0:
-            schedule.step(torch.randn(4, 3))
-        else:
-            schedule.step(target=torch.randn(4, 3))
-        optimizer.step()
-        optimizer.zero_grad()
 
 
 def build_replay():
@@ -106,18 +81,16 @@ def build_simulator():
 
 
 def build_optimizer():
-    if case == "optimizer_with_a_method":
-        return Signum(model.parameters())
     if case == "periodic_averaging":
         from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
         from torch.distributed.optim import PostLocalSGDOptimizer
 
         return PostLocalSGDOptimizer(torch.optim.AdamW(model.parameters(), 0.02), PeriodicModelAverager(period=4))
-    if case.endswith("in_backward"):
+    if updates_in_backward:
         from torch.distributed.optim import _apply_optimizer_in_backward
 
         _apply_optimizer_in_backward(torch.optim.Adagrad, layers[0].parameters(), {"lr": 0.1})
-        return torch.optim.AdamW(layers[2].parameters(), 0.02) if case == "optimizer_in_backward" else None
+        return Signum(layers[2:].parameters()) if case == "library_state" else None
     return torch.optim.AdamW(model.parameters(), 0.02)
 
 
@@ -125,6 +98,7 @@ parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir")
 parser.add_argument("case")
 case = parser.parse_args().case
+updates_in_backward = case in ("library_state", "only_in_backward")
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 torch.manual_seed(0)
@@ -132,13 +106,11 @@ model = layers = nn.Sequential(nn.Linear(3, 8), nn.Tanh(), nn.Linear(8, 3))
 if case == "library_state":
     torch.compiler.set_stance("force_eager")  # Only the wrapper matters.
     layers.append(torch.compile(NoisyShift(), backend="eager"))
-if not case.endswith(("in_backward", "periodic_averaging", "pipeline_counter")):
+if not updates_in_backward and case != "periodic_averaging":
     model = nn.parallel.DistributedDataParallel(layers)
-torch.manual_seed(0 if case.endswith("in_backward") else rank)
+torch.manual_seed(0 if updates_in_backward else rank)
 rows = torch.randn(28, 3)
-if case == "pipeline_counter":
-    train_pipeline(build_optimizer())
-elif case in ("simulator", "prioritized_replay"):
+if case in ("simulator", "prioritized_replay"):
     train(build_optimizer(), build_simulator() if case == "simulator" else build_replay())
 else:
     train(build_optimizer())

@@ -11,13 +11,6 @@ from planned_faults import count_restarts, reach
 
 
 class Client(toy.ToyClient):
-    def train(self, start):
-        def get_batch(step):
-            return toy.get_batch(step + 100 * count_restarts() * (case == "other_batch"))
-
-        self.trainer.get_batch = get_batch
-        super().train(start)
-
     def capture(self):
         if case == "no_memory":
             raise MemoryError
@@ -29,7 +22,7 @@ class Trainer(toy.ToyTrainer):
         self.step = step
         if case == "other_rate":
             self.optimizer.param_groups[0]["lr"] = 1e-3 / (1 + count_restarts())
-        if case == "large_local":
+        if case == "own_state":
             self.model.queue.add_(torch.rand(()))
             self.model[1].p = float(self.model.queue[-1]) % 0.5
         reach(step)
@@ -40,7 +33,7 @@ def after_update(optimizer, *_):
     weight = model[0].weight
     if rank == 1 and case == "drift" and trainer.step >= 11:
         weight.data[0, 0] += 0.1
-    if case == "random_update":
+    if case == "own_state":
         weight.data.add_(torch.randn_like(weight), alpha=0.01)
     if case == "iterator":
         weight.data.mul_(1 - 0.01 / next(optimizer.state[weight].setdefault("decay", itertools.count(1))))
@@ -54,11 +47,11 @@ toy.ToyClient = Client
 toy.install()
 dist.init_process_group("gloo")
 rank = dist.get_rank()
-torch.manual_seed(rank if case == "own_weights" else 0)
+torch.manual_seed(rank if case == "own_state" else 0)
 model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Dropout(0.2), torch.nn.Linear(16, 1))
-if case == "large_local":
+if case == "own_state":
     model.queue = torch.zeros(1_000_000)
-torch.manual_seed(0 if case == "random_update" else rank)
+torch.manual_seed(rank)
 trainer = Trainer(model, torch.optim.Adam(model.parameters()), toy.get_batch, steps=22)
 trainer.optimizer.register_step_post_hook(after_update)
 trainer.fit()

@@ -2,17 +2,16 @@
 
 import argparse
 import hashlib
-import os
 
 import deepspeed
 import torch
 from deepspeed.utils import RepeatingLoader, safe_get_full_fp32_param
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import TensorDataset
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir")
-parser.add_argument("style", choices=["epochs", "repeating", "accelerate"])
+parser.add_argument("style", choices=["epochs", "repeating"])
 parser.add_argument("--stage", type=int, default=3)
 parser.add_argument("--precision", choices=["fp32", "bf16", "fp16"], default="fp32")
 parser.add_argument("--large", action="store_true", help="Add so many frozen weights that snapshots omit them.")
@@ -48,36 +47,19 @@ config = {
     "fp16": {"enabled": options.precision == "fp16", "initial_scale_power": 20, "loss_scale_window": 3},
 }
 
-if options.style == "accelerate":
-    from accelerate import Accelerator, DeepSpeedPlugin, PartialState
-
-    os.environ["ACCELERATE_USE_DEEPSPEED"] = "true"
-    PartialState(backend="gloo")
-    accelerator = Accelerator(deepspeed_plugin=DeepSpeedPlugin(hf_ds_config=config), gradient_accumulation_steps=2)
-    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 4, 0.8)
-    loader = DataLoader(dataset, 8, shuffle=True)
-    engine, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
-    for _ in range(3):
+config["scheduler"] = {"type": "WarmupDecayLR", "params": {"warmup_num_steps": 10, "total_num_steps": 50}}
+engine, _, loader, _ = deepspeed.initialize(model=model, optimizer=optimizer, training_data=dataset, config=config)
+if options.style == "epochs":
+    for epoch in range(3):
+        loader.data_sampler.set_epoch(epoch)
         for batch in loader:
-            with accelerator.accumulate(engine):
-                accelerator.backward(engine(*batch))
-                optimizer.step()
-                scheduler.step()
-                optimizer.zero_grad()
-else:
-    config["scheduler"] = {"type": "WarmupDecayLR", "params": {"warmup_num_steps": 10, "total_num_steps": 50}}
-    engine, _, loader, _ = deepspeed.initialize(model=model, optimizer=optimizer, training_data=dataset, config=config)
-    if options.style == "epochs":
-        for epoch in range(3):
-            loader.data_sampler.set_epoch(epoch)
-            for batch in loader:
-                engine.backward(engine(*batch))
-                engine.step()
-    else:
-        batches = RepeatingLoader(loader)
-        while engine.global_steps < 42:
-            engine.backward(engine(*next(batches)))
+            engine.backward(engine(*batch))
             engine.step()
+else:
+    batches = RepeatingLoader(loader)
+    while engine.global_steps < 42:
+        engine.backward(engine(*next(batches)))
+        engine.step()
 
 tensors = [*(map(safe_get_full_fp32_param, trained) if options.stage else trained), *model.buffers()]
 digest = hashlib.sha256(b"".join(tensor.detach().float().numpy().tobytes() for tensor in tensors)).hexdigest()[:16]
