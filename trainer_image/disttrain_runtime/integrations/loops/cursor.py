@@ -23,6 +23,7 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from types import GeneratorType
 from typing import Any, cast
@@ -127,13 +128,20 @@ def _record_passes(cls: type[DataLoader[Any]]) -> None:
     _ITERATE.install(begin_pass, owner=cls)
 
 
-def open_loader(loader: Any) -> Iterator[Any]:
-    """Return the real iterator of a loader, without the wrapper that a subclass may add."""
+@contextmanager
+def suspend_recording(loader: Any) -> Iterator[None]:
+    """Let a loader return its real iterators inside the block."""
     _opening.add(id(loader))
     try:
-        return _find_iterating_class(loader).__iter__(loader)
+        yield
     finally:
         _opening.discard(id(loader))
+
+
+def open_loader(loader: Any) -> Iterator[Any]:
+    """Return the real iterator of a loader, without the wrapper that a subclass may add."""
+    with suspend_recording(loader):
+        return _find_iterating_class(loader).__iter__(loader)
 
 
 def _find_iterating_class(loader: Any) -> type[DataLoader[Any]]:

@@ -25,6 +25,7 @@ from typing import Any, Protocol, TypeVar
 
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import PositionError
+from disttrain_runtime.integrations.loops.cursor import suspend_recording
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.data.recorder import DataRecorder, EpochSource, find_length
 from disttrain_runtime.system.patching import Feature, Patch, Scope
@@ -144,7 +145,8 @@ class TrainingLoader:
             return _Pass(self, listener, state, partial(iterate, loader))
 
         try:
-            with _ITERATE.apply(begin_pass, owner=type(self.loader)):
+            # With resumeLoops, a second recorder would get the states of the workers instead of this one.
+            with suspend_recording(self.loader), _ITERATE.apply(begin_pass, owner=type(self.loader)):
                 yield
         finally:
             self._thread = (0, 0)  # The script may go on with an iterator after the block.
