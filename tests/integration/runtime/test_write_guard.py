@@ -7,21 +7,34 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+from support.cases import more
+
 WRITES = """
 from pathlib import Path
 from disttrain_runtime.verification.files import RecordFiles
 from disttrain_runtime.verification.write_guard import guard_writes
 guard_writes(RecordFiles(Path.cwd() / "job"), [str(Path.cwd() / "allowed")])
 for name in ("job", "allowed", "other"):
-    Path(name, "model").write_text("")
+    {write}
 """
 
 
-def test_writable_allows_only_its_directory(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "write",
+    [
+        "Path(name, 'model').write_text('')",
+        *more("import numpy, safetensors.numpy as s; s.save_file(dict(a=numpy.ones(1)), name + '/model')"),
+        pytest.param("import torch; torch.save(1, name + '/model')", marks=[pytest.mark.torch, pytest.mark.more]),
+    ],
+    ids=["python", "safetensors", "torch"],
+)
+def test_writable_allows_only_its_directory(tmp_path: Path, write: str) -> None:
     for name in ("job", "allowed", "other", "temporary"):
         (tmp_path / name).mkdir()
     environment = {**os.environ, "TMPDIR": str(tmp_path / "temporary")}
-    command = [sys.executable, "-c", WRITES]
+    command = [sys.executable, "-c", WRITES.format(write=write)]
     result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert "disttrain verify protects files" in result.stderr
     assert {path.parent.name for path in tmp_path.glob("*/model")} == {"job", "allowed"}

@@ -1,0 +1,95 @@
+"""Loops train with `spec.strategy`, and end with the weights of an undisturbed run after a failure."""
+
+import pytest
+
+from disttrain_contract.messages import Finding, Progress
+from disttrain_contract.strategy import StrategyConfig
+from disttrain_operator.kube.observe_spec import parse_strategy
+from support.harness.local_run import with_fault
+from support.harness.script_job import ScriptJob, save_every
+
+pytestmark = [pytest.mark.torch, pytest.mark.more]
+
+
+POWER_SGD = parse_strategy({"compression": {"method": "powerSGD", "rank": 2}})
+AVERAGING = parse_strategy({"synchronization": {"method": "modelAveraging", "everySteps": 6}})
+UNEVEN_EPOCHS = """
+import torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+optimizer, step = torch.optim.SGD(model.parameters(), 0.1), 0
+while step < 20:
+    for index in range(4 + dist.get_rank()):
+        optimizer.zero_grad()
+        model(torch.full((4,), index / 4)).square().mean().backward()
+        optimizer.step()
+        step += 1
+print(f"final rank={dist.get_rank()} world=2 step={step} digest={model.module.bias.detach().numpy().tobytes().hex()}")
+dist.destroy_process_group()
+"""
+
+
+def create_job(folder, strategy, *arguments, fault="none", **settings):
+    """Take snapshots after every seventh step, and have the fault in step 26. Step 21 is between two averages."""
+    settings.setdefault("resume_loops", "--protect" not in arguments)
+    command = with_fault(fault, 1, 26, "epoch_loop.py", *arguments)
+    return ScriptJob(folder, command, strategy=strategy, snapshot_every_steps=7, **settings)
+
+
+def assert_same_result(job, undisturbed):
+    assert job.digests == undisturbed.digests == dict.fromkeys((0, 1), job.digests[0])
+    report = job.reports.progress.strategy
+    assert report == undisturbed.reports.progress.strategy
+    assert report.sent_bytes_per_step > 0 and report.saved_bytes_per_step > 0
+    assert job.instrumentation.not_recoverable == () and "differ between the ranks" not in job.log
+
+
+def test_killed_rank_under_protect(tmp_path):
+    job = create_job(tmp_path / "killed", AVERAGING, "--protect", fault="kill").run(failures=1)
+    assert_same_result(job, create_job(tmp_path, AVERAGING, "--protect").run())
+    assert (job.recovery.step, job.recovery.not_restored) == (21, ()) and job.recovery.repeated_steps >= 4
+
+
+def test_lost_pod(tmp_path):
+    job = create_job(tmp_path / "lost", AVERAGING, fault="kill", checkpoint=save_every(23))
+    assert not job.start()
+    job.memory.clear()
+    assert_same_result(job.run(), create_job(tmp_path, AVERAGING).run())
+    assert (job.reports.restores[-1].source, job.recovery.not_restored) == ("volume", ())
+    assert job.recovery.repeated_steps >= 2
+
+
+@pytest.mark.parametrize("strategy", [POWER_SGD, AVERAGING], ids=StrategyConfig.describe_methods)
+def test_nan_is_healed(tmp_path, strategy):
+    job = create_job(tmp_path / "damaged", strategy, fault="nan").run(failures=1)
+    assert_same_result(job, create_job(tmp_path, strategy).run())
+    assert job.reports.of(Finding)[-1].failure_class == "NonFinite"
+    assert "resuming at step 21 from a snapshot in memory" in job.log
+
+
+@pytest.mark.parametrize(
+    ("arguments", "resume_loops", "message"),
+    [([], False, "set spec.recovery.resumeLoops"), (["--fsdp"], True, "as with FSDP or DeepSpeed")],
+)
+def test_script_is_refused(tmp_path, arguments, resume_loops, message):
+    job = create_job(tmp_path, POWER_SGD, *arguments, resume_loops=resume_loops)
+    assert not job.start() and job.reports.all_failed_with(message)
+    assert not any(progress.step for progress in job.reports.of(Progress))
+
+
+def test_other_strategy_is_another_run(tmp_path):
+    create_job(tmp_path, AVERAGING).run()
+    for policy, message in (
+        ("IfUnchanged", "the strategy was modelAveraging,every_steps=6 and is now none"),
+        ("Always", "DDP would never make them equal again"),
+    ):
+        job = create_job(tmp_path, StrategyConfig(), checkpoint=save_every(1000, resume=policy))
+        assert not job.start() and job.reports.all_failed_with(message)
+
+
+def test_epochs_of_different_lengths(tmp_path):
+    (tmp_path / "train.py").write_text(UNEVEN_EPOCHS)
+    job = ScriptJob(tmp_path, ["python", "train.py"], strategy=AVERAGING, resume_loops=True).run()
+    assert job.digests[0] == job.digests[1]
+    assert "not all ranks have ended an epoch" in job.instrumentation.message

@@ -1,0 +1,214 @@
+"""Runs an unchanged script on forked ranks, with the test in the role of the agent and the planner.
+
+The ranks get the environment and the entry point that an agent gives them, but nothing has to import torch. Use this
+for what the ranks do by themselves, and `LocalRun` for a decision of the agent or the planner.
+
+Example:
+    job = ScriptJob(tmp_path, with_fault("kill", 1, 25, "ddp_loop.py"), resume_loops=True, snapshot_every_steps=7)
+    job.run(failures=1)
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import sys
+import time
+import uuid
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from typing import Any
+
+from dev.ports import allocate_port
+from disttrain_contract import env as contract
+from disttrain_contract.env import CheckpointConfig, RunConfig, WorkerEnv
+from disttrain_contract.messages import Finding, Instrumentation, Membership, RecoveryReport, decode_rank_message
+from disttrain_runtime.agent.forkserver import script
+from disttrain_runtime.agent.launch import build_rank_specs
+from disttrain_runtime.agent.snapshot_memory import SnapshotMemory
+from disttrain_runtime.checkpoint.step_rows import StepRowWriter
+from disttrain_runtime.rank.heartbeat import HeartbeatPage
+from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT, RankMessages
+
+PEER_SECONDS = 5.0
+"""How long the peers of a failed rank may take to notice it and exit."""
+
+
+def save_every(steps: int, **settings: Any) -> CheckpointConfig:
+    """Return settings with which each checkpoint is committed before the next step."""
+    return CheckpointConfig(every_steps=steps, asynchronous=False, **settings)
+
+
+class ScriptJob:
+    """A job with one pod.
+
+    Args:
+        folder: The working directory. The job's directory is `folder/job`, so another job in this folder resumes.
+        command: A command that starts with `python`.
+        ranks: The number of ranks.
+        env: Further variables for the ranks.
+        settings: Fields of `RunConfig`.
+
+    Attributes:
+        reports: The messages of all starts.
+        memory: The pod's snapshots. Clear it to lose the pod.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        command: Sequence[str | Path],
+        *,
+        ranks: int = 2,
+        env: Mapping[str, str] | None = None,
+        **settings: Any,
+    ) -> None:
+        self.folder, self.job_dir = folder, folder / "job"
+        self.job_dir.mkdir(parents=True, exist_ok=True)
+        self.reports, self.memory = RankMessages(), SnapshotMemory()
+        weakref.finalize(self, self.memory.clear)
+        settings.setdefault("checkpoint", CheckpointConfig(every_steps=1000))
+        self._worker = WorkerEnv(
+            job="job", job_uid=uuid.uuid4().hex, namespace="test", pod_name="job-0", pod_uid="pod", pod_ip="127.0.0.1",
+            node_name="node", worker_index=0, workers=1, operator_url="", checkpoint_mount=str(folder),
+            run=RunConfig(command=tuple(map(str, command)), **settings),
+        )  # fmt: skip
+        self._ranks, self._env = ranks, env or {}
+        self._incarnation = self._damaged_step = 0
+        self._log = folder / f"{self._worker.job_uid}.log"
+        self._log.touch()
+
+    @property
+    def log(self) -> str:
+        """The output of all ranks in all starts."""
+        return self._log.read_text(errors="replace")
+
+    @property
+    def digests(self) -> dict[int, str]:
+        """The final digest that each rank has printed."""
+        from support.harness.local_run import parse_digests  # Each rank would otherwise import the CLI.
+
+        digests = parse_digests(self.log)
+        assert len(digests) == self._ranks
+        return digests
+
+    @property
+    def instrumentation(self) -> Instrumentation:
+        """The last such message of rank 0."""
+        return self.reports.of(Instrumentation, 0)[-1]
+
+    @property
+    def recovery(self) -> RecoveryReport:
+        """The checks of the last restore."""
+        return self.reports.of(RecoveryReport)[-1]
+
+    def assert_restored(self, source: str, step: int, *, repeated_steps: int) -> None:
+        """Assert that the last recovery restored all state, and that this many steps had their earlier losses."""
+        assert (source, step) in [(restore.source, restore.step) for restore in self.reports.restores]
+        report = self.recovery
+        assert (report.step, report.repeated_steps) == (step, repeated_steps), report
+        assert not (report.not_restored or report.unchecked or report.doubt or report.difference), report
+
+    def run(self, failures: int = 0) -> ScriptJob:
+        """Assert that this many starts fail, and that the next one succeeds."""
+        for _ in range(failures):
+            assert not self.start(), "the start has not failed"
+        assert self.start(), "the start has failed"
+        return self
+
+    def start(self, until: Callable[[], object] = lambda: False, **membership: Any) -> bool:
+        """Run the next incarnation, and return whether all ranks have succeeded.
+
+        Args:
+            until: Is called repeatedly. The ranks are killed when it returns true, or when they wait after a `Finding`.
+            membership: Further fields of `Membership`.
+        """
+        self._incarnation += 1
+        members = Membership(
+            incarnation=self._incarnation, workers=1, processes_per_worker=self._ranks, master_addr="127.0.0.1",
+            master_port=allocate_port(), secret="secret", damaged_step=self._damaged_step, **membership,
+        )  # fmt: skip
+        self._damaged_step, printed = 0, len(self.log)
+        with ExitStack() as stack:
+            stack.callback(lambda: print(f"--- start {self._incarnation}\n{self.log[printed:][-6000:]}"))
+            rows = stack.enter_context(closing(StepRowWriter(self.job_dir)))
+            stack.callback(rows.drain, DEADLINE)
+            pod = dict(rows.environment)
+            if self._worker.run.recovers_from_memory:
+                pod[contract.SHARD_FILES] = self.memory.get_paths(self._ranks)
+            ranks = [
+                stack.enter_context(closing(_Rank(spec.argv, {**spec.environment, **pod}, self._log)))
+                for spec in build_rank_specs(self._worker, members, 0, self._env)
+            ]
+            return self._supervise(ranks, until)
+
+    def _supervise(self, ranks: list[_Rank], until: Callable[[], object]) -> bool:
+        deadline = time.monotonic() + 2 * DEADLINE
+        while True:
+            codes = [rank.process.exitcode for rank in ranks]
+            for number, rank in enumerate(ranks):
+                for event, body in map(decode_rank_message, rank.read_lines()):
+                    self.reports.messages.append((number, event, body))
+                    if isinstance(body, Finding) and body.is_waiting:
+                        self._damaged_step = body.step
+            if None not in codes or self._damaged_step or until():
+                return set(codes) == {0}
+            if any(codes):
+                deadline = min(deadline, time.monotonic() + PEER_SECONDS)
+            if time.monotonic() > deadline:
+                assert any(codes), "the ranks hang"
+                return False
+            time.sleep(0.02)
+
+
+def run_plain(folder: Path, command: Sequence[str | Path]) -> ScriptJob:
+    """Run a script in `folder/plain` without any part of the runtime attached, as torchrun would."""
+    return ScriptJob(folder / "plain", command, instrumentation="None").run()
+
+
+class _Rank:
+    def __init__(self, argv: Sequence[str], environment: dict[str, str], log: Path) -> None:
+        self._page, self._unread = HeartbeatPage(), b""
+        self._page.set_tolerated(())
+        self._socket, theirs = socket.socketpair()
+        environment[contract.HEARTBEAT_FILE] = self._page.path
+        self.process = MP_CONTEXT.Process(target=_run_script, args=(argv, environment, theirs, log))
+        with theirs:
+            self.process.start()
+
+    def read_lines(self) -> list[bytes]:
+        with suppress(BlockingIOError):
+            while data := self._socket.recv(2**16, socket.MSG_DONTWAIT):
+                self._unread += data
+        *lines, self._unread = self._unread.split(b"\n")
+        return lines
+
+    def close(self) -> None:
+        self.process.kill()
+        self.process.join()
+        self._socket.close()
+        self._page.close()
+
+
+def _run_script(argv: Sequence[str], environment: dict[str, str], channel: socket.socket, log: Path) -> None:
+    import numpy as np
+    import torch
+
+    os.chdir(log.parent)
+    for number in (1, 2):
+        os.dup2(os.open(log, os.O_WRONLY | os.O_APPEND), number)
+    sys.stdout, sys.stderr = (os.fdopen(number, "w", buffering=1, closefd=False) for number in (1, 2))
+    fd = channel.detach()
+    os.environ.update(environment | {contract.REPORT_FD: str(fd), contract.REPORT_INODE: str(os.fstat(fd).st_ino)})
+    # A script without seeds would otherwise draw the fork server's numbers in every start.
+    np.random.seed()
+    torch.seed()
+    # The fork server has imported Opacus, which configures logging and makes the runtime treat a script as private.
+    sys.modules.pop("opacus", None)
+    logging.root.handlers.clear()
+    logging.root.setLevel(logging.WARNING)
+    sys.path.insert(0, "")  # The script's folder replaces this entry.
+    script.leave(script.main(argv, os.environ))
