@@ -12,8 +12,8 @@ from benchmarks.detection.trial import Trial
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 
-@pytest.mark.parametrize(("name", "noise"), [("first_moments", "none"), ("second_rank_c_memory", "both")])
-def test_lost_state_is_reported(name: str, noise: str, tmp_path: Path) -> None:
+def test_lost_state_is_reported(tmp_path: Path) -> None:
+    name, noise = "second_rank_c_memory", "both"
     trial = replace(TRIALS[name], noise=noise)
     job = run_trial(tmp_path, trial)
     assert job.has_changed

@@ -32,6 +32,7 @@ def product(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return export_product(None, tmp_path_factory.mktemp("product"))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("seed", HABITS)
 def test_script_is_not_worse_than_under_torchrun(seed: int, product: Path, tmp_path: Path) -> None:
     # A process has one fork server, and the ranks of other tests need other modules in it.

@@ -10,7 +10,7 @@ from benchmarks.optimizers.__main__ import RESULTS, measure_library
 from benchmarks.optimizers.catalog import LIBRARIES
 from benchmarks.optimizers.trial import EXACT, SILENT
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = [pytest.mark.torch, pytest.mark.release]
 
 
 @pytest.mark.parametrize("library", [name for name in LIBRARIES if name != "torch"])

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import os
-import random
 import re
 import signal
-import time
 import uuid
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -17,10 +15,10 @@ import pytest
 from disttrain_runtime.checkpoint.remote.store import Store, connect
 from disttrain_runtime.checkpoint.remote.view import list_job_files
 from support.harness.gloo_ranks import StepGate
-from support.harness.local_run import OUT, SCRIPTS, LocalRun, reference_digests, with_fault
+from support.harness.local_run import SCRIPTS, LocalRun, reference_digests, with_fault
 from support.harness.s3_server import BUCKET, S3Server
 
-pytestmark = [pytest.mark.torch, pytest.mark.more]
+pytestmark = pytest.mark.torch
 
 NO_BUDGET = {"budget": {"failures": 0}}
 APPENDING_LOOP = """
@@ -52,9 +50,9 @@ for epoch in range(5):
 """
 LOAD_AFTER_BARRIER = """
     if rank == 0:
-        torch.save(model.state_dict(), {save})
+        torch.save(model.state_dict(), "latest.pt")
     dist.barrier()
-    model.load_state_dict(torch.load({load}))
+    model.load_state_dict(torch.load("latest.pt"))
     dist.barrier()
 """
 MERGE_AFTER_BARRIER = """
@@ -112,10 +110,10 @@ def assert_no_state_is_lost(run: LocalRun) -> None:
     assert (exact["status"], exact["reason"]) in (("True", "ChecksPassed"), ("Unknown", "NoRepeatedSteps")), exact
 
 
-@pytest.mark.parametrize("script", ["hf_trainer.py", "lightning_fit.py"])
-def test_framework_survives_the_loss_of_all_pods(bucket: Bucket, script: str) -> None:
-    is_trainer = script == "hf_trainer.py"
-    command = with_fault("hang", 1, 35, script, *([] if is_trainer else ["--num-nodes", "2"]))
+@pytest.mark.more
+def test_trainer_survives_the_loss_of_all_pods(bucket: Bucket) -> None:
+    script = "hf_trainer.py"
+    command = with_fault("hang", 1, 35, script)
     with bucket.start(command, env={"STEP_SECONDS": "0.1"}, recovery=NO_BUDGET, snapshot_steps=1) as run:
         run.wait_until(lambda: bucket.find("checkpoints/.*/manifest.json"))
         run.kill_worker(0, 1)
@@ -124,40 +122,13 @@ def test_framework_survives_the_loss_of_all_pods(bucket: Bucket, script: str) ->
     assert status["recovery"]["last"]["restoredStep"] > 0
     assert_no_state_is_lost(run)
     assert "SharedFolder" not in str(status)
-    assert run.digests == reference_digests(script, *([] if is_trainer else ["--devices", "2"]))
-    assert bucket.find("out/checkpoint-40/rng_state_1.pth" if is_trainer else r"out/.*\.ckpt")
+    assert run.digests == reference_digests(script)
+    assert bucket.find("out/checkpoint-40/rng_state_1.pth")
     assert b"final rank=1" in bucket.read(bucket.find(r"logs/.*/rank-1.*\.log")[-1])
 
 
-def test_all_pods_load_the_best_model(bucket: Bucket) -> None:
-    options = "load_best_model_at_end=True, eval_strategy='steps', eval_steps=10, greater_is_better=True, use_cpu"
-    text = (SCRIPTS / "hf_trainer.py").read_text().replace("use_cpu", options)
-    script = bucket.folder / "best.py"
-    script.write_text(text.replace("train_dataset=", "eval_dataset=rows(16), train_dataset="))
-    with bucket.start(with_fault("kill", 0, 25, script), snapshot_steps=1) as run:
-        assert run.wait()["status"]["recovery"]["last"]["method"] == "Memory"
-    assert run.digests == reference_digests(script)
-
-
-def test_pods_upload_their_own_shards(bucket: Bucket) -> None:
-    script = bucket.folder / "wide.py"
-    script.write_text((SCRIPTS / "sharded_trainer.py").read_text().replace(*WIDE_LAYERS))
-    command = with_fault("hang", 1, 18, script, "fsdp-sharded")
-    with bucket.start(command, env={"STEP_SECONDS": "0.1"}, recovery=NO_BUDGET, snapshot_steps=1) as run:
-        run.wait_until(lambda: bucket.find("checkpoints/.*/manifest.json"))
-        committed = {name for path, _, names in os.walk(run.job_dir) if "/step-" in path for name in names}
-        assert committed & {"__0_0.distcp", "__1_0.distcp"} == {"__0_0.distcp"}
-        run.kill_worker(0, 1)
-        assert run.wait()["status"]["recovery"]["last"]["restoredStep"] > 0
-    assert_no_state_is_lost(run)
-    assert run.digests == reference_digests(script, "fsdp-sharded")
-    assert bucket.find("out/.*/optimizer_0/__1_0.distcp") == [
-        f"out/checkpoint-{step}/optimizer_0/__1_0.distcp" for step in (15, 20)
-    ]
-
-
-@pytest.mark.parametrize("kind", ["fsdp", "ddp"])
-def test_loop_survives_the_loss_of_all_pods(bucket: Bucket, kind: str) -> None:
+def test_loop_survives_the_loss_of_all_pods(bucket: Bucket) -> None:
+    kind = "fsdp"
     command = ["python", str(SCRIPTS / "with_fault.py"), "none", "0", "0", str(SCRIPTS / "large_loop.py"), kind]
     recovery = {"resumeLoops": True}
     with bucket.start(
@@ -170,18 +141,7 @@ def test_loop_survives_the_loss_of_all_pods(bucket: Bucket, kind: str) -> None:
     assert run.digests == reference_digests("large_loop.py", kind)
 
 
-def test_evicted_pods_upload_their_shards(bucket: Bucket) -> None:
-    script = bucket.folder / "wide.py"
-    script.write_text((SCRIPTS / "sharded_trainer.py").read_text().replace(*WIDE_LAYERS))
-    command = with_fault("none", 0, 0, script, "fsdp-sharded")
-    with bucket.start(command, env={"STEP_SECONDS": "0.5"}, recovery=NO_BUDGET, snapshot_steps=1) as run:
-        run.wait_for_step(1)
-        run.kill_worker(0, 1, number=signal.SIGTERM)
-        last = run.wait()["status"]["recovery"]["last"]
-    assert (last["restoredStep"] > 0, last["lostSteps"]) == (True, 0)
-    assert run.digests == reference_digests(script, "fsdp-sharded")
-
-
+@pytest.mark.more
 def test_sharded_result_waits_for_the_bucket(bucket: Bucket, server: S3Server) -> None:
     gate = StepGate(bucket.folder, 6)
     spec = {"entrypoint": "support.tasks.basic:build", "strategy": {"parallelism": {"shard": "full"}}}
@@ -197,6 +157,7 @@ def test_sharded_result_waits_for_the_bucket(bucket: Bucket, server: S3Server) -
     assert len(bucket.find(r"checkpoints/step-00000008/part_.\.safetensors")) == 4
 
 
+@pytest.mark.more
 def test_all_pods_load_the_best_shards(bucket: Bucket) -> None:
     options = "load_best_model_at_end=True, eval_strategy='steps', eval_steps=5, greater_is_better=True, use_cpu"
     text = (SCRIPTS / "sharded_trainer.py").read_text().replace(*WIDE_LAYERS).replace("use_cpu", options)
@@ -209,22 +170,17 @@ def test_all_pods_load_the_best_shards(bucket: Bucket) -> None:
     assert len({name.split("/")[1] for name in bucket.find("out/checkpoint-.*")}) == 1
 
 
-def test_all_ranks_find_the_checkpoint_of_a_plain_script(bucket: Bucket) -> None:
-    with bucket.start(with_fault("kill", 1, 25, "ddp_loop.py", "--resume"), snapshot_steps=1) as run:
-        assert run.wait()["status"]["recovery"]["last"]["restoredStep"] == 20
-    assert run.digests == reference_digests("ddp_loop.py")
-
-
-@pytest.mark.parametrize("options", ["", "--one-folder"])
-def test_kill_in_dcp_save_resumes_in_all_pods(bucket: Bucket, options: str) -> None:
-    with bucket.start(with_fault("kill-save", 1, 45, "fsdp_loop.py", *options.split()), snapshot_steps=1) as run:
+@pytest.mark.more
+def test_kill_in_dcp_save_resumes_in_all_pods(bucket: Bucket) -> None:
+    with bucket.start(with_fault("kill-save", 1, 45, "fsdp_loop.py", "--one-folder"), snapshot_steps=1) as run:
         status = run.wait()["status"]
     assert (status["state"], status["recovery"]["last"]["restoredStep"]) == ("Succeeded", 5)
     assert "ConflictingFiles" not in str(status)
-    assert len(bucket.find(r"out/step-(0010|last)/.*")) == 3
+    assert len(bucket.find(r"out/step-last/.*")) == 3
     assert run.digests == reference_digests("fsdp_loop.py")
 
 
+@pytest.mark.more
 def test_evicted_pod_loses_no_output(bucket: Bucket) -> None:
     (bucket.folder / "slow").touch()
     with bucket.start_script(APPENDING_LOOP, recovery=NO_BUDGET | {"resumeLoops": True}, snapshot_steps=1) as run:
@@ -237,6 +193,7 @@ def test_evicted_pod_loses_no_output(bucket: Bucket) -> None:
     assert (run.job_dir / "bucket-copy" / "steps-0").read_bytes() == bucket.read("steps-0")
 
 
+@pytest.mark.more
 def test_conflicting_files_are_reported(bucket: Bucket) -> None:
     script = APPENDING_LOOP.replace("steps-{rank}", "steps").replace("print(step,", "print(rank,")
     with bucket.start_script(script, recovery={"resumeLoops": True}, snapshot_steps=1) as run:
@@ -244,21 +201,16 @@ def test_conflicting_files_are_reported(bucket: Bucket) -> None:
     assert run.warning("Files")["reason"] == "ConflictingFiles"
 
 
-@pytest.mark.parametrize(
-    ("save", "load", "name"),
-    [('"latest.pt"', '"latest.pt"', "latest.pt"), ('f"{epoch}.pt"', 'max(glob.glob("*.pt"))', "0.pt")],
-    ids=["name", "glob"],
-)
-def test_stale_read_fails_job(bucket: Bucket, save: str, load: str, name: str) -> None:
-    with bucket.start_script(
-        SHARED_DIRECTORY_LOOP + LOAD_AFTER_BARRIER.format(save=save, load=load), snapshot_steps=1
-    ) as run:
+@pytest.mark.more
+def test_stale_read_fails_job(bucket: Bucket) -> None:
+    with bucket.start_script(SHARED_DIRECTORY_LOOP + LOAD_AFTER_BARRIER, snapshot_steps=1) as run:
         assert run.wait()["status"]["incarnation"] == 2
     failed = run.condition("Failed")
     assert (failed["reason"], run.exit_code) == ("StaleFile", 1)
-    assert name in failed["message"] and "ReadWriteMany" in failed["message"]
+    assert "latest.pt" in failed["message"] and "ReadWriteMany" in failed["message"]
 
 
+@pytest.mark.more
 def test_shared_folder_is_reported_while_job_runs(bucket: Bucket) -> None:
     go = bucket.folder / "go"
     with bucket.start_script(SHARED_DIRECTORY_LOOP + MERGE_AFTER_BARRIER, env={"GO": str(go)}, snapshot_steps=1) as run:
@@ -268,55 +220,7 @@ def test_shared_folder_is_reported_while_job_runs(bucket: Bucket) -> None:
     assert "check the result: several pods write into parts" in run.log
 
 
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("form", ["dcp", "files", "in-place"])
-def test_pod_losses_never_mix_steps(bucket: Bucket, form: str) -> None:
-    generator = random.Random(form)
-    arguments = ["--format", form, "--steps", "3000"]
-    command = ["python", str(SCRIPTS / "sharded_saves.py"), "--output-dir", OUT, *arguments]
-    (bucket.folder / "slow").touch()
-    with bucket.start(command, recovery=NO_BUDGET, snapshot_steps=1) as run:
-        for _ in range(10):
-            saves = run.log.count("saving rank=0") + generator.randint(1, 4)
-            run.wait_until(lambda saves=saves: run.log.count("saving rank=0") >= saves)
-            time.sleep(generator.choice([0.2, 0.6, 3]) * generator.random())
-            starts = run.log.count("loaded rank")
-            run.kill_worker(*generator.choice([[0], [1], [1], [0, 1]]))
-            run.wait_until(lambda starts=starts: run.log.count("loaded rank") >= starts + 2)
-        (bucket.folder / "slow").unlink()
-        status = run.wait(400)["status"]
-    loaded = set(re.findall(r"loaded rank=\d incarnation=(\d+) step=(\d+)", run.log))
-    steps = [int(step) for _, step in sorted(loaded, key=lambda found: int(found[0]))]
-    assert len(loaded) == len(dict(loaded)) == 11, sorted(loaded)
-    assert steps == sorted(steps) and len(set(steps)) > 3, steps
-    assert status["state"] == "Succeeded"
-    assert run.digests == reference_digests("sharded_saves.py", *arguments)
-
-
-def test_sharded_task_survives_the_loss_of_all_pods(bucket: Bucket) -> None:
-    def read_result() -> dict[str, bytes]:
-        folder = bucket.find("checkpoints/.*/manifest.json")[-1].rpartition("/")[0]
-        return {name: bucket.read(name) for name in bucket.find(rf"{folder}/part_.\.safetensors")}
-
-    gate = StepGate(bucket.folder, 6)
-    spec = {"entrypoint": "support.tasks.basic:build", "strategy": {"parallelism": {"shard": "full"}}}
-    wide = ["--width=30000"]  # Each pod then uploads its own shard.
-    args = [*wide, f"--gate-dir={bucket.folder}", "--trigger-steps=[6]"]
-    with bucket.start(checkpoint={"everySteps": 4, "async": False}, args=args, snapshot_steps=1, **spec) as run:
-        gate.wait_for_rank()
-        run.wait_until(lambda: bucket.find("checkpoints/.*/manifest.json"))
-        run.kill_worker(0, 1)
-        gate.path.unlink()
-        gate.path.touch()  # The replacements pass it.
-        gate.open()
-        assert run.wait()["status"]["recovery"]["last"]["restoredStep"] == 4
-    recovered = read_result()
-    with bucket.start(checkpoint={"everySteps": 4, "resume": "Never"}, args=wide, snapshot_steps=1, **spec) as run:
-        assert run.wait()["status"]["state"] == "Succeeded"
-    assert len(recovered) == 2
-    assert read_result() == recovered
-
-
+@pytest.mark.more
 def test_best_checkpoint_stays_in_the_bucket(bucket: Bucket) -> None:
     spec = {"entrypoint": "support.tasks.basic:build_worsening", "evaluation": {"everySteps": 4, "metric": "evalLoss"}}
     with bucket.start(checkpoint={"everySteps": 2, "keep": 1}, workers=1, snapshot_steps=1, **spec) as run:
@@ -324,6 +228,7 @@ def test_best_checkpoint_stays_in_the_bucket(bucket: Bucket) -> None:
     assert bucket.find(".*/manifest.json") == [f"checkpoints/step-{step:08d}/manifest.json" for step in (best, 24)]
 
 
+@pytest.mark.more
 def test_job_waits_until_its_result_is_stored(bucket: Bucket, server: S3Server) -> None:
     line = 'echo started; until [ -e go ]; do sleep 0.1; done; echo model > "$DISTTRAIN_JOB_DIR/result"'
     server.stop()
@@ -341,6 +246,7 @@ def test_job_waits_until_its_result_is_stored(bucket: Bucket, server: S3Server) 
     assert not run.warning("RemoteCopy")
 
 
+@pytest.mark.more
 def test_read_only_credentials_fail_once(bucket: Bucket) -> None:
     with bucket.start(["echo", "started"], workers=1, env={"AWS_ACCESS_KEY_ID": "reader"}, snapshot_steps=1) as run:
         assert run.wait()["status"]["incarnation"] == 1

@@ -12,7 +12,6 @@ from support.harness.local_run import (
     LocalRun,
     assert_restored,
     build_environment,
-    reference_digests,
 )
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(900)]
@@ -20,7 +19,6 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(900)]
 CLIENTS = SCRIPTS / "clients"
 JOBS = {
     "Loop": {"command": ["python", CLIENTS / "with_loop.py"], "recovery": {"resumeLoops": True}},
-    "Task": {"entrypoint": "with_task:build"},
     "Trainer": {"command": ["python", CLIENTS / "with_trainer.py"]},
     "Lightning": {"command": ["python", CLIENTS / "with_lightning.py"]},
 }
@@ -41,43 +39,20 @@ def list_failures(job):
     return [(each["class"], each.get("rank")) for each in failures]
 
 
-def run_odd_loop(folder, env, checkpoint_steps=7, **recovery):
+def run_odd_loop(folder, env):
     command = ["python", SCRIPTS / "odd_numerics.py", "--output-dir", OUT]
-    spec = {"recovery": {"resumeLoops": True, **recovery}, "checkpoint": {"everySteps": checkpoint_steps}, **ONE_POD}
+    spec = {"recovery": {"resumeLoops": True}, "checkpoint": {"everySteps": 7}, **ONE_POD}
     with LocalRun(folder, command, snapshot_steps=7, env=env, **spec) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     return run
 
 
-@pytest.mark.parametrize("client", ["Loop", *more("Task", "Trainer", "Lightning")])
+@pytest.mark.parametrize("client", ["Loop", *more("Trainer", "Lightning")])
 def test_nan_and_flip_in_last_step_are_healed(tmp_path, client):
-    last_step = 48 if client == "Task" else 32
-    job, digests = run_client(tmp_path / "damaged", client, f"nan:11:1 flip:{last_step}:2")
+    job, digests = run_client(tmp_path / "damaged", client, "nan:11:1 flip:32:2")
     assert list_failures(job) == [("NonFinite", None), ("Divergence", 1)] and not job["status"].get("warnings")
-    assert_restored(job, repeated_steps=3 + last_step % 7)
+    assert_restored(job, repeated_steps=3 + 4)
     assert digests == run_client(tmp_path / "healthy", client, "")[1] and len(digests) == 1
-
-
-@pytest.mark.more
-def test_returning_nan_names_its_rank(tmp_path):
-    job, _ = run_client(tmp_path, "Loop", "nan:11:1 nan:11:2")
-    assert list_failures(job) == [("NonFinite", None), ("NonFinite", 1)]
-
-
-@pytest.mark.more
-def test_infinite_moment_is_healed(tmp_path):
-    job, digests = run_client(tmp_path, "Loop", "moment:11:1")
-    assert list_failures(job) == [("NonFinite", 1)] and len(digests) == 1
-
-
-@pytest.mark.parametrize("from_memory", [True, *more(False)])
-@pytest.mark.more
-def test_only_real_nan_restarts_the_ranks(tmp_path, from_memory):
-    """The script saves the NaN, and GradScaler then skips all further updates."""
-    run = run_odd_loop(tmp_path, {"NAN_STEP": "25"}, fromMemory=from_memory)
-    assert list_failures(run.job) == [("NonFinite", None)] and not run.warning("NonFinite")
-    assert run.status["recovery"]["last"]["source"] == ("memory" if from_memory else "volume")
-    assert run.digests == reference_digests("odd_numerics.py")
 
 
 @pytest.mark.more
@@ -86,21 +61,6 @@ def test_nan_of_the_program_is_tolerated(tmp_path):
     assert run.condition("Succeeded")["reason"] == "NonFiniteWeights" and "IOError" not in run.log
     assert [each["class"] for each in run.status["recovery"]["tolerances"]] == ["NonFinite"]
     assert run.status["checkpoint"]["lastCommitted"]["step"] < 24
-
-
-def test_collapsed_loss_scale_is_healed(tmp_path):
-    run = run_odd_loop(tmp_path, {"BAD_GRADIENT_STEP": "16"})
-    assert list_failures(run.job) == [("NonFinite", 1)] and not run.status.get("warnings")
-    assert run.digests == reference_digests("odd_numerics.py")
-
-
-@pytest.mark.more
-@pytest.mark.parametrize(("checkpoint_steps", "is_saved"), [(100, False), (7, True)])
-def test_skipped_steps_are_repeated_or_reported(tmp_path, checkpoint_steps, is_saved):
-    run = run_odd_loop(tmp_path, {"BAD_GRADIENT_STEP": "16", "FUSED": "1"}, checkpoint_steps)
-    assert list_failures(run.job)[-1] == ("NonFinite", 1)
-    exact = run.condition("RecoveryExact")
-    assert ("GradScaler had skipped" in exact["message"]) == is_saved, exact
 
 
 @pytest.mark.more

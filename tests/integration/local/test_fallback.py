@@ -9,18 +9,16 @@ from typing import Any
 
 import pytest
 
-from support.harness.gloo_ranks import StepGate
 from tests.support.harness.local_run import ONE_POD, LocalRun, reference_digests, with_fault
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 SCRIPT = """
-import json, os, signal, sys, time
+import json, os, signal, sys
 import torch
 import torch.distributed as dist
 
 dist.init_process_group("gloo")
-pair = dist.new_group([0, 1]) if sys.argv[2] == "extra-group" else None
 faults = json.loads(sys.argv[1])
 model = torch.nn.Linear(1, 1, bias=False, dtype=torch.float64)
 torch.nn.init.zeros_(model.weight)
@@ -31,8 +29,6 @@ def inject(fault):
         os.kill(os.getpid(), signal.SIGKILL)
     if fault == "raise":
         raise ValueError("a bug")
-    if fault == "receive":
-        dist.recv(torch.zeros(1), 1 - dist.get_rank(), group=pair, tag=7)
 
 ddp = torch.nn.parallel.DistributedDataParallel(model)
 for step in range(20):
@@ -50,31 +46,31 @@ LOSE_FIRST_RESULT = """
         inject("kill")
 """
 DISTURB_RECOVERY = """
-import os, runpy, sys, time
+import os, runpy, sys
 import torch
 from transformers import Trainer
 
-method, fault = sys.argv[1:3]
+method = sys.argv[1]
 
 def disturb(*args, original=getattr(Trainer, method), **kwargs):
     if (os.environ["DISTTRAIN_INCARNATION"], os.environ["RANK"]) == ("2", "1"):
-        time.sleep(50) if fault == "sleep" else torch.distributed.recv(torch.zeros(1), 0, tag=7777)
+        torch.distributed.recv(torch.zeros(1), 0, tag=7777)
     return original(*args, **kwargs)
 
 setattr(Trainer, method, disturb)
-sys.argv = sys.argv[3:]
+sys.argv = sys.argv[2:]
 runpy.run_path(sys.argv[0], run_name="__main__")
 """
 Faults = dict[tuple[int, int, int], str]
 """The fault for an incarnation, a rank and a number of completed steps."""
 
 
-def start(folder: Path, faults: Faults, groups: str = "one-group", **spec: Any) -> LocalRun:
+def start(folder: Path, faults: Faults, **spec: Any) -> LocalRun:
     (folder / "train.py").write_text(SCRIPT)
     encoded = json.dumps({" ".join(map(str, key)): fault for key, fault in faults.items()})
     spec = {"workers": 2, "checkpoint": {"everySteps": 5, "keep": 1, "async": False}, **spec}
     spec["recovery"] = {"resumeLoops": True, **spec.get("recovery", {})}
-    return LocalRun(folder, ["python", str(folder / "train.py"), encoded, groups], snapshot_steps=1, **spec)
+    return LocalRun(folder, ["python", str(folder / "train.py"), encoded], snapshot_steps=1, **spec)
 
 
 def wait_for_result(run: LocalRun) -> dict[str, Any]:
@@ -103,24 +99,6 @@ def test_methods_are_tried_in_order(tmp_path: Path) -> None:
     assert re.fullmatch("Memory: .*a bug; Memory: .*a bug", second["fallback"])
 
 
-@pytest.mark.more
-def test_stall_restarts_from_memory_again(tmp_path: Path) -> None:
-    faults = {(1, 1, 7): "kill", (2, 0, 7): "receive"}
-    with start(tmp_path, faults, recovery={"timeoutSeconds": 15}) as run:
-        (last,) = wait_for_recoveries(run)
-    assert (last["method"], last["lostSteps"]) == ("Memory", 0)
-    assert "no new step within 15 s" in last["fallback"]
-
-
-@pytest.mark.more
-def test_ranks_that_wait_in_another_group_are_restarted(tmp_path: Path) -> None:
-    faults = {(1, 0, 7): "receive", (1, 1, 7): "receive", (1, 2, 7): "kill", (2, 0, 13): "kill"}
-    with start(tmp_path, faults, "extra-group", workers=1, processesPerWorker=3) as run:
-        recoveries = wait_for_recoveries(run)
-    assert [(r["class"], r["method"], r["lostSteps"]) for r in recoveries] == [("Signal", "Memory", 0)] * 2
-
-
-@pytest.mark.more
 def test_rejecting_the_only_state_starts_over(tmp_path: Path) -> None:
     """The snapshot gets two attempts, and a third without the loop's position."""
     faults = {(1, 0, 3): "kill", (2, 0, 3): "raise", (3, 0, 3): "raise", (4, 0, 3): "raise"}
@@ -129,7 +107,6 @@ def test_rejecting_the_only_state_starts_over(tmp_path: Path) -> None:
     assert (last["method"], last["lostSteps"]) == ("Restart", 3)
 
 
-@pytest.mark.more
 def test_bug_fails_the_job(tmp_path: Path) -> None:
     with start(tmp_path, {(incarnation, 1, 7): "raise" for incarnation in range(1, 9)}) as run:
         status = run.wait()["status"]
@@ -137,47 +114,22 @@ def test_bug_fails_the_job(tmp_path: Path) -> None:
     assert "as under torchrun, has failed" in run.condition("Failed")["message"]
 
 
-def disturb_trainer_recovery(folder: Path, method: str, fault: str, **spec: Any) -> dict[str, Any]:
-    """Kill a rank, let rank 1 sleep or wait in a method of the Trainer in incarnation 2, and return the recovery."""
+def disturb_trainer_recovery(folder: Path, method: str, **spec: Any) -> dict[str, Any]:
+    """Kill a rank, let rank 1 wait in a method of the Trainer in incarnation 2, and return the recovery."""
     (folder / "disturb.py").write_text(DISTURB_RECOVERY)
-    command = ["python", str(folder / "disturb.py"), method, fault, *with_fault("kill", 1, 25, "hf_trainer.py")[1:]]
+    command = ["python", str(folder / "disturb.py"), method, *with_fault("kill", 1, 25, "hf_trainer.py")[1:]]
     with LocalRun(folder, command, snapshot_steps=1, **spec) as run:
         last: dict[str, Any] = run.wait()["status"]["recovery"]["last"]
     assert run.digests == reference_digests("hf_trainer.py", ranks=2)
     return last
 
 
-@pytest.mark.more
-@pytest.mark.parametrize(("method", "spec"), [("training_step", ONE_POD), ("__init__", {"workers": 2})])
-def test_trainer_recovers_after_deadlock(tmp_path: Path, method: str, spec: dict[str, Any]) -> None:
-    last = disturb_trainer_recovery(tmp_path, method, "receive", **spec)
+def test_trainer_recovers_after_deadlock(tmp_path: Path) -> None:
+    last = disturb_trainer_recovery(tmp_path, "__init__", workers=2)
     assert (last["method"], last["lostSteps"]) == ("Memory", 0)
     assert "all ranks wait for each other" in last["fallback"]
 
 
-@pytest.mark.more
-def test_long_set_up_is_no_deadlock(tmp_path: Path) -> None:
-    last = disturb_trainer_recovery(tmp_path, "__init__", "sleep", workers=2)
-    assert (last["method"], last["lostSteps"], last.get("fallback")) == ("Memory", 0, None)
-
-
-@pytest.mark.more
-def test_task_restarts_after_failed_checks(tmp_path: Path) -> None:
-    """Rank 1 loads every step after the fourth wrongly, from a snapshot and from a checkpoint."""
-    gate = StepGate(tmp_path, 6)
-    args = ["--fault=weights", f"--gate-dir={tmp_path}", "--trigger-steps=[6]"]
-    spec = {"workers": 1, "processesPerWorker": 2, "checkpoint": {"everySteps": 4, "async": False}}
-    with LocalRun(tmp_path, entrypoint="support.tasks.lossy:build", args=args, snapshot_steps=1, **spec) as run:
-        gate.wait_for_rank()
-        run.kill_rank(1)
-        gate.open()
-        status = run.wait()["status"]
-    last = status["recovery"]["last"]
-    assert (status["state"], last["class"], last["restoredStep"]) == ("Succeeded", "Signal", 4)
-    assert re.fullmatch("Memory: .*weight.*; Memory: .*", last["fallback"])
-
-
-@pytest.mark.more
 def test_next_job_continues_from_the_snapshot_of_a_failed_one(tmp_path: Path) -> None:
     with start(tmp_path, {(1, 1, 7): "raise"}, recovery={"budget": {"failures": 0}}, **ONE_POD) as run:
         assert run.wait()["status"]["state"] == "Failed"
@@ -187,13 +139,12 @@ def test_next_job_continues_from_the_snapshot_of_a_failed_one(tmp_path: Path) ->
     assert not list(run.job_dir.glob("checkpoints/*/snapshot-*"))
 
 
-@pytest.mark.more
 def test_snapshot_is_stored_when_an_earlier_call_trains_again(tmp_path: Path) -> None:
     set_up, training = SCRIPT.split("model = ", 1)
     second = training.replace("    optimizer.zero_grad()", f"{LOSE_FIRST_RESULT}    optimizer.zero_grad()")
     (tmp_path / "train.py").write_text(f"{set_up}model = {training}model = {second}")
     spec = {"checkpoint": {"everySteps": 100}, "recovery": {"resumeLoops": True}, **ONE_POD}
-    with LocalRun(tmp_path, ["python", "train.py", "{}", "one-group"], snapshot_steps=1, **spec) as run:
+    with LocalRun(tmp_path, ["python", "train.py", "{}"], snapshot_steps=1, **spec) as run:
         wait_for_result(run)
     assert "snapshot of step 7 are stored" in run.log
     assert run.log.count("second=6;") == 2

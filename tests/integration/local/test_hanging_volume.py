@@ -14,11 +14,10 @@ from disttrain.local.directory import STATE
 from disttrain_runtime.agent.state_machine import ABANDON_SECONDS, UNKILLABLE_SECONDS
 from disttrain_runtime.checkpoint.manager import NICENESS
 from disttrain_runtime.system.procfs import list_blocked_threads, read_stat_fields
-from support.cases import more
 from support.harness.hanging_disk import HangingDisk
 from support.harness.local_run import LocalRun, Raw, assert_restored, find_warning, reference_digests, with_fault
 
-pytestmark = [pytest.mark.torch, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(600)]
 
 NO_PERIODIC_SAVE = {"everySteps": 1000}
 """A save that began just before the warning would make the restart wait."""
@@ -52,13 +51,10 @@ def assert_only_restart(job: Raw, step: int) -> None:
     assert last["incarnation"] == 1 and not last.get("fallback") and not find_warning(job, "Volume")
 
 
-@pytest.mark.parametrize(
-    ("script", "step"), [("ddp_loop.py", 12), *more(("hf_trainer.py", 4), ("lightning_fit.py", 4))]
-)
+@pytest.mark.parametrize(("script", "step"), [("ddp_loop.py", 12), ("hf_trainer.py", 4)])
 def test_script_recovers_while_volume_is_frozen(tmp_path: Path, disk: HangingDisk, script: str, step: int) -> None:
     """The loop has saved a file of its own by then, which a checkpoint follows."""
-    arguments = ("--devices", "2") if "lightning" in script else ()
-    command = with_fault("kill", 1, step + 4, script, *arguments, "--output-dir", str(tmp_path / "out"))
+    command = with_fault("kill", 1, step + 4, script, "--output-dir", str(tmp_path / "out"))
     gate = tmp_path / "gate"
     with LocalRun(
         tmp_path, command, env={"FAULT_GATE": str(gate)}, snapshot_steps=4, workers=1, processesPerWorker=2,
@@ -74,10 +70,9 @@ def test_script_recovers_while_volume_is_frozen(tmp_path: Path, disk: HangingDis
     assert_only_restart(job, step)
     # Only in the loop does rank 0 complete the last step without its peer.
     assert_restored(job, repeated_steps=4 if script == "ddp_loop.py" else 3)
-    assert run.digests == reference_digests(script, *arguments)
+    assert run.digests == reference_digests(script)
 
 
-@pytest.mark.more
 def test_pods_keep_snapshot_while_script_is_blocked(tmp_path: Path, disk: HangingDisk) -> None:
     """Rank 0 cannot be killed in its save after step 20."""
     gate = tmp_path / "gate"

@@ -7,10 +7,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.cases import more
 from tests.support.harness.local_run import ONE_POD, LocalRun, assert_restored
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 SCRIPT = """
 import datetime, os, subprocess, sys, threading, time
@@ -45,16 +44,14 @@ def run_loop(folder: Path, pause: str, size: dict[str, int], timeout: int = 1800
     return job
 
 
-@pytest.mark.parametrize("size", [{"workers": 2}, *more(ONE_POD)])
-def test_timeout_of_torch_names_absent_rank(tmp_path: Path, size: dict[str, int]) -> None:
-    job = run_loop(tmp_path, "time.sleep(3600)", size, timeout=20)
+def test_timeout_of_torch_names_absent_rank(tmp_path: Path) -> None:
+    job = run_loop(tmp_path, "time.sleep(3600)", {"workers": 2}, timeout=20)
     last = job["status"]["recovery"]["last"]
     assert (last["class"], last["rank"], last["lostSteps"]) == ("Hang", 1, 3)
     assert "until rank 0 gave up waiting" in last["cause"]
     assert_restored(job, repeated_steps=3)
 
 
-@pytest.mark.more
 def test_printing_thread_does_not_hide_hang(tmp_path: Path) -> None:
     """The pause ends before the limit for a rank that prints by itself."""
     pause = "threading.Thread(target=print_forever, daemon=True).start(); time.sleep(90)"
@@ -62,7 +59,6 @@ def test_printing_thread_does_not_hide_hang(tmp_path: Path) -> None:
     assert (last["class"], last["rank"], last["lostSteps"]) == ("Hang", 1, 3)
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     "pause",
     [

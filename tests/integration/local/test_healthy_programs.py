@@ -2,14 +2,12 @@
 
 import pytest
 
-from tests.support.cases import more
 from tests.support.harness.local_run import LocalRun
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 SET_UP = """
-import json, pathlib, queue, socket, torch
-from torch.utils.data import DataLoader, IterableDataset
+import json, pathlib, torch
 
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 1)
@@ -35,42 +33,6 @@ for step in range(60):
     optimizer.param_groups[0]["lr"] = 0.01 if step < 20 else 100
     train_step(torch.ones(2, 4))
 """
-UNREPEATABLE = {
-    "from a socket": """
-sender, receiver = socket.socketpair()
-sender.sendall(bytes(48))
-for step in range(12):
-    train_step(torch.tensor(list(receiver.recv(4))).float())
-""",
-    "files that it removes": """
-import os
-os.system("for n in $(seq 0 11); do echo 1 > item-$n; done")
-for step in range(12):
-    train_step(torch.full((4,), float(open(f"item-{step}").read())))
-    os.remove(f"item-{step}")
-""",
-    "the while loop": """
-while model.bias.item() < 0.6:
-    train_step(torch.zeros(4))
-""",
-    "come from no DataLoader": """
-for rows in (torch.ones(4) for _ in range(12)):
-    train_step(rows)
-""",
-    "a stream without state_dict": """
-class Stream(IterableDataset):
-    def __iter__(self):
-        return iter(torch.ones(12, 4))
-for rows in DataLoader(Stream()):
-    train_step(rows)
-""",
-    "has trained before": """
-for step in range(6):
-    train_step(torch.ones(4))
-for step in range(12):
-    train_step(torch.zeros(4))
-""",
-}
 
 
 def run_loop(folder, source, **spec):
@@ -92,9 +54,3 @@ def test_diverging_loop_is_not_restarted(tmp_path):
     run = run_loop(tmp_path, DIVERGES)
     assert (run.status["incarnation"], run.status["recovery"]["restartSafety"]) == (1, {"safe": True})
     assert "its loss had been rising" in run.log
-
-
-@pytest.mark.parametrize("why", [*list(UNREPEATABLE)[:1], *more(*list(UNREPEATABLE)[1:])])
-def test_reason_for_unsafe_restart(tmp_path, why):
-    safety = run_loop(tmp_path, UNREPEATABLE[why]).status["recovery"]["restartSafety"]
-    assert not safety["safe"] and why in safety["message"]

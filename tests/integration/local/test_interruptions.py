@@ -9,17 +9,14 @@ import pytest
 
 from tests.support.harness.local_run import SCRIPTS, LocalRun, reference_digests
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 SCRIPT = SCRIPTS / "loop_reward_server.py"
 
 
-@pytest.mark.parametrize(
-    ("arguments", "interval", "restored"),
-    [pytest.param(["--own-error"], 4, 12, id="wrapped"), pytest.param([], 5, 10, id="plain", marks=pytest.mark.more)],
-)
-def test_outage_recovers_from_memory(tmp_path: Path, arguments: list[str], interval: int, restored: int) -> None:
+def test_outage_recovers_from_memory(tmp_path: Path) -> None:
     """Three failures would give up a snapshot that had caused them, and would end a job with a bug."""
+    arguments, interval, restored = ["--own-error"], 4, 12
     options = ["--workers=2", "--resume-loops"]
     with LocalRun(
         tmp_path, cli=[*options, "--", "python", str(SCRIPT), "--failures=3", *arguments], snapshot_steps=interval

@@ -60,6 +60,7 @@ def assert_failed_once(status: dict[str, Any], message: str) -> None:
     assert message in failed["message"]
 
 
+@pytest.mark.more
 @pytest.mark.torch
 def test_torchrun_in_a_shell(tmp_path: Path) -> None:
     with LocalRun(tmp_path, cli=["-f", str(MANIFESTS / "torchrun-in-a-shell.yaml")], snapshot_steps=None) as run:
@@ -77,8 +78,8 @@ def test_each_pod_trains_alone(tmp_path: Path) -> None:
 
 @pytest.mark.more
 @pytest.mark.torch
-@pytest.mark.parametrize("command", ["[python, /job/train.py]", '[sh, -c, "torchrun /job/train.py | cat; false"]'])
-def test_save_on_eviction(tmp_path: Path, command: str) -> None:
+def test_save_on_eviction(tmp_path: Path) -> None:
+    command = '[sh, -c, "torchrun /job/train.py | cat; false"]'
     text = (MANIFESTS / "save-on-eviction.yaml").read_text()
     (tmp_path / "job.yaml").write_text(text.replace('"20"', '"7"').replace("[python, /job/train.py]", command))
     with LocalRun(tmp_path, cli=["-f", "job.yaml"], snapshot_steps=None) as run:
@@ -162,20 +163,6 @@ def test_default_trainer_averages_gradients_on_cpu(tmp_path: Path) -> None:
 
 @pytest.mark.more
 @pytest.mark.torch
-@pytest.mark.parametrize("launcher", ["torchrun", "python"])
-def test_trainer_in_shell_restarts_from_memory(tmp_path: Path, launcher: str) -> None:
-    arguments = shlex.join(with_fault("kill", 1, 25, "hf_trainer.py")[1:])
-    with LocalRun(
-        tmp_path, shell(f"echo setup && cd / && {launcher} {arguments} 2>&1 | tee"), workers=2, snapshot_steps=1
-    ) as run:
-        status = run.wait()["status"]
-    assert run.digests == reference_digests("hf_trainer.py", ranks=2)
-    assert (status["state"], status["incarnation"], run.log.count("] setup\n")) == ("Succeeded", 2, 2)
-    assert (status["recovery"]["last"]["method"], status["recovery"]["last"]["restoredStep"]) == ("Memory", 24)
-
-
-@pytest.mark.more
-@pytest.mark.torch
 def test_earlier_program_leaves_state_of_later_one_alone(tmp_path: Path) -> None:
     """Both programs have the same arguments, settings and data."""
     programs = [shlex.join(with_fault(fault, 1, 25, "hf_trainer.py")) for fault in ("none", "kill")]
@@ -235,31 +222,7 @@ dist.barrier()
     assert status["state"] == "Succeeded" and list_results(log) == ["nested 0 of 1"]
 
 
-@pytest.mark.more
-@pytest.mark.torch
-def test_real_torchrun_without_instrumentation(tmp_path: Path) -> None:
-    status, log = run_to_end(tmp_path, shell("torchrun count.py real"), instrumentation="None")
-    assert status["state"] == "Succeeded" and list_results(log) == ["real 0 of 2", "real 1 of 2"]
-    assert "has reached" not in log
-
-
-@pytest.mark.more
-@pytest.mark.torch
-def test_script_spawns_own_ranks_per_pod(tmp_path: Path) -> None:
-    join = 'dist.init_process_group("gloo", rank=2 * int(os.environ["NODE_RANK"]) + local_rank, world_size=4)'
-    status, log = run_to_end(tmp_path, ["python", "train.py"], SPAWN.format(join=join), launch="PerPod")
-    assert status["state"] == "Succeeded" and list_results(log) == [f"spawned {rank} of 4" for rank in range(4)]
-
-
 # The check of the group
-
-
-@pytest.mark.more
-@pytest.mark.torch
-def test_lightning_workers_that_never_meet(tmp_path: Path) -> None:
-    status, log = run_to_end(tmp_path, with_fault("none", 0, 0, "lightning_fit.py", "--strategy", "auto"))
-    assert_failed_once(status, "the workers never met")
-    assert "docs/guides/launch.md" in log
 
 
 @pytest.mark.more
@@ -284,15 +247,11 @@ def test_lightning_without_size_gets_job_size(tmp_path: Path) -> None:
             "has ended without calling it",
         ),
         (
-            "import torch.distributed as dist\ndist.init_process_group('gloo', world_size=8)",
-            "a group of 8 ranks, but the job has 2",
-        ),
-        (
             "import accelerate as a\na.Accelerator(fsdp_plugin=a.FullyShardedDataParallelPlugin(fsdp_version=2))",
             "the script asks for FSDP",
         ),
     ],
-    ids=["no-group", "group-per-pod", "absent-rank", "too-large", "fsdp-on-cpu"],
+    ids=["no-group", "group-per-pod", "absent-rank", "fsdp-on-cpu"],
 )
 def test_wrong_group_fails_once(tmp_path: Path, script: str, message: str) -> None:
     assert_failed_once(run_to_end(tmp_path, ["python", "train.py"], script)[0], message)

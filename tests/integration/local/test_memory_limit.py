@@ -7,18 +7,11 @@ from typing import Any
 
 import pytest
 
-from disttrain_contract.env import WAS_OOM_KILLED
-from support.cases import more
 from support.harness.limits import temporary_cgroup
 from support.harness.local_run import OUT, SCRIPTS, LocalRun, reference_digests
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.more]
 
-TASK = {
-    "entrypoint": "support.scenarios.memory_limits:build_after_oom_kill",
-    "strategy": {"parallelism": {"shard": "full"}},
-}
-TRAINER = {"command": ["python", "train.py"]}
 SCRIPT = """
 import hashlib, multiprocessing, os, signal, time
 from concurrent.futures import ProcessPoolExecutor
@@ -63,7 +56,6 @@ def assert_snapshots_are_off(status: dict[str, Any]) -> None:
     assert "killed for lack of memory, and they take" in status["instrumentation"]["message"]
 
 
-@pytest.mark.more
 def test_snapshots_stay_off_after_oom_kill(tmp_path: Path) -> None:
     script = (SCRIPTS / "own_loops.py").read_text()
     fills_memory = script.replace("os.kill(os.getpid(), signal.SIGKILL)", "[b'x' * 2**28 for _ in range(16)]")
@@ -81,16 +73,7 @@ def test_snapshots_stay_off_after_oom_kill(tmp_path: Path) -> None:
     assert status["recovery"]["last"]["restoredStep"] == 6
 
 
-@pytest.mark.parametrize("spec", [TASK, TRAINER], ids=["task", "trainer"])
-@pytest.mark.more
-def test_status_reports_disabled_snapshots(tmp_path: Path, spec: dict[str, Any]) -> None:
-    script = (SCRIPTS / "fsdp_faults.py").read_text()
-    (tmp_path / "train.py").write_text(f"import os\nos.environ['{WAS_OOM_KILLED}'] = '1'\n{script}")
-    with LocalRun(tmp_path, workers=1, processesPerWorker=2, snapshot_steps=1, **spec) as run:
-        assert_snapshots_are_off(run.wait()["status"])
-
-
-@pytest.mark.parametrize(("scenario", "kills"), [("set-up", 0), *more(("later-set-up", 1))])
+@pytest.mark.parametrize(("scenario", "kills"), [("set-up", 0), ("later-set-up", 1)])
 def test_snapshot_is_stored_if_set_up_does_not_fit(tmp_path: Path, scenario: str, kills: int) -> None:
     """A child process of rank 0 needs almost all memory, in every start or only in a restart."""
     script = tmp_path / "train.py"

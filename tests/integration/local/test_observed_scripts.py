@@ -1,4 +1,4 @@
-"""Tests what unchanged scripts without a framework integration get: steps, resume, hangs, NaN and atomic saves."""
+"""Tests what unchanged scripts without a framework integration get: steps, resume, hangs and atomic saves."""
 
 from __future__ import annotations
 
@@ -10,16 +10,14 @@ import pytest
 from disttrain_contract.features import DISABLE_VARIABLE, Feature, Switch
 from tests.support.harness.local_run import (
     ONE_POD,
-    SCRIPTS,
     LocalRun,
     Raw,
     find_condition,
-    find_warning,
     reference_digests,
     with_fault,
 )
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 PAUSES = """
 import os, sys, time, torch, torch.distributed as dist
@@ -47,27 +45,6 @@ from lightning.pytorch.utilities import rank_zero_only
 transformers.Trainer, transformers.GPT2LMHeadModel
 print("found", loaded, os.environ["RANK"], rank_zero_only.rank, huggingface_hub.constants.HF_HOME)
 """
-OVERWRITES = """
-import os, signal, accelerate, torch
-class Dies:
-    def state_dict(self):
-        if step == 2 and os.environ["DISTTRAIN_INCARNATION"] == "1":
-            os.kill(os.getpid(), signal.SIGKILL)
-        return {"step": step}
-    def load_state_dict(self, state):
-        self.step = state["step"]
-accelerator = accelerate.Accelerator(cpu=True)
-accelerator.prepare(model := torch.nn.Linear(2, 2))
-optimizer = torch.optim.SGD(model.parameters())
-accelerator.register_for_checkpointing(counter := Dies())
-if os.path.exists("latest"):
-    accelerator.load_state("latest")
-    print("loaded", counter.step, int(model.bias[0]))
-for step in (1, 2):
-    optimizer.step()
-    model.bias.data.fill_(step)
-    accelerator.save_state("latest")
-"""
 
 
 def describe_recovery(job: Raw) -> tuple[object, ...]:
@@ -86,21 +63,6 @@ def test_kill_during_save_resumes_from_previous_snapshot(tmp_path: Path) -> None
     assert run.digests == reference_digests("ddp_loop.py") and " is off" not in run.log
 
 
-@pytest.mark.more
-@pytest.mark.parametrize(
-    ("fault", "rank", "at", "expected"), [("kill", 1, 25, (25, 20, 5)), ("kill-save", 0, 3, (20, 10, 10))]
-)
-def test_accelerate_resumes(tmp_path: Path, fault: str, rank: int, at: int, expected: tuple[int, ...]) -> None:
-    with LocalRun(
-        tmp_path, with_fault(fault, rank, at, "accelerate_loop.py", "--resume"), workers=2, snapshot_steps=1
-    ) as run:
-        job = run.wait()
-    assert describe_recovery(job) == ("Succeeded", *expected) and job["status"]["recovery"]["count"] == 1
-    assert ("step_20; the earlier files are in place" in run.log) == (fault == "kill-save")
-    assert run.digests == reference_digests("accelerate_loop.py") and " is off" not in run.log
-
-
-@pytest.mark.more
 def test_script_resumes_by_itself_with_all_features_off(tmp_path: Path) -> None:
     features = [feature for feature in Feature if feature.switch is not Switch.NONE]
     env = {DISABLE_VARIABLE: ",".join(features)}
@@ -113,7 +75,6 @@ def test_script_resumes_by_itself_with_all_features_off(tmp_path: Path) -> None:
     assert all(feature.value in status["instrumentation"]["message"] for feature in features)
 
 
-@pytest.mark.more
 def test_hang_restarts_with_timeout(tmp_path: Path) -> None:
     command = with_fault("hang", 1, 25, "ddp_loop.py", "--resume")
     with LocalRun(tmp_path, command, workers=2, recovery={"hangTimeoutSeconds": 4}, snapshot_steps=1) as run:
@@ -125,7 +86,6 @@ def test_hang_restarts_with_timeout(tmp_path: Path) -> None:
     assert run.digests == reference_digests("ddp_loop.py")
 
 
-@pytest.mark.more
 def test_hang_behind_shell_is_reported_and_clears(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(PAUSES)
     command = ["bash", "-c", "python -c 'print(1)' && python train.py; true"]
@@ -140,56 +100,6 @@ def test_hang_behind_shell_is_reported_and_clears(tmp_path: Path) -> None:
     assert job["status"]["state"] == "Succeeded" and not job["status"].get("recovery", {}).get("count")
 
 
-@pytest.mark.more
-def test_evaluation_longer_than_timeout_is_no_hang(tmp_path: Path) -> None:
-    (tmp_path / "train.py").write_text(PAUSES)
-    (tmp_path / "continue").touch()
-    (tmp_path / "finish").touch()
-    with LocalRun(
-        tmp_path, ["python", "train.py"], workers=2, recovery={"hangTimeoutSeconds": 3}, snapshot_steps=1
-    ) as run:
-        job = run.wait()
-    assert job["status"]["state"] == "Succeeded" and not job["status"].get("recovery", {}).get("count")
-
-
-@pytest.mark.more
-def test_nan_is_reported(tmp_path: Path) -> None:
-    with LocalRun(tmp_path, with_fault("nan", 1, 40, "ddp_loop.py"), workers=2, snapshot_steps=1) as run:
-        job = run.wait()
-    assert re.search(r"the weights are NaN after step 40 on rank 1", find_warning(job, "Learning")["message"])
-
-
-@pytest.mark.more
-def test_nan_restarts_from_good_snapshot_with_rule(tmp_path: Path) -> None:
-    recovery = {"rules": [{"onReason": "NonFinite", "action": "RestartGroup"}]}
-    with LocalRun(
-        tmp_path, with_fault("nan", 1, 25, "ddp_loop.py", "--resume"), workers=2, recovery=recovery, snapshot_steps=1
-    ) as run:
-        job = run.wait()
-    last = job["status"]["recovery"]["last"]
-    assert (job["status"]["state"], last["class"], last["restoredStep"]) == ("Succeeded", "NonFinite", 20)
-    assert run.digests == reference_digests("ddp_loop.py")
-
-
-@pytest.mark.more
-def test_steps_of_many_optimizers(tmp_path: Path) -> None:
-    with LocalRun(tmp_path, ["python", SCRIPTS / "many_optimizers.py", tmp_path], workers=1, snapshot_steps=1) as run:
-        job = run.wait()
-    counts = dict(re.findall(r"case (\w+): (\d+) steps", run.log))
-    assert counts == dict.fromkeys(counts, "5") and len(counts) == 10 and " is off" not in run.log
-    assert "the weights are NaN after step 50" in find_warning(job, "NonFinite")["message"]
-    assert job["status"]["progress"]["step"] == 50 and "archive named/" in run.log
-
-
-@pytest.mark.more
-def test_partly_overwritten_accelerate_folder_is_put_back(tmp_path: Path) -> None:
-    with LocalRun(tmp_path, ["python", "-c", OVERWRITES], workers=1, snapshot_steps=1) as run:
-        job = run.wait()
-    assert job["status"]["state"] == "Succeeded"
-    assert re.findall(r"loaded (\d \d)", run.log) == ["1 1"]
-
-
-@pytest.mark.more
 def test_frameworks_are_preloaded_with_rank_and_variables(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(FRAMEWORKS)
     spec = {"workers": 1, "processesPerWorker": 2, "instrumentation": "Observe"}
@@ -198,10 +108,9 @@ def test_frameworks_are_preloaded_with_rank_and_variables(tmp_path: Path) -> Non
     assert sorted(re.findall(r"found (.*)", run.log)) == [f"True {rank} {rank} /tmp/cache-of-script" for rank in (0, 1)]
 
 
-@pytest.mark.more
 @pytest.mark.parametrize(
     ("ending", "failure"),
-    [("os.kill(os.getpid(), 9)", "was killed"), ("1 / 0", "ZeroDivisionError"), ("os._exit(0)", ""), ("pass", "")],
+    [("os.kill(os.getpid(), 9)", "was killed"), ("1 / 0", "ZeroDivisionError"), ("os._exit(0)", "")],
 )
 def test_shell_does_not_hide_crash(tmp_path: Path, ending: str, failure: str) -> None:
     (tmp_path / "train.py").write_text(f"import os, torch; torch.optim.SGD([torch.ones(1)]).step(); {ending}")

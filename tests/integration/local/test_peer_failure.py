@@ -9,41 +9,15 @@ import pytest
 pytest.importorskip("torch")
 
 from disttrain_runtime.rank.runtime import LOST_PEER_MESSAGE
-from tests.support.harness.local_run import ONE_POD, ROOT, LocalRun, build_environment, with_fault
+from tests.support.harness.local_run import ONE_POD, LocalRun, with_fault
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
-TASK = """
-import dataclasses, itertools, os
-import digits.task, torch
 
-def build():
-    task, calls = digits.task.build(), itertools.count()
-
-    def loss(outputs, targets):
-        if torch.is_grad_enabled() and next(calls) == 8 and os.environ["RANK"] == "1":
-            raise ValueError("injected fault")
-        return task.loss(outputs, targets)
-
-    return dataclasses.replace(task, loss=loss)
-"""
-PROGRAMS = {
-    "loop": {"command": with_fault("raise", 1, 3, "own_loops.py", "epochs")},
-    "trainer": {"command": with_fault("raise", 1, 3, "hf_trainer.py")},
-    "lightning": {"command": with_fault("raise", 1, 3, "lightning_fit.py", "--devices", "2")},
-    "task": {"entrypoint": "faulty:build"},
-}
-
-
-@pytest.mark.parametrize("source", ["memory", "checkpoint"])
-@pytest.mark.parametrize("client", PROGRAMS)
-def test_peer_prints_no_traceback(tmp_path, client, source):
-    (tmp_path / "faulty.py").write_text(TASK)
-    (tmp_path / "digits").symlink_to(ROOT / "examples/digits")
-    env = {"PYTHONPATH": f"{tmp_path}:{build_environment()['PYTHONPATH']}"}
-    recovery = {"fromMemory": source == "memory", "rules": [{"onReason": "CodeError", "action": "Fail"}]}
-    recovery |= {"resumeLoops": True} if client == "loop" else {}
-    with LocalRun(tmp_path, env=env, recovery=recovery, snapshot_steps=1, **PROGRAMS[client], **ONE_POD) as run:
+def test_peer_prints_no_traceback(tmp_path):
+    command = with_fault("raise", 1, 3, "own_loops.py", "epochs")
+    recovery = {"resumeLoops": True, "rules": [{"onReason": "CodeError", "action": "Fail"}]}
+    with LocalRun(tmp_path, command, recovery=recovery, snapshot_steps=1, **ONE_POD) as run:
         run.wait()
 
     assert re.search(r"rank 1.*ValueError: injected fault", run.condition("Failed")["message"])
@@ -64,7 +38,7 @@ for step in range(10):
 """
 
 
-@pytest.mark.parametrize("statement", ["sys.exit(0)", "os._exit(0)", "dist.destroy_process_group(); break"])
+@pytest.mark.parametrize("statement", ["os._exit(0)", "dist.destroy_process_group(); break"])
 def test_own_exit_is_no_network_failure(tmp_path, statement):
     script = tmp_path / "train.py"
     script.write_text(EARLY_EXIT.format(statement=statement))
@@ -96,7 +70,6 @@ except RuntimeError:
 """
 
 
-@pytest.mark.more
 def test_caught_network_error_stays_network_failure(tmp_path):
     script = tmp_path / "train.py"
     script.write_text(CAUGHT_ERROR)

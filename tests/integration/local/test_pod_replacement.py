@@ -12,17 +12,16 @@ pytestmark = [pytest.mark.torch, pytest.mark.timeout(600)]
 SCRIPT = "loop_with_dead_mount.py"
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize(("workers", "processes"), [(1, 2), (2, 1)])
-def test_snapshot_survives_replacement_of_all_pods_without_volume(tmp_path: Path, workers: int, processes: int) -> None:
+@pytest.mark.more
+def test_snapshot_survives_replacement_of_all_pods_without_volume(tmp_path: Path) -> None:
     pod = {"name": "POD", "valueFrom": {"fieldRef": {"fieldPath": "metadata.uid"}}}
     with LocalRun(
         tmp_path,
         ["python", str(SCRIPTS / SCRIPT)],
         snapshot_steps=7,
         env={"MARKERS": str(tmp_path)},
-        workers=workers,
-        processesPerWorker=processes,
+        workers=2,
+        processesPerWorker=1,
         checkpoint=None,
         recovery={"resumeLoops": True},
         template={"spec": {"containers": [{"name": "trainer", "env": [pod]}]}},

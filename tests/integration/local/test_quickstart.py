@@ -12,6 +12,7 @@ from support.harness.local_run import build_environment
 pytestmark = pytest.mark.torch
 
 
+@pytest.mark.more
 def test_quickstart_without_cluster(tmp_path: Path) -> None:
     quickstart = Quickstart(tmp_path, build_environment({"PIP_NO_INDEX": "1"}))
     quickstart.run("local")

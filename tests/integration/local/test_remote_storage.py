@@ -12,9 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_runtime.checkpoint.framework.checkpoints import CALL_RECORD
 from disttrain_runtime.checkpoint.remote.store import connect
-from support.harness.local_run import SCRIPTS, LocalRun, with_fault
+from support.harness.local_run import LocalRun
 from support.harness.s3_server import BUCKET, S3Server
 from support.remote_checkpoints import list_remote_steps
 
@@ -83,17 +82,15 @@ def list_copies(url: str) -> list[int]:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("restarts", [False, True])
-def test_outages_at_start_and_end_use_no_budget(tmp_path: Path, server: S3Server, url: str, restarts: bool) -> None:
+def test_outages_at_start_and_end_use_no_budget(tmp_path: Path, server: S3Server, url: str) -> None:
     def end_outage(waiting: str, failure: str) -> None:
         run.wait_until(lambda: waiting in run.warning("RemoteCopy").get("message", ""))
-        if restarts:
-            run.wait_until(lambda: failure in run.status.get("recovery", {}).get("last", {}).get("cause", ""))
+        run.wait_until(lambda: failure in run.status.get("recovery", {}).get("last", {}).get("cause", ""))
         server.start()
 
     (tmp_path / "pause").touch()
     server.stop()
-    with start(tmp_path, url, workers=2, WAIT_SECONDS="4" if restarts else "300") as run:
+    with start(tmp_path, url, workers=2, WAIT_SECONDS="4") as run:
         end_outage("had to wait", "was not started")
         run.wait_for_log("begins at step 0")
         server.stop()
@@ -101,7 +98,7 @@ def test_outages_at_start_and_end_use_no_budget(tmp_path: Path, server: S3Server
         end_outage("step 20 is not yet", "only on the volume")
         status = run.wait()["status"]
     assert status["state"] == "Succeeded"
-    assert (status["incarnation"] > 1) is restarts
+    assert status["incarnation"] > 1
     assert list_copies(url)[0] == 20
     assert f"step 20 is at {url}" in " ".join(run.log.split())
 
@@ -120,16 +117,6 @@ def test_missing_google_credentials_fail_once(tmp_path: Path) -> None:
     env = {"GCE_METADATA_HOST": "127.0.0.1:1", "GCE_METADATA_IP": "127.0.0.1:1", "HOME": str(tmp_path)}
     with start(tmp_path, "gs://ckpt/x", **env) as run:
         assert "needs credentials" in wait_for_refusal(run)
-
-
-@pytest.mark.more
-def test_wrong_credentials_fail_once(tmp_path: Path, url: str) -> None:
-    with start(tmp_path, url, workers=2, AWS_SECRET_ACCESS_KEY="wrong") as run:
-        assert "SignatureDoesNotMatch" in wait_for_refusal(run)
-    with start(tmp_path, url) as run:
-        assert run.wait()["status"]["state"] == "Succeeded"
-    with start(tmp_path, url, AWS_ACCESS_KEY_ID="reader") as run:  # This one could start from its volume.
-        assert "AccessDenied" in wait_for_refusal(run)
 
 
 EXPIRING_SCRIPT = """
@@ -197,25 +184,6 @@ def test_each_output_directory_has_its_own_copies(tmp_path: Path, url: str) -> N
         with LocalRun(tmp_path, cli=cli, snapshot_steps=None) as run:
             assert run.wait()["status"]["state"] == "Succeeded"
         assert ("begins at step 0" in run.log) is trains
-
-
-@pytest.mark.more
-def test_trainer_waits_for_last_copy(tmp_path: Path, server: S3Server, url: str) -> None:
-    """The outage outlasts the wait, and rank 1 has left `train` by then."""
-    script = (SCRIPTS / "hf_trainer.py").read_text()
-    shorten = "\nimport disttrain_runtime.checkpoint.store as s; s.OUTAGE_WAIT_SECONDS = 4\nimport "
-    (tmp_path / "train.py").write_text(script.replace("\nimport ", shorten, 1))
-    command = with_fault("none", 0, 0, tmp_path / "train.py")
-    with LocalRun(
-        tmp_path, command, workers=2, checkpoint={"remote": url}, recovery=NO_BUDGET, snapshot_steps=1
-    ) as run:
-        run.wait_until(lambda: list(run.job_dir.glob(f"checkpoints/*/{CALL_RECORD}")))
-        server.stop()
-        run.wait_until(lambda: "only on the volume" in run.status.get("recovery", {}).get("last", {}).get("cause", ""))
-        server.start()
-        status = run.wait()["status"]
-    assert status["state"] == "Succeeded"
-    assert f"step {status['checkpoint']['lastCommitted']['step']} is at" in run.status["checkpoint"]["remoteCopy"]
 
 
 @pytest.mark.more

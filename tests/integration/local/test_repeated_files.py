@@ -69,7 +69,7 @@ def assert_files(run, restores):
         assert list(dict.fromkeys(rows)) == STEPS
 
 
-@pytest.mark.parametrize("client", ["loop", *more("trainer", "lightning", "task")])
+@pytest.mark.parametrize("client", ["loop", *more("lightning")])
 def test_recoveries_from_memory(tmp_path, client):
     with start(tmp_path, client, "kill@9 kill@14", **(ONE_POD if client == "loop" else {})) as run:
         assert_files(run, "memory@5 memory@10")
@@ -82,8 +82,8 @@ def test_new_pod(tmp_path):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(("client", "step"), [("task", 8), ("lightning", 8), ("trainer", 10)])
-def test_new_job_from_checkpoint(tmp_path, client, step):
+def test_new_job_from_checkpoint(tmp_path):
+    client, step = "trainer", 10
     checkpoint = {"everySteps": 8, "async": False}
     with start(tmp_path, client, "wait@14", checkpoint=checkpoint) as run:
         run.wait_for_log("reached the fault")

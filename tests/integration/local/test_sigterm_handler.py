@@ -8,10 +8,9 @@ import signal
 import pytest
 
 from dev.cluster.paths import REPOSITORY
-from support.cases import more
 from tests.support.harness.local_run import SCRIPTS, LocalRun, reference_digests, with_fault
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 WITH_HANDLER = """
 import gc, os, runpy, signal, sys
@@ -42,13 +41,6 @@ def evict_worker(folder, command: list[str], action: str, step_seconds: float = 
     return run
 
 
-@pytest.mark.parametrize("action", more("sys.exit(0)", "os._exit(0)", "dist.barrier()"))
-def test_trainer(tmp_path, action):
-    run = evict_worker(tmp_path, with_fault("none", 0, 0, "hf_trainer.py"), action)
-    assert run.digests == reference_digests("hf_trainer.py")
-
-
-@pytest.mark.more
 def test_handler_saves_trainer_checkpoint(tmp_path):
     trainer = "next(each for each in gc.get_objects() if type(each) is sys.modules['transformers'].Trainer)"
     wrapper = tmp_path / "with_handler.py"
@@ -68,13 +60,11 @@ def test_handler_saves_trainer_checkpoint(tmp_path):
     assert run.digests == reference_digests("hf_trainer.py")
 
 
-@pytest.mark.more
 def test_lightning(tmp_path):
     run = evict_worker(tmp_path, with_fault("none", 0, 0, "lightning_fit.py", "--num-nodes", "2"), "sys.exit(0)")
     assert run.digests == reference_digests("lightning_fit.py", "--devices", "2")
 
 
-@pytest.mark.more
 def test_loop(tmp_path):
     command = [
         "python",

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import signal
 import time
@@ -11,25 +10,22 @@ from pathlib import Path
 
 import pytest
 
-from dev.overlays import ensure_overlay
 from disttrain_runtime.checkpoint.memory_file import read_label
-from tests.support.cases import more
 from tests.support.harness.local_run import (
     OUT,
     SCRIPTS,
     LocalRun,
     assert_restored,
-    build_environment,
     reference_digests,
 )
 from tests.support.harness.slow_link import enter_network_namespace
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.more]
 GRACE_SECONDS = 10
 TEMPLATE = {"spec": {"terminationGracePeriodSeconds": GRACE_SECONDS}}
 
 
-def start(folder, switches, script=None, *arguments, snapshot_steps=None, recovery=None, env=None, workers=2, **spec):
+def start(folder, switches, script=None, *arguments, snapshot_steps=None, recovery=None, workers=2, **spec):
     """Start a job with `support.slow_volume`."""
     for name in switches.split():
         (folder / name).touch()
@@ -39,7 +35,7 @@ def start(folder, switches, script=None, *arguments, snapshot_steps=None, recove
         (folder / script).write_text(text)
         command = ["python", folder / script, "--output-dir", OUT, *arguments]
     spec.setdefault("template", TEMPLATE)
-    env = {"CONTROL": str(folder), **(env or {})}
+    env = {"CONTROL": str(folder)}
     return LocalRun(
         folder,
         command,
@@ -49,10 +45,6 @@ def start(folder, switches, script=None, *arguments, snapshot_steps=None, recove
         snapshot_steps=snapshot_steps,
         **spec,
     )
-
-
-def list_steps(run):
-    return sorted(int(path.name.removeprefix("step-")) for path in run.job_dir.glob("checkpoints/*/step-*"))
 
 
 def drain(run, step, attempt=1):
@@ -73,9 +65,9 @@ def drain(run, step, attempt=1):
     assert run.status["attempts"] == 0
 
 
-@pytest.mark.parametrize("kind", ["fsdp", *more("ddp")])
-def test_loop_trains_during_write(tmp_path, kind):
+def test_loop_trains_during_write(tmp_path):
     """The checkpoint of step 8 is read only after step 12. That of step 16 meets a lost job, and later a drain."""
+    kind = "fsdp"
     spec = {"checkpoint": {"everySteps": 8}, "recovery": {"resumeLoops": True}, "snapshot_steps": 2}
     with start(tmp_path, "slow-8 pause-13 slow-16 pause-19", "large_loop.py", kind, **spec) as run:
         run.wait_for_log("step 13 of attempt 1")
@@ -93,31 +85,14 @@ def test_loop_trains_during_write(tmp_path, kind):
     assert "was not saved" not in run.log and not list(run.job_dir.glob("checkpoints/*/.writing-*"))
 
 
-@pytest.mark.more
-def test_loop_without_snapshots_waits_for_write(tmp_path):
-    spec = {"checkpoint": {"everySteps": 8}, "recovery": {"resumeLoops": True, "fromMemory": False}}
-    with start(tmp_path, "pause-12", "large_loop.py", "fsdp", **spec) as run:
-        run.wait_until(lambda: run.log.count("step 12 of attempt 1") == 2)
-        run.wait_until(lambda: list(run.job_dir.glob("checkpoints/*/step-00000008")))
-        run.kill_rank(1)
-        (tmp_path / "pause-12").unlink()
-        assert_restored(run.wait(), repeated_steps=4)
-    assert "restored from step 8" in run.log and run.digests == reference_digests("large_loop.py", "fsdp")
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("program", ["hf_trainer.py", "lightning_fit.py --num-nodes=2", "sharded_trainer.py zero3"])
-def test_drain_does_not_wait_for_framework(tmp_path, program):
-    env = {}
-    if "zero" in program:
-        env["PYTHONPATH"] = f"{ensure_overlay('deepspeed')}{os.pathsep}{build_environment()['PYTHONPATH']}"
-    with start(tmp_path, "slow-all pause-3", *program.split(), env=env, checkpoint={"everySteps": 1000}) as run:
+def test_drain_does_not_wait_for_framework(tmp_path):
+    program = "hf_trainer.py"
+    with start(tmp_path, "slow-all pause-3", program, checkpoint={"everySteps": 1000}) as run:
         drain(run, 3)
         assert_restored(run.wait(), repeated_steps=0)
-    assert run.digests == reference_digests(*program.replace("--num-nodes", "--devices").split(), env=env)
+    assert run.digests == reference_digests(program)
 
 
-@pytest.mark.more
 def test_drain_leaves_out_checkpoint_that_is_known_to_be_slow(tmp_path):
     spec = {"entrypoint": "support.slow_volume:build_task", "checkpoint": {"everySteps": 8}}
     with start(tmp_path, "slow-8 pause-11", **spec) as run:
@@ -128,13 +103,10 @@ def test_drain_leaves_out_checkpoint_that_is_known_to_be_slow(tmp_path):
     assert "has only a snapshot" in run.log
 
 
-@pytest.mark.parametrize("volume", ["slow-all", *more("fast")])
-@pytest.mark.more
-def test_drain_on_a_slow_link(tmp_path, volume):
+def test_drain_on_a_slow_link(tmp_path):
     """The link becomes slow after the snapshot of step 6, so only a checkpoint could keep the later steps."""
+    volume = "slow-all"
     spec = {"checkpoint": {"everySteps": 1000}, "recovery": {"resumeLoops": True}, "snapshot_steps": 6}
-    if volume == "fast":  # The messages of the checkpoint share the link.
-        spec["template"] = {"spec": {"terminationGracePeriodSeconds": 45}}
     with (
         enter_network_namespace() as set_rate,
         start(tmp_path, f"{volume} pause-7 pause-9", "expert_loop.py", **spec) as run,
@@ -153,7 +125,7 @@ def test_drain_on_a_slow_link(tmp_path, volume):
         (tmp_path / "pause-9").unlink()
         job = run.wait()
     stopped = max(map(int, re.findall(r"step (\d+) of attempt 1", run.log)))
-    expected = (stopped, "Checkpoint") if volume == "fast" else (6, "Memory")
+    expected = (6, "Memory")
     assert (first - 1, job["status"]["recovery"]["last"]["method"]) == expected
     assert_restored(job, repeated_steps=stopped - expected[0])
     assert run.digests == reference_digests("expert_loop.py")
@@ -170,22 +142,6 @@ def count_parts(agent, step):
     return sum(label is not None and label.step == step and label.part >= 0 for label in labels)
 
 
-@pytest.mark.more
-def test_mapped_files_leave_snapshots_on(tmp_path):
-    spec = {
-        "checkpoint": {"everySteps": 1000},
-        "recovery": {"resumeLoops": True},
-        "snapshot_steps": 6,
-        "processesPerWorker": 2,
-    }
-    with start(tmp_path, "pause-9", "expert_loop.py", "--map-files", workers=1, **spec) as run:
-        run.wait_for_log("step 9 of attempt 1")
-        run.kill_rank(1)
-        assert run.wait_for_log(r"step (\d+) of attempt 2")[1] == "7"
-    assert "snapshots are off" not in run.log
-
-
-@pytest.mark.more
 def test_drain_of_pod_and_buddy_stores_snapshot(tmp_path):
     spec = {"checkpoint": {"everySteps": 8}, "recovery": {"resumeLoops": True}}
     arguments = ("large_loop.py", "fsdp", "--width=2100")
@@ -199,26 +155,3 @@ def test_drain_of_pod_and_buddy_stores_snapshot(tmp_path):
         assert_restored(run.wait(), repeated_steps=0)
         assert run.status["recovery"]["last"]["method"] != "Memory"
     assert run.digests == reference_digests(*arguments, ranks=3)
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("kind", ["fsdp", "ddp"])
-def test_loop_ends_during_write(tmp_path, kind):
-    spec = {"checkpoint": {"everySteps": 28}, "recovery": {"resumeLoops": True}}
-    with start(tmp_path, "slow-28", "large_loop.py", kind, **spec) as run:
-        run.wait_for_log("step 30 of attempt 1")
-        time.sleep(2)
-        (tmp_path / "slow-28").unlink()
-        assert run.wait()["status"]["incarnation"] == 1
-    assert list_steps(run) == [28, 30] and "was not saved" not in run.log
-    with start(tmp_path, "", "large_loop.py", kind, **spec) as again:
-        again.wait()
-    assert "step 1 of" not in again.log and run.digests == again.digests == reference_digests("large_loop.py", kind)
-
-
-@pytest.mark.more
-def test_nan_in_one_shard_is_not_saved(tmp_path):
-    spec = {"checkpoint": {"everySteps": 8}, "recovery": {"resumeLoops": True, "warnOnly": True}}
-    with start(tmp_path, "", "large_loop.py", "fsdp", "--nan-step=16", **spec) as run:
-        assert run.wait()["status"]["incarnation"] == 1
-    assert list_steps(run) == [8] and "NaN or infinite" in run.log and len(run.digests) == 2

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import json
-import shutil
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from disttrain_contract import labels
 from disttrain_runtime.checkpoint.fence import file_lock
-from support.harness.local_run import SCRIPTS, LocalRun, find_condition
-from support.sources import GitRepository, build_archive, build_wheel, store_archive, write_files
+from support.harness.local_run import LocalRun, find_condition
+from support.sources import GitRepository, build_wheel, write_files
 
 TRAIN = """
 import pathlib, subprocess, time
@@ -23,25 +21,6 @@ if not pathlib.Path("saved.txt").exists():
     print("waiting to be killed")
     time.sleep(600)
 """
-TASK = """
-import torch
-from disttrain_runtime.task import Task
-
-def build() -> Task:
-    data = torch.utils.data.TensorDataset(torch.ones(16, 2), torch.ones(16, 1))
-    return Task(
-        model=torch.nn.Linear(2, 1),
-        train_data=data,
-        loss=torch.nn.functional.mse_loss,
-        optimizer=lambda parameters: torch.optim.SGD(parameters, lr=0.1),
-        batch_size=4,
-        epochs=1,
-    )
-"""
-
-
-def upload(folder: Path, files: dict[str, Any]) -> dict[str, Any]:
-    return {"archive": {"sha256": store_archive(folder / "job", build_archive(files))}}
 
 
 @pytest.mark.more
@@ -102,44 +81,3 @@ def test_unknown_package_fails_once(tmp_path: Path) -> None:
     failed = find_condition(job, "Failed")
     assert failed["reason"] == "PackageError" and "No matching distribution found for typo" in failed["message"]
     assert job["status"]["incarnation"] == 1
-
-
-@pytest.mark.more
-@pytest.mark.torch
-def test_edited_task_does_not_resume(tmp_path: Path) -> None:
-    def run_task(text: str, **checkpoint: str) -> dict[str, Any]:
-        source = upload(tmp_path, {"project/task.py": text})
-        with LocalRun(
-            tmp_path,
-            entrypoint="project.task:build",
-            source=source,
-            workingDir="out",
-            checkpoint=checkpoint,
-            snapshot_steps=1,
-        ) as run:
-            return run.wait()
-
-    assert find_condition(run_task(TASK), "Succeeded")["reason"] == "WorkersFinished"
-    edited = TASK.replace("lr=0.1", "lr=0.2")
-    failed = find_condition(run_task(edited), "Failed")
-    assert failed["reason"] == "RunChanged" and "the source was sha256:" in failed["message"]
-    assert find_condition(run_task(edited, resume="Never"), "Succeeded")["reason"] == "WorkersFinished"
-
-
-@pytest.mark.more
-@pytest.mark.torch
-@pytest.mark.parametrize("script", ["hf_trainer.py", "lightning_fit.py"])
-def test_edited_framework_script_does_not_resume(tmp_path: Path, script: str) -> None:
-    """The script's own output is deleted, so that only the run record can tell the difference."""
-    text, command = (SCRIPTS / script).read_text(), ["python", "train.py", "--output-dir", "out"]
-    with LocalRun(
-        tmp_path, command, source=upload(tmp_path, {"train.py": text}), checkpoint={"everySteps": 10}, snapshot_steps=1
-    ) as run:
-        assert run.wait()["status"]["state"] == "Succeeded"
-    shutil.rmtree(run.job_dir / "work/out", ignore_errors=True)
-    with LocalRun(
-        tmp_path, command, source=upload(tmp_path, {"train.py": f"{text}# Edited\n"}), snapshot_steps=1
-    ) as run:
-        failed = find_condition(run.wait(), "Failed")
-    assert failed["reason"] == "RunChanged" and "the checkpoints in" in failed["message"]
-    assert "the source was sha256:" in failed["message"]

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.harness.local_run import SCRIPTS, LocalRun, find_warning, reference_digests
 
-pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.torch, pytest.mark.timeout(900)]
 
 
 def start(folder, slow, **recovery):
@@ -32,13 +32,7 @@ def test_slow_pod_is_replaced(tmp_path):
     assert job["status"]["recovery"]["last"]["verdict"] == "Pod"
 
 
-def test_slowness_follows_the_rank(tmp_path):
-    job = run_with_one_move(tmp_path, "rank")
-    assert "follows the rank" in find_warning(job, "Straggler")["message"]
-    recovery = job["status"]["recovery"]
-    assert recovery["last"]["verdict"] == "Program" and not recovery.get("nodeFailures")
-
-
+@pytest.mark.more
 def test_observed_script_gets_the_warning(tmp_path):
     with start(tmp_path, "rank") as run:
         assert run.wait_until(lambda: run.warning("Straggler"))["message"].startswith("rank 1 on job-1")

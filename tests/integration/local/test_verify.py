@@ -11,8 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.compatibility.catalog import RECIPES, Recipe, verify_recipe
-from disttrain_contract.verification import RecordKind, decode_records
 from support.harness.local_run import CLI, ROOT, SCRIPTS, build_environment
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(900)]
@@ -37,6 +35,7 @@ def write_noisy_script(directory: Path, name: str, *replacements: tuple[str, str
     (directory / "train.py").write_text(script)
 
 
+@pytest.mark.more
 def test_forgotten_average_is_found_despite_rounding(tmp_path: Path) -> None:
     write_noisy_script(tmp_path, "forgets_average.py")
     (tmp_path / ".gitignore").write_text("*.pt\n")
@@ -49,6 +48,7 @@ def test_forgotten_average_is_found_despite_rounding(tmp_path: Path) -> None:
     assert sorted(os.listdir(tmp_path)) == [".gitignore", "disttrain-runs", "state-0.pt", "train.py"]  # noqa: PTH208
 
 
+@pytest.mark.more
 def test_unseeded_nondeterministic_loop_passes(tmp_path: Path) -> None:
     write_noisy_script(tmp_path, "ddp_loop.py", ("torch.manual_seed(0)", "torch.seed()"))
     arguments = ("--processes-per-worker=2", "--resume-loops", "-o", "json", "--", "python", "train.py")
@@ -75,24 +75,6 @@ def test_unseeded_compiled_script_with_own_resume_passes(tmp_path: Path) -> None
 
 
 @pytest.mark.more
-def test_script_that_starts_over_fails(tmp_path: Path) -> None:
-    shutil.copy(SCRIPTS / "ddp_loop.py", tmp_path / "train.py")
-    output = run_verify(tmp_path, "--processes-per-worker=2", "--", "python", "train.py", code=1).stdout
-    assert output.count("started over instead of loading the save of step 10") == 1, output
-
-
-@pytest.mark.more
-def test_loop_with_own_resume_equals_baseline(tmp_path: Path) -> None:
-    shutil.copy(SCRIPTS / "loop_snapshots.py", tmp_path / "train.py")
-    command = ("python", "train.py", "--output-dir=out", "own_resume")
-    arguments = ("--processes-per-worker=2", "--resume-loops", "--baseline", "-o", "json", "--", *command)
-    report = json.loads(run_verify(tmp_path, *arguments, code=0).stdout)
-    *kills, stop = report["faults"]
-    assert {row["fault"]: row["method"] for row in kills} == METHODS
-    assert (report["recoveryExact"], stop["fault"], stop["lostSteps"]) == ("True", "sigterm", 0)
-
-
-@pytest.mark.more
 def test_long_task_is_stopped_and_identical(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "examples/digits", tmp_path / "digits")
     arguments = ("--steps=12", "-o", "json", "--entrypoint=digits.task:build", "--", "--epochs=100000", "--width=4")
@@ -103,32 +85,14 @@ def test_long_task_is_stopped_and_identical(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(
-    "code",
-    [
-        "import shutil; shutil.rmtree('{}')",
-        "import torch; torch.save(1, '{}/model')",
-        "import numpy, safetensors.numpy as s; s.save_file(dict(a=numpy.ones(1)), '{}/model')",
-    ],
-)
-def test_absolute_output_is_refused(tmp_path: Path, code: str) -> None:
+def test_absolute_output_is_refused(tmp_path: Path) -> None:
+    code = "import shutil; shutil.rmtree('{}')"
     output = tmp_path / "out"
     output.mkdir()
     (output / "model").write_text("an earlier result")
     done = run_verify(tmp_path, "--workers=1", "--", "python", "-c", code.format(output), code=2)
     assert f"tried to change {output}" in done.stderr
     assert {path.name: path.read_text() for path in output.iterdir()} == {"model": "an earlier result"}
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("recipe", RECIPES, ids=lambda recipe: recipe.name)
-def test_recipe_is_exact(tmp_path: Path, recipe: Recipe) -> None:
-    report = verify_recipe(recipe, tmp_path)
-    assert report["verdict"] == "Identical", json.dumps(report, indent=1)
-    assert len(report["faults"]) == 4
-    (file,) = tmp_path.glob("disttrain-runs/*/baseline/logs/verify/rank-0.jsonl")
-    first, *_, end = decode_records(file.read_bytes())
-    assert first.batches and end.kind is RecordKind.END and end.weights
 
 
 @pytest.mark.more

@@ -11,12 +11,12 @@ from unittest.mock import patch
 
 import torch
 
-from disttrain_contract.env import INCARNATION, WAS_OOM_KILLED
+from disttrain_contract.env import INCARNATION
 from disttrain_runtime.checkpoint.sharing import FileWriter
 from disttrain_runtime.system.memory import find_memory_cgroup
 from disttrain_runtime.task import Task
 from support.harness.limits import Cgroup
-from support.tasks import basic, parallel
+from support.tasks import basic
 
 MEBIBYTE = 2**20
 GROWTH_STEP, GATE_STEP = 3, 6
@@ -50,8 +50,3 @@ def build_under_limit(cgroup: str, peak: int = 0, gate_dir: Path | None = None, 
             )
 
     return replace(task, loss=basic.StepHook(task.loss, 1, [GROWTH_STEP - 1, GROWTH_STEP, GATE_STEP], grow))
-
-
-def build_after_oom_kill() -> Task:
-    os.environ[WAS_OOM_KILLED] = "1"
-    return parallel.build()
