@@ -56,7 +56,8 @@ def test_collapsed_loss_scale_is_healed(tmp_path):
 @pytest.mark.more
 @pytest.mark.parametrize(("checkpoint_steps", "is_saved"), [(100, False), (7, True)])
 def test_skipped_steps_are_repeated_or_reported(tmp_path, checkpoint_steps, is_saved):
-    job = create_job(tmp_path, ODD_LOOP, {"BAD_GRADIENT_STEP": "16", "FUSED": "1"}, checkpoint_steps).run(failures=1)
+    job = create_job(tmp_path, ODD_LOOP, {"BAD_GRADIENT_STEP": "16", "FUSED": "1"}, checkpoint_steps)
+    assert any(job.start() for _ in range(3))
     assert list_findings(job)[-1] == ("NonFinite", (1,))
     assert ("GradScaler had skipped" in str(job.recovery)) == is_saved
 

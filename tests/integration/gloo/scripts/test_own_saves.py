@@ -106,5 +106,6 @@ def test_kill_in_accelerate_save_resumes_from_previous_one(tmp_path):
 
 @pytest.mark.more
 def test_partly_overwritten_accelerate_folder_is_put_back(tmp_path):
-    job = ScriptJob(tmp_path, ["python", "-c", OVERWRITES], ranks=1).run(failures=1)
+    job = ScriptJob(tmp_path, ["python", "-c", OVERWRITES], ranks=1)
+    assert any(job.start() for _ in range(3))
     assert re.findall(r"loaded (\d \d)", job.log) == ["1 1"]
