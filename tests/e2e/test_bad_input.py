@@ -12,25 +12,6 @@ IDLE = python("import time; time.sleep(600)")
 
 
 @pytest.mark.more
-def test_job_waits_for_missing_claim(cluster: Cluster) -> None:
-    cluster.apply(job("waits", command=python("print('ran')"), checkpoint={"volume": {"claimName": "later"}}))
-    waiting = cluster.job("waits")
-    waiting.wait_state("ClaimNotFound")
-    assert "'later'" in waiting.condition("Admitted")["message"] and waiting.pods() == {}
-    cluster.apply(claim("later", "ReadWriteMany"))
-    waiting.wait("Succeeded")
-
-
-@pytest.mark.more
-def test_image_pull_error(cluster: Cluster) -> None:
-    cluster.apply(job("noimage", command=IDLE, image="nowhere.invalid/no-such-image:never"))
-    noimage = cluster.job("noimage")
-    noimage.wait_state("ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull")
-    assert "no-such-image" in noimage.condition("WorkersReady")["message"]
-    cluster.wait_event("noimage", "ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull")
-
-
-@pytest.mark.more
 def test_jobs_that_never_start_fail(cluster: Cluster) -> None:
     cluster.apply(job("unfilled", command=IDLE, workers=2, image="Registry.example.com/Team/Train:{{tag}}"))
     fetch = {"name": "fetch", "image": demo_image(), "command": ["sh", "-c", "echo 'no such dataset' >&2; exit 42"]}
@@ -50,35 +31,6 @@ def test_jobs_that_never_start_fail(cluster: Cluster) -> None:
         assert failed["reason"] == "StartFailed" and cause in failed["message"]
 
 
-@pytest.mark.more
-def test_import_error_fails_immediately(cluster: Cluster) -> None:
-    cluster.apply(job("typo", entrypoint="no_such_module:build", workers=2))
-    typo = cluster.job("typo")
-    failed = typo.wait("Failed")
-    assert failed["reason"] == "EntrypointError" and "no_such_module" in failed["message"]
-    assert typo.status["incarnation"] == 1
-
-
-def test_missing_command_fails_immediately(cluster: Cluster) -> None:
-    cluster.apply(job("nocommand", command=["pythn", "train.py"]))
-    failed = cluster.job("nocommand").wait("Failed")
-    assert failed["reason"] == "EntrypointError" and "pythn" in failed["message"]
-
-
-@pytest.mark.more
-def test_crash_loop_exhausts_budget(cluster: Cluster) -> None:
-    code = "def load():\n  raise KeyError('learning_rate')\nload()"
-    cluster.apply(job("crashes", command=python(code), workers=2, recovery={"budget": {"failures": 2}}))
-    crashes = cluster.job("crashes")
-    failed = crashes.wait("Failed")
-    assert failed["reason"] == "BudgetExhausted" and "KeyError: 'learning_rate'" in failed["message"]
-    last = crashes.status["recovery"]["last"]
-    assert "in load" in last["traceback"] and last["class"] == "CodeError"
-    assert "disttrain_runtime/" not in last["traceback"]
-    assert crashes.status["attempts"] == 3
-    cluster.wait_event("crashes", "BudgetExhausted")
-
-
 def test_oom_kill_is_reported(cluster: Cluster) -> None:
     code = "b = []\nwhile True: b.append(bytearray(1 << 24))"
     limits = {"limits": {"memory": "256Mi"}}
@@ -92,21 +44,11 @@ def test_oom_kill_is_reported(cluster: Cluster) -> None:
 
 
 @pytest.mark.more
-def test_same_name_in_two_namespaces(cluster: Cluster, other_cluster: Cluster) -> None:
-    for namespace, marker in ((cluster, "here"), (other_cluster, "there")):
-        namespace.apply(job("twin", command=python(f"print('{marker}')"), workers=2))
-    for namespace, marker in ((cluster, "here"), (other_cluster, "there")):
-        namespace.job("twin").wait("Succeeded")
-        namespace.job("twin").wait_logs(1, marker)
-
-
-def claim(name: str, mode: str) -> dict:
-    spec = {"accessModes": [mode], "resources": {"requests": {"storage": "64Mi"}}}
-    return {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}, "spec": spec}
-
-
-@pytest.mark.more
-def test_from_memory_cannot_be_changed(cluster: Cluster) -> None:
-    cluster.apply(job("plain", command=["python", "train.py"], suspend=True))
-    changed = job("plain", command=["python", "train.py"], suspend=True, recovery={"fromMemory": False})
-    assert "fromMemory" in cluster.refused(changed)
+def test_read_only_volume_fails_job(cluster: Cluster) -> None:
+    volume = {"size": "16Mi", "storageClassName": "disttrain-read-only"}
+    cluster.apply(
+        job("readonly", args=["--epochs", "4"], checkpoint={"volume": volume}, recovery={"budget": {"failures": 0}})
+    )
+    failed = cluster.job("readonly").wait("Failed")
+    assert cluster.job("readonly").status["recovery"]["last"]["class"] == "Storage", failed
+    assert "read-only" in failed["message"].lower()

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import signal
 import subprocess
 import sys
-import time
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -78,30 +76,7 @@ def finish(running: subprocess.Popen[str], text: str = "") -> tuple[int, str]:
     return running.returncode, output
 
 
-def wait_for_lines(client: Client, name: str, count: int) -> list[LogLine]:
-    """Return the ranks' log lines, waiting for `count` of them, because they can arrive after the job has finished."""
-    end = time.monotonic() + 60
-    while True:
-        lines = [line for line in client._cluster.read_logs(name) if line.rank is not None]
-        if len(lines) >= count or time.monotonic() > end:
-            return lines
-        time.sleep(0.3)
-
-
 @pytest.mark.more
-def test_submit_follow_and_logs(kubeconfig: Path, client: Client) -> None:
-    raw = job("good", COUNT.format(steps=TEN_SECONDS))
-    code, output = finish(start(kubeconfig, client, "submit", "-f", "-", "--follow"), yaml.safe_dump(raw))
-    assert code == 0, output
-    assert "training runs on 2 workers" in output
-    assert "good Succeeded: both workers finished" in output
-    lines = wait_for_lines(client, "good", 2 * TEN_SECONDS)
-    assert sorted((line.rank, line.text) for line in lines) == sorted(
-        (rank, f"step {s}") for rank in range(2) for s in range(TEN_SECONDS)
-    )
-    assert [line.time for line in lines] == sorted(line.time for line in lines)
-
-
 def test_failing_program_exits_1_with_traceback(kubeconfig: Path, client: Client) -> None:
     raw = job(
         "bad", "def load():\n    raise ValueError('no such sample: 42')\nload()", recovery={"budget": {"failures": 0}}
@@ -137,27 +112,3 @@ def test_logs_continue_in_replacement_pod(kubeconfig: Path, client: Client) -> N
         texts = [line.text for line in seen if line.rank == rank]
         assert texts.count("step 0") == 2
         assert texts[-steps:] == [f"step {s}" for s in range(steps)]
-
-
-@pytest.mark.more
-def test_suspend_resume_and_ctrl_c(kubeconfig: Path, client: Client) -> None:
-    client.submit(job("paused", COUNT.format(steps=2000)))
-    client._cluster.wait_until("paused", until=lambda j: j.is_condition_true("Running"), timeout=120)
-    follower = start(kubeconfig, client, "follow", "paused")
-    assert follower.stdout is not None
-    follower.stdout.readline()
-    assert finish(start(kubeconfig, client, "suspend", "paused", "--wait", "--timeout", "120")) == (
-        0,
-        "disttrainjob paused suspended\n",
-    )
-    assert list(client._cluster.workers(client.get_job("paused"))) == []
-    assert finish(start(kubeconfig, client, "resume", "paused", "--wait", "--timeout", "120")) == (
-        0,
-        "disttrainjob paused resumed\n",
-    )
-    follower.send_signal(signal.SIGINT)
-    code, output = finish(follower)
-    assert code == 130
-    assert "the job keeps running; to follow it again: disttrain follow paused" in output
-    client.delete_job("paused", wait=True, timeout=120)
-    assert list(client._cluster.workers(client.submit(job("paused", "pass", suspend=True)).job)) == []

@@ -1,4 +1,4 @@
-"""Tests each client of `TrainingSession` against a drain, a killed rank and the loss of all pods.
+"""Tests each client of `TrainingSession` against a drain, a killed rank, and the loss of one pod and of all pods.
 
 One job for each entry of `JOBS` goes through all `EVENTS`. Its ranks wait for each fault at a fixed step, so the
 expected steps do not depend on the speed of the machine. This needs two nodes of the local cluster.
@@ -16,6 +16,7 @@ import pytest
 from dev.access import REPOSITORY, environment, image
 from dev.cluster.node import ctr
 from dev.cluster.paths import Paths
+from support.cases import chosen
 from support.harness.cluster import CODE_VOLUME, PYTHON, SIGNAL_RANK, Cluster, Job, Wire, job, run_torchrun
 
 pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(1200)]
@@ -23,6 +24,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(1
 STEPS = 48
 SNAPSHOT_STEPS = 7
 CHECKPOINT_STEPS = 32
+SLOW_BACKGROUND_COPY = "a copy in the background has slowed training more"
 
 
 @dataclass(frozen=True)
@@ -55,28 +57,42 @@ def list_members(train: Job) -> list[int]:
 
 
 def drain(train: Job) -> None:
-    train.drain(1)
+    """Drain a worker's node, and check that a pod on another node was prepared before the ranks restarted."""
+    node = train.drain(1)
+    log = train.wait_logs(2, "start 2:")
+    assert list_members(train) == [0, 2]
+    assert train.pods()["train-2"]["spec"]["nodeName"] != node
+    if "command" in train.cluster.get("dtj", "train")["spec"]:
+        assert log.index("imported the program's libraries") < log.index("start 2:")
 
 
 def kill_rank(train: Job) -> None:
     train.cluster.kubectl("exec", f"train-{list_members(train)[1]}", "--", PYTHON, "-c", SIGNAL_RANK, "SIGKILL")
 
 
+def lose_pod(train: Job) -> None:
+    remove_pods(train, train.list_members()[1:])
+
+
 def lose_all_pods(train: Job) -> None:
-    """Remove the pods as a power failure would. Even a forced deletion alone lets an agent store its snapshot."""
     find = f"find /checkpoints/train/checkpoints -path '*/step-{CHECKPOINT_STEPS:08d}/manifest.json' || true"
     train.cluster.until("the checkpoint is committed", lambda: train.sh(0, find))
-    paths, pods = Paths.from_env(environment()), train.pods()
+    remove_pods(train, list(train.pods().values()))
+
+
+def remove_pods(train: Job, pods: list[Wire]) -> None:
+    """Remove pods as a power failure would. Even a forced deletion alone lets an agent store its snapshot."""
+    paths, names = Paths.from_env(environment()), [pod["metadata"]["name"] for pod in pods]
 
     def send_signal(name: str, *, check: bool) -> None:
-        for pod in pods.values():
+        for pod in pods:
             container = pod["status"]["containerStatuses"][0]["containerID"].removeprefix("containerd://")
             command = [*ctr(paths, pod["spec"]["nodeName"]), "tasks", "kill", f"--signal={name}", container]
             subprocess.run(command, check=check)
 
     try:
         send_signal("SIGSTOP", check=True)
-        train.cluster.kubectl("delete", "pod", *pods, "--force", "--grace-period=0", "--wait=false")
+        train.cluster.kubectl("delete", "pod", *names, "--force", "--grace-period=0", "--wait=false")
     finally:
         send_signal("SIGKILL", check=False)  # The kubelet may have been faster.
 
@@ -85,6 +101,10 @@ JOBS = {
     "Trainer": {"command": ["python", "/code/with_trainer.py"]},
     "Lightning": {"command": ["python", "/code/with_lightning.py"]},
     "Loop": {"command": ["python", "/code/with_loop.py"], "recovery": {"resumeLoops": True}},
+    "protect": {
+        "command": ["python", "/code/with_protect.py"],
+        "strategy": {"compression": {"method": "powerSGD", "rank": 2}},
+    },
     "Task": {"entrypoint": "with_task:build", "workingDir": "/code"},
 }
 CONFIRMED = ("True", "ChecksPassed")
@@ -94,6 +114,7 @@ EVENTS = [
     Event(kill_rank, 25, "Signal", "memory", resumed_step=21, repeated_steps=4, kept_pods=2, verdict=CONFIRMED),
     # The snapshot of step 35 is lost with the pods.
     Event(lose_all_pods, 38, "PodLost", "volume", resumed_step=32, repeated_steps=6, kept_pods=0, verdict=CONFIRMED),
+    Event(lose_pod, 45, "PodLost", "memory", resumed_step=42, repeated_steps=3, kept_pods=1, verdict=CONFIRMED),
 ]
 
 
@@ -105,7 +126,7 @@ def submit(cluster: Cluster, spec: Wire) -> Job:
         "env": [{"name": "PAUSES", "value": pauses}],
         # A pause must not count as a hang.
         "recovery": {"snapshotEverySteps": SNAPSHOT_STEPS, "hangTimeoutSeconds": 1200, **spec.get("recovery", {})},
-        "checkpoint": {"volume": {"size": "256Mi"}, "everySteps": CHECKPOINT_STEPS},
+        "checkpoint": {"volume": {"size": "1Gi"}, "everySteps": CHECKPOINT_STEPS},
         "template": {"spec": {"terminationGracePeriodSeconds": 120}},
     }
     code = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "code"}, "data": files}
@@ -148,15 +169,16 @@ def read_digests(train: Job) -> set[str]:
 
 
 def run_undisturbed(cluster: Cluster, spec: Wire) -> str:
-    """Return the digest of a script under plain torchrun, or of a task in a job without faults and snapshots."""
-    if "command" in spec:
+    """Return the digest under plain torchrun. A task or a strategy needs a job instead, which has no faults."""
+    if "command" in spec and "strategy" not in spec:
         return run_torchrun(cluster, spec["image"], *spec["command"][1:])
-    cluster.apply(job("reference", workers=1, processesPerWorker=2, recovery={"fromMemory": False}, **spec))
+    recovery = {} if "strategy" in spec else {"fromMemory": False}
+    cluster.apply(job("reference", workers=1, processesPerWorker=2, recovery=recovery, **spec))
     return re.findall(r"digest=(\w+)", cluster.job("reference").wait_logs(0, "digest="))[0]
 
 
-@pytest.mark.parametrize("client", JOBS)
-def test_client_survives_drain_kill_and_loss_of_all_pods(cluster: Cluster, client: str) -> None:
+@pytest.mark.parametrize("client", chosen(JOBS, "Trainer", "protect"))
+def test_client_survives_drain_kill_and_lost_pods(cluster: Cluster, client: str) -> None:
     env = environment()
     nodes = [node["metadata"]["name"] for node in cluster.list("node")]
     if sum(Paths.from_env(env).socket(node).exists() for node in nodes) < 2:
@@ -175,6 +197,12 @@ def test_client_survives_drain_kill_and_loss_of_all_pods(cluster: Cluster, clien
 
     assert read_digests(train) == {run_undisturbed(cluster, spec)}
     status = train.status
-    assert (status["instrumentation"]["integration"], status["progress"]["step"]) == (client, STEPS)
+    integration = "Loop" if client == "protect" else client
+    assert (status["instrumentation"]["integration"], status["progress"]["step"]) == (integration, STEPS)
     assert status["attempts"] <= 1, "only the killed rank counts against the budget"
     assert status["recovery"]["restartSafety"] == {"safe": True}
+    if client == "protect":
+        assert status["progress"]["strategy"]["method"] == "powerSGD"
+        assert status["progress"]["strategy"]["savedBytesPerStep"] > 0
+        # A discarded copy would have changed the resumed steps. Whether the copies save time depends on the machine.
+        assert status["recovery"]["snapshot"].get("blockingReason") in (None, SLOW_BACKGROUND_COPY)

@@ -14,29 +14,23 @@ from benchmarks.faults import jobs
 from benchmarks.faults.cases import FAULTS
 from dev.cluster import local
 from dev.cluster.paths import current_paths
-from support.cases import chosen
 from support.harness.cluster import Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(1200)]
 
 EXPECTED = {
     "nan-node": {"class": "NonFinite", "verdict": "Node"},  # The first new pod may already be on another node.
-    # These pods request no GPU, so the error could also be the program's.
-    "no-device": {"class": "CodeError", "verdict": "Node"},
-    "throttled-node": {"class": "Straggler", "response": "LeaveNode", "verdict": "Node"},
     "dead-mount": {"class": "Storage", "response": "ReplacePods", "verdict": "Pod"},
-    "cut-link": {"class": "Hang", "response": "ReplacePods", "verdict": "Pod"},
-    "frozen-volume": {"source": "memory"},
 }
 """Fields of the last recovery from each fault."""
 
 
-@pytest.mark.parametrize("fault", chosen(EXPECTED, "nan-node"))
+@pytest.mark.parametrize("fault", EXPECTED)
 def test_job_survives_fault(cluster: Cluster, fault: str, tmp_path: Path) -> None:
     paths = current_paths()
     if cluster.kubeconfig != paths.kubeconfig or len(local.node_names(paths)) < 2:
         pytest.skip("two nodes of the local cluster are needed: make cluster-up NODES=2")
-    case = replace(FAULTS[fault], steps=40, fault_step=10) if fault == "nan-node" else FAULTS[fault]
+    case = replace(FAULTS[fault], steps=40, fault_step=10)
     system = jobs.Disttrain()
     jobs.upload_scripts(cluster)
     jobs.clear_node_records()

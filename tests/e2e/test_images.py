@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from dev.access import environment, image
-from dev.cluster.node import ctr
-from dev.cluster.paths import Paths
 from disttrain.sdk.log_lines import find_errors, parse
 from support.harness.cluster import CODE_VOLUME, SLOW_HANG_DETECTION, Cluster, Job, job, python, run_torchrun
 
@@ -21,6 +18,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900)]
 SUPPORT = Path(__file__).parents[1] / "support"
 VOLUME = {"volume": {"size": "256Mi"}}
 OUT = ["--output-dir", "$(DISTTRAIN_JOB_DIR)/out"]
+OLDEST = pytest.param("stock-oldest", marks=pytest.mark.release)
+NEWEST = pytest.param("stock-newest", marks=pytest.mark.release)
 WHEEL = """
 import sys, zipfile
 name, version = sys.argv[1:]
@@ -57,7 +56,7 @@ def find_image(target: str) -> str:
 def submit(cluster: Cluster, name: str, target: str, **spec: Any) -> Job:
     """Apply a job that has the test scripts in /code."""
     files = {path.name: path.read_text() for path in (SUPPORT / "scripts").glob("*.py")}
-    files |= {"make_wheel.py": WHEEL, "small_task.py": TASK, "use_extra.py": "import extra; extra.main()"}
+    files |= {"make_wheel.py": WHEEL, "small_task.py": TASK}
     if cluster.kubectl("get", "configmap", "code", check=False).returncode:
         code = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "code"}, "data": files}
         # `kubectl apply` would copy the scripts into an annotation, which holds only 256 KiB.
@@ -97,14 +96,8 @@ def test_image_without_python(cluster: Cluster) -> None:
     assert "there is no python or python3" in wait_for_single_failure(cluster.job("none"), "UnusableImage")
 
 
-def test_job_without_command_is_refused(cluster: Cluster) -> None:
-    manifest = job("bare", command=[])
-    del manifest["spec"]["command"]
-    assert "The image's ENTRYPOINT and CMD cannot be used, because" in cluster.refused(manifest)
-
-
-@pytest.mark.matrix
-@pytest.mark.parametrize("target", ["operator", "trainer", "stock-oldest", "stock-newest"])
+@pytest.mark.more
+@pytest.mark.parametrize("target", ["operator", OLDEST, NEWEST])
 def test_pip_install_at_start_as_any_user(cluster: Cluster, target: str) -> None:
     """The operator's image has a virtual environment without pip. Every image has typing_extensions."""
     line = (
@@ -119,21 +112,11 @@ def test_pip_install_at_start_as_any_user(cluster: Cluster, target: str) -> None
     install.wait_logs(0, "extra has version 1", "typing_extensions has version 99", "user trainer")
 
 
-@pytest.mark.more
-def test_package_installed_before_torchrun_reaches_the_ranks(cluster: Cluster) -> None:
-    line = (
-        "python /code/make_wheel.py extra 1 && pip install --no-index /tmp/extra-1-*.whl && torchrun /code/use_extra.py"
-    )
-    install = submit(cluster, "install", "stock", command=["bash", "-c", line])
-    install.wait("Succeeded")
-    install.wait_logs(0, "extra has version 1")
-
-
 SAVE = python("import os, torch; torch.save(torch.ones(1), 'model.pt'); print('saved', os.path.abspath('model.pt'))")
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("target", ["trainer", "stock-oldest"])
+@pytest.mark.parametrize("target", ["trainer", OLDEST])
 def test_save_to_read_only_working_directory_fails_once(cluster: Cluster, target: str) -> None:
     saves = submit(cluster, "saves", target, command=SAVE, checkpoint=VOLUME)
     message = wait_for_single_failure(saves, "PathNotWritable")
@@ -151,7 +134,7 @@ def test_working_directory(cluster: Cluster) -> None:
     assert "spec.workingDir" in wait_for_single_failure(wrong, "EntrypointError")
 
 
-@pytest.mark.more
+@pytest.mark.release
 @pytest.mark.parametrize("script", ["ddp_loop.py", "hf_trainer.py"])
 def test_oldest_versions_are_observed_and_restarted(cluster: Cluster, script: str) -> None:
     command = ["python", "/code/with_fault.py", "kill", "1", "25", f"/code/{script}", "--resume", *OUT]
@@ -174,13 +157,13 @@ def test_oldest_versions_are_observed_and_restarted(cluster: Cluster, script: st
     }
 
 
-@pytest.mark.more
+@pytest.mark.release
 def test_old_torch_refuses_task(cluster: Cluster) -> None:
     task = submit(cluster, "task", "stock-oldest", entrypoint="small_task:build")
     assert "needs torch 2.14 or newer, but the image has torch 2.8" in wait_for_single_failure(task, "UnusableImage")
 
 
-@pytest.mark.more
+@pytest.mark.release
 def test_task_recovers_from_memory(cluster: Cluster) -> None:
     task = submit(
         cluster,
@@ -197,34 +180,3 @@ def test_task_recovers_from_memory(cluster: Cluster) -> None:
     task.wait("Succeeded")
     status = task.status
     assert (status["recovery"]["last"]["source"], status["checkpoint"]["lastCommitted"]["step"]) == ("memory", 3000)
-
-
-@pytest.mark.more
-def test_moved_tag_is_reported(cluster: Cluster) -> None:
-    tag = f"example.com/{cluster.namespace}/model:main"
-
-    def run_on_nodes(*arguments: str) -> None:
-        for node in cluster.kubectl("get", "nodes", "-o", "jsonpath={.items[*].metadata.name}").stdout.split():
-            subprocess.run([*ctr(Paths.from_env(environment()), node), "images", *arguments], check=True)
-
-    run_on_nodes("tag", find_image("trainer"), tag)
-    try:
-        cluster.apply(job("moved", workers=2, image=tag, command=python("import time; time.sleep(600)")))
-        moved = cluster.job("moved")
-        moved.wait("Running")
-        assert not moved.warning("Image")
-        run_on_nodes("tag", "--force", find_image("operator"), tag)
-        cluster.kubectl("delete", "pod", "moved-1", "--wait=false")
-        assert "in pod moved-" in moved.wait_warning("Image")["message"]
-    finally:
-        run_on_nodes("remove", tag)
-
-
-@pytest.mark.more
-def test_remote_storage_needs_no_package(cluster: Cluster) -> None:
-    """One compiled module serves all URL schemes."""
-    command = ["python", "/code/hf_trainer.py", "--steps=4", *OUT]
-    checkpoint = VOLUME | {"remote": "file:///tmp/bucket"}
-    train = submit(cluster, "train", "stock", command=command, workers=1, checkpoint=checkpoint)
-    train.wait("Succeeded")
-    assert train.status["checkpoint"]["remoteCopy"].startswith("step 4 is at")

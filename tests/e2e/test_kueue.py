@@ -14,7 +14,7 @@ from dev.cluster.paths import current_paths
 from support.harness.cluster import Cluster, Job, job
 from support.harness.kueue import make, make_queue, run_kueue
 
-pytestmark = [pytest.mark.cluster, pytest.mark.more, pytest.mark.timeout(2400)]  # The first run compiles Kueue.
+pytestmark = [pytest.mark.cluster, pytest.mark.release, pytest.mark.timeout(2400)]  # The first run compiles Kueue.
 
 SCRIPTS = Path(__file__).parents[1] / "support" / "scripts"
 STEPS = 120

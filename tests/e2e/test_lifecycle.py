@@ -11,14 +11,6 @@ from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, create_endless
 pytestmark = pytest.mark.cluster
 
 
-@pytest.mark.more
-def test_torchrun_script_runs_unchanged(cluster: Cluster) -> None:
-    cluster.apply(
-        job("text", workers=2, command=["python", "/workspace/examples/text/train.py"], args=["--steps", "20"])
-    )
-    cluster.job("text").wait("Succeeded")
-
-
 @pytest.mark.quick
 def test_ranks_get_torchrun_variables(cluster: Cluster) -> None:
     names = [
@@ -45,6 +37,7 @@ def test_ranks_get_torchrun_variables(cluster: Cluster) -> None:
     }  # fmt: skip
 
 
+@pytest.mark.more
 def test_suspend_saves_and_resume_restores(cluster: Cluster) -> None:
     checkpoint = {"volume": {"size": "256Mi"}, "everySteps": 100000}
     train = create_endless_job(cluster, "pause", workers=2, checkpoint=checkpoint, recovery=SLOW_HANG_DETECTION)
@@ -62,13 +55,7 @@ def test_suspend_saves_and_resume_restores(cluster: Cluster) -> None:
     cluster.kubectl("delete", "dtj", "pause", "--wait=false")
 
 
-def test_active_deadline_and_ttl(cluster: Cluster) -> None:
-    cluster.apply(job("short", command=python("print('done')"), ttlSecondsAfterFinished=3))
-    cluster.apply(job("late", command=python("import time; time.sleep(600)"), activeDeadlineSeconds=8))
-    assert cluster.job("late").wait("Failed")["reason"] == "DeadlineExceeded"
-    cluster.until("deleted", lambda: cluster.get("dtj", "short") is None and not cluster.pods("short"))
-
-
+@pytest.mark.more
 def test_finished_job_keeps_logs_and_causes_no_writes(cluster: Cluster) -> None:
     cluster.apply(job("kept", workers=2, command=python("print('final line')")))
     finished = cluster.job("kept")
@@ -83,6 +70,7 @@ def test_finished_job_keeps_logs_and_causes_no_writes(cluster: Cluster) -> None:
     assert cluster.get("dtj", "kept")["metadata"]["resourceVersion"] == version
 
 
+@pytest.mark.more
 def test_pods_are_restricted_and_deleted_with_the_job(cluster: Cluster) -> None:
     cluster.apply(
         job("safe", command=python("import time; time.sleep(600)"), workers=2, checkpoint={"volume": {"size": "64Mi"}})

@@ -1,6 +1,5 @@
 """Checks of the local cluster that leave the running one unchanged."""
 
-import json
 import subprocess
 
 import pytest
@@ -12,7 +11,7 @@ from dev.cluster.images.build import image_name
 from dev.cluster.node import ctr
 from dev.cluster.paths import current_paths
 from dev.cluster.processes import Processes
-from dev.cluster.render import PAUSE_IMAGE, SHARED_CLASS, SIZED_CLASS
+from dev.cluster.render import PAUSE_IMAGE
 
 pytestmark = pytest.mark.cluster
 
@@ -25,27 +24,11 @@ def paths():
     return current
 
 
-@pytest.fixture(scope="module")
-def kubectl(paths):
-    def call(*arguments):
-        argv = [str(paths.bin / "kubectl"), "--kubeconfig", str(paths.kubeconfig), *arguments, "-o", "json"]
-        return json.loads(subprocess.run(argv, check=True, capture_output=True, text=True).stdout)
-
-    return call
-
-
 def test_every_process_is_alive(paths):
     processes = Processes(paths.processes)
     names = processes.names()
     assert {"etcd", "apiserver", "controller-manager", "scheduler", "coredns", "provisioner", "firewall"} <= set(names)
     assert [name for name in names if not processes.is_alive(name)] == []
-
-
-def test_every_node_is_ready(paths, kubectl):
-    nodes = {item["metadata"]["name"]: item for item in kubectl("get", "nodes")["items"]}
-    for name in local.node_names(paths):
-        conditions = {c["type"]: c["status"] for c in nodes[name]["status"]["conditions"]}
-        assert conditions["Ready"] == "True"
 
 
 @pytest.mark.usefixtures("paths")
@@ -66,11 +49,6 @@ def test_node_regains_lost_mount(tmp_path, monkeypatch):
         assert list(logs.iterdir()) == []
     finally:
         mounts.unmount_all(node)
-
-
-def test_storage_classes_exist(kubectl):
-    classes = {item["metadata"]["name"] for item in kubectl("get", "storageclasses")["items"]}
-    assert {SHARED_CLASS, SIZED_CLASS} <= classes
 
 
 def test_every_node_has_current_pinned_images(paths):

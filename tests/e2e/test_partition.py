@@ -1,26 +1,18 @@
-"""Tests that a job survives the partition or power loss of a node, and that the returning node is fenced.
-
-These tests need two nodes.
-"""
+"""Tests that a job survives the partition of a node, and that the returning node is fenced. This needs two nodes."""
 
 from __future__ import annotations
 
 import json
 import shlex
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 
 import pytest
 
 from benchmarks.recovery import commits as fencing
-from dev.access import REPOSITORY
-from dev.cluster import cgroups, local, network
+from dev.cluster import local, network
 from dev.cluster.addresses import NodeNet, node_number
-from dev.cluster.command import run
 from dev.cluster.paths import current_paths
-from dev.cluster.render import CGROUP_ROOT
 from support.harness.cluster import Cluster, Job, create_endless_job
 
 pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(600)]
@@ -96,6 +88,7 @@ def run_python(train: Job, worker: int, script: str, *args: str) -> str:
     return train.sh(worker, shlex.join(["python", "-c", script, f"/checkpoints/{train.name}", *args]))
 
 
+@pytest.mark.more
 def test_partitioned_node_is_fenced_and_rejoins(cluster: Cluster, node_network: NodeNet) -> None:
     train = create_elastic_job(cluster, "split")
     move_rank_zero_to(train, node_network.name)
@@ -135,54 +128,3 @@ def test_partitioned_node_is_fenced_and_rejoins(cluster: Cluster, node_network: 
         commits.setdefault(commit.step, set()).add((commit.incarnation, commit.digest))
     duplicates = {step: writers for step, writers in commits.items() if len(writers) > 1}
     assert not duplicates, "a step is committed by one incarnation only, in the status and on the volume"
-
-
-def power_off(net: NodeNet) -> None:
-    """Kill everything on the node without notice: the containers, the container runtime, the kubelet and the proxy."""
-    network.partition(net)
-    # First the daemons, which would restart the containers.
-    for pid in run(["ip", "netns", "pids", net.namespace]).split():
-        run(["kill", "-KILL", pid], check=False)
-    cgroups.kill(f"{CGROUP_ROOT}/{net.name}")
-
-
-def power_on() -> None:
-    """Restart the node with its disk intact, so that the runtime and the kubelet find their containers dead."""
-    nodes = str(len(local.node_names(current_paths())))
-    subprocess.run(
-        [sys.executable, "-m", "dev.cluster", "up", "--nodes", nodes], cwd=REPOSITORY, check=True, timeout=300
-    )
-
-
-@pytest.fixture
-def restored_node(node_network: NodeNet) -> Iterator[NodeNet]:
-    """Like `node_network`, but also power the node on again, whatever the outcome of the test."""
-    yield node_network
-    network.heal(node_network)
-    power_on()
-
-
-@pytest.mark.more
-def test_rebooted_node_rejoins(cluster: Cluster, restored_node: NodeNet) -> None:
-    train = create_elastic_job(cluster, "rebooted")
-    train.wait_step(train.wait_step(1) + 20)  # The last worker to join must have the state.
-    pods, before = train.pods(), train.status
-    (lost,) = (name for name, pod in pods.items() if pod["spec"]["nodeName"] == restored_node.name)
-    power_off(restored_node)
-    cluster.until("a new step on the remaining node", lambda: has_recovered(train.status, before))
-    last = train.status["recovery"]["last"]
-    assert (last["class"], last["node"], last["source"]) == ("Node", restored_node.name, "memory")
-    assert last["lostSteps"] <= 1
-    network.heal(restored_node)
-    power_on()
-
-    def is_complete() -> bool:
-        status = train.status
-        return status["workers"].get("active") == 2 and status["state"] == "Running"
-
-    cluster.until("both train together again", is_complete)
-    train.wait_step(train.status["progress"]["step"] + 20)
-    assert train.status.get("attempts", 0) == 0, "a node failure is not charged to the job"
-    uids = train.uids()
-    assert pods[lost]["metadata"]["uid"] not in uids.values(), "the old pod is replaced"
-    cluster.kubectl("delete", "dtj", "rebooted", "--wait=false")

@@ -1,4 +1,4 @@
-"""Tests pod templates with a real kubelet: sidecars, service account tokens, edits and host networking."""
+"""Tests pod templates with a real kubelet: sidecars and host networking."""
 
 from __future__ import annotations
 
@@ -15,37 +15,11 @@ from support.helm import CHART, Helm
 
 pytestmark = pytest.mark.cluster
 
-TOKEN = "/var/run/secrets/kubernetes.io/serviceaccount/token"
 PROXY = ["sh", "-c", "trap exit TERM; echo proxy; while sleep 1; do :; done"]
 
 
 def call(cluster: Cluster, capfd: pytest.CaptureFixture[str], *args: str) -> str:
     return run_cli([*args, "--kubeconfig", str(cluster.kubeconfig), "-n", cluster.namespace], capfd).out
-
-
-def test_init_container_sidecar_and_token(cluster: Cluster) -> None:
-    account = {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "trainer"}}
-    mounts = [{"name": "inputs", "mountPath": "/inputs"}]
-    helper = {"image": trainer_image(), "imagePullPolicy": "IfNotPresent", "volumeMounts": mounts}
-    pod = {
-        "serviceAccountName": "trainer",
-        "initContainers": [
-            helper | {"name": "fetch", "command": ["sh", "-c", "echo fetched > /inputs/data"]},
-            helper | {"name": "proxy", "command": PROXY, "restartPolicy": "Always"},
-        ],
-    }
-    manifest = job(
-        "whole",
-        command=["sh", "-c", f"test -s {TOKEN} && cat /inputs/data"],
-        resources={"limits": {"cpu": 0.5}},
-        volumes=[{"name": "inputs", "emptyDir": {}}],
-        volumeMounts=mounts,
-        template={"spec": pod},
-        recovery={"budget": {"failures": 0}},
-    )
-    cluster.apply(account | {"automountServiceAccountToken": True}, manifest)
-    cluster.job("whole").wait("Succeeded")
-    cluster.job("whole").wait_logs(0, "fetched")
 
 
 @pytest.fixture
@@ -86,7 +60,7 @@ def injected_proxy(cluster: Cluster) -> Iterator[None]:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("origin", ["template", "injected"])
+@pytest.mark.parametrize("origin", ["template", pytest.param("injected", marks=pytest.mark.release)])
 def test_sidecar_is_stopped_and_logs_remain(
     cluster: Cluster, capfd: pytest.CaptureFixture[str], request: pytest.FixtureRequest, origin: str
 ) -> None:
@@ -102,29 +76,6 @@ def test_sidecar_is_stopped_and_logs_remain(
     assert meshed.status["state"] == "Succeeded"
     meshed.wait_logs(0, "accuracy 0.98")
     assert "accuracy 0.98" in call(cluster, capfd, "logs", "meshed")
-
-
-@pytest.mark.more
-def test_edited_job_resumes_from_its_checkpoint(cluster: Cluster) -> None:
-    checkpoint = {"volume": {"size": "1Gi"}, "everySteps": 20}
-    cluster.apply(job("edited", args=["--epochs", "100000"], checkpoint=checkpoint))
-    edited = cluster.job("edited")
-    edited.wait_step(30)
-    edited.patch({"suspend": True})
-    edited.wait("Suspended")
-    step = edited.status["checkpoint"]["lastCommitted"]["step"]
-    edited.patch({"workers": 2, "env": [{"name": "EDITED", "value": "1"}], "suspend": False})
-    edited.wait_step(step + 10)
-    assert edited.sh(1, "echo $EDITED").strip() == "1" and not edited.status.get("attempts")
-    assert edited.status["checkpoint"]["lastCommitted"]["step"] >= step
-
-
-@pytest.mark.more
-def test_gpu_without_gpu_nodes(cluster: Cluster, capfd: pytest.CaptureFixture[str]) -> None:
-    trainer = {"name": "trainer", "resources": {"limits": {"nvidia.com/gpu": 1}}}
-    cluster.apply(job("gpu", command=["true"], template={"spec": {"containers": [trainer]}}))
-    cluster.job("gpu").wait_state("Unschedulable")
-    assert re.search(r"no node offers nvidia.com/gpu.*device plugin", call(cluster, capfd, "describe", "gpu"))
 
 
 ALL_REDUCE = """

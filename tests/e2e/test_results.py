@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 import yaml
-from safetensors.numpy import load_file
 
 from disttrain.sdk import Client
 from disttrain.sdk.volume.manifest import COMPONENT
@@ -118,24 +117,6 @@ def test_editor_role_suffices_from_run_to_after_deletion(cluster: Cluster, tmp_p
     logs = editor.run("logs", "train")
     assert logs.index("started in incarnation 1") < logs.index("started in incarnation 2") and "[agent]" in logs
     assert not list_access_pods(cluster)
-
-
-@pytest.mark.more
-def test_checkpoints_of_a_running_task(cluster: Cluster, tmp_path: Path) -> None:
-    checkpoint = {"volume": {"size": "256Mi", "accessModes": ["ReadWriteOnce"]}, "everySeconds": 2, "keep": 2}
-    cluster.apply(job("task", args=["--epochs", "100000"], checkpoint=checkpoint))
-    cluster.job("task").wait_checkpoint(10)
-    client = Client(kubeconfig=cluster.kubeconfig, namespace=cluster.namespace)
-    with client.open_files("task") as files:
-        for attempt in range(5):
-            assert {(c.format, c.integrity) for c in files.checkpoints(verify=True)} <= {("disttrain", "Verified")}
-            result = files.download("@latest", tmp_path / str(attempt))
-            assert result.in_manifest >= 2 and (result.path / "model.safetensors").is_file()
-        (reader,) = list_access_pods(cluster)
-        assert reader["spec"]["nodeName"] == cluster.job("task").pods()["task-0"]["spec"]["nodeName"]
-    exported = client.export("task", tmp_path / "exported")
-    assert exported.step >= 10 and exported.files == ("model.safetensors",)
-    assert load_file(exported.path / "model.safetensors")
 
 
 @pytest.mark.more

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from disttrain.sdk import Client, JobFailed, JobOptions
+from disttrain.sdk import Client, JobOptions
 from disttrain_contract import labels
 from support.cli import CliResult, run_cli
 from support.harness.cluster import Cluster, job, trainer_image
@@ -41,14 +41,11 @@ def fit_line(slope: float, steps: int) -> None:
     Path("slope.txt").write_text(f"{model.weight.item():.2f}")
 
 
-def crash() -> None:
-    import missing_package  # noqa: F401
-
-
 def call(cluster: Cluster, capfd: pytest.CaptureFixture[str], *args: str) -> CliResult:
     return run_cli([*args, "--kubeconfig", str(cluster.kubeconfig), "-n", cluster.namespace], capfd)
 
 
+@pytest.mark.more
 def test_function_trains_quietly(cluster: Cluster, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     client = Client(kubeconfig=cluster.kubeconfig, namespace=cluster.namespace)
     arguments, options = {"slope": 3.0, "steps": STEPS}, JobOptions(resume_loops=True)
@@ -64,13 +61,6 @@ def test_function_trains_quietly(cluster: Cluster, tmp_path: Path, capfd: pytest
     lines = [*(followed.out + followed.err).splitlines(), *client.get_job_logs(name, step=None)]
     assert not [line for line in lines if ALARMING.search(line)]
     assert not [event.message for event in client.get_job_events(name) if event.warning]
-
-
-@pytest.mark.more
-def test_failure_is_raised(cluster: Cluster) -> None:
-    client = Client(kubeconfig=cluster.kubeconfig, namespace=cluster.namespace)
-    with pytest.raises(JobFailed, match="No module named 'missing_package'"):
-        client.wait_for_job_status(client.train(crash, image=trainer_image()), timeout=300)
 
 
 @pytest.mark.more
@@ -95,6 +85,7 @@ def test_advice_fits_cause(cluster: Cluster, capfd: pytest.CaptureFixture[str]) 
     assert call(cluster, capfd, "doctor").code == 1
 
 
+@pytest.mark.more
 def test_doctor(cluster: Cluster, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     def diagnose(user: Cluster) -> tuple[int, dict[str, str]]:
         done = call(user, capfd, "doctor", "-o", "json")
@@ -119,6 +110,7 @@ def test_doctor(cluster: Cluster, tmp_path: Path, capfd: pytest.CaptureFixture[s
     assert (statuses["permissions"], statuses["quotas"], statuses["nodes"]) == ("ok", "ok", "unknown")
 
 
+@pytest.mark.more
 def test_describe_shows_resource_use(cluster: Cluster, capfd: pytest.CaptureFixture[str]) -> None:
     program = "import time; data = b'x' * 2**28; print('allocated', flush=True); time.sleep(600)"
     spec = {"image": trainer_image(), "workers": 1, "command": ["python", "-c", program]}

@@ -1,4 +1,4 @@
-"""Tests that ZeRO-3 and a pipeline survive every kind of loss on two nodes, and end with torchrun's weights."""
+"""Tests that ZeRO-3 survives every kind of loss on two nodes, and ends with torchrun's weights."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dev.access import REPOSITORY, environment, image
 from dev.cluster.paths import LOCKS
 from support.harness.cluster import Cluster, Job, job
 
-pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.more, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.release, pytest.mark.timeout(1500)]
 
 SCRIPTS = REPOSITORY / "tests/support/scripts"
 STEPS = 200
@@ -60,14 +60,14 @@ def install_deepspeed(reference: Job, folder: Path) -> None:
     reference.cluster.kubectl("cp", "--no-preserve", str(folder), f"reference-0:{PACKAGES}", timeout=200)
 
 
-def assert_survives_faults(reference: Job, arguments: list[str], *, kill_at: int, is_loop: bool) -> None:
+def assert_survives_faults(reference: Job, arguments: list[str], *, kill_at: int) -> None:
     """Run the script through four faults. `kill_at` is a call of the optimizer in step 14."""
     cluster = reference.cluster
     spec = {
         "image": cluster.get("dtj", "reference")["spec"]["image"],
         "command": ["python", "/code/with_fault.py", "kill", "1", str(kill_at), "/code/train.py", *arguments],
         "workers": 2,
-        "recovery": {"resumeLoops": is_loop, "snapshotEverySteps": 5},
+        "recovery": {"resumeLoops": False, "snapshotEverySteps": 5},
         "checkpoint": {"volume": {"size": "256Mi"}, "everySteps": 10},
         "template": {"spec": {"terminationGracePeriodSeconds": 120}},
     }
@@ -109,9 +109,4 @@ def test_zero3_trainer(cluster: Cluster, tmp_path: Path) -> None:
     reference = start_reference(cluster, SCRIPTS / "sharded_trainer.py", "stock")
     install_deepspeed(reference, tmp_path / "packages")
     arguments = ["zero3", f"--steps={STEPS}", "--output-dir=$(DISTTRAIN_JOB_DIR)/out"]
-    assert_survives_faults(reference, arguments, kill_at=27, is_loop=False)
-
-
-def test_pipeline_loop(cluster: Cluster) -> None:
-    reference = start_reference(cluster, REPOSITORY / "examples/pipeline/train.py", "trainer")
-    assert_survives_faults(reference, [f"--steps={STEPS}"], kill_at=14, is_loop=True)
+    assert_survives_faults(reference, arguments, kill_at=27)

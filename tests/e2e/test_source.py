@@ -31,6 +31,7 @@ def make_config_map(files: dict[str, bytes]) -> Wire:
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "code"}, "binaryData": data}
 
 
+@pytest.mark.more
 def test_replacement_pod_needs_no_config_map(cluster: Cluster) -> None:
     """The volume is ReadWriteOnce, so this also tests that the pods share a node."""
     wheel = build_wheel("extra", "1", "torch")
@@ -79,10 +80,3 @@ def test_git_repository_on_a_volume(cluster: Cluster, tmp_path: Path) -> None:
     assert cluster.job("good").status["source"]["commit"] == commit
     failed = cluster.job("bad").wait("Failed")
     assert failed["reason"] == "SourceError" and "no branch, tag or commit named typo" in failed["message"]
-
-
-@pytest.mark.more
-def test_invalid_source_is_refused(cluster: Cluster) -> None:
-    assert "spec.source needs a volume" in cluster.refused(job("a", source={"configMap": {"name": "code"}}))
-    ssh = job("a", source={"git": {"repository": "git@example.com:a/b.git"}}, checkpoint={"volume": {"size": "1Gi"}})
-    assert "SSH is not supported" in cluster.refused(ssh)

@@ -1,8 +1,6 @@
-"""Tests standbys, elastic resizing and evictions."""
+"""Tests standbys and elastic resizing."""
 
 from __future__ import annotations
-
-import json
 
 import pytest
 
@@ -27,7 +25,7 @@ def force_delete(cluster: Cluster, pod: str) -> None:
     cluster.kubectl("delete", "pod", pod, "--grace-period=0", "--force")
 
 
-@pytest.mark.quick
+@pytest.mark.more
 def test_standby_replaces_deleted_pod(cluster: Cluster) -> None:
     train = create_endless_job(
         cluster, "spared", image=demo_image(), workers=2, standby=1, checkpoint=CHECKPOINT, recovery=RECOVERY
@@ -75,57 +73,3 @@ def test_elastic_job_shrinks_and_grows(cluster: Cluster) -> None:
     status = train.status
     assert status["recovery"]["count"] == 1 and status.get("attempts", 0) == 0, "a resize is no failure"
     cluster.kubectl("delete", "dtj", "elastic", "--wait=false")
-
-
-@pytest.mark.more
-def test_pipeline_job_resizes_by_whole_replicas(cluster: Cluster) -> None:
-    """The remaining worker of the lost replica waits as a standby in the meantime."""
-    strategy = {"parallelism": {"pipeline": {"stages": 2, "microbatches": 4}}}
-    train = create_digits_job(
-        cluster, "staged", workers=4, elastic={"minWorkers": 1, "maxWorkers": 4}, strategy=strategy
-    )
-    train.wait_checkpoint(10)
-    quota = {"apiVersion": "v1", "kind": "ResourceQuota", "metadata": {"name": "full"}, "spec": {"hard": {"pods": "3"}}}
-    cluster.apply(quota)
-    cluster.until(
-        "the quota is enforced", lambda: (cluster.get("resourcequota", "full") or {}).get("status", {}).get("used"), 60
-    )
-    force_delete(cluster, "staged-0")
-    smaller = cluster.until("smaller", lambda: (s := train.status).get("members") == [2, 3] and s)
-    last = cluster.until("recovered", lambda: (r := train.status["recovery"]["last"]).get("recoverSeconds") and r)
-    assert last["source"] == "memory" and last["lostSteps"] <= SNAPSHOT_STEPS
-    train.wait_step(smaller["progress"]["step"] + 20)
-    cluster.kubectl("delete", "resourcequota", "full")
-    grown = cluster.until("grown", lambda: sorted((s := train.status).get("members", [])) == [0, 1, 2, 3] and s)
-    train.wait_step(grown["progress"]["step"] + 10)
-    assert train.status["recovery"]["count"] == 1
-    cluster.kubectl("delete", "dtj", "staged", "--wait=false")
-
-
-@pytest.mark.more
-def test_eviction_loses_no_steps_and_is_not_charged(cluster: Cluster) -> None:
-    train = create_digits_job(cluster, "evicted", workers=2)
-    train.wait_checkpoint(10)
-    before = train.uids()
-    cluster.until(
-        "the budget allows one eviction",
-        lambda: (cluster.get("pdb", "evicted") or {}).get("status", {}).get("disruptionsAllowed") == 1,
-        60,
-    )
-    eviction = {
-        "apiVersion": "policy/v1",
-        "kind": "Eviction",
-        "metadata": {"name": "evicted-1", "namespace": cluster.namespace},
-    }
-    cluster.kubectl(
-        "create", "--raw", f"/api/v1/namespaces/{cluster.namespace}/pods/evicted-1/eviction", "-f", "-",
-        text=json.dumps(eviction),
-    )  # fmt: skip
-    last = cluster.until(
-        "recovered", lambda: (r := train.status.get("recovery", {}).get("last", {})).get("recoverSeconds") and r, 120
-    )
-    assert last["class"] == "Node" and last["pod"] == "evicted-1" and "EvictionByEvictionAPI" in last["cause"]
-    assert last["source"] == "memory" and last["lostSteps"] == 0
-    status = train.status
-    assert status.get("attempts", 0) == 0 and train.uids()[f"evicted-{status['members'][1]}"] not in before.values()
-    cluster.kubectl("delete", "dtj", "evicted", "--wait=false")

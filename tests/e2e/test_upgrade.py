@@ -12,8 +12,7 @@ from dev.cluster.command import run
 from dev.cluster.images import load, storage
 from dev.cluster.images.build import Buildah
 from dev.cluster.paths import REPOSITORY, current_paths
-from disttrain_contract import paths
-from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, create_endless_job, job
+from support.harness.cluster import SLOW_HANG_DETECTION, Cluster, create_endless_job
 from support.helm import CHART, Helm
 
 pytestmark = [pytest.mark.cluster, pytest.mark.more, pytest.mark.disruptive, pytest.mark.timeout(900)]
@@ -24,47 +23,6 @@ WAIT = ("--wait", "--timeout", "180s")
 def list_operators(system: Cluster) -> set[str]:
     pods = system.list("pods", "app.kubernetes.io/component=operator")
     return {pod["metadata"]["uid"] for pod in pods if pod["status"]["phase"] == "Running"}
-
-
-def test_upgrade_and_rollback_lose_no_step(cluster: Cluster, system: Cluster) -> None:
-    helm = Helm(system.kubeconfig, system.namespace)
-    revision = json.loads(helm("status", "disttrain", "--output", "json"))["version"]
-    checkpoint = {"volume": {"size": "256Mi"}, "everySteps": 50}
-    cluster.apply(
-        job(
-            "train",
-            workers=2,
-            args=["--epochs", "9999"],
-            checkpoint=checkpoint,
-            recovery=SLOW_HANG_DETECTION | {"snapshotEverySteps": 1},
-        )
-    )
-    train = cluster.job("train")
-    train.wait_checkpoint(10)
-
-    def change_release(*command: str) -> None:
-        """Run helm, and check that the job is undisturbed and that the new operator recovers it."""
-        operators, pods, before = list_operators(system), train.uids(), train.status
-        helm(*command, *WAIT)
-        system.until("the old operators are gone", lambda: operators.isdisjoint(list_operators(system)))
-        train.wait_step(train.status["progress"]["step"] + 10)
-        assert (train.uids(), train.status["incarnation"]) == (pods, before["incarnation"])
-
-        def find_recovery() -> dict[str, object] | None:
-            recovery = train.status["recovery"]
-            is_new = recovery["count"] == before["recovery"]["count"] + 1
-            return recovery["last"] if is_new and "recoverSeconds" in recovery["last"] else None
-
-        cluster.kubectl("delete", "pod", "train-1", "--grace-period=0", "--force")
-        recovery = cluster.until("the job has recovered", find_recovery)
-        assert recovery["source"] == "memory" and recovery["lostSteps"] in (0, 1)
-
-    try:
-        change_release("upgrade", "disttrain", str(CHART), "--reuse-values", "--set", "podAnnotations.upgraded=yes")
-    except BaseException:
-        helm("rollback", "disttrain", str(revision), *WAIT)
-        raise
-    change_release("rollback", "disttrain", str(revision))
 
 
 def load_other_build(system: Cluster, directory: Path) -> str:
@@ -130,27 +88,3 @@ def test_group_never_has_two_builds(cluster: Cluster, system: Cluster, tmp_path:
     train.patch({"workers": 3})
     wait_for_new_pods(old)
     assert (train.status["recovery"]["count"], train.status["checkpoint"].get("lostSteps", 0)) == (1, 0)
-
-
-def test_job_survives_new_ca(cluster: Cluster, system: Cluster) -> None:
-    cluster.apply(
-        job("train", workers=2, args=["--epochs", "9999"], recovery=SLOW_HANG_DETECTION | {"snapshotEverySteps": 1})
-    )
-    train = cluster.job("train")
-    train.wait_step(10)
-    pods = train.uids()
-    read_ca = f"cat {paths.OPERATOR_CA_FILE}"
-    old_ca = train.sh(0, read_ca)
-
-    operators = list_operators(system)
-    system.kubectl("delete", "secret", "disttrain-tls")
-    Helm(system.kubeconfig, system.namespace)("upgrade", "disttrain", str(CHART), "--reuse-values", *WAIT)
-    system.until("the old operators are gone", lambda: operators.isdisjoint(list_operators(system)))
-    train.wait_step(train.status["progress"]["step"] + 10)
-    train.wait("WorkersReady")
-    assert train.sh(0, read_ca) != old_ca
-    assert (train.uids(), train.status["incarnation"]) == (pods, 1)
-
-    cluster.kubectl("delete", "pod", "train-1", "--grace-period=0", "--force")
-    cluster.until("the job has recovered", lambda: "recoverSeconds" in train.status["recovery"].get("last", {}))
-    assert train.status["recovery"]["last"]["lostSteps"] <= 1

@@ -62,6 +62,9 @@ def job(name: str, **spec: Any) -> dict[str, Any]:
         ({"workers": "three"}, 'spec.workers: "string": must be of type integer'),
         ({"workers": 0}, "spec.workers: 0: should be greater than or equal to 1"),
         ({"entrypoint": "a:b"}, "spec: set exactly one of entrypoint"),
+        ({"command": None}, "ENTRYPOINT and CMD cannot be used"),
+        ({"source": {"configMap": {"name": "code"}}}, "spec.source needs a volume"),
+        ({"source": {"git": {"repository": "git@example.com:a/b.git"}}}, "SSH is not supported"),
     ],
 )
 def test_invalid_job_is_rejected_by_field(real_cli: Cli, spec: dict[str, Any], expected: str) -> None:
@@ -86,6 +89,12 @@ def test_submit_uses_server_side_apply(real_cli: Cli) -> None:
     assert "activeDeadlineSeconds" not in real_cli("get", "applied", "-o", "yaml").out
     refused = real_cli("submit", "-f", "-", stdin=job("applied", args=["a"]))
     assert "spec.args: spec.args cannot be changed after creation" in refused.err
+
+
+def test_immutable_field_cannot_be_added_with_its_parent(real_cli: Cli) -> None:
+    assert real_cli("submit", "-f", "-", stdin=job("plain")).code == 0
+    refused = real_cli("submit", "-f", "-", stdin=job("plain", recovery={"fromMemory": False}))
+    assert "fromMemory cannot be changed" in refused.err
 
 
 def test_field_of_another_manager_conflicts(real_cli: Cli, kubeconfig: Path) -> None:

@@ -100,6 +100,7 @@ async def is_throttled(harness: OperatorHarness) -> bool:
     return bool(reply.status == 429)
 
 
+@pytest.mark.more
 async def test_throttled_pod_creation_is_retried(harness: OperatorHarness) -> None:
     operator = harness.start_operator()
     agents = await harness.run_job("mnist")

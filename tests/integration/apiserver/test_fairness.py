@@ -53,6 +53,7 @@ def build_slow_webhook(port: int) -> Raw:
     return kind | {"metadata": {"name": "slow"}, "webhooks": [webhook]}
 
 
+@pytest.mark.more
 @pytest.mark.usefixtures("neighbor")
 async def test_hanging_webhook_delays_only_its_namespace(harness: OperatorHarness) -> None:
     operator = harness.start_operator()

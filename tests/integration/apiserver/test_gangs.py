@@ -124,6 +124,7 @@ async def test_jobs_that_split_a_node_both_finish(
         harness.server.kubectl("delete", "nodes", "--all")
 
 
+@pytest.mark.more
 async def test_drain_takes_one_worker_at_a_time(harness: OperatorHarness, tmp_path: Path) -> None:
     def evict(name: str) -> str:
         body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name, "namespace": "team"}}

@@ -23,6 +23,7 @@ def helm(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Helm]:
         yield Helm(server.kubeconfig("admin"), "disttrain-system")
 
 
+@pytest.mark.more
 def test_release_lifecycle_keeps_crd_jobs_and_certificate(helm: Helm) -> None:
     helm("install", "first", str(CHART), IMAGE, "--create-namespace")
     job = {

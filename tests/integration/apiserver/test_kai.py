@@ -18,7 +18,7 @@ from support.harness.kai import run_kai
 from support.harness.operator_harness import OperatorHarness
 from support.harness.operator_process import SimulatedAgent
 
-pytestmark = [pytest.mark.server, pytest.mark.more, pytest.mark.timeout(2400)]  # The first run compiles KAI.
+pytestmark = [pytest.mark.server, pytest.mark.release, pytest.mark.timeout(2400)]  # The first run compiles KAI.
 
 WHOLE_NODE = {"requests": {"cpu": "1500m"}}
 """Fits once on node-1 and on node-2, and not beside the neighbor on node-3."""

@@ -24,7 +24,7 @@ from support.harness.operator_harness import OperatorHarness
 from support.harness.operator_process import SimulatedAgent
 from support.snapshots import make_checkpoint
 
-pytestmark = [pytest.mark.server, pytest.mark.more, pytest.mark.timeout(1800)]  # The first test compiles Kueue.
+pytestmark = [pytest.mark.server, pytest.mark.release, pytest.mark.timeout(1800)]  # The first test compiles Kueue.
 
 CLUSTER_QUEUES = Kind(f"apis/{API_VERSION}", "clusterqueues")
 PODS_READY_SECONDS = 30

@@ -148,6 +148,7 @@ def test_run_leaves_a_full_quota_to_the_operator(rules: Rules) -> None:
     assert job.spec["resources"]["limits"]["cpu"] == "1"
 
 
+@pytest.mark.more
 async def test_invalid_image_name(harness: OperatorHarness, rules: Rules) -> None:
     image = "Registry.example.com/Team/Train:{{tag}}"
     with pytest.raises(BadInput, match="invalid image name"):

@@ -30,6 +30,7 @@ def node(server: ApiServer) -> Iterator[None]:
     server.kubectl("delete", "nodes", "--all")
 
 
+@pytest.mark.more
 async def test_record_outlives_job_and_operator_until_cleared(
     harness: OperatorHarness, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,7 @@ from disttrain_contract import labels, paths
 from disttrain_contract.messages import AgentState, Progress, Report
 from disttrain_operator.kube.kinds import JOBS, PODS, Raw
 from disttrain_runtime.agent.operator_client import OperatorClient, OperatorEndpoint
+from support.cases import more
 from support.cli import run_cli
 from support.harness import operator_process
 from support.harness.agent_server import make_certificates
@@ -72,6 +73,7 @@ async def test_running_job_learns_new_ca(
         await asyncio.gather(connection, return_exceptions=True)
 
 
+@pytest.mark.more
 async def test_moved_tag_is_reported(harness: OperatorHarness) -> None:
     driver = harness.driver
     first, second = (f"sha256:{digit * 64}" for digit in "12")
@@ -126,8 +128,7 @@ def strip_like_velero(obj: Raw) -> Raw:
     return {"apiVersion": obj["apiVersion"], "kind": obj["kind"], "metadata": kept, "spec": obj["spec"]}
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("has_status", [False, True])
+@pytest.mark.parametrize("has_status", [False, *more(True)])
 async def test_restored_job_replaces_restored_pods(harness: OperatorHarness, has_status: bool) -> None:
     driver = harness.driver
     harness.start_operator()

@@ -21,6 +21,7 @@ def uids(pods: list[Raw]) -> set[str]:
     return {pod["metadata"]["uid"] for pod in pods}
 
 
+@pytest.mark.more
 async def test_brief_api_server_hang_only_delays_recovery(harness: OperatorHarness) -> None:
     operator = harness.start_operator()
     agents = await harness.run_job("mnist")

@@ -16,7 +16,7 @@ from support.harness.apiserver import BETA_MUTATING_POLICIES, ApiServer
 from support.harness.control_plane import create_node, run_scheduler
 from support.harness.operator_harness import OperatorHarness
 
-pytestmark = [pytest.mark.server, pytest.mark.more, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.server, pytest.mark.release, pytest.mark.timeout(600)]
 
 GATE = "--feature-gates=GenericWorkload=true"
 ONE_CPU = {"limits": {"cpu": "1", "memory": "1Gi"}}
@@ -28,7 +28,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiServer]:
     apiserver.require_binaries()
     binary, folder = current_paths().tool(KUBE.name, KUBE.version), tmp_path_factory.mktemp("pod-groups")
     if not binary.exists():
-        pytest.skip("Kubernetes 1.37 is not compiled: `make test-all PARTS=server-1.37` runs this test")
+        pytest.skip("Kubernetes 1.37 is not compiled: `make test-release` runs this test")
     for name in KUBE.links:
         (folder / name).symlink_to(binary)
 

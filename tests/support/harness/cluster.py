@@ -133,12 +133,6 @@ class Cluster:
     def apply(self, *objects: Wire) -> None:
         self.kubectl("apply", "-f", "-", text=json.dumps({"apiVersion": "v1", "kind": "List", "items": list(objects)}))
 
-    def refused(self, *objects: Wire) -> str:
-        """Apply objects that must be rejected, and return the API server's error message."""
-        result = self.kubectl("apply", "-f", "-", text="\n---\n".join(json.dumps(o) for o in objects), check=False)
-        assert result.returncode != 0, "it was accepted"
-        return result.stderr
-
     def get(self, kind: str, name: str) -> Wire | None:
         try:
             return self._read(kind, f"/{name}")

@@ -1,4 +1,4 @@
-"""The model and the data of the four programs in this folder. With two ranks, an epoch has 12 steps."""
+"""The model and the data of the programs in this folder. With two ranks, an epoch has 12 steps."""
 
 import hashlib
 import os
