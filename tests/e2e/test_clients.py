@@ -101,8 +101,9 @@ JOBS = {
     "Trainer": {"command": ["python", "/code/with_trainer.py"]},
     "Lightning": {"command": ["python", "/code/with_lightning.py"]},
     "Loop": {"command": ["python", "/code/with_loop.py"], "recovery": {"resumeLoops": True}},
-    "protect": {
-        "command": ["python", "/code/with_protect.py"],
+    "protect": {"command": ["python", "/code/with_protect.py"]},
+    "PowerSGD": {
+        "command": ["python", "/code/with_trainer.py"],
         "strategy": {"compression": {"method": "powerSGD", "rank": 2}},
     },
     "Task": {"entrypoint": "with_task:build", "workingDir": "/code"},
@@ -168,16 +169,16 @@ def read_digests(train: Job) -> set[str]:
     return set(re.findall(r"digest=(\w+)", "".join(train.wait_logs(each, "digest=") for each in list_members(train))))
 
 
-def run_undisturbed(cluster: Cluster, spec: Wire) -> str:
-    """Return the digest under plain torchrun. A task or a strategy needs a job instead, which has no faults."""
-    if "command" in spec and "strategy" not in spec:
+def run_undisturbed(cluster: Cluster, client: str, spec: Wire) -> str:
+    """Return the digest under plain torchrun, or in a job without faults if the program needs the runtime."""
+    if client in ("Trainer", "Lightning", "Loop"):
         return run_torchrun(cluster, spec["image"], *spec["command"][1:])
-    recovery = {} if "strategy" in spec else {"fromMemory": False}
+    recovery = {"fromMemory": False} if client == "Task" else {}
     cluster.apply(job("reference", workers=1, processesPerWorker=2, recovery=recovery, **spec))
     return re.findall(r"digest=(\w+)", cluster.job("reference").wait_logs(0, "digest="))[0]
 
 
-@pytest.mark.parametrize("client", chosen(JOBS, "Trainer", "protect"))
+@pytest.mark.parametrize("client", chosen(JOBS, "protect", "PowerSGD"))
 def test_client_survives_drain_kill_and_lost_pods(cluster: Cluster, client: str) -> None:
     env = environment()
     nodes = [node["metadata"]["name"] for node in cluster.list("node")]
@@ -195,14 +196,15 @@ def test_client_survives_drain_kill_and_lost_pods(cluster: Cluster, client: str)
         assert_recovered(train, event, next_pause)
         assert len(before & set(train.uids().values())) == event.kept_pods
 
-    assert read_digests(train) == {run_undisturbed(cluster, spec)}
+    assert read_digests(train) == {run_undisturbed(cluster, client, spec)}
     status = train.status
-    integration = "Loop" if client == "protect" else client
+    integration = {"protect": "Loop", "PowerSGD": "Trainer"}.get(client, client)
     assert (status["instrumentation"]["integration"], status["progress"]["step"]) == (integration, STEPS)
     assert status["attempts"] <= 1, "only the killed rank counts against the budget"
     assert status["recovery"]["restartSafety"] == {"safe": True}
-    if client == "protect":
+    if client == "PowerSGD":
         assert status["progress"]["strategy"]["method"] == "powerSGD"
         assert status["progress"]["strategy"]["savedBytesPerStep"] > 0
+    if client == "protect":
         # A discarded copy would have changed the resumed steps. Whether the copies save time depends on the machine.
         assert status["recovery"]["snapshot"].get("blockingReason") in (None, SLOW_BACKGROUND_COPY)
