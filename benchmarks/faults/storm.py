@@ -10,7 +10,7 @@ from benchmarks.faults.cases import FAULTS
 from benchmarks.faults.injection import Victim
 from benchmarks.recovery.faults import InjectionError
 from benchmarks.recovery.step_log import StepLog
-from disttrain_operator.core.findings import LONG_PAUSE
+from disttrain_operator.core.diagnosis.findings import LONG_PAUSE
 from tests.support.harness.cluster import Job
 
 WEIGHTS = {

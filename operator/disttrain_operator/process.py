@@ -17,8 +17,8 @@ from disttrain_contract.messages import Assignment
 from disttrain_operator import handlers, kopf_settings
 from disttrain_operator.agent_server import AgentHub, AgentServer, PodIdentity
 from disttrain_operator.agent_server.job_secrets import add_job_secret
-from disttrain_operator.core import node_health
 from disttrain_operator.core.model import GangScheduler, Job
+from disttrain_operator.core.workers import node_health
 from disttrain_operator.kube import logs
 from disttrain_operator.kube.apply import Applier
 from disttrain_operator.kube.autoscalers import read_scale_ups

@@ -16,7 +16,6 @@ from http import HTTPStatus
 from disttrain_contract import labels
 from disttrain_contract.messages import Assignment
 from disttrain_operator.agent_server.hub import AgentStatus
-from disttrain_operator.core import avoidance, replacement, runtime
 from disttrain_operator.core.actions import (
     Action,
     Assign,
@@ -31,15 +30,17 @@ from disttrain_operator.core.actions import (
 )
 from disttrain_operator.core.admission import CONTROLLER_NAME, apply_claim_access_modes
 from disttrain_operator.core.conditions import ConditionType, is_true
-from disttrain_operator.core.finish import is_finished
-from disttrain_operator.core.gang import may_join_pod_group
-from disttrain_operator.core.members import member_indices
+from disttrain_operator.core.lifecycle import runtime
+from disttrain_operator.core.lifecycle.finish import is_finished
+from disttrain_operator.core.lifecycle.gang import may_join_pod_group
+from disttrain_operator.core.lifecycle.queueing import list_changes
 from disttrain_operator.core.model import AgentView, GangPolicy, Job, NodeProblem, ObservedJob, Pod
 from disttrain_operator.core.plan import plan
 from disttrain_operator.core.pod_problems import PodRefusal
-from disttrain_operator.core.queueing import list_changes
+from disttrain_operator.core.recovery import avoidance, replacement
 from disttrain_operator.core.scheduling import Amounts
 from disttrain_operator.core.timing import earliest
+from disttrain_operator.core.workers.members import member_indices
 from disttrain_operator.kube import logs, observe_agent, runtimes
 from disttrain_operator.kube.apply import Applier, FailedAction, Postponed
 from disttrain_operator.kube.cache import Cache, CachedJob, Key

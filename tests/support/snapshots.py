@@ -19,7 +19,6 @@ from disttrain_contract.messages import (
 )
 from disttrain_operator.core.actions import Assign, CreatePod, Event, Plan
 from disttrain_operator.core.conditions import Condition, ConditionType, JobWarning, WarningType, find
-from disttrain_operator.core.goodput import switch_bucket
 from disttrain_operator.core.model import (
     AgentView,
     ContainerExit,
@@ -33,6 +32,7 @@ from disttrain_operator.core.model import (
 )
 from disttrain_operator.core.plan import plan
 from disttrain_operator.core.pod_problems import classify_wait, parse_refusal
+from disttrain_operator.core.reporting.goodput import switch_bucket
 from disttrain_operator.core.warnings import find_warning
 from disttrain_operator.manifests.status import from_wire, to_wire
 

@@ -33,7 +33,7 @@ def nodes(
     """
     from disttrain.cli.render.formatting import pluralize
     from disttrain.sdk import errors, node_records
-    from disttrain_operator.core.node_health import ALL_NODES
+    from disttrain_operator.core.workers.node_health import ALL_NODES
 
     words = [*(words or ()), *([ALL_NODES] if all_nodes else ())]
     if words and (len(words) != 2 or words[0] != "clear"):
@@ -52,7 +52,7 @@ def _print_records(history: NodeHistory, now: datetime) -> None:
     from rich.table import Table
 
     from disttrain.cli.render import formatting
-    from disttrain_operator.core.node_health import ALL_NAMESPACES, NodeScore, score_nodes
+    from disttrain_operator.core.workers.node_health import ALL_NAMESPACES, NodeScore, score_nodes
 
     columns = ("NODE", "NAMESPACE", "SCORE", "AVOIDED FOR", "LAST FAILURE", "EVIDENCE")
     table = Table(*columns, box=None, padding=(0, 3, 0, 0), pad_edge=False, header_style="dim")

@@ -17,7 +17,7 @@ from disttrain.api.status import Condition
 from disttrain.sdk.job import Job, Worker, parse_time
 from disttrain_contract.history import CurveBuilder
 from disttrain_operator.core.conditions import is_problem
-from disttrain_operator.core.goodput import switch_bucket
+from disttrain_operator.core.reporting.goodput import switch_bucket
 from disttrain_operator.manifests import status as status_manifest
 from disttrain_operator.manifests.template import fill_short_fields
 

@@ -17,7 +17,7 @@ from disttrain_contract.messages import Assignment
 from disttrain_operator.agent_server import AgentHub, AgentServer, PodIdentity
 from disttrain_operator.agent_server.job_secrets import add_job_secret
 from disttrain_operator.core.conditions import ConditionType, find, is_true
-from disttrain_operator.core.finish import is_finished
+from disttrain_operator.core.lifecycle.finish import is_finished
 from disttrain_operator.kube import recorder
 from disttrain_operator.kube.apply import Applier
 from disttrain_operator.kube.cache import Key

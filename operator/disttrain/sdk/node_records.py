@@ -8,8 +8,8 @@ from datetime import datetime
 from disttrain.sdk import errors, paths
 from disttrain.sdk.installation import find_installation
 from disttrain.sdk.transport import Request, Transport
-from disttrain_operator.core import node_health
 from disttrain_operator.core.model import NodeHistory
+from disttrain_operator.core.workers import node_health
 from disttrain_operator.manifests import node_history
 
 _MAX_CONFLICTS = 4

@@ -23,54 +23,47 @@ from datetime import datetime, timedelta
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import SECONDARY_FAILURE_DELAY_SECONDS
-from disttrain_operator.core import (
-    admission,
-    avoidance,
-    conditions,
-    elastic,
-    etcd_rollback,
-    exactness,
-    expansion,
+from disttrain_operator.core import admission, conditions, timing
+from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreateService, DeletePod, Plan
+from disttrain_operator.core.conditions import ConditionType, WarningType
+from disttrain_operator.core.diagnosis import (
     failure,
     fallback,
     faults,
     findings,
-    finish,
     first_step,
-    gang,
-    goodput,
-    graceful_stop,
-    group,
     hangs,
-    launch,
-    membership,
-    node_health,
-    orphans,
-    preflight,
-    program,
-    progress,
-    queueing,
-    recoverable,
-    refusal,
-    replacement,
-    restart,
     restart_safety,
-    runtime,
     standby,
-    startup,
-    timing,
-    upgrade,
-    versions,
     volume_hang,
+)
+from disttrain_operator.core.diagnosis.escalation import LINK_CLASSES, Conclusion
+from disttrain_operator.core.diagnosis.failure import MemberFailure
+from disttrain_operator.core.lifecycle import (
+    etcd_rollback,
+    expansion,
+    finish,
+    gang,
+    orphans,
+    queueing,
+    refusal,
+    runtime,
+    startup,
     waiting,
 )
-from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreateService, DeletePod, Plan
-from disttrain_operator.core.conditions import ConditionType, WarningType
-from disttrain_operator.core.escalation import LINK_CLASSES, Conclusion
-from disttrain_operator.core.failure import MemberFailure
-from disttrain_operator.core.members import all_member_pods, default_members, find_bucket_problem, member_indices
 from disttrain_operator.core.model import ObservedJob, Pod, Status, Symptom
-from disttrain_operator.core.status import (
+from disttrain_operator.core.recovery import (
+    avoidance,
+    elastic,
+    exactness,
+    membership,
+    preflight,
+    replacement,
+    restart,
+    upgrade,
+)
+from disttrain_operator.core.reporting import goodput, recoverable
+from disttrain_operator.core.reporting.status import (
     list_events,
     next_claim_warning,
     next_connect_warning,
@@ -80,9 +73,16 @@ from disttrain_operator.core.status import (
     update_conditions,
     update_summary,
 )
-from disttrain_operator.core.strategy import update_strategy_warning
+from disttrain_operator.core.reporting.strategy import update_strategy_warning
 from disttrain_operator.core.warnings import clear_warnings
 from disttrain_operator.core.wording import format_count
+from disttrain_operator.core.workers import graceful_stop, group, launch, node_health, program, progress, versions
+from disttrain_operator.core.workers.members import (
+    all_member_pods,
+    default_members,
+    find_bucket_problem,
+    member_indices,
+)
 
 _KUBELET_REASON_SECONDS = 5.0
 """How long to wait for the kubelet to report why it ended a pod. That takes about a second after the exit."""

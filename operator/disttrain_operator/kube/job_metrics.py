@@ -17,10 +17,10 @@ from typing_extensions import override
 from disttrain_contract.messages import EVAL_LOSS
 from disttrain_operator.core.admission import CONTROLLER_NAME
 from disttrain_operator.core.conditions import ConditionType, is_true
-from disttrain_operator.core.finish import is_finished
-from disttrain_operator.core.goodput import switch_bucket
+from disttrain_operator.core.lifecycle.finish import is_finished
 from disttrain_operator.core.model import Job, Status, TimeBucket
-from disttrain_operator.core.status import list_result_problems
+from disttrain_operator.core.reporting.goodput import switch_bucket
+from disttrain_operator.core.reporting.status import list_result_problems
 from disttrain_operator.kube.metrics import PREFIX
 from disttrain_operator.manifests.meta import parse_time
 

@@ -13,8 +13,8 @@ from collections.abc import Callable, Set
 from dataclasses import dataclass, field
 from datetime import datetime
 
-from disttrain_operator.core import node_health
 from disttrain_operator.core.model import Job, NodeHistory
+from disttrain_operator.core.workers import node_health
 from disttrain_operator.kube.errors import ClusterError, NotFound, Rejected
 from disttrain_operator.kube.kinds import CONFIG_MAPS, Api
 from disttrain_operator.manifests.node_history import read_history, write_history

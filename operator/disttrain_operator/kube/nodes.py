@@ -11,8 +11,8 @@ import logging
 from collections.abc import Callable
 
 from disttrain_operator.core.model import NodeProblem
-from disttrain_operator.core.node_health import ALL_NODES
 from disttrain_operator.core.scheduling import Amounts
+from disttrain_operator.core.workers.node_health import ALL_NODES
 from disttrain_operator.kube.client import KubeClient
 from disttrain_operator.kube.errors import ClusterError, Rejected
 from disttrain_operator.kube.kinds import NODES, Raw

@@ -11,7 +11,7 @@ from dataclasses import replace
 from disttrain_contract.messages import LEASE_SECONDS, AgentState, Report
 from disttrain_operator.agent_server.hub import AgentStatus
 from disttrain_operator.core.conditions import ConditionType, is_true
-from disttrain_operator.core.finish import is_finished
+from disttrain_operator.core.lifecycle.finish import is_finished
 from disttrain_operator.core.model import AgentView, Job, Pod
 
 RECONNECT_SECONDS = LEASE_SECONDS + 4.0

@@ -12,9 +12,9 @@ from typing import Any
 
 from disttrain_contract import labels, messages, names
 from disttrain_contract.messages import Report
+from disttrain_operator.core.lifecycle.startup import CRASH_LOOP
 from disttrain_operator.core.model import ContainerExit, Pod
 from disttrain_operator.core.pod_problems import classify_wait
-from disttrain_operator.core.startup import CRASH_LOOP
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.meta import parse_time
 

@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
+from disttrain_operator.core.lifecycle.startup import FAILED_ATTACH, FAILED_MOUNT, FAILED_SANDBOX
 from disttrain_operator.core.model import Pod
 from disttrain_operator.core.pod_problems import classify_wait
-from disttrain_operator.core.startup import FAILED_ATTACH, FAILED_MOUNT, FAILED_SANDBOX
 from disttrain_operator.kube.errors import ClusterError
 from disttrain_operator.kube.kinds import EVENTS, Kind, Raw
 from disttrain_operator.kube.observe_pod import MAX_MESSAGE

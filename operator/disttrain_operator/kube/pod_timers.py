@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 
+from disttrain_operator.core.lifecycle.startup import COUNTED_BY_ATTEMPT, continues_wait
 from disttrain_operator.core.model import Pod
 from disttrain_operator.core.pod_problems import PodWait
-from disttrain_operator.core.startup import COUNTED_BY_ATTEMPT, continues_wait
 from disttrain_operator.core.timing import earliest
 
 DELETION_TIMEOUT = timedelta(seconds=30)

@@ -1,4 +1,4 @@
-"""Reads and writes the Kueue objects of jobs. `core.queueing` decides what to write.
+"""Reads and writes the Kueue objects of jobs. `core.lifecycle.queueing` decides what to write.
 
 The watch here only says which job's Workloads have changed, and the next reconcile reads them from the API server. So
 a Workload is never taken for deleted because a cache lags behind, which would stop a running job.
@@ -15,7 +15,7 @@ from datetime import datetime, timedelta
 from typing import assert_never
 
 from disttrain_contract import labels
-from disttrain_operator.core import finish, waiting
+from disttrain_operator.core.lifecycle import finish, waiting
 from disttrain_operator.core.model import Job
 from disttrain_operator.core.pod_problems import PodRefusal
 from disttrain_operator.core.workload import (

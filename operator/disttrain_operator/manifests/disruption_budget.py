@@ -5,10 +5,12 @@ from __future__ import annotations
 from datetime import datetime
 
 from disttrain_contract import labels
-from disttrain_operator.core import admission, gang, group, program
+from disttrain_operator.core import admission
 from disttrain_operator.core.conditions import ConditionType, is_true
-from disttrain_operator.core.members import member_indices
+from disttrain_operator.core.lifecycle import gang
 from disttrain_operator.core.model import GangPolicy, Job
+from disttrain_operator.core.workers import group, program
+from disttrain_operator.core.workers.members import member_indices
 from disttrain_operator.manifests.meta import Manifest, child_labels
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
-from disttrain_operator.core import waiting
+from disttrain_operator.core.lifecycle import waiting
 from disttrain_operator.core.model import GangStatus, Status, TimeBucket
 from disttrain_operator.manifests.status import to_wire
 

@@ -247,7 +247,7 @@ def _add_node_avoidance(requested: Mapping[str, Any], avoid: Sequence[str]) -> M
     """Add a preference of the highest weight against the nodes in `avoid`.
 
     A job must still run on a single node, and some autoscalers add no node for a pod that is constrained by node
-    names. `core.avoidance` decides where a requirement is needed all the same.
+    names. `core.recovery.avoidance` decides where a requirement is needed all the same.
     """
     if not avoid:
         return dict(requested)

@@ -7,7 +7,7 @@ towards it, so a replacement is scheduled by itself.
 from __future__ import annotations
 
 from disttrain_contract import labels
-from disttrain_operator.core import finish, gang
+from disttrain_operator.core.lifecycle import finish, gang
 from disttrain_operator.core.model import GangPolicy, GangScheduler, Job
 from disttrain_operator.manifests import kai, raw
 from disttrain_operator.manifests.meta import Manifest

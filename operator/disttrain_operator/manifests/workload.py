@@ -10,8 +10,8 @@ from datetime import datetime
 from typing import Any
 
 from disttrain_contract import labels
+from disttrain_operator.core.lifecycle.queueing import READY_REASONS
 from disttrain_operator.core.model import Job
-from disttrain_operator.core.queueing import READY_REASONS
 from disttrain_operator.core.workload import Placement, Request, Workload
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.errors import SpecError

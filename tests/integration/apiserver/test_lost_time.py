@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from disttrain_contract.env import RunConfig
-from disttrain_operator.core.step_times import REPORT_DELAY
+from disttrain_operator.core.workers.step_times import REPORT_DELAY
 from disttrain_operator.kube.kinds import Raw
 from support.harness.agent_process import AgentProcess, until
 from support.harness.operator_harness import OperatorHarness

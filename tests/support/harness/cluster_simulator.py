@@ -21,7 +21,7 @@ from disttrain_contract.messages import (
     encode_within,
 )
 from disttrain_operator.agent_server.hub import AgentStatus
-from disttrain_operator.core.finish import is_finished
+from disttrain_operator.core.lifecycle.finish import is_finished
 from disttrain_operator.core.model import Status
 from disttrain_operator.kube.apply import Applier
 from disttrain_operator.kube.cache import Cache

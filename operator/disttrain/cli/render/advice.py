@@ -12,9 +12,9 @@ from disttrain.sdk.job import Job
 from disttrain_contract.env import InstrumentationLevel, ResumePolicy
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.paths import step_dir_name
+from disttrain_operator.core.lifecycle.startup import START_FAILED
 from disttrain_operator.core.pod_problems import INVALID_POD, POD_NOT_ALLOWED
 from disttrain_operator.core.scheduling import PODS_RELEASED
-from disttrain_operator.core.startup import START_FAILED
 
 NO_STATUS = "the job has no status yet; check that the operator is running: disttrain doctor"
 EXACTNESS_GUIDE = "docs/guides/exact-recovery.md"

@@ -177,7 +177,7 @@ def format_snapshot(job: Job) -> str:
 
 def format_goodput(job: Job, now: datetime) -> str:
     """Format the goodput up to `now` as `98.1% of 2h10m productive`, using the operator's accounting."""
-    from disttrain_operator.core.goodput import switch_bucket
+    from disttrain_operator.core.reporting.goodput import switch_bucket
     from disttrain_operator.manifests import status
 
     if job.status.progress is None:  # Without a step, there is no evidence that any time was productive.

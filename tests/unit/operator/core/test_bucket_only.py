@@ -7,9 +7,10 @@ from dataclasses import replace
 import pytest
 
 from disttrain_contract.messages import FileWarning, RemoteCopy
-from disttrain_operator.core import failure, fallback, relocation
 from disttrain_operator.core.conditions import ConditionType, WarningType
+from disttrain_operator.core.diagnosis import failure, fallback
 from disttrain_operator.core.model import ClaimSpec, ContainerExit, ObservedJob, Pod, SnapshotUse
+from disttrain_operator.core.workers import relocation
 from support.snapshots import (
     REPLICATED_TASK,
     CommandJob,

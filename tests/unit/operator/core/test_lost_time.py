@@ -13,8 +13,8 @@ import pytest
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Activity, AgentState, Interval, Progress, Restore
 from disttrain_contract.stall import Phase, Stall
-from disttrain_operator.core.goodput import switch_bucket
 from disttrain_operator.core.model import AgentView, Pod
+from disttrain_operator.core.reporting.goodput import switch_bucket
 from support.snapshots import CommandJob, dead, failed, later, make_pod, make_report, run_plan
 
 STUCK = Stall(step=400, phase=Phase.BETWEEN_STEPS, seconds=30.0, observed=True, rank=0)

@@ -29,10 +29,9 @@ from disttrain_contract.messages import (
     TransferResult,
     TransferState,
 )
-from disttrain_operator.core import finish
 from disttrain_operator.core.actions import Assign, CreateClaim, CreatePod, CreateService, DeleteJob, DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType, is_true
-from disttrain_operator.core.group import is_active
+from disttrain_operator.core.lifecycle import finish
 from disttrain_operator.core.model import (
     AgentView,
     ContainerExit,
@@ -49,6 +48,7 @@ from disttrain_operator.core.model import (
 )
 from disttrain_operator.core.plan import plan
 from disttrain_operator.core.pod_problems import classify_wait
+from disttrain_operator.core.workers.group import is_active
 from disttrain_operator.manifests.status import to_wire
 from support.cases import chosen
 from support.snapshots import NOW, failed, make_job

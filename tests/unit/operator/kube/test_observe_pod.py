@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from disttrain_contract import labels
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, encode_within
-from disttrain_operator.core.failure import classify_dead_pod
+from disttrain_operator.core.diagnosis.failure import classify_dead_pod
 from disttrain_operator.core.model import Pod
 from disttrain_operator.core.pod_problems import classify_wait
 from disttrain_operator.kube.observe_pod import parse_pod

@@ -21,8 +21,8 @@ from disttrain.api.crd import crd
 from disttrain.api.schema import MAX_WORKERS
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import BestMetric, Checkpoint, EarlyTermination, Progress
-from disttrain_operator.core import faults, findings, node_health
 from disttrain_operator.core.conditions import Condition, ConditionType, WarningType
+from disttrain_operator.core.diagnosis import faults, findings
 from disttrain_operator.core.model import (
     MAX_EARLIER_FAILURES,
     MAX_TIMELINE_ENTRIES,
@@ -36,6 +36,7 @@ from disttrain_operator.core.model import (
     TimeBucket,
     WorkerCounts,
 )
+from disttrain_operator.core.workers import node_health
 from disttrain_operator.kube.status_limits import shorten_status
 from disttrain_operator.manifests.codec import round_measurement
 from disttrain_operator.manifests.status import from_wire, to_wire

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from disttrain_contract.failures import FailureClass
-from disttrain_operator.core import failure
 from disttrain_operator.core.conditions import ConditionType, find
+from disttrain_operator.core.diagnosis import failure
 from disttrain_operator.core.model import ObservedJob, RuleAction
 from disttrain_operator.kube import observe_pod
 from disttrain_operator.kube.kinds import PODS, Raw

@@ -1,0 +1,97 @@
+"""Decides whether a script that keeps failing after a restore gets one start as it would under torchrun.
+
+A restore can itself be the cause: it sets variables back that the script has changed to avoid the error, or it repeats
+a step whose output already exists. The job then continues without restores, and its checkpoints stay where they are.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import timedelta
+
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.features import DISABLE_VARIABLE, Feature
+from disttrain_operator.core.diagnosis.failure import MemberFailure
+from disttrain_operator.core.model import (
+    MAX_CAUSE_LENGTH,
+    ObservedJob,
+    Status,
+    TimeBucket,
+    TorchrunFallback,
+)
+from disttrain_operator.core.workers import progress
+from disttrain_operator.core.workers.members import list_current_reports
+
+MAX_LOST_TRAINING = timedelta(minutes=10)
+"""A script without saves of its own starts over only if that repeats at most this much training."""
+DESCRIPTION = (
+    "the script keeps failing after its state is restored, so it now starts as it would under torchrun, with only its "
+    "own saves. The job's checkpoints are kept, but it gets no new ones"
+)
+_PROGRAM_ERRORS = frozenset({FailureClass.CODE, FailureClass.OOM, FailureClass.RECOVERY})
+_RESTORED_SOURCES = ("memory", "volume", "remote")
+
+
+def may_help(observed: ObservedJob, status: Status, cause: MemberFailure) -> bool:
+    """Return whether a restore may have caused the failure that is about to end the job, and that `status` has."""
+    if observed.job.spec.runs_task or status.torchrun_fallback is not None or status.without_progress < 2:
+        return False
+    restore = progress.find_restore(observed)
+    sources = [restore and restore.source, *(each.source for each in status.earlier_recoveries[-1:])]
+    has_restored = cause.failure_class is FailureClass.RECOVERY or any(each in _RESTORED_SOURCES for each in sources)
+    return has_restored and cause.failure_class in _PROGRAM_ERRORS
+
+
+def describe_refusal(observed: ObservedJob, status: Status) -> str | None:
+    """Return a sentence that says why only the user may decide on such a start and how, or None if the job may."""
+    attached = filter(None, (report.instrumentation for report in list_current_reports(observed)))
+    own_step = max((each.own_resume_step for each in attached), default=0)
+    # A script may resume from a best model that it has saved long ago.
+    has_own_resume = 2 * own_step > (status.progress.step if status.progress is not None else 0)
+    if observed.job.run.require_exact:
+        why = "spec.recovery.requireExact is set"
+    elif not has_own_resume and not _has_trained_little(status):
+        why = "training would start over"
+    else:
+        return None
+    return (
+        f"A start without a restore, as under torchrun, was not tried because {why}. To try it, submit the job again "
+        f"with the variable {DISABLE_VARIABLE}={Feature.RECOVERY.value}"
+    )
+
+
+def _has_trained_little(status: Status) -> bool:
+    if status.inherited_step:
+        return False
+    seconds = status.goodput.seconds.get(TimeBucket.PRODUCTIVE, 0.0)
+    if status.progress is not None and status.progress.steps_per_second:  # This includes the steps of earlier jobs.
+        seconds = max(seconds, status.progress.step / status.progress.steps_per_second)
+    return seconds <= MAX_LOST_TRAINING.total_seconds()
+
+
+def begin(status: Status, cause: MemberFailure, message: str) -> Status:
+    """Return the status for the next incarnation, without the failures that the restores may have caused."""
+    step = max(cause.step or 0, (status.last_recovery and status.last_recovery.step) or 0)
+    return replace(
+        status,
+        torchrun_fallback=TorchrunFallback(
+            incarnation=status.incarnation + 1, step=step, cause=message[:MAX_CAUSE_LENGTH]
+        ),
+        instrumentation=None,
+        training=None,
+        occurrences=(),
+        charges=status.charges[-1:],
+    )
+
+
+def describe_failure(status: Status, cause: MemberFailure) -> str | None:
+    """Return the message with which the job fails because a start without a restore has not helped, or None."""
+    tried = status.torchrun_fallback
+    if tried is None or cause.failure_class not in _PROGRAM_ERRORS:
+        return None
+    if status.progress is not None and status.progress.saved_step == 0 and not _has_trained_little(status):
+        return f"{cause.message}. The job is not restarted, because it runs without restores and has no save of its own"
+    if tried.incarnation != status.incarnation or (cause.step or 0) > tried.step:
+        return None
+    error = "in the same way" if cause.message in tried.cause else f"too: {cause.message}"
+    return f"{tried.cause}. A start without a restore, as under torchrun, has failed {error}"

@@ -1,0 +1,308 @@
+"""The transitions that stop a job: success, failure and the cleanup after them, and suspend and resume.
+
+`plan` and `restart` call these functions. `succeed` and `fail` only record the outcome. `clean_up` acts on it in the
+following reconciles.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import datetime, timedelta
+
+from disttrain_operator.core import timing
+from disttrain_operator.core.actions import Action, DeleteJob, DeletePod, Plan, StopPod
+from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
+from disttrain_operator.core.model import CleanPodPolicy, Job, ObservedJob, Pod, Spec, Status
+from disttrain_operator.core.reporting.status import (
+    NON_FINITE_WEIGHTS,
+    has_non_finite_weights,
+    has_started_over,
+    set_job_condition,
+)
+from disttrain_operator.core.warnings import clear_warnings, find_warning
+from disttrain_operator.core.wording import format_count
+from disttrain_operator.core.workers import group, program, progress
+from disttrain_operator.core.workers.members import all_member_pods, default_members, member_indices
+
+STOP_GRACE = timedelta(seconds=15)
+"""How long the agents of a finished job have to exit before their pods are deleted. An exited pod keeps its logs."""
+_LOSS_SEPARATOR = "; training ended"
+"""Separates the cause from the lost steps in the message of a failed job."""
+_STOP_REASON = "the job has finished"
+
+
+def is_finished(status: Status) -> bool:
+    """Return whether the job has succeeded or failed. Both are final."""
+    return is_true(status.conditions, ConditionType.SUCCEEDED) or is_true(status.conditions, ConditionType.FAILED)
+
+
+def succeed(observed: ObservedJob, status: Status, now: datetime) -> Plan:
+    """Mark the job as succeeded because all members have exited with code 0."""
+    last = status.progress
+    count = len(member_indices(observed.job))
+    workers = {1: "the worker", 2: "both workers"}.get(count, f"all {count} workers")
+    step = f" at step {last.step}" if last is not None else ""
+    reason = "WorkersFinished"
+    message = f"{workers} finished{step} after {_describe_restarts(observed.job.spec, status)}"
+    if has_non_finite_weights(status) and (learning := find_warning(status, WarningType.LEARNING)) is not None:
+        reason = NON_FINITE_WEIGHTS
+        message = f"the model's weights are NaN or infinite ({learning.message}); {message}"
+    elif last is not None and status.inherited_path is not None and last.step == status.inherited_step:
+        reason = "NothingToTrain"
+        message = _describe_nothing_to_train(observed, status)
+    elif last is not None and last.ended is not None:
+        reason = last.ended.reason if _is_valid_reason(last.ended.reason) else reason
+        message = f"{message}: {last.ended.message}"
+    if status.checks.difference or status.checks.not_restored:
+        message += f"; the result may differ from that of an undisturbed run (see {ConditionType.RECOVERY_EXACT})"
+    status = set_job_condition(observed, status, ConditionType.SUCCEEDED, True, reason, message, now)
+    return _complete(observed, status, now, message)
+
+
+def _describe_restarts(spec: Spec, status: Status) -> str:
+    """Count the restarts, and call them recoveries only if the program is known to have resumed."""
+    last = status.last_recovery
+    restarts = format_count(status.recoveries, "restart")
+    if has_started_over(status):
+        return f"{restarts}; the program started over from step 0 when it was last started"
+    has_recovered = last is None or last.source is not None or program.is_managed(spec, status)
+    return format_count(status.recoveries, "recovery", "recoveries") if has_recovered else restarts
+
+
+def fail(observed: ObservedJob, status: Status, now: datetime, reason: str, message: str) -> Plan:
+    """Mark the job as failed with the given condition reason and message."""
+    status = set_job_condition(observed, status, ConditionType.FAILED, True, reason, message, now)
+    status = set_job_condition(observed, status, ConditionType.SUCCEEDED, False, reason, message, now)
+    return _complete(observed, status, now, message)
+
+
+def _complete(observed: ObservedJob, status: Status, now: datetime, message: str) -> Plan:
+    was_running = is_true(status.conditions, ConditionType.RUNNING)
+    for kind in (ConditionType.RUNNING, ConditionType.WORKERS_READY):
+        current = find(status.conditions, kind)
+        if current is None or (kind is ConditionType.WORKERS_READY and current.status == "False" and not was_running):
+            continue  # It says why the workers could not start.
+        status = set_job_condition(observed, status, kind, False, "Finished", _STOP_REASON, now)
+    status = replace(status, completion_time=now, restart_after=None, replacement=None)
+    return Plan(status=status, requeue_at=now, reason=message)
+
+
+def _describe_nothing_to_train(observed: ObservedJob, status: Status) -> str:
+    early_end = status.progress.ended if status.progress is not None else None
+    detail = f" ({early_end.message})" if early_end is not None else ""
+    if observed.is_local:
+        origin = ", possibly with other code or arguments" if observed.job.spec.resumes_always else ""
+        return (
+            f"trained 0 steps: an earlier run in this directory had already reached step {status.inherited_step}"
+            f"{detail}{origin}, and its model is in {status.inherited_path}. To train again, add --fresh"
+        )
+    # With any other policy a changed run does not resume. Reports do not tell whether this one has changed.
+    caveat = (
+        " Because spec.checkpoint.resume is Always, that model may have been trained with a different entrypoint, "
+        "args, image or env."
+        if observed.job.spec.resumes_always
+        else ""
+    )
+    return (
+        f"trained 0 steps: an earlier job of this name had already reached step {status.inherited_step}{detail}, and "
+        f"its model is in {status.inherited_path}.{caveat} To train again, delete this job and submit it with "
+        "spec.checkpoint.resume: Never (--fresh)"
+    )
+
+
+def _is_valid_reason(reason: str) -> bool:
+    """Return whether a string from an untrusted report has the format of a condition reason."""
+    return reason.isascii() and reason.isalnum() and reason[:1].isalpha()
+
+
+def clean_up(observed: ObservedJob, now: datetime) -> Plan:
+    """Apply `spec.cleanPodPolicy` and `spec.ttlSecondsAfterFinished` to a finished job."""
+    job = observed.job
+    # Final reports may still update the progress and the checkpoint, but not the outcome.
+    status = replace(
+        progress.apply_reports(observed, now),
+        workers=job.status.workers,
+        finished=job.status.finished,
+        last_recovery=job.status.last_recovery,
+    )
+    status = _record_lost_steps(observed, status)
+    expiry = timing.ttl_expiry(job)
+    if expiry is not None and expiry <= now:
+        return Plan(status=status, actions=(DeleteJob(),), reason="spec.ttlSecondsAfterFinished has expired")
+    requeue_at = expiry
+    if any(_uses_resources(pod) for pod in observed.pods) and job.status.completion_time is not None:
+        grace_end = job.status.completion_time + STOP_GRACE
+        requeue_at = timing.earliest(expiry, grace_end if grace_end > now else None)
+    return Plan(status=status, actions=tuple(_clean_up_pods(observed, now)), requeue_at=requeue_at, reason="finished")
+
+
+def _record_lost_steps(observed: ObservedJob, status: Status) -> Status:
+    """Add the last step and the lost steps to a failed job's message, once all members have saved and exited.
+
+    The result is the same on every call, so it is written once.
+    """
+    failed = find(status.conditions, ConditionType.FAILED)
+    loss = _describe_loss(observed.job.spec, status)
+    may_save = any(pod.exit is None and pod.lost is None for pod in all_member_pods(observed))
+    if failed is None or failed.status != "True" or may_save or not loss:
+        return status
+    message = f"{failed.message.partition(_LOSS_SEPARATOR)[0]}{_LOSS_SEPARATOR}{loss}"
+    conditions = (replace(c, message=message) if c.message == failed.message else c for c in status.conditions)
+    return replace(status, conditions=tuple(conditions), lost_steps=_count_lost_steps(observed.job.spec, status))
+
+
+def _clean_up_pods(observed: ObservedJob, now: datetime) -> Iterator[Action]:
+    job = observed.job
+    members = all_member_pods(observed)
+    member_uids = {pod.uid for pod in members}
+    standbys = [pod for pod in observed.pods if not pod.foreign and pod.uid not in member_uids]
+    pods = (*members, *standbys)
+    if job.spec.clean_pod_policy is CleanPodPolicy.NONE:
+        yield from group.stop_agents(job, pods, _STOP_REASON)  # Otherwise they would keep training or waiting.
+        yield from (_delete(pod) for pod in pods if pod.ip is None and pod.exit is None and not pod.deleting)
+        if job.spec.queue is not None and _has_grace_ended(job, now):  # Kueue gives its quota to the next job.
+            yield from (StopPod(p.name, p.uid) for p in pods if _uses_resources(p) and _can_be_stopped(p))
+    elif job.spec.clean_pod_policy is CleanPodPolicy.ALL:
+        yield from (_delete(pod) for pod in pods if not pod.deleting)
+    else:
+        yield from (_delete(pod) for pod in standbys if not pod.deleting)  # They have no training logs.
+        if not _has_grace_ended(job, now):
+            yield from group.stop_agents(job, members, _STOP_REASON)
+        else:
+            active = [pod for pod in members if _uses_resources(pod) and not pod.deleting]
+            yield from (_delete(pod) for pod in active if pod.exit is None)
+            yield from (StopPod(pod.name, pod.uid) for pod in active if pod.exit is not None and not pod.is_stopping)
+
+
+def _has_grace_ended(job: Job, now: datetime) -> bool:
+    return now >= timing.wait_end(job.status.completion_time or now, STOP_GRACE, now)
+
+
+def _can_be_stopped(pod: Pod) -> bool:
+    return pod.ip is not None and not pod.deleting and not pod.is_stopping
+
+
+def _uses_resources(pod: Pod) -> bool:
+    return pod.exit is None or pod.outlives_trainer
+
+
+def _delete(pod: Pod) -> DeletePod:
+    """Delete a pod, by force if an earlier deletion has not completed."""
+    return DeletePod(pod.name, pod.uid, force=pod.deleting)
+
+
+def suspend(observed: ObservedJob, now: datetime) -> Plan:
+    """Delete the job's pods, and set Suspended once they are gone. SIGTERM makes their ranks save a checkpoint."""
+    status = record_stop(observed, progress.apply_reports(observed, now), "Suspending", "Suspended", now)
+    if count_remaining_pods(observed) and not is_true(status.conditions, ConditionType.SUSPENDED):
+        message = _describe_stop(observed)
+        status = set_job_condition(observed, status, ConditionType.SUSPENDED, False, "Suspending", message, now)
+    else:
+        message = f"suspended{_describe_loss(observed.job.spec, status)}: set spec.suspend to false to resume"
+        status = replace(status, start_time=None, restart_after=None)
+        status = set_job_condition(observed, status, ConditionType.SUSPENDED, True, "Suspended", message, now)
+    return Plan(status=status, actions=delete_pods(observed), reason=message)
+
+
+def delete_pods(observed: ObservedJob) -> tuple[DeletePod, ...]:
+    """Delete all pods of the job. Their ranks have the termination grace period to save."""
+    pods = (pod for pod in observed.pods if not pod.foreign)
+    return tuple(_delete(pod) for pod in pods if not pod.deleting or pod.lost is not None)
+
+
+def count_remaining_pods(observed: ObservedJob) -> int:
+    """Return the number of the job's pods, except the pods that only a finalizer keeps."""
+    return sum(not pod.foreign and not group.is_blocked_by_finalizer(pod) for pod in observed.pods)
+
+
+def record_stop(observed: ObservedJob, status: Status, stopping: str, stopped: str, now: datetime) -> Status:
+    """Update the status of a job that gives up all its pods.
+
+    The conditions about pods get the reason `stopping` while pods remain, and then the reason `stopped`.
+    """
+    kinds: tuple[ConditionType, ...] = (ConditionType.RUNNING,)
+    if count_remaining_pods(observed) and not is_true(status.conditions, ConditionType.SUSPENDED):
+        reason = stopping
+        message = _describe_stop(observed)
+    else:
+        reason = stopped
+        message = f"{stopped.lower()}{_describe_loss(observed.job.spec, status)}"
+        kinds += (ConditionType.WORKERS_READY,)
+        status = replace(
+            clear_warnings(status, WarningType.SNAPSHOT, WarningType.NODE, WarningType.STANDBY, WarningType.PREFLIGHT),
+            replacing=(),
+            lost_steps=_count_lost_steps(observed.job.spec, status),
+        )
+    for kind in kinds:
+        if find(status.conditions, kind) is not None:
+            status = set_job_condition(observed, status, kind, False, reason, message, now)
+    return replace(status, replacement=None)
+
+
+def _describe_stop(observed: ObservedJob) -> str:
+    return f"waiting for {format_count(count_remaining_pods(observed), 'pod')} to save and exit"
+
+
+def was_suspended(status: Status) -> bool:
+    """Return whether the status shows a suspension that has not been followed by a resume."""
+    suspended = find(status.conditions, ConditionType.SUSPENDED)
+    return suspended is not None and suspended.reason in ("Suspended", "Suspending")
+
+
+def resume(observed: ObservedJob, status: Status, now: datetime) -> Plan:
+    """Record a new incarnation with new pods and the default members. The budget is not charged."""
+    message = "resumed"
+    status = replace(status, preflight=None)
+    if was_suspended(status):
+        status = set_job_condition(observed, status, ConditionType.SUSPENDED, False, "Resumed", message, now)
+        status = replace(status, start_time=None)
+    if find(status.conditions, ConditionType.RUNNING) is not None:
+        status = set_job_condition(observed, status, ConditionType.RUNNING, False, "Starting", message, now)
+    status = replace(
+        status,
+        incarnation=status.incarnation + 1,
+        start_time=status.start_time or now,
+        replacing=tuple(pod.uid for pod in observed.pods if not pod.foreign),
+        members=default_members(observed.job),
+        snapshot_use=None,
+        standby_failures=None,
+        gang=replace(status.gang, release_at=None),
+        lost_steps=None,
+        resized_at_step=None if program.knows_checkpoints(observed.job.spec, status) else _get_last_step(status),
+    )
+    return Plan(status=status, requeue_at=now, reason=message)
+
+
+def _describe_loss(spec: Spec, status: Status) -> str:
+    """Return text such as " at step 41, 3 steps lost", or nothing if no step is known."""
+    step = _get_last_step(status)
+    lost = _count_lost_steps(spec, status)
+    last = status.last_recovery
+    is_lower_bound = last is not None and last.incarnation == status.incarnation and last.step_is_lower_bound
+    loss = f", {'at least ' if is_lower_bound else ''}{format_count(lost, 'step')} lost" if lost is not None else ""
+    if status.is_uploaded is False:
+        loss = ", and its last checkpoint may not have reached the bucket"
+    return f" at step {step}{loss}" if step is not None else ""
+
+
+def _get_last_step(status: Status) -> int | None:
+    """Return the last finished step. A rank that failed in this incarnation may have been ahead of its last report."""
+    reported = status.progress
+    last = status.last_recovery
+    failed_step = last.step if last is not None and last.incarnation == status.incarnation else None
+    if reported is None or failed_step is None:
+        return reported.step if reported is not None else failed_step
+    return max(reported.step, failed_step)
+
+
+def _count_lost_steps(spec: Spec, status: Status) -> int | None:
+    """Return the number of finished steps that are in no checkpoint of this or an earlier job, if that is known."""
+    if status.is_uploaded is False:
+        return None
+    step = _get_last_step(status)
+    own_save = status.progress.saved_step if status.progress is not None and spec.has_storage else None
+    if step is not None and own_save is not None and not program.is_managed(spec, status):
+        return max(0, step - own_save)
+    saved = status.checkpoint.step if status.checkpoint is not None else status.inherited_step or 0
+    return max(0, step - saved) if step is not None and program.knows_checkpoints(spec, status) else None

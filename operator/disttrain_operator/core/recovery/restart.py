@@ -1,0 +1,415 @@
+"""The response to a failure: record it, charge the budget, and start the next incarnation or fail the job.
+
+`plan` calls this module once it has found the root cause. The resulting plan only changes the status. Pods are replaced
+and agents are reassigned by the following reconcile.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import datetime, timedelta
+
+from disttrain_contract.exits import ExitCode
+from disttrain_contract.failures import NEVER_CHARGED, FailureClass
+from disttrain_contract.messages import RecoveryMode
+from disttrain_contract.names import pod_name
+from disttrain_operator.core import timing
+from disttrain_operator.core.actions import Event, Plan
+from disttrain_operator.core.conditions import ConditionType, WarningType
+from disttrain_operator.core.diagnosis import (
+    escalation,
+    failure,
+    fallback,
+    faults,
+    findings,
+    torchrun_fallback,
+    volume_hang,
+)
+from disttrain_operator.core.diagnosis.escalation import LINK_CLASSES, Conclusion, Experiment
+from disttrain_operator.core.diagnosis.failure import MemberFailure
+from disttrain_operator.core.lifecycle import finish, startup
+from disttrain_operator.core.model import (
+    MAX_CAUSE_LENGTH,
+    MAX_EARLIER_FAILURES,
+    Evidence,
+    NodeFailure,
+    ObservedJob,
+    Recovery,
+    RuleAction,
+    SnapshotUse,
+    Spec,
+    Status,
+    Symptom,
+)
+from disttrain_operator.core.recovery import membership
+from disttrain_operator.core.reporting.status import set_job_condition
+from disttrain_operator.core.reporting.tracebacks import shorten_traceback
+from disttrain_operator.core.warnings import clear_warnings
+from disttrain_operator.core.wording import format_count, keep_last_lines
+from disttrain_operator.core.workers import budget, graceful_stop, group, memory, progress, relocation, step_times
+from disttrain_operator.core.workers.members import list_current_reports
+
+MAX_TRACEBACK_LENGTH = 4000
+"""The number of characters at the end of a traceback that the status stores, so that they outlive the pod."""
+MAX_EARLIER_CAUSE_LENGTH = 300
+MAX_EARLIER_TRACEBACK_LENGTH = 2000
+"""The same limits for a failure that is no longer the last one."""
+MAX_EARLIER_TRACEBACKS_LENGTH = 16_000
+"""The limit on all earlier tracebacks together, because the whole status is written every few seconds."""
+MAX_FAILURE_AGE = timedelta(seconds=60)
+"""The limit on a reported failure's age, unless the current goodput bucket has been open for longer."""
+
+
+def restart_or_fail(
+    observed: ObservedJob, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime
+) -> Plan:
+    """Record a failure and decide whether the job continues.
+
+    Args:
+        observed: The observed state.
+        cause: The root cause.
+        pods_to_replace: The UIDs of the members that cannot be reused.
+        now: The current time.
+    """
+    cause = _add_unobserved_time(observed, _explain_move(observed, cause), now)
+    status = progress.apply_reports(observed, now)
+    is_excused = volume_hang.may_have_caused(observed, cause)
+    method = None if is_excused else fallback.find_failed_method(observed, status, cause)
+    cause = _explain_early_exit(observed, status, cause) if method is None else cause
+    if fallback.has_lost_position(status, cause, method):
+        return _give_up_position(observed, status, cause, pods_to_replace, now)
+    if method is not None and not _has_returned(observed, status, cause, now):
+        why = _describe_failure(cause)
+        if method is RecoveryMode.CHECKPOINT and cause.failure_class is FailureClass.CODE:
+            why = f"an exact recovery is given up, because the program failed with disttrain's additions in {why}"
+            return _use_plain_resume(fall_back(observed, method, why, pods_to_replace, now), SnapshotUse.REJECTED)
+        may_be_inexact = cause.failure_class is FailureClass.CODE and not observed.job.run.require_exact
+        if may_be_inexact and fallback.would_lose_loop_state(status, method):
+            return _give_up_position(observed, status, cause, pods_to_replace, now)
+        return fall_back(observed, method, why, pods_to_replace, now)
+    plan = _decide(observed, cause, pods_to_replace, now)
+    has_restarted = plan.status.incarnation > status.incarnation
+    if method is not None and has_restarted and plan.status.snapshot_use is SnapshotUse.EXPECTED:
+        # The program is blamed only after it has also failed in new processes.
+        plan = replace(plan, status=replace(plan.status, snapshot_use=SnapshotUse.RETRIED))
+    return plan
+
+
+def _give_up_position(
+    observed: ObservedJob, status: Status, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime
+) -> Plan:
+    """Restart with the same state but without its position, or fail the job if it requires an exact recovery."""
+    if observed.job.run.require_exact:
+        message = f"{cause.message}. The job fails because spec.recovery.requireExact is set"
+        return _decide(
+            observed, replace(cause, failure_class=FailureClass.INEXACT, message=message), pods_to_replace, now
+        )
+    why = f"the exact position is given up, because in {_describe_origin(cause)} {cause.message}"
+    method = fallback.find_pending_method(observed, status)
+    if method is not None and (last := status.last_recovery) is not None and last.recover_seconds is None:
+        return _use_plain_resume(fall_back(observed, method, why, pods_to_replace, now), status.snapshot_use)
+    # No recovery is open in a job that was suspended, or that continues an earlier one.
+    plan = _decide(observed, cause, pods_to_replace, now)
+    if plan.status.incarnation == status.incarnation or (last := plan.status.last_recovery) is None:
+        return plan
+    last = last.add_fallback(method or RecoveryMode.CHECKPOINT, why[:MAX_CAUSE_LENGTH])
+    use = SnapshotUse.RETRIED if plan.status.snapshot_use is SnapshotUse.RETRIED else None
+    return _use_plain_resume(replace(plan, status=replace(plan.status, last_recovery=last)), use)
+
+
+def _use_plain_resume(plan: Plan, use: SnapshotUse | None) -> Plan:
+    last = plan.status.last_recovery
+    assert last is not None
+    last = replace(last, plain_resume=True, method=last.method if use is SnapshotUse.REJECTED else None)
+    return replace(plan, status=replace(plan.status, last_recovery=last, snapshot_use=use))
+
+
+def _add_unobserved_time(observed: ObservedJob, cause: MemberFailure, now: datetime) -> MemberFailure:
+    """Date a failure from the group's standstill if neither this operator process nor an agent has timed it."""
+    agent = next((pod.agent for pod in observed.pods if pod.uid == cause.pod_uid), None)
+    is_timed = agent is not None and agent.report.failure is not None and cause.stall is None
+    if is_timed or (since := step_times.find_standstill(observed, now)) is None:
+        return cause
+    seconds = (now - since).total_seconds()
+    is_observed = seconds <= step_times.count_observed_seconds(observed)
+    return cause if is_observed else replace(cause, unobserved_seconds=seconds)
+
+
+def _explain_move(observed: ObservedJob, cause: MemberFailure) -> MemberFailure:
+    """Attribute a failure to the member that is leaving its node, however its ranks and their peers have ended."""
+    pod = next((pod for pod in group.find_leaving_members(observed) if pod.deleting), None)
+    if pod is None or not (cause.is_secondary or cause.pod_uid == pod.uid) or cause.node_at_fault:
+        return cause
+    message = f"the worker was moved, because {relocation.describe_reason_to_leave(observed, pod)}"
+    moved = MemberFailure.from_pod(pod, FailureClass.NODE, message)
+    request = observed.job.status.replacement
+    if request is not None and request.failure_class is FailureClass.STRAGGLER and pod.uid in request.pods:
+        moved = replace(moved, failure_class=FailureClass.STRAGGLER, rank=request.rank)
+    return replace(moved, step=cause.step, is_step_exact=cause.is_step_exact)
+
+
+def _explain_early_exit(observed: ObservedJob, status: Status, cause: MemberFailure) -> MemberFailure:
+    """Attribute a lost connection to the program if it has already ended on another rank."""
+    if cause.failure_class is not FailureClass.NETWORK or cause.exit_code == ExitCode.STOPPED:
+        return cause
+    failures = (report.failure for report in list_current_reports(observed) if report.failure is not None)
+    ended_ranks = [reported.ended_rank for reported in failures if reported.ended_rank is not None]
+    if status.finished:
+        event = f"on {pod_name(observed.job.name, status.finished[0])} exited with code 0"
+    elif ended_ranks:
+        event = f"of rank {ended_ranks[0]} ended by itself"
+    else:
+        return cause
+    message = f"the program {event} before this rank had finished: {cause.message}"
+    return replace(cause, failure_class=FailureClass.CODE, message=message, has_peer_ended=True)
+
+
+def _has_returned(observed: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> bool:
+    """Return whether the fault that started the recovery is still there, so that the recovery has not caused it."""
+    history = faults.list_history(status, cause.failure_class)
+    if cause.failure_class in LINK_CLASSES and any(o.failure_class in LINK_CLASSES for o in history):
+        return faults.choose_response(observed, status, cause, now)[1] is not Conclusion.RETRY
+    # A missing device or file gives the same error in the set-up as in a step, but on another line.
+    incarnations = {each.incarnation for each in history}
+    causes = {
+        r.cause for r in (*status.earlier_recoveries, status.last_recovery) if r and r.incarnation in incarnations
+    }
+    is_known = cause.message in causes or faults.compute_signature(cause) in {each.signature for each in history}
+    return is_known and not cause.is_secondary
+
+
+def fall_back(
+    observed: ObservedJob, method: RecoveryMode, why: str, pods_to_replace: tuple[str, ...], now: datetime
+) -> Plan:
+    """Give up a method of recovery and restart all ranks. The failure that led here is already recorded and charged."""
+    status = progress.apply_reports(observed, now)
+    why = why[:MAX_CAUSE_LENGTH]
+    use = fallback.choose_next_snapshot_use(status, method)
+    if (last := status.last_recovery) is not None and last.recover_seconds is None:
+        next_method = RecoveryMode.CHECKPOINT.value if use is SnapshotUse.REJECTED else None
+        last = replace(last, method=next_method, restored_step=None, source=None, lost_steps=None)
+        status = replace(status, last_recovery=last.add_fallback(method, why))
+    message = f"recovery with the method {method} did not complete: {why}"
+    delay = status.restart_after - now if status.restart_after and timing.is_backing_off(status, now) else timedelta(0)
+    plan = _start_next_incarnation(observed, status, FailureClass.RECOVERY, message, pods_to_replace, delay, now)
+    return replace(plan, status=replace(plan.status, snapshot_use=use))
+
+
+def _describe_origin(cause: MemberFailure) -> str:
+    return f"rank {cause.rank} on {cause.pod}" if cause.rank is not None else cause.pod
+
+
+def _describe_failure(cause: MemberFailure) -> str:
+    """Return the failure's message with its origin, which is named only once."""
+    names_origin = cause.rank is None and f"pod {cause.pod}" in cause.message
+    is_complete = names_origin or not cause.pod or cause.failure_class is FailureClass.STRAGGLER
+    return cause.message if is_complete else f"{_describe_origin(cause)}: {cause.message}"
+
+
+def _decide(observed: ObservedJob, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime) -> Plan:
+    spec = observed.job.spec
+    status = faults.close_ended_faults(observed, progress.apply_reports(observed, now), now, cause.step)
+    action = failure.select_action(observed.job, cause)
+    if action is RuleAction.RESTART_GROUP and volume_hang.may_have_caused(observed, cause):
+        action = RuleAction.IGNORE
+    progressed = faults.has_progressed(observed, status, cause, now)
+    choice: Experiment | Conclusion | None
+    current, choice = faults.choose_response(observed, status, cause, now)
+    status = faults.record_failed_move(status, current)
+    is_hardware = current.symptom is Symptom.HARDWARE
+    if (action is not RuleAction.RESTART_GROUP and not is_hardware) or cause.failure_class in NEVER_CHARGED:
+        choice = None
+    if choice is Conclusion.TOLERATE:
+        return findings.tolerate(status, cause, now)
+    # The escalation limits these restarts by itself, and a finding alone must not fail a job.
+    is_free = isinstance(choice, Experiment) and (is_hardware or cause.symptom is not None)
+    is_free = is_free and not spec.has_rule_for(cause.failure_class)
+    charged = action is RuleAction.RESTART_GROUP and not is_free
+    status = _record_failure(spec, status, cause, charged=charged, progressed=progressed, now=now)
+    message = cause.message if cause.failure_class is FailureClass.RUN_CHANGED else _describe_failure(cause)
+    if action is RuleAction.FAIL:
+        return finish.fail(observed, status, now, cause.failure_class, message)
+    if charged and (limit := _find_exceeded_limit(spec, status, cause, message)) is not None:
+        return _fail_or_skip_restore(observed, status, cause, *limit, pods_to_replace, now)
+    if choice is Conclusion.FAIL:
+        message = f"{_describe_repetition(status, cause)}; last: {message}"
+        status = faults.blame_program(status, cause.failure_class)
+        return _fail_or_skip_restore(observed, status, cause, "NoProgress", message, pods_to_replace, now)
+
+    was_training = progressed or cause.failure_class is FailureClass.STRAGGLER
+    delay = timing.restart_delay(status.without_progress, charged=charged, progressed=was_training)
+    if choice is not None:
+        experiment = choice if isinstance(choice, Experiment) else escalation.RESTART
+        status = faults.start_experiment(observed, status, cause, current, experiment, now)
+        message += faults.describe_experiment(observed, experiment)
+        if is_free or (current.symptom is Symptom.EXCEPTION and experiment != escalation.RESTART):
+            delay = timedelta(0)  # Waiting helps only with an error that may pass.
+    status = _record_response(status, cause.failure_class)
+    if status.restart_after is not None and timing.is_backing_off(status, now):
+        delay = max(delay, status.restart_after - now)  # Losing a pod during a back-off must not shorten it.
+    status = replace(status, recoveries=status.recoveries + 1)
+    return _start_next_incarnation(observed, status, cause.failure_class, message, pods_to_replace, delay, now)
+
+
+def _fail_or_skip_restore(
+    observed: ObservedJob,
+    status: Status,
+    cause: MemberFailure,
+    reason: str,
+    message: str,
+    pods_to_replace: tuple[str, ...],
+    now: datetime,
+) -> Plan:
+    """Fail the job with this reason and message, unless its script first gets a start as under torchrun."""
+    if not torchrun_fallback.may_help(observed, status, cause):
+        return finish.fail(observed, status, now, reason, message)
+    if (refusal := torchrun_fallback.describe_refusal(observed, status)) is not None:
+        return finish.fail(observed, status, now, reason, f"{message}. {refusal}")
+    status = replace(torchrun_fallback.begin(status, cause, message), recoveries=status.recoveries + 1)
+    message = f"{_describe_failure(cause)}; {torchrun_fallback.DESCRIPTION}"
+    plan = _start_next_incarnation(observed, status, cause.failure_class, message, pods_to_replace, timedelta(0), now)
+    return replace(plan, status=replace(plan.status, snapshot_use=None))  # The pods keep the snapshot.
+
+
+def _record_failure(
+    spec: Spec, status: Status, cause: MemberFailure, *, charged: bool, progressed: bool, now: datetime
+) -> Status:
+    usage = budget.charge(spec, status, charged=charged, progressed=progressed, now=now)
+    recovery = _build_recovery(status, cause, now)
+    last = status.last_recovery
+    reached = cause.step if cause.step is not None else recovery.step or 0
+    has_no_step = last is not None and not progressed and reached <= (last.restored_step or 0)
+    if last is not None and has_no_step and last.recover_seconds is None and (last.step or 0) > (recovery.step or 0):
+        # This recovery has to repeat the steps that the last one has lost.
+        recovery = replace(recovery, step=last.step, step_is_lower_bound=last.step_is_lower_bound)
+        status = replace(status, last_recovery=replace(last, lost_steps=None))
+    return replace(
+        _record_node_failure(status, cause, now),
+        last_recovery=recovery,
+        earlier_recoveries=_archive_last_recovery(status),
+        charges=usage.charges,
+        charged_step=usage.committed_step,
+        without_progress=usage.without_progress,
+        attempts=status.attempts + charged,
+    )
+
+
+def _record_response(status: Status, failure_class: FailureClass) -> Status:
+    if status.last_recovery is None or not (history := faults.list_history(status, failure_class)):
+        return status
+    if history[-1].incarnation != status.incarnation and failure_class is not FailureClass.STRAGGLER:
+        return status
+    return replace(status, last_recovery=replace(status.last_recovery, response=history[-1].response))
+
+
+def _find_exceeded_limit(spec: Spec, status: Status, cause: MemberFailure, message: str) -> tuple[str, str] | None:
+    """Return the reason and the message with which the job fails because it has failed too often, or None."""
+    if (outcome := torchrun_fallback.describe_failure(status, cause)) is not None:
+        return "NoProgress", outcome
+    if len(status.charges) > spec.max_failures:
+        failures = format_count(len(status.charges), "failure")
+        limit = f"{failures}, but spec.recovery.budget.failures is {spec.max_failures}"
+        return "BudgetExhausted", f"{limit}; last: {message}"
+    has_never_started = cause.is_before_trainer and not progress.has_run(status)
+    if has_never_started and status.attempts >= startup.MAX_ATTEMPTS and not spec.has_rule_for(cause.failure_class):
+        return startup.START_FAILED, f"the job has not started in {status.attempts} attempts; last: {cause.message}"
+    return None
+
+
+def _describe_repetition(status: Status, cause: MemberFailure) -> str:
+    step = f" at step {cause.step}" if cause.step is not None else ""
+    error = "for lack of memory" if cause.failure_class is FailureClass.OOM else f"with the same error{step}"
+    obstacle = faults.find_obstacle(status, cause.failure_class)
+    return (
+        f"{status.without_progress} failures in a row without progress, the last two {error}, so the job is not "
+        f"restarted{f' (no other node could be tried: {obstacle})' if obstacle else ''}"
+    )
+
+
+def _start_next_incarnation(
+    observed: ObservedJob,
+    status: Status,
+    failure_class: FailureClass,
+    message: str,
+    pods_to_replace: tuple[str, ...],
+    delay: timedelta,
+    now: datetime,
+) -> Plan:
+    incarnation = status.incarnation + 1
+    members = membership.choose_members(observed, pods_to_replace)
+    when = f" in {int(delay.total_seconds())} s" if delay else ""
+    message += membership.describe_change(observed, members)
+    # Only restarts after a failure have a number, which is the job's count of recoveries.
+    is_counted = status.recoveries > observed.job.status.recoveries
+    message += f"; restart {status.recoveries} begins{when}" if is_counted else f"; all ranks start again{when}"
+    use = memory.choose_snapshot_use(observed, status, members, pods_to_replace)
+    if failure_class is FailureClass.RECOVERY:  # Without one in memory, the ranks may have loaded a stored snapshot.
+        use = SnapshotUse.RETRIED if use is SnapshotUse.EXPECTED else SnapshotUse.REJECTED
+    if failure_class is FailureClass.HARDWARE:
+        status = replace(status, preflight=None)
+    reason = "GracefulRestart" if graceful_stop.is_restart_graceful(observed) else "Restarting"
+    status = set_job_condition(observed, status, ConditionType.RUNNING, False, reason, message, now)
+    status = clear_warnings(replace(status, restore_reason=None, restore_message=None), WarningType.RESTART)
+    if (request := status.replacement) is not None and set(request.pods) <= set(pods_to_replace):
+        status = replace(status, replacement=None)
+    status = replace(
+        status,
+        incarnation=incarnation,
+        members=members,
+        snapshot_use=use,
+        replacing=membership.extend_replacing(observed, members, pods_to_replace),
+        restart_after=now + delay if delay else None,
+    )
+    return Plan(status=status, events=(Event(failure_class, message, warning=True),), requeue_at=now, reason=message)
+
+
+def _build_recovery(status: Status, cause: MemberFailure, now: datetime) -> Recovery:
+    reported_step = status.progress.step if status.progress is not None else None
+    if (last := status.last_recovery) is not None and last.recover_seconds is None and last.lost_steps is None:
+        reported_step = max(reported_step or 0, last.step or 0) or reported_step  # Nothing has been restored since.
+    since = status.goodput.since  # A failure cannot be older than the activity that it interrupted.
+    max_age = max(now - since, MAX_FAILURE_AGE) if since is not None else MAX_FAILURE_AGE
+    age = timedelta(seconds=min(cause.age_seconds, max_age.total_seconds()))
+    return Recovery(
+        incarnation=status.incarnation,
+        cause=cause.message[:MAX_CAUSE_LENGTH],
+        failure_class=cause.failure_class,
+        failed_at=now - age,
+        detect_seconds=round(age.total_seconds(), 3),
+        rank=cause.rank,
+        pod=cause.pod or None,
+        node=cause.node,
+        exit_code=cause.exit_code,
+        pause_location=cause.pause_location,
+        oom_kill=cause.is_oom_kill,
+        step=cause.step if cause.step is not None else reported_step,
+        step_is_lower_bound=not cause.is_step_exact and (cause.rank is None or reported_step is not None),
+        traceback=shorten_traceback(cause.traceback, MAX_TRACEBACK_LENGTH) if cause.traceback else None,
+    )
+
+
+def _archive_last_recovery(status: Status) -> tuple[Recovery, ...]:
+    """Return the earlier recoveries with the last one added. The oldest lose their tracebacks first."""
+    if (last := status.last_recovery) is None:
+        return status.earlier_recoveries
+    last = replace(
+        last,
+        cause=last.cause[:MAX_EARLIER_CAUSE_LENGTH],
+        fallback=last.fallback and last.fallback[:MAX_EARLIER_CAUSE_LENGTH],
+        traceback=last.traceback and keep_last_lines(last.traceback, MAX_EARLIER_TRACEBACK_LENGTH),
+    )
+    newest_first = []
+    length = 0
+    for recovery in reversed((*status.earlier_recoveries, last)[-MAX_EARLIER_FAILURES:]):
+        length += len(recovery.traceback or "")
+        newest_first.append(recovery if length <= MAX_EARLIER_TRACEBACKS_LENGTH else replace(recovery, traceback=None))
+    return tuple(reversed(newest_first))
+
+
+def _record_node_failure(status: Status, cause: MemberFailure, now: datetime) -> Status:
+    """Record the faults that need no experiment: a lost node, and a pod that should start on another node."""
+    if cause.node is not None and cause.is_before_trainer:
+        return faults.add_node_failure(status, NodeFailure(cause.node, FailureClass.IMAGE, now, Evidence.LEFT), now)
+    if cause.node is not None and cause.node_at_fault and cause.failure_class is FailureClass.NODE:
+        return faults.add_node_failure(status, NodeFailure(cause.node, FailureClass.NODE, now, Evidence.CONFIRMED), now)
+    return status
