@@ -20,7 +20,7 @@ from benchmarks.report import Report
 from benchmarks.scripts.results import TargetResult, create_work_directory, publish
 from benchmarks.scripts.systems import BASELINE, OURS, estimate_ratio, order_pair
 from benchmarks.targets import is_met
-from disttrain_runtime.agent.launch import MALLOC_ENV
+from disttrain_runtime.agent.launching.launch import MALLOC_ENV
 from tests.support.harness.local_run import LocalRun, build_environment
 
 Sample = dict[str, Any]

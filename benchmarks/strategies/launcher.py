@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from dev.ports import allocate_port
-from disttrain_runtime.agent.launch import MALLOC_ENV
+from disttrain_runtime.agent.launching.launch import MALLOC_ENV
 
 RankFunction = Callable[..., Any]
 """Runs on each rank and returns a picklable result. It must be importable, so it cannot be a closure."""

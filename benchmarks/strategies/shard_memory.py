@@ -26,7 +26,7 @@ from dev.access import REPOSITORY
 from dev.ports import allocate_port
 from disttrain_contract import env as contract
 from disttrain_contract.strategy import Parallelism, StrategyConfig
-from disttrain_runtime.agent.launch import MALLOC_ENV
+from disttrain_runtime.agent.launching.launch import MALLOC_ENV
 
 OURS = "ours"
 BASELINE = "FSDP2"

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from threading import Thread
 
 from disttrain_contract import env as contract
-from disttrain_runtime.agent.snapshot_memory import SnapshotMemory
+from disttrain_runtime.agent.ranks.snapshot_memory import SnapshotMemory
 
 
 def stand_in_for_agent(on_message: Callable[[str], object] = lambda _: None) -> int:

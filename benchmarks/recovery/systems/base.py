@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from dev.access import REPOSITORY
-from disttrain_runtime.agent.launch import MALLOC_ENV
+from disttrain_runtime.agent.launching.launch import MALLOC_ENV
 
 RANKS = 3
 START_SECONDS = 180.0

@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from disttrain_contract.env import RunConfig
-from disttrain_runtime.agent.launch import build_base_environment
+from disttrain_runtime.agent.launching.launch import build_base_environment
 from support.cases import keep_first_in_ci
 from tests.support.fakes.task_agent import UID
 from tests.support.harness.agent_process import AgentProcess, is_alive, make_assignment, python, until

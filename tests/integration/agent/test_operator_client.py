@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from disttrain_contract.messages import LEASE_SECONDS, AgentState, Report
-from disttrain_runtime.agent import operator_client
-from disttrain_runtime.agent.operator_client import OperatorClient, OperatorEndpoint, compute_reconnect_delay
+from disttrain_runtime.agent.reporting import operator_client
+from disttrain_runtime.agent.reporting.operator_client import OperatorClient, OperatorEndpoint, compute_reconnect_delay
 from tests.support.harness.agent_process import until
 from tests.support.harness.agent_server import Rig
 

@@ -18,7 +18,7 @@ from websockets.asyncio.server import ServerConnection, serve
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Assignment, Report, encode
-from disttrain_runtime.agent import operator_client
+from disttrain_runtime.agent.reporting import operator_client
 from disttrain_runtime.bundle.digest import compute_runtime_digest
 from support.cases import keep_first_in_ci
 from support.harness.limits import limit_file_descriptors, temporary_cgroup

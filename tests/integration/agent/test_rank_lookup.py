@@ -10,7 +10,7 @@ import pytest
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
-from disttrain_runtime.agent.rank_lookup import find_ranks
+from disttrain_runtime.agent.ranks.rank_lookup import find_ranks
 from tests.support.fakes.task_agent import (
     SLEEPING_RANK,
     TASK,

@@ -13,8 +13,8 @@ import pytest
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Assignment, SnapshotTransfer, TransferAction, TransferState
-from disttrain_runtime.agent import snapshot_transfer
-from disttrain_runtime.agent.snapshot_memory import SnapshotMemory
+from disttrain_runtime.agent.ranks import snapshot_transfer
+from disttrain_runtime.agent.ranks.snapshot_memory import SnapshotMemory
 from tests.support.harness.agent_process import AgentProcess, make_assignment, members, python, until
 from tests.support.harness.agent_server import Rig
 from tests.support.harness.hanging_disk import HangingDisk, dead_mount

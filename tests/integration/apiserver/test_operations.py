@@ -14,7 +14,7 @@ from disttrain.cli import session
 from disttrain_contract import labels, paths
 from disttrain_contract.messages import AgentState, Progress, Report
 from disttrain_operator.kube.kinds import JOBS, PODS, Raw
-from disttrain_runtime.agent.operator_client import OperatorClient, OperatorEndpoint
+from disttrain_runtime.agent.reporting.operator_client import OperatorClient, OperatorEndpoint
 from support.cases import more
 from support.cli import run_cli
 from support.harness import operator_process

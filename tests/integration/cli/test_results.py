@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from disttrain.sdk.permissions import REQUIRED
-from disttrain_runtime.agent.output import add_timestamps
+from disttrain_runtime.agent.reporting.output import add_timestamps
 from support.api_objects import condition, job
 from support.cli import Cli
 from support.fakes.api import JOBS, FakeApi

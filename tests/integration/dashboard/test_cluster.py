@@ -13,7 +13,7 @@ from disttrain.sdk import errors
 from disttrain.sdk.cluster import ClusterClient
 from disttrain.sdk.volume.manifest import CONTAINER
 from disttrain_contract.messages import Progress
-from disttrain_runtime.agent.history import HistoryWriter
+from disttrain_runtime.agent.reporting.history import HistoryWriter
 from support.api_objects import condition, job, pod
 from support.fakes.api import JOBS, FakeApi
 from support.fakes.volume_pods import VolumePods

@@ -11,7 +11,7 @@ from tests.support.harness.agent_process import AgentProcess, children
 from tests.support.harness.agent_server import pod
 
 USE_FAKE_WORKER = """
-from disttrain_runtime.agent import launch
+from disttrain_runtime.agent.launching import launch
 launch.WORKER_MODULE = "tests.support.fakes.rank"
 launch.select_preload_modules = lambda run, path: (launch.WORKER_MODULE,)
 """

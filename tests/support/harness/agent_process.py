@@ -26,7 +26,7 @@ from pathlib import PurePosixPath as P
 from disttrain_runtime.agent.app import PodPaths
 from disttrain_runtime.agent.entry import run_agent
 paths = PodPaths(P(sys.argv[1]) / "token", P(sys.argv[1]) / "termination-log")
-from disttrain_runtime.agent import output
+from disttrain_runtime.agent.reporting import output
 output.STDOUT_LEVEL = 0  # Tests also wait for debug records.
 os._exit(run_agent(os.environ, paths, eval(sys.argv[2])))
 """

@@ -78,7 +78,7 @@ for page in pages:
 """A script for a worker pod that prints the heartbeat and the stack of each rank."""
 SIGNAL_RANK = """
 import os, signal, sys
-from disttrain_runtime.agent.rank_lookup import find_ranks
+from disttrain_runtime.agent.ranks.rank_lookup import find_ranks
 ranks = {found.rank: found.pid for found in find_ranks(1)}
 if not ranks:
     sys.exit("no rank runs here")
@@ -89,7 +89,7 @@ os.kill(ranks[rank], signal.Signals[sys.argv[1]])
 """A script for a worker pod that sends a signal, such as SIGKILL, to the given rank or else to the pod's first one."""
 WAIT_FOR_CHECKPOINT = """
 import pathlib, sys, time
-import disttrain_runtime.agent.rank_lookup  # Steps would pass during a later import.
+import disttrain_runtime.agent.ranks.rank_lookup  # Steps would pass during a later import.
 while not any(pathlib.Path(sys.argv[3]).glob("step-*")):
     time.sleep(0.02)
 """

@@ -37,7 +37,7 @@ from disttrain_contract.messages import (
     decode_rank_message,
 )
 from disttrain_contract.paths import CHECKPOINTS, MANIFEST
-from disttrain_runtime.agent.snapshot_memory import SnapshotMemory
+from disttrain_runtime.agent.ranks.snapshot_memory import SnapshotMemory
 from disttrain_runtime.checkpoint.fence import LOCK, FenceHolder
 from disttrain_runtime.checkpoint.step_rows import StepRowWriter
 from disttrain_runtime.checkpoint.stored_snapshots import SnapshotStore

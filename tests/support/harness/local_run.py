@@ -31,7 +31,7 @@ from disttrain.local.directory import read_events, read_job, read_pods
 from disttrain.local.kubelet import get_pod_pid
 from disttrain_contract import labels, paths
 from disttrain_contract.history import Curves, build_curves
-from disttrain_runtime.agent.rank_lookup import identify_rank
+from disttrain_runtime.agent.ranks.rank_lookup import identify_rank
 
 ROOT = Path(__file__).resolve().parents[3]
 SCRIPTS = ROOT / "tests/support/scripts"

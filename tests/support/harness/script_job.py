@@ -27,8 +27,8 @@ from disttrain_contract import env as contract
 from disttrain_contract.env import CheckpointConfig, RunConfig, WorkerEnv
 from disttrain_contract.messages import Finding, Instrumentation, Membership, RecoveryReport, decode_rank_message
 from disttrain_runtime.agent.forkserver import script
-from disttrain_runtime.agent.launch import build_rank_specs
-from disttrain_runtime.agent.snapshot_memory import SnapshotMemory
+from disttrain_runtime.agent.launching.launch import build_rank_specs
+from disttrain_runtime.agent.ranks.snapshot_memory import SnapshotMemory
 from disttrain_runtime.checkpoint.step_rows import StepRowWriter
 from disttrain_runtime.rank.heartbeat import HeartbeatPage
 from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT, RankMessages

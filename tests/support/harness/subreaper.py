@@ -15,9 +15,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
-from disttrain_runtime.agent.launch import RankSpec
-from disttrain_runtime.agent.rank_process import RankListener, RankProcess
-from disttrain_runtime.agent.supervisor import Supervisor
+from disttrain_runtime.agent.launching.launch import RankSpec
+from disttrain_runtime.agent.ranks.rank_process import RankListener, RankProcess
+from disttrain_runtime.agent.ranks.supervisor import Supervisor
 
 ROOT = Path(__file__).resolve().parents[3]
 MODULE = "tests.support.fakes.rank"

@@ -15,7 +15,7 @@ from disttrain_contract import env
 from disttrain_contract.messages import Instrumentation, RecoveryMode, Restore
 from disttrain_operator.kube.observe import parse_job
 from disttrain_operator.manifests.status import to_wire
-from disttrain_runtime.agent.launch import build_base_environment
+from disttrain_runtime.agent.launching.launch import build_base_environment
 from support.api_objects import job
 from support.snapshots import CommandJob, crashed, failed, make_pod, make_report
 

@@ -15,7 +15,7 @@ from disttrain.sdk.errors import BadInput
 from disttrain_contract.env import WorkerEnv
 from disttrain_operator.kube.observe import parse_job
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
-from disttrain_runtime.agent.launch import get_job_directory
+from disttrain_runtime.agent.launching.launch import get_job_directory
 
 OUT = Path("/home/me/out")
 CODE = {

@@ -46,29 +46,29 @@ from disttrain_contract.messages import (
 from disttrain_contract.stall import Stall
 from disttrain_contract.topology import master_port
 from disttrain_runtime.agent import state_machine as sm
-from disttrain_runtime.agent.activity import ActivityLog
 from disttrain_runtime.agent.caches.sync import CacheSync
 from disttrain_runtime.agent.command.controller import CommandCallbacks, CommandController
 from disttrain_runtime.agent.command.program import Program, describe_fork_server
 from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
-from disttrain_runtime.agent.history import HistoryWriter
-from disttrain_runtime.agent.host_network import build_interface_env, reserve_port_block
-from disttrain_runtime.agent.launch import RankSpec, find_interpreter, get_job_directory
-from disttrain_runtime.agent.output import PodOutput, log_failure
+from disttrain_runtime.agent.launching.host_network import build_interface_env, reserve_port_block
+from disttrain_runtime.agent.launching.launch import RankSpec, find_interpreter, get_job_directory
 from disttrain_runtime.agent.preflight import PreflightRunner
-from disttrain_runtime.agent.rank_process import RankListener, RankProcess
-from disttrain_runtime.agent.rank_starter import RankStarter, create_fork_server
-from disttrain_runtime.agent.reports import RankReports, apply_opt_out, build_report, number_training
-from disttrain_runtime.agent.snapshot_memory import (
+from disttrain_runtime.agent.ranks.rank_process import RankListener, RankProcess
+from disttrain_runtime.agent.ranks.rank_starter import RankStarter, create_fork_server
+from disttrain_runtime.agent.ranks.snapshot_memory import (
     PeakMonitor,
     SnapshotEvictor,
     SnapshotMemory,
     sample_anonymous_memory,
 )
-from disttrain_runtime.agent.snapshot_transfer import SnapshotTransfers
-from disttrain_runtime.agent.supervisor import Supervisor
-from disttrain_runtime.agent.termination import write_termination_message
+from disttrain_runtime.agent.ranks.snapshot_transfer import SnapshotTransfers
+from disttrain_runtime.agent.ranks.supervisor import Supervisor
+from disttrain_runtime.agent.reporting.activity import ActivityLog
+from disttrain_runtime.agent.reporting.history import HistoryWriter
+from disttrain_runtime.agent.reporting.output import PodOutput, log_failure
+from disttrain_runtime.agent.reporting.reports import RankReports, apply_opt_out, build_report, number_training
+from disttrain_runtime.agent.reporting.termination import write_termination_message
 from disttrain_runtime.agent.volume_monitor import VolumeMonitor
 from disttrain_runtime.agent.watchdog.detection import HangPolicy
 from disttrain_runtime.agent.watchdog.monitor import Watchdog, WatchdogCallbacks
@@ -85,7 +85,7 @@ from disttrain_runtime.system.memory import MemoryMonitor, find_memory_cgroup
 
 if TYPE_CHECKING:
     from disttrain_runtime.agent.bucket.file_sync import FileSync
-    from disttrain_runtime.agent.operator_client import OperatorClient
+    from disttrain_runtime.agent.reporting.operator_client import OperatorClient
 
 logger = logging.getLogger(__name__)
 
@@ -367,7 +367,7 @@ class App:
 
     def _create_client(self) -> OperatorClient:
         # Imported late, so that the fork server is already importing torch, which every worker waits for.
-        from disttrain_runtime.agent.operator_client import OperatorClient, OperatorEndpoint
+        from disttrain_runtime.agent.reporting.operator_client import OperatorClient, OperatorEndpoint
 
         # Events are handled outside the client's task, which would swallow an exception from the state machine.
         def on_assignment(assignment: Assignment) -> None:

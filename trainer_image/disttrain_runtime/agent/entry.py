@@ -14,14 +14,14 @@ from disttrain_contract.exits import ExitCode
 from disttrain_contract.features import DISABLE_VARIABLE, describe_mistake
 from disttrain_contract.messages import Report
 from disttrain_runtime.agent.app import App, PodPaths
-from disttrain_runtime.agent.launch import build_rank_command
-from disttrain_runtime.agent.output import AGENT_PREFIX, write_stdout
-from disttrain_runtime.agent.termination import (
+from disttrain_runtime.agent.launching.launch import build_rank_command
+from disttrain_runtime.agent.launching.working_directory import enter_working_directory
+from disttrain_runtime.agent.reporting.output import AGENT_PREFIX, write_stdout
+from disttrain_runtime.agent.reporting.termination import (
     build_internal_error_report,
     build_misconfiguration_report,
     write_termination_message,
 )
-from disttrain_runtime.agent.working_directory import enter_working_directory
 
 
 def run_agent(environment: Mapping[str, str], pod_paths: PodPaths, early_signals: Sequence[int] = ()) -> int:

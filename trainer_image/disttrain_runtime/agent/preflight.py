@@ -28,9 +28,9 @@ from disttrain_contract.preflight import (
     find_worst,
 )
 from disttrain_contract.topology import rank_env
-from disttrain_runtime.agent.execute import detach_popen
-from disttrain_runtime.agent.host_network import bind_port
-from disttrain_runtime.agent.launch import build_default_environment
+from disttrain_runtime.agent.launching.execute import detach_popen
+from disttrain_runtime.agent.launching.host_network import bind_port
+from disttrain_runtime.agent.launching.launch import build_default_environment
 from disttrain_runtime.system.devices import count_visible_gpus
 from disttrain_runtime.system.memory import MemoryMonitor
 from disttrain_runtime.system.process import kill_on_parent_exit, set_oom_preference

@@ -21,7 +21,7 @@ from disttrain_contract import env
 from disttrain_contract.messages import Progress
 from disttrain_contract.stall import Phase
 from disttrain_contract.verification import PlannedFault, RankRecord, RecordKind, VerificationPlan
-from disttrain_runtime.agent.rank_lookup import find_ranks
+from disttrain_runtime.agent.ranks.rank_lookup import find_ranks
 from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.instrumentation.records import get_incarnation, get_rank
 from disttrain_runtime.rank.connection import get_connection

@@ -17,7 +17,7 @@ from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
 from disttrain_contract.history import CurveBuilder, Point
 from disttrain_contract.messages import BestMetric, LoggedMetrics, Restore
 from disttrain_contract.strategy import Parallelism, StrategyConfig
-from disttrain_runtime.agent.history import build_history_record
+from disttrain_runtime.agent.reporting.history import build_history_record
 from support.cases import more
 from support.harness.gloo_ranks import DEADLINE, RankMessages, Ranks, StepGate
 from support.scenarios.jobs import kill_and_recover, start_paused

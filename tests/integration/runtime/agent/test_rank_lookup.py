@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_runtime.agent.rank_lookup import find_ranks, identify_rank
+from disttrain_runtime.agent.ranks.rank_lookup import find_ranks, identify_rank
 
 ROOT = Path(__file__).resolve().parents[4]
 NAMED = "from disttrain_runtime.system.process import set_process_name; set_process_name({!r}); "

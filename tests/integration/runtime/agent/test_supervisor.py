@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from disttrain_contract.messages import Progress, RankBody, RankEvent
-from disttrain_runtime.agent.launch import RankSpec
-from disttrain_runtime.agent.rank_process import RankListener, RankProcess
-from disttrain_runtime.agent.supervisor import Supervisor
+from disttrain_runtime.agent.launching.launch import RankSpec
+from disttrain_runtime.agent.ranks.rank_process import RankListener, RankProcess
+from disttrain_runtime.agent.ranks.supervisor import Supervisor
 from support.harness.limits import limit_file_descriptors
 from tests.support.harness.agent_process import ROOT, is_alive, until
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from disttrain_contract.env import WorkerEnv
 from disttrain_contract.messages import Failure, FileWarning, RemoteCopy
 from disttrain_runtime.agent.bucket.job_files import PodFiles
-from disttrain_runtime.agent.launch import get_job_directory
+from disttrain_runtime.agent.launching.launch import get_job_directory
 from disttrain_runtime.checkpoint.remote.mirror import OUTAGES, make_remote_error
 from disttrain_runtime.checkpoint.remote.store import StoreError, connect
 from disttrain_runtime.errors import FencedError, StaleFileError, StorageError, WorkerError

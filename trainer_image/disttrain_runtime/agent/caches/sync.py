@@ -15,7 +15,7 @@ from disttrain_contract import env
 from disttrain_contract.messages import Preparation
 from disttrain_runtime.agent.caches.files import CACHES, is_own_cache
 from disttrain_runtime.agent.caches.store import CacheStore
-from disttrain_runtime.agent.launch import get_job_directory
+from disttrain_runtime.agent.launching.launch import get_job_directory
 from disttrain_runtime.system.cache_copies import delete_cache_copies
 from disttrain_runtime.system.mounts import find_mount
 

@@ -24,14 +24,14 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.launchers import PYTHON
 from disttrain_contract.messages import Assignment, Failure, LaunchState, Membership
 from disttrain_contract.topology import rank_of
-from disttrain_runtime.agent.cleanup import kill_processes
 from disttrain_runtime.agent.command.group_check import ExpectedGroup, GroupCheck
 from disttrain_runtime.agent.command.program import Program, decide_launch, name_script, plan_per_pod, plan_program
 from disttrain_runtime.agent.command.server import CommandServer, Connection
 from disttrain_runtime.agent.command.shims import create_shims
-from disttrain_runtime.agent.launch import build_rank_command
-from disttrain_runtime.agent.rank_process import RankProcess
-from disttrain_runtime.agent.supervisor import Supervisor
+from disttrain_runtime.agent.launching.launch import build_rank_command
+from disttrain_runtime.agent.ranks.cleanup import kill_processes
+from disttrain_runtime.agent.ranks.rank_process import RankProcess
+from disttrain_runtime.agent.ranks.supervisor import Supervisor
 from disttrain_runtime.instrumentation.launch import DIRECTORY_VARIABLE, SCRIPT_VARIABLE, SOCKET_VARIABLE, protocol
 from disttrain_runtime.instrumentation.launch.protocol import Exit, GroupEvent, LaunchRequest, ProcessSettings, RunAlone
 from disttrain_runtime.system import procfs

@@ -14,8 +14,8 @@ from disttrain_contract import env
 from disttrain_contract.env import LaunchMode, WorkerEnv
 from disttrain_contract.launch_line import find_launch_problem, read_launch_line
 from disttrain_contract.launchers import PYTHON, LauncherCall, count_processes, find_size_problem, parse_launcher
-from disttrain_runtime.agent.launch import build_rank_command, expand_variables, replaces_launchers
-from disttrain_runtime.agent.python_command import parse_python_command
+from disttrain_runtime.agent.launching.launch import build_rank_command, expand_variables, replaces_launchers
+from disttrain_runtime.agent.launching.python_command import parse_python_command
 from disttrain_runtime.instrumentation import SITE_DIRECTORY
 from disttrain_runtime.instrumentation.launch.protocol import LaunchRequest, RunAlone
 from disttrain_runtime.system.devices import count_visible_gpus, resolve_processes_per_worker

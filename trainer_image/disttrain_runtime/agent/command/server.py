@@ -13,7 +13,7 @@ import struct
 from collections.abc import Callable
 from contextlib import suppress
 
-from disttrain_runtime.agent.output import MAX_BACKLOG_BYTES
+from disttrain_runtime.agent.reporting.output import MAX_BACKLOG_BYTES
 from disttrain_runtime.instrumentation.launch import protocol
 
 _CREDENTIALS = struct.Struct("3i")

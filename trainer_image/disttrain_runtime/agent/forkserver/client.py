@@ -21,10 +21,10 @@ from functools import partial
 
 from disttrain_contract import env
 from disttrain_contract.exits import describe, from_signal
-from disttrain_runtime.agent.buffers import LineBuffer
-from disttrain_runtime.agent.execute import RankDescriptors, detach_popen, execute
 from disttrain_runtime.agent.forkserver.protocol import PRELOAD_VARIABLE, request_fork
-from disttrain_runtime.agent.launch import RankSpec, filter_static_environment
+from disttrain_runtime.agent.launching.execute import RankDescriptors, detach_popen, execute
+from disttrain_runtime.agent.launching.launch import RankSpec, filter_static_environment
+from disttrain_runtime.agent.ranks.buffers import LineBuffer
 from disttrain_runtime.system import blas_threads
 from disttrain_runtime.system.process import kill_on_parent_exit
 from disttrain_runtime.system.versions import list_installed_packages

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
 
-from disttrain_runtime.agent.python_command import PythonCommand
+from disttrain_runtime.agent.launching.python_command import PythonCommand
 from disttrain_runtime.system.user_code import OWN_PACKAGES, is_installed_file
 
 HEAVY_PACKAGES = frozenset({

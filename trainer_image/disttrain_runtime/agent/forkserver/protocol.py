@@ -18,8 +18,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from disttrain_contract import env
-from disttrain_runtime.agent.execute import RankDescriptors
-from disttrain_runtime.agent.launch import RankSpec
+from disttrain_runtime.agent.launching.execute import RankDescriptors
+from disttrain_runtime.agent.launching.launch import RankSpec
 from disttrain_runtime.system import syscalls
 
 PRELOAD_VARIABLE = env.PREFIX + "PRELOAD"

@@ -34,8 +34,8 @@ from disttrain_runtime.agent.forkserver.preload import (
     run_steps,
     watch_imports,
 )
-from disttrain_runtime.agent.launch import build_rank_command
-from disttrain_runtime.agent.python_command import PythonCommand, parse_python_command
+from disttrain_runtime.agent.launching.launch import build_rank_command
+from disttrain_runtime.agent.launching.python_command import PythonCommand, parse_python_command
 from disttrain_runtime.bundle.bytecode import compile_in_background
 from disttrain_runtime.instrumentation.loops import loading
 from disttrain_runtime.rank.features import guard

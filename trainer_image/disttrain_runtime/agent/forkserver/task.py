@@ -23,7 +23,7 @@ from disttrain_runtime.agent.forkserver.preload import (
     run_steps,
     watch_imports,
 )
-from disttrain_runtime.agent.python_command import PythonCommand
+from disttrain_runtime.agent.launching.python_command import PythonCommand
 from disttrain_runtime.rank.features import guard
 from disttrain_runtime.system.patching import Feature
 

@@ -21,14 +21,14 @@ from disttrain_contract.env import SourceConfig, WorkerEnv
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Preparation, Report
-from disttrain_runtime.agent.launch import get_job_directory
-from disttrain_runtime.agent.output import PodOutput
+from disttrain_runtime.agent.launching.launch import get_job_directory
+from disttrain_runtime.agent.launching.working_directory import find_working_directory
 from disttrain_runtime.agent.preparation.errors import PreparationError
 from disttrain_runtime.agent.preparation.fetch import SourceFetcher
 from disttrain_runtime.agent.preparation.reporter import PreparationReporter
 from disttrain_runtime.agent.preparation.work_copy import SourceRecord, WorkCopy
-from disttrain_runtime.agent.termination import build_failed_report
-from disttrain_runtime.agent.working_directory import find_working_directory
+from disttrain_runtime.agent.reporting.output import PodOutput
+from disttrain_runtime.agent.reporting.termination import build_failed_report
 from disttrain_runtime.checkpoint.fence import file_lock
 from disttrain_runtime.run_record import RunRecord, build_record, describe_ways_forward
 from disttrain_runtime.system.durable import ensure_directory

@@ -47,7 +47,7 @@ class PreparationReporter:
             asyncio.run(self._stay_connected())
 
     async def _stay_connected(self) -> None:
-        from disttrain_runtime.agent.operator_client import OperatorClient, OperatorEndpoint
+        from disttrain_runtime.agent.reporting.operator_client import OperatorClient, OperatorEndpoint
 
         def build_report() -> Report:
             return Report(incarnation=0, state=AgentState.IDLE, preparation=self._preparation)

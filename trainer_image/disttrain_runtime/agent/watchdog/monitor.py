@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from disttrain_contract.stall import Phase, Severity, Stall, blame_key
-from disttrain_runtime.agent.rank_process import RankProcess
+from disttrain_runtime.agent.ranks.rank_process import RankProcess
 from disttrain_runtime.agent.volume_monitor import VolumeMonitor
 from disttrain_runtime.agent.watchdog import detection, report, scripts, stacks, traffic
 from disttrain_runtime.agent.watchdog.detection import POLL_SECONDS, HangPolicy, RankSample, StallTimer, TreeUsage

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Protocol
 
-from disttrain_runtime.agent.execute import detach_popen
+from disttrain_runtime.agent.launching.execute import detach_popen
 from disttrain_runtime.rank.heartbeat import LAST_STACK_SIGNAL, STACK_SIGNAL, HeartbeatPage
 from disttrain_runtime.system import process, procfs
 

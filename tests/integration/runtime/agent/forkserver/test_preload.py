@@ -13,7 +13,7 @@ import pytest
 
 from disttrain_contract import env
 from disttrain_runtime.agent.forkserver.import_scan import Import, SetVariable, Step, scan_program
-from disttrain_runtime.agent.python_command import PythonCommand, parse_python_command
+from disttrain_runtime.agent.launching.python_command import PythonCommand, parse_python_command
 
 PACKAGES = {
     "plain": "import os\nPID = os.getpid()\nos.environ['SET_BY_PLAIN'] = 'yes'",

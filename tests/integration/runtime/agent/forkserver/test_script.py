@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_runtime.agent.python_command import PythonCommand, can_fork, parse_python_command
+from disttrain_runtime.agent.launching.python_command import PythonCommand, can_fork, parse_python_command
 
 RUNNER = (
     "import sys; from disttrain_runtime.agent.forkserver import script; "

@@ -24,7 +24,7 @@ from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import Recovery, Status
 from disttrain_operator.core.recovery.exactness import SCRIPT_STATE
 from disttrain_operator.manifests.status import from_wire, to_wire
-from disttrain_runtime.agent.reports import RankReports
+from disttrain_runtime.agent.reporting.reports import RankReports
 from support.snapshots import NOW, make_checkpoint, make_job, make_pod, make_report, run_plan, running
 
 FRESH = Restore(step=0, source="none")

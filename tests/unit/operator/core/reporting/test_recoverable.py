@@ -25,7 +25,7 @@ from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import Pod, Status
 from disttrain_operator.manifests.pacing import next_write_time
 from disttrain_operator.manifests.status import from_wire, to_wire
-from disttrain_runtime.agent.reports import RankReports, build_report
+from disttrain_runtime.agent.reporting.reports import RankReports, build_report
 from disttrain_runtime.agent.state_machine import AgentSnapshot
 from support.snapshots import NOW, condition, later, make_job, make_pod, make_report, run_plan, running
 

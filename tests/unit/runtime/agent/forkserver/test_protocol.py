@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_runtime.agent.execute import RankDescriptors
 from disttrain_runtime.agent.forkserver.protocol import (
     ForkRequest,
     receive_request,
     request_fork,
     wait_for_confirmation,
 )
-from disttrain_runtime.agent.launch import RankSpec
+from disttrain_runtime.agent.launching.execute import RankDescriptors
+from disttrain_runtime.agent.launching.launch import RankSpec
 
 SPEC = RankSpec(0, 0, ("python", "-m", "x"), {"NAME": "ü\udcff"})
 

@@ -15,8 +15,8 @@ from pathlib import Path, PurePosixPath
 from disttrain_contract import history, paths
 from disttrain_contract.history import HistoryRecord, RecordKind
 from disttrain_contract.messages import Checkpoint, LoggedMetrics, Progress, RankBody, Restore
-from disttrain_runtime.agent.output import QueuedWriter
-from disttrain_runtime.agent.tensorboard import TensorBoardWriter
+from disttrain_runtime.agent.reporting.output import QueuedWriter
+from disttrain_runtime.agent.reporting.tensorboard import TensorBoardWriter
 from disttrain_runtime.system.durable import replace_file
 
 logger = logging.getLogger(__name__)

@@ -12,12 +12,12 @@ import signal
 from collections.abc import Callable
 from contextlib import suppress
 
-from disttrain_runtime.agent.cleanup import is_cleanup_process, is_resource_tracker, kill_processes
-from disttrain_runtime.agent.execute import Launcher, execute
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
-from disttrain_runtime.agent.launch import RankSpec
-from disttrain_runtime.agent.rank_process import RankListener, RankProcess
-from disttrain_runtime.agent.snapshot_memory import SnapshotMemory
+from disttrain_runtime.agent.launching.execute import Launcher, execute
+from disttrain_runtime.agent.launching.launch import RankSpec
+from disttrain_runtime.agent.ranks.cleanup import is_cleanup_process, is_resource_tracker, kill_processes
+from disttrain_runtime.agent.ranks.rank_process import RankListener, RankProcess
+from disttrain_runtime.agent.ranks.snapshot_memory import SnapshotMemory
 from disttrain_runtime.system import process, procfs
 
 logger = logging.getLogger(__name__)

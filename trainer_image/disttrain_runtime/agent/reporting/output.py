@@ -20,7 +20,7 @@ from threading import Condition, Thread
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure
 from disttrain_contract.paths import agent_log_file, log_file, stacks_file
-from disttrain_runtime.agent.launch import RankSpec
+from disttrain_runtime.agent.launching.launch import RankSpec
 
 logger = logging.getLogger(__name__)
 

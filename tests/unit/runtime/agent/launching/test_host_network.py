@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from disttrain_contract.topology import HOST_PORT_BLOCKS, PORT_SPAN, master_port
-from disttrain_runtime.agent.host_network import build_interface_env, reserve_port_block
+from disttrain_runtime.agent.launching.host_network import build_interface_env, reserve_port_block
 
 
 def test_agents_reserve_different_blocks() -> None:

@@ -19,7 +19,7 @@ from disttrain_contract.launchers import PYTHON, add_torchrun_options, parse_lau
 from disttrain_contract.messages import Membership
 from disttrain_contract.strategy import runtime_modules
 from disttrain_contract.topology import rank_env, rank_of
-from disttrain_runtime.agent.python_command import can_fork, parse_python_command
+from disttrain_runtime.agent.launching.python_command import can_fork, parse_python_command
 from disttrain_runtime.instrumentation import SITE_DIRECTORY
 from disttrain_runtime.rank.features import is_enabled
 from disttrain_runtime.system.allocator import DEFAULT_MMAP_THRESHOLD

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from disttrain_contract.messages import MAX_MESSAGE_BYTES, Progress, RankEvent, encode_rank_message
-from disttrain_runtime.agent.buffers import LineBuffer, MessageBuffer, TailBuffer
+from disttrain_runtime.agent.ranks.buffers import LineBuffer, MessageBuffer, TailBuffer
 
 CHUNKS = st.lists(st.binary(max_size=12) | st.sampled_from([b"\n", b"a\nb", b"\n\n"]), max_size=20)
 ONE = encode_rank_message(RankEvent.PROGRESS, Progress(step=1))

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from disttrain_contract.sizes import format_size
-from disttrain_runtime.agent.rank_process import RankProcess
+from disttrain_runtime.agent.ranks.rank_process import RankProcess
 from disttrain_runtime.checkpoint.memory_file import (
     FILES_PER_RANK,
     NO_ROOM,

@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from disttrain_contract.history import CurveBuilder, HistoryRecord, RecordKind, decode_records
-from disttrain_runtime.agent import event_file
+from disttrain_runtime.agent.reporting import event_file
 
 _SECTIONS = {RecordKind.METRICS: "training", RecordKind.EVALUATION: "evaluation"}
 

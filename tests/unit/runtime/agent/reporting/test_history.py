@@ -8,7 +8,7 @@ from disttrain_contract import paths
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.history import build_curves, encode_record
 from disttrain_contract.messages import Finding, LoggedMetrics, Progress, Restore
-from disttrain_runtime.agent.history import HistoryWriter, append_to_history, build_history_record
+from disttrain_runtime.agent.reporting.history import HistoryWriter, append_to_history, build_history_record
 from support.snapshots import make_checkpoint
 
 

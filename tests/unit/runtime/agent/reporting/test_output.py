@@ -15,9 +15,9 @@ import pytest
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure
-from disttrain_runtime.agent import output
-from disttrain_runtime.agent.buffers import LineBuffer
-from disttrain_runtime.agent.output import QueuedWriter, VolumeLogFiles
+from disttrain_runtime.agent.ranks.buffers import LineBuffer
+from disttrain_runtime.agent.reporting import output
+from disttrain_runtime.agent.reporting.output import QueuedWriter, VolumeLogFiles
 
 
 def test_writes_in_order() -> None:

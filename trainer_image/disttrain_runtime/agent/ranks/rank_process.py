@@ -17,10 +17,10 @@ from functools import partial
 from disttrain_contract import env
 from disttrain_contract.messages import RankBody, RankEvent
 from disttrain_contract.stall import Phase
-from disttrain_runtime.agent.buffers import LineBuffer, MessageBuffer, TailBuffer
-from disttrain_runtime.agent.cleanup import kill_process_group
-from disttrain_runtime.agent.execute import Launcher, RankDescriptors
-from disttrain_runtime.agent.launch import RankSpec
+from disttrain_runtime.agent.launching.execute import Launcher, RankDescriptors
+from disttrain_runtime.agent.launching.launch import RankSpec
+from disttrain_runtime.agent.ranks.buffers import LineBuffer, MessageBuffer, TailBuffer
+from disttrain_runtime.agent.ranks.cleanup import kill_process_group
 from disttrain_runtime.rank.heartbeat import HeartbeatPage
 from disttrain_runtime.system import procfs
 

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from disttrain_contract import env
-from disttrain_runtime.agent.launch import RankSpec
+from disttrain_runtime.agent.launching.launch import RankSpec
 from disttrain_runtime.system.process import kill_on_parent_exit
 
 

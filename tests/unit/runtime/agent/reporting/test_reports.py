@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Checkpoint, CheckpointProblem, Failure, Progress, Restore
-from disttrain_runtime.agent.reports import RankReports, build_report
+from disttrain_runtime.agent.reporting.reports import RankReports, build_report
 from disttrain_runtime.agent.state_machine import AgentSnapshot
 
 SAVED = Checkpoint(step=5, digest="d", path="p", incarnation=1, time="t")

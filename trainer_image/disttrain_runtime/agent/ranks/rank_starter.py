@@ -17,7 +17,7 @@ from disttrain_contract.env import WorkerEnv
 from disttrain_contract.messages import Failure, Membership
 from disttrain_runtime.agent.diagnosis.classify import classify_start_error
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
-from disttrain_runtime.agent.launch import (
+from disttrain_runtime.agent.launching.launch import (
     SCRIPT_PRELOAD,
     build_base_environment,
     build_rank_command,
@@ -26,7 +26,7 @@ from disttrain_runtime.agent.launch import (
     get_job_directory,
     select_preload_modules,
 )
-from disttrain_runtime.agent.supervisor import Supervisor
+from disttrain_runtime.agent.ranks.supervisor import Supervisor
 from disttrain_runtime.rank.features import is_enabled
 from disttrain_runtime.system.durable import ensure_directory
 from disttrain_runtime.system.memory import MemoryMonitor

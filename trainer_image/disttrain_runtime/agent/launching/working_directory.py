@@ -13,7 +13,7 @@ from pathlib import Path
 
 from disttrain_contract import env, paths
 from disttrain_contract.env import WorkerEnv
-from disttrain_runtime.agent.launch import get_job_directory
+from disttrain_runtime.agent.launching.launch import get_job_directory
 from disttrain_runtime.system.durable import ensure_directory
 from disttrain_runtime.system.wording import choose_wording
 

@@ -23,7 +23,7 @@ from io import BufferedIOBase, FileIO
 
 from disttrain_contract.messages import Assignment, SnapshotTransfer, TransferAction, TransferResult, TransferState
 from disttrain_contract.sizes import format_size
-from disttrain_runtime.agent.snapshot_memory import SnapshotMemory
+from disttrain_runtime.agent.ranks.snapshot_memory import SnapshotMemory
 from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, PART_FILES_PER_RANK, read_label
 from disttrain_runtime.distributed.handshake import HandshakeServer, authenticate_to_server
 from disttrain_runtime.errors import UnknownPeerError

@@ -12,7 +12,7 @@ from disttrain_contract import env
 from disttrain_contract.env import RunConfig, WorkerEnv
 from disttrain_contract.messages import Membership
 from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
-from disttrain_runtime.agent.launch import PRELOAD, build_rank_specs, select_preload_modules
+from disttrain_runtime.agent.launching.launch import PRELOAD, build_rank_specs, select_preload_modules
 
 MEMBERS = Membership(incarnation=4, workers=3, processes_per_worker=2, master_addr="10.0.0.1", master_port=29504)
 WORKER = WorkerEnv(

@@ -14,7 +14,7 @@ from tensorboardX.record_writer import masked_crc32c
 
 from disttrain_contract.history import build_curves
 from disttrain_contract.messages import LoggedMetrics, Progress, RankBody, Restore
-from disttrain_runtime.agent.history import HistoryWriter
+from disttrain_runtime.agent.reporting.history import HistoryWriter
 
 START = Restore(step=0, source="none")
 
