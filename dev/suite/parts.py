@@ -139,7 +139,14 @@ _INTEGRATION_PARTS = {
     "cluster": Part(_select_cluster(_INTEGRATION), "cluster"),
 }
 
-_CLIENTS = Selection(_LOCAL, options=("-k", "test_version_restarts_from_memory and locked"))
+_CLIENTS = Selection(
+    (
+        f"{_LOCAL[0]}/test_transformers.py::test_repeated_steps_are_logged_evaluated_and_saved_once[epochs]",
+        f"{_LOCAL[0]}/test_lightning.py::test_steps_since_the_snapshot_are_repeated",
+        f"{_LOCAL[0]}/test_loops.py::test_steps_since_the_snapshot_are_repeated",
+        f"{_LOCAL[0]}/test_protect.py::test_kills_in_and_after_the_block[engine]",
+    )
+)
 _TASKS = Selection((*_GLOO, "tests/unit/runtime/distributed"), _CI)
 
 _ALL_PARTS = {

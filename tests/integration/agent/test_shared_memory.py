@@ -92,7 +92,7 @@ async def kill_agent(agent: AgentProcess) -> None:
 
 
 async def test_stuck_tracker_is_killed_before_restart(connected_agent: MakeAgent, rig: Rig, segment: Path) -> None:
-    before = "from disttrain_runtime.agent import supervisor; supervisor.TRACKER_SECONDS = 0.2\n"
+    before = "from disttrain_runtime.agent.ranks import supervisor; supervisor.TRACKER_SECONDS = 0.2\n"
     agent = connected_agent(configure(PROGRAM.format(setup=""), segment)).start(wrap=IN_SHIM, before=before)
     _, tracker, semaphore = await start_incarnation(agent, rig, 1)
     os.kill(int(tracker), signal.SIGSTOP)

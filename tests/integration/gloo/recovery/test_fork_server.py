@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(240)]
 
 THREADS = "2"
 """With more than one thread, the way sums are split shows in their last bits."""
-DISABLE_FORK_SERVER = "from disttrain_runtime.agent import launch; launch.PRELOAD = ('no_such_module',)\n"
+DISABLE_FORK_SERVER = "from disttrain_runtime.agent.launching import launch; launch.PRELOAD = ('no_such_module',)\n"
 TASK = RunConfig(
     entrypoint="tests.integration.gloo.recovery.test_fork_server:build",
     args=("--steps=12", "--width=512"),
