@@ -23,7 +23,6 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from types import GeneratorType
 from typing import Any, cast
@@ -34,6 +33,7 @@ from torch.utils.data import DataLoader
 
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.errors import PositionError
+from disttrain_runtime.integrations.loop_common.recording import is_recording_suspended, suspend_recording
 from disttrain_runtime.integrations.loops import threads
 from disttrain_runtime.integrations.loops.position import CursorPosition, LoaderPosition
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
@@ -86,8 +86,6 @@ _recorders: dict[int, DataRecorder] = {}
 """The latest recorder of each loader that a cursor has used, which knows the changes of earlier epochs."""
 _main_thread: int | None = None
 """The ID of the main thread, or None in a child process."""
-_opening: set[int] = set()
-"""The loaders that are asked for their real iterator."""
 
 _ITERATE = Patch("torch.utils.data:DataLoader.__iter__", feature=Feature.LOOPS, scope=Scope.PROCESS)
 _CREATE_SUBCLASS = Patch("torch.utils.data:DataLoader.__init_subclass__", feature=Feature.LOOPS, scope=Scope.PROCESS)
@@ -118,7 +116,7 @@ def _record_passes(cls: type[DataLoader[Any]]) -> None:
 
     def begin_pass(iterate: Callable[[Any], Iterator[Any]], loader: Any) -> Iterator[Any]:
         # A subclass's generator calls its base class only at the first batch, when the pass has long been opened.
-        if _main_thread is None or id(loader) in _opening or cls is not _find_iterating_class(loader):
+        if _main_thread is None or is_recording_suspended(loader) or cls is not _find_iterating_class(loader):
             return iterate(loader)
         if _is_main_thread():
             return LoaderPass(loader)
@@ -126,16 +124,6 @@ def _record_passes(cls: type[DataLoader[Any]]) -> None:
             return LoaderPass(loader)
 
     _ITERATE.install(begin_pass, owner=cls)
-
-
-@contextmanager
-def suspend_recording(loader: Any) -> Iterator[None]:
-    """Let a loader return its real iterators inside the block."""
-    _opening.add(id(loader))
-    try:
-        yield
-    finally:
-        _opening.discard(id(loader))
 
 
 def open_loader(loader: Any) -> Iterator[Any]:

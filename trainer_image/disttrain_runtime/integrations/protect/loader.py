@@ -25,7 +25,7 @@ from typing import Any, Protocol, TypeVar
 
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import PositionError
-from disttrain_runtime.integrations.loops.cursor import suspend_recording
+from disttrain_runtime.integrations.loop_common.recording import suspend_recording
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.data.recorder import DataRecorder, EpochSource, find_length
 from disttrain_runtime.system.patching import Feature, Patch, Scope
