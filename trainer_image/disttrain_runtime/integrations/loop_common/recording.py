@@ -5,17 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-_suspended: set[int] = set()
+_suspended: list[int] = []
+"""The IDs of the loaders, once for each open block."""
 
 
 @contextmanager
 def suspend_recording(loader: object) -> Iterator[None]:
     """Let a loader return its real iterators inside the block."""
-    _suspended.add(id(loader))
+    _suspended.append(id(loader))
     try:
         yield
     finally:
-        _suspended.discard(id(loader))
+        _suspended.remove(id(loader))
 
 
 def is_recording_suspended(loader: object) -> bool:
