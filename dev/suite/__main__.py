@@ -131,7 +131,8 @@ class PartRunner:
                 cases += ElementTree.parse(report).findall(".//testcase[@name]")
             if code in (pytest.ExitCode.INTERRUPTED, -signal.SIGINT):  # Ctrl-C raises only in the main thread.
                 break
-        if self._settings.options:  # -k and --lf may select nothing.
+        # -k may leave one of several sessions empty, and --lf all of them.
+        if (self._settings.options and cases) or "--lf" in self._settings.options:
             codes.discard(pytest.ExitCode.NO_TESTS_COLLECTED)
         lines = [*_summarize_cases(cases), *(f"pytest exited with {code}" for code in codes - {0, 1})]
         return Result("failed" if any(codes) else "passed", lines)

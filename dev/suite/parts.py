@@ -86,7 +86,20 @@ _LOCAL = ("tests/integration/local",)
 _GPU = ("tests/integration/gpu",)
 _CLUSTER = ("tests/e2e",)
 _REAL_LAYERS = (*_SERVER, *_GLOO, *_LOCAL, *_GPU, *_CLUSTER)
-_SLOW_UNITS = ("tests/unit/operator/core/test_simulation.py",)
+_SLOW_UNITS = (
+    "tests/unit/operator/core/test_simulation.py",
+    "tests/unit/operator/reconciler/test_crash_points.py",
+    "tests/unit/operator/reconciler/test_failed_start.py",
+    "tests/unit/operator/reconciler/test_scale.py",
+    "tests/unit/runtime/agent/watchdog/test_monitor.py",
+    "tests/unit/runtime/recovery/test_buffers.py",
+    "tests/unit/runtime/recovery/test_library_generators.py",
+    "tests/unit/runtime/recovery/test_optimizer_state.py",
+    "tests/unit/runtime/recovery/test_pod_memory.py",
+    "tests/unit/runtime/recovery/test_snapshot.py",
+    "tests/unit/runtime/test_declared_patches.py",
+    "tests/unit/sdk/test_logs.py",
+)
 """`make test` leaves these to `make test-integration`."""
 
 _ALL = "not release"
