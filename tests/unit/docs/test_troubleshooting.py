@@ -17,7 +17,7 @@ from support.documentation import DOCS, ROOT
 OPERATOR = ROOT / "operator" / "disttrain_operator"
 RUNTIME = ROOT / "trainer_image" / "disttrain_runtime"
 SOURCES = [
-    *(path for path in (OPERATOR / "core").glob("*.py") if path.name != "conditions.py"),
+    *(path for path in (OPERATOR / "core").rglob("*.py") if path.name != "conditions.py"),
     OPERATOR / "reconciler.py",
     *(path for path in (RUNTIME / "checkpoint").rglob("*.py") if path.name != "__init__.py"),
     RUNTIME / "agent" / "bucket" / "conflicts.py",
