@@ -21,6 +21,8 @@ def wait_for_snapshot():
 
 dist.init_process_group("gloo")
 net, rows = create_model_and_rows()
+# A large buffer that the forward pass changes would make each start discard its first copy in the background.
+net.codebook = torch.zeros(4, 4)
 net.layers[-1] = nn.Sequential(nn.Linear(32, WIDTH), nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Linear(WIDTH, 1))
 model = nn.parallel.DistributedDataParallel(net)
 optimizer = torch.optim.AdamW(net.layers.parameters(), 1e-4)
