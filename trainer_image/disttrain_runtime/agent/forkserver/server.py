@@ -24,7 +24,6 @@ from pathlib import Path
 from types import ModuleType
 
 from disttrain_contract import env
-from disttrain_runtime.agent.forkserver import task
 from disttrain_runtime.agent.forkserver.protocol import (
     PRELOAD_VARIABLE,
     ForkRequest,
@@ -73,6 +72,9 @@ def import_modules(names: list[str]) -> ModuleType:
     else:
         for name in names[1:]:
             importlib.import_module(name)
+        # At the top of the file, this import would delay the start of the compilation.
+        from disttrain_runtime.agent.forkserver import task
+
         task.preload(environment)
     gc.freeze()  # The collector writes to the objects that it visits, which would unshare their pages after a fork.
     gc.enable()
@@ -140,6 +142,8 @@ def apply_request(request: ForkRequest, environment: Mapping[str, str]) -> None:
 def run_program(program: ModuleType, argv: Sequence[str]) -> None:
     """Run the program as `python -m` would. A program that runs others, like `script`, gets the whole command line."""
     if list(argv[1:3]) == ["-m", program.__name__]:
+        from disttrain_runtime.agent.forkserver import task
+
         task.prepare_rank(argv)
         sys.modules["__main__"] = program
         argv = argv[3:]
