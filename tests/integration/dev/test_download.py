@@ -27,7 +27,7 @@ def test_stall_is_retried(tmp_path: Path) -> None:
     assert count_attempts(tmp_path) == 2
 
 
-def test_lasting_stall_is_an_error(tmp_path: Path) -> None:
+def test_repeated_stall_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(ClusterError, match=r"sleep 3600.*\n  stalled in each of 2 attempts. Check the network"):
         run_script(tmp_path, "sleep 3600 | cat")
     assert count_attempts(tmp_path) == 2

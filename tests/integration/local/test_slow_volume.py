@@ -155,3 +155,18 @@ def test_drain_of_pod_and_buddy_stores_snapshot(tmp_path):
         assert_restored(run.wait(), repeated_steps=0)
         assert run.status["recovery"]["last"]["method"] != "Memory"
     assert run.digests == reference_digests(*arguments, ranks=3)
+
+
+@pytest.mark.more
+def test_mapped_files_leave_snapshots_on(tmp_path):
+    spec = {
+        "checkpoint": {"everySteps": 1000},
+        "recovery": {"resumeLoops": True},
+        "snapshot_steps": 6,
+        "processesPerWorker": 2,
+    }
+    with start(tmp_path, "pause-9", "expert_loop.py", "--map-files", workers=1, **spec) as run:
+        run.wait_for_log("step 9 of attempt 1")
+        run.kill_rank(1)
+        assert run.wait_for_log(r"step (\d+) of attempt 2")[1] == "7"
+    assert "snapshots are off" not in run.log

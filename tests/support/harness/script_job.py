@@ -11,6 +11,7 @@ Example:
 from __future__ import annotations
 
 import logging
+import multiprocessing
 import os
 import socket
 import sys
@@ -210,5 +211,6 @@ def _run_script(argv: Sequence[str], environment: dict[str, str], channel: socke
     sys.modules.pop("opacus", None)
     logging.root.handlers.clear()
     logging.root.setLevel(logging.WARNING)
+    multiprocessing.set_start_method(None, force=True)  # Loader workers would inherit the method of the tests.
     sys.path.insert(0, "")  # The script's folder replaces this entry.
     script.leave(script.main(argv, os.environ))

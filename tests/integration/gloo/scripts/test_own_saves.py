@@ -48,7 +48,8 @@ def test_interrupted_save_resumes_from_previous_one(tmp_path, way):
     job = create_job(tmp_path, way).run(failures=2 if way == "pickle" else 1)
     assert list_first_steps(job) == [0, 20]
     assert "the save of step 30 was interrupted" in job.log
-    assert ("are kept in" in job.log) == (way == "link"), "only there is a file of step 30 left"
+    kept = job.reports.restores[-1].kept or ""
+    assert ("are kept in" in kept) == (way == "link"), "only there is a file of step 30 left"
     assert not list(job.job_dir.rglob("backup-*")) and " is off" not in job.log
 
 

@@ -1,6 +1,5 @@
 """Tests how a loop goes on and ends while its checkpoint is written."""
 
-import re
 import time
 
 import pytest
@@ -42,11 +41,3 @@ def test_loop_ends_during_write(tmp_path, kind):
     assert {path.name for path in job.job_dir.glob("checkpoints/*/step-*")} == {"step-00000028", "step-00000030"}
     again = create_job(tmp_path, "fast", "large_loop.py", kind, checkpoint=checkpoint).run()
     assert "step 1 of" not in again.log and job.digests == again.digests
-
-
-def test_mapped_files_leave_snapshots_on(tmp_path):
-    job = create_job(tmp_path, "pause-9", "expert_loop.py", "--map-files", snapshot_every_steps=6)
-    job.start(until=lambda: "step 9 of attempt 1" in job.log)
-    job.start(until=lambda: "of attempt 2" in job.log)
-    assert re.findall(r"step (\d+) of attempt 2", job.log)[0] == "7"
-    assert "snapshots are off" not in job.log
