@@ -10,6 +10,7 @@ Example:
 
 from __future__ import annotations
 
+import json
 import logging
 import multiprocessing
 import os
@@ -20,13 +21,25 @@ import uuid
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
+from functools import cache
+from multiprocessing import forkserver
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
+from dev.cluster.paths import REPOSITORY
+from dev.overlays import ensure_overlay
 from dev.ports import allocate_port
 from disttrain_contract import env as contract
 from disttrain_contract.env import CheckpointConfig, RunConfig, WorkerEnv
-from disttrain_contract.messages import Finding, Instrumentation, Membership, RecoveryReport, decode_rank_message
+from disttrain_contract.messages import (
+    Finding,
+    Instrumentation,
+    Membership,
+    RecoveryReport,
+    Restore,
+    decode_rank_message,
+)
 from disttrain_runtime.agent.forkserver import script
 from disttrain_runtime.agent.launching.launch import build_rank_specs
 from disttrain_runtime.agent.ranks.snapshot_memory import SnapshotMemory
@@ -36,6 +49,11 @@ from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT, RankMessages
 
 PEER_SECONDS = 5.0
 """How long the peers of a failed rank may take to notice it and exit."""
+FRAMEWORK_IMPORTS = {
+    "trainer": "from transformers import LlamaForCausalLM, Trainer",
+    "lightning": "import lightning",
+    "deepspeed": "import deepspeed; from transformers import LlamaForCausalLM, Trainer",
+}
 
 
 def save_every(steps: int, **settings: Any) -> CheckpointConfig:
@@ -51,6 +69,7 @@ class ScriptJob:
         command: A command that starts with `python`.
         ranks: The number of ranks.
         env: Further variables for the ranks.
+        framework: A key of `FRAMEWORK_IMPORTS`. All jobs with it share one import, which takes about ten seconds.
         settings: Fields of `RunConfig`.
 
     Attributes:
@@ -65,6 +84,7 @@ class ScriptJob:
         *,
         ranks: int = 2,
         env: Mapping[str, str] | None = None,
+        framework: str | None = None,
         **settings: Any,
     ) -> None:
         self.folder, self.job_dir = folder, folder / "job"
@@ -77,7 +97,7 @@ class ScriptJob:
             node_name="node", worker_index=0, workers=1, operator_url="", checkpoint_mount=str(folder),
             run=RunConfig(command=tuple(map(str, command)), **settings),
         )  # fmt: skip
-        self._ranks, self._env = ranks, env or {}
+        self._ranks, self._env, self._framework = ranks, env or {}, framework
         self._incarnation = self._damaged_step = 0
         self._log = folder / f"{self._worker.job_uid}.log"
         self._log.touch()
@@ -105,6 +125,11 @@ class ScriptJob:
     def recovery(self) -> RecoveryReport:
         """The checks of the last restore."""
         return self.reports.of(RecoveryReport)[-1]
+
+    @property
+    def restores(self) -> list[str]:
+        """Each restore of rank 0, as in "memory 25" or "volume 20"."""
+        return [f"{restore.source} {restore.step}" for restore in self.reports.of(Restore, 0) if restore.step]
 
     def assert_restored(self, source: str, step: int, *, repeated_steps: int) -> None:
         """Assert that the last recovery restored all state, and that this many steps had their earlier losses."""
@@ -140,11 +165,18 @@ class ScriptJob:
             pod = dict(rows.environment)
             if self._worker.run.recovers_from_memory:
                 pod[contract.SHARD_FILES] = self.memory.get_paths(self._ranks)
+            if self._framework:
+                # multiprocessing has no public way to choose between fork servers.
+                connect = _start_fork_server(self._framework).connect_to_new_process
+                stack.enter_context(mock.patch.object(forkserver, "connect_to_new_process", connect))
+                pod["PYTHONPATH"] = _build_search_path(self._framework)
             ranks = [
                 stack.enter_context(closing(_Rank(spec.argv, {**spec.environment, **pod}, self._log)))
                 for spec in build_rank_specs(self._worker, members, 0, self._env)
             ]
-            return self._supervise(ranks, until)
+            has_succeeded = self._supervise(ranks, until)
+        assert not self._framework or "preloading is off" not in self.log, "each rank imports the framework again"
+        return has_succeeded
 
     def _supervise(self, ranks: list[_Rank], until: Callable[[], object]) -> bool:
         deadline = time.monotonic() + 2 * DEADLINE
@@ -165,9 +197,30 @@ class ScriptJob:
             time.sleep(0.02)
 
 
-def run_plain(folder: Path, command: Sequence[str | Path]) -> ScriptJob:
+def run_plain(folder: Path, command: Sequence[str | Path], **options: Any) -> ScriptJob:
     """Run a script in `folder/plain` without any part of the runtime attached, as torchrun would."""
-    return ScriptJob(folder / "plain", command, instrumentation="None").run()
+    return ScriptJob(folder / "plain", command, instrumentation="None", **options).run()
+
+
+def _build_search_path(framework: str) -> str:
+    """Return the PYTHONPATH of a framework's server. A rank with another value would discard the server's imports."""
+    overlays = [ensure_overlay("deepspeed")] if framework == "deepspeed" else []
+    sources = [REPOSITORY / folder for folder in (".", "operator", "tests", "trainer_image")]
+    return os.pathsep.join(map(str, [*sources, *overlays]))
+
+
+@cache
+def _start_fork_server(framework: str) -> forkserver.ForkServer:
+    """Start a server that has imported a framework, and that ends with this process."""
+    from support.harness.local_run import build_environment
+
+    run = json.dumps({"command": ["python", "-c", FRAMEWORK_IMPORTS[framework]]})
+    environment = build_environment({contract.RUN: run, "PYTHONPATH": _build_search_path(framework)})
+    server = forkserver.ForkServer()
+    server.set_forkserver_preload(["tests.support.preload_framework"])
+    with mock.patch.dict(os.environ, environment):
+        server.ensure_running()
+    return server
 
 
 class _Rank:
@@ -212,5 +265,7 @@ def _run_script(argv: Sequence[str], environment: dict[str, str], channel: socke
     logging.root.handlers.clear()
     logging.root.setLevel(logging.WARNING)
     multiprocessing.set_start_method(None, force=True)  # Loader workers would inherit the method of the tests.
+    # multiprocessing has replaced the server's search path, which may have an overlay, with the test's.
+    sys.path += filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     sys.path.insert(0, "")  # The script's folder replaces this entry.
     script.leave(script.main(argv, os.environ))
