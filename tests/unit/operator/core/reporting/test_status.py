@@ -64,6 +64,12 @@ def test_slow_provisioning_is_reported_after_delay() -> None:
     )
 
 
+def test_volume_wait_causes_no_event() -> None:
+    first = run_plan(JOB, unbound(0), unbound(1), claim=PENDING)
+    decision = run_plan(replace(JOB, status=first.status), unbound(0), unbound(1), claim=PENDING, now=later(40))
+    assert (decision.status.state, decision.events) == ("WaitingForVolume", ())
+
+
 def test_unschedulable_peer_does_not_hide_volume_wait() -> None:
     no_volume = (
         "Unschedulable",
