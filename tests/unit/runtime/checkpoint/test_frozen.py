@@ -158,6 +158,15 @@ def test_only_equal_model_replaces_damaged_file(job: CheckpointDir) -> None:
     assert load(job.volume.path(1))["base"] == make_model()["base"].tolist()
 
 
+@pytest.mark.parametrize("digests", [b"{", b"[]", b'{"other": ""}'])
+def test_checkpoint_with_malformed_digests_is_skipped(job: CheckpointDir, digests: bytes) -> None:
+    process = Process(job)
+    process.save(1)
+    files = process.capture() | {"digests-model.json": CheckpointFile([digests])}
+    job.commit(2, files, process.writer, fingerprint=FINGERPRINT)
+    assert SavingRank(job, job.fence.holder.incarnation, expected=EXPECTED).restore().step == 1
+
+
 def record_uploads(store: Store, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     paths: list[str] = []
     write = store.write

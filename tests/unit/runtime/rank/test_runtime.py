@@ -10,7 +10,7 @@ pytest.importorskip("torch")
 
 from disttrain_contract.env import RunConfig
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
-from disttrain_runtime.errors import PeerGoneError
+from disttrain_runtime.errors import PeerGoneError, TaskError
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.runtime import LOST_PEER_MESSAGE, RankRuntime
 
@@ -58,3 +58,16 @@ def test_task_prints_one_line_for_lost_peer(monkeypatch, capfd):
     for _ in range(2):
         runtime.report_failure(RuntimeError(CLOSED))
     assert capfd.readouterr().err == f"{LOST_PEER_MESSAGE}\n"
+
+
+@pytest.mark.parametrize("cause", [None, ValueError("own")])
+def test_refusal_has_traceback_only_with_cause(monkeypatch, capfd, cause):
+    config = WorkerConfig(rank_info=RankInfo(), identity=JobIdentity(), run=RunConfig(), job_dir=None)
+    runtime = RankRuntime(config, Heartbeat.from_env({}), prints_failures=True)
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    with pytest.raises(TaskError) as refused:
+        raise TaskError("no batch") from cause
+    runtime.report_failure(refused.value)
+    printed = capfd.readouterr().err
+    assert "TaskError: no batch" in printed
+    assert ("Traceback" in printed) == (cause is not None)

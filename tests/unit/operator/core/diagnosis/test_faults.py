@@ -315,6 +315,16 @@ def test_straggler_is_moved_once(seconds: tuple[int, int], evidence: list[Any], 
     assert (job.list_evidence(), bool(job.status.tolerances)) == (evidence, is_tolerated)
 
 
+def test_move_of_straggler_has_no_back_off() -> None:
+    job = LoopJob()
+    job.report(20)
+    job.compare_times(30, 1, 3)
+    lost = Report(incarnation=1, state=AgentState.FAILED, failure=failed("closed", FailureClass.NETWORK, ago=9.0))
+    stopped = replace(lost, failure=failed("stopped", FailureClass.POD, ago=9.0), terminating=True)
+    job.plan(30, make_pod(0, lost, node="a"), make_pod(1, stopped, node="b", deleting=True))
+    assert (job.recovery.failure_class, job.status.restart_after) == (FailureClass.STRAGGLER, None)
+
+
 def test_move_is_called_off_when_the_rank_is_fast_again() -> None:
     job = LoopJob()
     job.report(20)
