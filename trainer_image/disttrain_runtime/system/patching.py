@@ -251,7 +251,7 @@ class _OriginalLike:
             return self.__wrapped__(*args, **kwargs)
         except OSError as error:  # The traceback of a missing file should end in the script.
             while (first := error.__traceback__) and "/disttrain_runtime/" in first.tb_frame.f_code.co_filename:
-                error.__traceback__ = first.tb_next
+                error.with_traceback(first.tb_next)
             raise
 
     def __getattr__(self, name: str) -> Any:

@@ -204,7 +204,7 @@ def _strip_runner_frames(error: BaseException) -> None:
     frame: TracebackType | None = error.__traceback__
     while frame is not None and (frame.tb_frame.f_code.co_filename in runner_files or _is_frozen(frame)):
         frame = frame.tb_next
-    error.__traceback__ = frame
+    error.with_traceback(frame)
 
 
 def _is_frozen(frame: TracebackType) -> bool:

@@ -122,7 +122,7 @@ def take_over_script() -> None:
         try:
             exec(code, namespace)  # noqa: S102
         except Exception as error:
-            error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
+            error.with_traceback(error.__traceback__ and error.__traceback__.tb_next)
             raise
         raise SystemExit
 

@@ -63,6 +63,21 @@ def test_one_liner_matches_interpreter(folder: Path) -> None:
     assert run(arguments, folder, use_runner=True) == run(arguments, folder, use_runner=False)
 
 
+@pytest.mark.parametrize("is_forked", [True, False])
+def test_frozen_exception_is_printed(folder: Path, monkeypatch: pytest.MonkeyPatch, *, is_forked: bool) -> None:
+    (folder / "train.py").write_text(
+        "from dataclasses import dataclass\n@dataclass(frozen=True)\nclass DataError(Exception):\n    row: int\n"
+        "raise DataError(7)\nfor loss in []:\n    loss.backward()\n"
+    )
+    if not is_forked:
+        (folder / "sitecustomize.py").write_text(
+            "from disttrain_runtime.instrumentation.loops import loading\nloading.take_over_script()"
+        )
+        monkeypatch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
+    code, _, errors = run(["train.py"], folder, use_runner=is_forked)
+    assert (code, errors.splitlines()[-1], errors.count('File "')) == (1, "DataError: 7", 1)
+
+
 def test_blocked_reader_does_not_delay_exit(folder: Path) -> None:
     (folder / "train.py").write_text(
         "import subprocess, threading, time\n"
