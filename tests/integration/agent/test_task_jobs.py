@@ -89,6 +89,8 @@ async def test_standby_joins_and_restarts_all_ranks(connected_agent: Callable[..
     await rig.until(lambda: rig.hub.assign(UID, replace(make_assignment(2), group_rank=0)))
     await until(lambda: agent.output.count("] up ") == 4, "both to be replaced")
     assert "SIGTERM" not in agent.output and "not exited in time" not in agent.output
+    await until(lambda: rig.hub.report_of(UID).report.incarnation == 2)
+    assert rig.hub.report_of(UID).report.previous_step == 3
 
 
 LATE_FAILURE = (

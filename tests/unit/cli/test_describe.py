@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -74,6 +75,12 @@ def test_all_sections(recovered: FakeApi, cli: Cli) -> None:
         "follow it: disttrain follow mnist -n ml",
     ]:
         assert expected_line in done.out, f"{expected_line!r} is missing in\n{done.out}"
+
+
+def test_node_that_only_this_job_avoids(recovered: FakeApi, cli: Cli) -> None:
+    failures = [NODE_FAILURES[0] | {"evidence": "Left"}]
+    recovered.status("mnist", recovery={"count": 1, "last": LAST, "nodeFailures": failures})
+    assert "counted against node-1 (1 failure: Signal), only for this job's pods\n" in cli("describe", "mnist").out
 
 
 def test_unbound_volume_advice(api: FakeApi, cli: Cli) -> None:
@@ -161,6 +168,11 @@ def test_job_without_status(api: FakeApi, cli: Cli) -> None:
 
 def job_with_status(*conditions: dict[str, Any], spec: dict[str, Any] | None = None, **status: Any) -> Job:
     return Job(job(**(spec or {})) | {"status": {"conditions": list(conditions), **status}})
+
+
+def test_advice_for_local_launch_error() -> None:
+    failed = job_with_status(condition("Failed", "True", "LaunchError"), spec={"checkpoint": {"everySteps": 5}})
+    assert advice.for_local_run(failed, Path("out")) == [advice.LAUNCH_ADVICE, "the logs are in out/logs"]
 
 
 CHECKPOINT = {"lastCommitted": {"step": 20, "digest": "d", "path": "mnist/checkpoints/step-00000020"}}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Awaitable, Callable
 
 import pytest
@@ -178,6 +179,11 @@ async def test_oldest_seconds_covers_queued_and_running_keys() -> None:
     time = 65.0
     assert (queue.depth, queue.oldest_seconds) == (0, 60.0)
     work.cancel()
+
+
+async def test_empty_queue_has_no_age_while_clock_runs() -> None:
+    queue: WorkQueue[float] = WorkQueue(asyncio.sleep, concurrency=1, clock=itertools.count().__next__)
+    assert queue.oldest_seconds == 0
 
 
 def test_backoff_doubles_with_limit_and_jitter() -> None:

@@ -10,6 +10,7 @@ import pytest
 from disttrain_contract import env
 from disttrain_contract.stall import VOLUME_HANG_SECONDS
 from disttrain_runtime.checkpoint.step_rows import StepRowWriter, get_history_path, send_row
+from disttrain_runtime.instrumentation.files import logs
 from disttrain_runtime.system.volume_state import PROBE_START, run_or_defer
 
 
@@ -24,6 +25,23 @@ def test_deferred_actions_run_in_order(tmp_path: Path, monkeypatch: pytest.Monke
     probe.write_bytes(PROBE_START.pack(0.0))
     run_or_defer(lambda: done.append(3))
     assert done == [1, 2, 3]
+
+
+def test_log_on_hanging_volume_is_not_flushed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    probe, on_volume, local = tmp_path / "probe", tmp_path / "job/train.log", tmp_path / "train.log"
+    on_volume.parent.mkdir()
+    monkeypatch.setenv(env.JOB_DIR, str(on_volume.parent))
+    monkeypatch.setenv(env.VOLUME_PROBE_FILE, str(probe))
+    monkeypatch.setattr(logs, "FLUSH_SECONDS", 60)
+    probe.write_bytes(PROBE_START.pack(time.monotonic() - VOLUME_HANG_SECONDS))
+    open_logs = logs.OpenLogs()
+    with on_volume.open("a") as first, local.open("a") as second:
+        for stream in (first, second):
+            open_logs.add_stream(stream.name, "a", stream)
+            stream.write("row")
+        assert (open_logs.flush(), on_volume.read_text(), local.read_text()) == (False, "", "row")
+        probe.write_bytes(PROBE_START.pack(0.0))
+        assert (open_logs.flush(), on_volume.read_text()) == (True, "row")
 
 
 def test_agent_writes_rows(tmp_path: Path) -> None:

@@ -6,6 +6,7 @@ import threading
 from pathlib import Path
 
 import pytest
+import yaml
 
 from disttrain.api import DistTrainJob
 from disttrain.sdk import (
@@ -280,6 +281,25 @@ def test_kubeconfig_is_reloaded_after_401(api: FakeApi, client: Client) -> None:
     """A long-running client, such as the tuner, must pick up a new token as kubectl would."""
     api.faults = [ErrorResponse("GET", JOBS, 401, "Unauthorized")]
     assert list(client.list_jobs()) == []
+
+
+def test_reload_keeps_cluster_after_context_switch(api: FakeApi, client: Client, config: Path) -> None:
+    api.put(JOBS, job())
+    assert client.namespace == "ml"
+    settings = yaml.safe_load(config.read_text())
+    settings["clusters"].append({"name": "second", "cluster": {"server": "http://127.0.0.1:9"}})
+    settings["contexts"][1]["context"]["cluster"] = "second"
+    config.write_text(yaml.safe_dump(settings | {"current-context": "other"}))
+    api.faults = [ErrorResponse("GET", JOBS, 401, "Unauthorized")]
+    assert [each.name for each in client.list_jobs()] == ["mnist"]
+
+
+def test_401_is_reported_if_kubeconfig_is_gone(api: FakeApi, client: Client, config: Path) -> None:
+    assert list(client.list_jobs()) == []
+    config.unlink()
+    api.faults = [ErrorResponse("GET", JOBS, 401, "Unauthorized")]
+    with pytest.raises(NotAllowed):
+        list(client.list_jobs())
 
 
 def test_environment_proxy_skips_localhost(config: Path, monkeypatch: pytest.MonkeyPatch) -> None:

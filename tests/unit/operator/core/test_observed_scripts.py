@@ -163,6 +163,13 @@ def test_hang_is_reported_and_not_productive() -> None:
     assert [job.count_seconds(b, 110) for b in (TimeBucket.STALLED, TimeBucket.PRODUCTIVE)] == [80.0, 20.0]
 
 
+def test_stopped_rank_is_restarted_without_snapshot() -> None:
+    job = CommandJob()
+    job.plan(10, script(0, step=1), script(1))
+    job.plan(50, script(0, step=25, stall=WAITING), script(1, stall=replace(STUCK, stopped=True)))
+    assert (job.status.state, job.status.incarnation) == ("Restarting", 2)
+
+
 @pytest.mark.parametrize(
     ("spec", "state"),
     [

@@ -5,14 +5,18 @@ from __future__ import annotations
 import json
 import random
 import shutil
+import threading
 import time
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from disttrain_contract import paths
+from disttrain_contract.env import CheckpointConfig, RunConfig, WorkerEnv
+from disttrain_runtime.agent.bucket import file_sync
 from disttrain_runtime.agent.bucket.job_files import MAX_SNAPSHOTS, PodFiles
 from disttrain_runtime.agent.preparation.remote import RemotePreparation
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
@@ -491,3 +495,25 @@ def test_all_pods_get_the_first_preparation(store: Store) -> None:
         pod.write(f"packages/version-{version}", "")
         RemotePreparation(store.url, pod.directory, "uid", lambda _: None).upload_prepared()
     assert [pod.read_outputs() for pod in pods] == [{"packages/version-0": ""}] * 2
+
+
+def test_outage_keeps_its_first_message(store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each new message would be another event."""
+    errors = [OSError("request 1 has failed"), OSError("request 2 has failed")]
+    monkeypatch.setattr(PodFiles, "begin", Mock(side_effect=errors))
+    monkeypatch.setattr(file_sync, "RETRY_SECONDS", 0)
+    worker = WorkerEnv(
+        job="job", job_uid="first", namespace="test", pod_name="job-0", pod_uid="pod", pod_ip="127.0.0.1",
+        node_name="node", worker_index=0, workers=1, operator_url="", checkpoint_mount=str(tmp_path),
+        run=RunConfig(command=("train",), checkpoint=CheckpointConfig(remote=store.url)),
+    )  # fmt: skip
+    turns = threading.Barrier(2, timeout=60)
+    sync = file_sync.FileSync(worker, lambda: (turns.wait(), turns.wait()))
+    turns.wait()
+    sync.join(1, 0, 1, RUN, needs_files=True)
+    for _ in errors:
+        turns.wait()  # The thread makes one attempt between the two.
+        turns.wait()
+    sync.is_closed = True
+    turns.wait()
+    assert sync.problem is not None and sync.problem.message == "request 1 has failed"

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import _thread
 import gc
+import importlib
 import socket
 import threading
 import weakref
 
 import pytest
 
-from disttrain_runtime.instrumentation.activity import WINDOW, ActivitySampler
+from disttrain_runtime.instrumentation.activity import WINDOW, ActivitySampler, is_runtime_wait
 from disttrain_runtime.rank.heartbeat import PAGE, Heartbeat, read_heartbeat
 
 
@@ -34,6 +35,13 @@ def test_traffic_is_movement(size: int, moves: int) -> None:
             sampler.sample()
     heartbeat = read_heartbeat(page)
     assert heartbeat is not None and heartbeat.moves == moves
+
+
+@pytest.mark.torch
+@pytest.mark.parametrize("module", ["distributed.group", "recovery.coordinator", "recovery.snapshots.pod"])
+def test_lock_in_runtime_module_is_a_wait_for_ranks(module: str) -> None:
+    caller = importlib.import_module(f"disttrain_runtime.{module}")
+    assert is_runtime_wait(((threading.__file__, 1), (str(caller.__file__), 1), ("train.py", 1)))
 
 
 def test_work_in_backward_thread_is_no_wait() -> None:

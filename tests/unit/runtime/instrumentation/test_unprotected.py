@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import pytest
@@ -119,6 +120,24 @@ def test_ignored_block_does_not_count(rank: Rank) -> None:
     with unprotected.ignore_training():
         rank.train(TOO_MANY)
     rank.train(MAX_WARM_UP_PASSES)
+    assert rank.reports == []
+
+
+def test_gradients_of_lightning_test_do_not_count(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> None:
+    from disttrain_runtime.integrations import lightning
+
+    class Trainer:
+        state = SimpleNamespace(fn="test")
+
+        def _run(self, model: Rank, ckpt_path: None = None) -> None:
+            model.train(TOO_MANY)
+
+    # These would change the whole process.
+    monkeypatch.setattr(lightning.script_group, "install", lambda: None)
+    monkeypatch.setattr(lightning, "make_saves_atomic", lambda _: None)
+    monkeypatch.setattr(lightning, "_attached", set())
+    lightning._attach(SimpleNamespace(__name__="toy_lightning", Trainer=Trainer))
+    Trainer()._run(rank)
     assert rank.reports == []
 
 

@@ -140,3 +140,14 @@ def test_ddp_on_subgroup_does_not_need_all_ranks() -> None:
     objects = LoopObjects({}, [torch.optim.SGD(model.parameters())], {"model": model}, wrappers={"ddp": wrapper})
     assert objects.needs_all_ranks(2)
     assert not objects.needs_all_ranks(3)
+
+
+@pytest.mark.usefixtures("process_group")
+def test_loop_is_collective_if_ddp_wraps_all_that_it_trains() -> None:
+    student, teacher = nn.Linear(2, 2), nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(student.parameters())
+    models = {"student": student, "teacher": teacher}
+    objects = LoopObjects({}, [optimizer], models, wrappers={"student": DistributedDataParallel(student)})
+    assert objects.is_collective
+    optimizer.add_param_group({"params": teacher.parameters()})
+    assert not objects.is_collective

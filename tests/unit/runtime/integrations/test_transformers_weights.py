@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import torch
+from safetensors.torch import save_file
 from torch import nn
 
 from disttrain_runtime.errors import InexactRecoveryError
@@ -58,6 +59,22 @@ def test_skipped_weights_are_refused(tmp_path):
     model.classifier = nn.Linear(8, 3)
     with pytest.raises(InexactRecoveryError, match=r"did not load classifier.weight.*has classifier.0.bias"):
         load(model, tmp_path)
+
+
+def test_plain_module_may_omit_frozen_weight(tmp_path):
+    model = nn.Linear(2, 1)
+    model.weight.requires_grad_(False)
+    save_file({"bias": torch.tensor([3.0])}, tmp_path / "model.safetensors")
+    assert (load(model, tmp_path), model.bias.tolist()) == ([], [3.0])
+
+
+def test_weight_that_was_pruned_for_saving_is_loaded_whole(tmp_path):
+    from disttrain_runtime.integrations.transformers.weights import OMITTED_WEIGHTS_FILE
+
+    model = nn.Linear(2, 1, bias=False)
+    save_file({"weight": torch.tensor([[1.0]])}, tmp_path / "model.safetensors")
+    save_file({"weight": torch.tensor([[1.0, 2.0]])}, tmp_path / OMITTED_WEIGHTS_FILE)
+    assert (load(model, tmp_path), model.weight.tolist()) == ([], [[1.0, 2.0]])
 
 
 def test_best_model_is_compared_with_its_record(tmp_path):

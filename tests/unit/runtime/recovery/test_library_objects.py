@@ -144,6 +144,42 @@ def test_state_dict_is_loaded_and_attributes_complete_it():
     assert (new.taken, new.count, problems) == ([0, 1, 2], 3, [])
 
 
+def test_state_dict_that_is_copied_can_be_loaded_twice(monkeypatch):
+    """A loop with epochs loads its state twice."""
+
+    def create():
+        stream = Stream()
+        stream.scale = torch.ones(2)
+        return stream
+
+    monkeypatch.setattr(Stream, "state_dict", lambda self: {"count": self.count, "scale": self.scale})
+    monkeypatch.setattr(Stream, "load_state_dict", lambda self, state: vars(self).update(copy.deepcopy(state)))
+    tracker = track(old := create())
+    old.advance()
+    entries, _ = export(tracker)
+    tracker = track(new := create())
+    assert [tracker.load(entries, {}) for _ in range(2)] == [[], []]
+    assert (new.count, new.scale.tolist()) == (1, [1.0, 1.0])
+
+
+def test_flag_is_restored_if_state_dict_covers_new_iterator():
+    def advance(stream):
+        stream.numbers = (number for number in itertools.count(stream.count))
+        stream.advance()
+
+    new, problems = restart(Stream, advance)
+    assert (new.taken, new._is_started, problems) == ([0, 1], True, [])
+
+
+def test_global_numpy_generator_is_left_to_the_client():
+    tracker = track(np.random.random.__self__)
+    np.random.random()
+    entries, _ = export(tracker)
+    drawn = np.random.random()
+    assert tracker.load(entries, {}) == []
+    assert np.random.random() != drawn
+
+
 def test_state_behind_a_failing_state_dict_is_named(monkeypatch):
     monkeypatch.setattr(Stream, "state_dict", lambda _: 1 / 0)
     assert restart(Stream)[1] == ["the position of the iterator all[0].numbers"]

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 import enum
+import gc
 import sys
 import threading
 import types
+import weakref
 from collections import deque
 
 import pytest
@@ -268,6 +271,17 @@ def test_older_state_undoes_changed_attributes():
     run.train(0, 2)
     state.load_state_dict(saved)
     assert state.compute_checksums() == {} and run.optimizer.count == 0 and not hasattr(run.optimizer, "total")
+
+
+def test_replaced_state_is_freed():
+    run = Run(make_adamw)
+    state = run.track()
+    run.train(0, 1)
+    moment = weakref.ref(run.optimizer.state[run.model.mlp.bias]["exp_avg"])
+    run.optimizer.load_state_dict(copy.deepcopy(run.optimizer.state_dict()))
+    state.state_dict()
+    gc.collect()
+    assert moment() is None
 
 
 def test_replaced_optimizer_keeps_what_its_first_step_changed():

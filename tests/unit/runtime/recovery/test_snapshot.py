@@ -538,6 +538,12 @@ def test_small_constant_is_carried(tmp_path):
     assert (rank.callback.value, rank.publish().not_restored) == (1.0, ())
 
 
+def test_model_with_attribute_named_buffers_is_tracked(tmp_path):
+    """Megatron's DDP has such a list."""
+    rank = restart(lambda model: len(assign(model, "buffers", [])), lambda c: assign(c, "value", c.value + 1), tmp_path)
+    assert (rank.callback.value, rank.publish().unchecked) == (3, ())
+
+
 def test_reordered_weight_is_refused(tmp_path):
     with pytest.raises(StateMismatchError, match=r"model\.weight"):
         restart(*KINDS["number"], tmp_path, lambda rank: rank.model.weight.data.copy_(rank.model.weight.flip(0)))

@@ -232,6 +232,16 @@ def test_startup_problem_is_reported_once(api: FakeApi, tuner: Callable[..., Tun
     assert reconcile(current) == []
 
 
+def test_normal_start_and_returning_problem_are_not_reported(api: FakeApi, tuner: Callable[..., Tuner]) -> None:
+    current = tuner()
+    reconcile(current)
+    messages = []
+    for reason in ("WaitingForWorkers", "PartialGroup", "ErrImagePull", "ImagePullBackOff", "ErrImagePull"):
+        api.status("digits-1", conditions=[condition("WorkersReady", "False", reason, reason)])
+        messages += reconcile(current)
+    assert messages == ["trial 1 has not started: ErrImagePull", "trial 1 has not started: ImagePullBackOff"]
+
+
 def test_missing_metric_or_deleted_job_fails_trial(api: FakeApi, tuner: Callable[..., Tuner]) -> None:
     current = tuner()
     reconcile(current)

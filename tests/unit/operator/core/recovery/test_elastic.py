@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 import pytest
 
@@ -103,6 +103,15 @@ def test_member_blocked_by_finalizer_gets_new_index() -> None:
     first = run_plan(job, *pods)
     assert (first.status.incarnation, first.status.members) == (3, (0, 3, 2))
     assert created_indices(run_plan(replace(job, status=first.status), *pods)) == [3]
+
+
+@pytest.mark.parametrize(
+    ("lost", "restart_after"), [(None, None), ("pod mnist-1 was deleted", later(10))], ids=["exited", "back-off"]
+)
+def test_blocked_index_is_given_up_at_once(lost: str | None, restart_after: datetime | None) -> None:
+    blocked = dead(1, deleting=True, has_finalizers=True, lost=lost)
+    job = make_job(status=starting(2, replacing=("uid-1",), restart_after=restart_after))
+    assert run_plan(job, idle(0, 2), blocked, idle(2, 2)).status.members == (0, 3, 2)
 
 
 def test_restart_waits_when_all_members_are_saving() -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import builtins
 import traceback
+from dataclasses import dataclass
+from unittest.mock import Mock
 
 import pytest
 
@@ -16,6 +18,17 @@ def test_hook_stays_out_of_tracebacks(monkeypatch: pytest.MonkeyPatch) -> None:
         watch_imports(Preloaded(), pytest.fail)
         import missing_package  # noqa: F401
     assert [frame.filename for frame in traceback.extract_tb(raised.tb)] == [__file__]
+
+
+def test_frozen_exception_passes_through_hook(monkeypatch: pytest.MonkeyPatch) -> None:
+    @dataclass(frozen=True)
+    class FrozenError(ImportError):
+        pass
+
+    with monkeypatch.context() as patch, pytest.raises(FrozenError):
+        patch.setattr(builtins, "__import__", Mock(side_effect=FrozenError))
+        watch_imports(Preloaded(), pytest.fail)
+        builtins.__import__("library")
 
 
 def test_variable_set_before_library_imports_companion(monkeypatch: pytest.MonkeyPatch) -> None:
