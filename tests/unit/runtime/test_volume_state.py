@@ -51,3 +51,12 @@ def test_agent_writes_rows(tmp_path: Path) -> None:
     writer.drain(60)
     writer.close()
     assert [get_history_path(tmp_path, rank).read_bytes() for rank in (0, 1)] == [b"abcd", b"new"]
+
+
+def test_rows_do_not_create_a_missing_job_directory(tmp_path: Path) -> None:
+    """Below an empty mount point, the next save would report a lost fence instead of an error of the volume."""
+    writer = StepRowWriter(tmp_path / "job")
+    send_row(writer.environment[env.STEP_ROW_PIPE], 0, 0, b"row")
+    writer.drain(60)
+    writer.close()
+    assert list(tmp_path.iterdir()) == []

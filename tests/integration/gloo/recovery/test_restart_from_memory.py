@@ -213,6 +213,17 @@ def test_shrinking_and_growing_uses_each_sample_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
+def test_group_shrinks_to_one_rank_from_memory(tmp_path: Path) -> None:
+    config = with_gates(TASK, tmp_path, [7], rank=1)
+    with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job", supervised=True, snapshot_steps=1) as ranks:
+        with StepGate(tmp_path, 7):
+            ranks.kill(1)
+        ranks.restart(incarnation=2, world=1)
+        assert ranks.wait_for_exit()[0] == 0, ranks.output(0)
+    assert list_restores(ranks)[1:] == [(7, "memory")]
+
+
+@pytest.mark.more
 def test_single_rank_grows_without_volume(tmp_path: Path) -> None:
     """Without noise and dropout, the result does not depend on the number of ranks."""
     config = RunConfig(entrypoint=TASK.entrypoint, args=(*TASK.args, *PLAIN, "--noise=0", "--dropout=0"), elastic=True)

@@ -86,6 +86,22 @@ def test_overdue_save_is_reported_once_it_makes_no_progress(job: CheckpointDir) 
     assert isinstance(problem, CheckpointProblem) and (problem.step, problem.reason) == (1, "IOError")
 
 
+def test_save_may_take_three_times_as_long_as_the_last(job: CheckpointDir) -> None:
+    rank = start_rank(job, clock=(clock := Clock()))
+    draft = job.volume.draft_path(rank.name_draft(1))
+    rank.backdate_draft(draft, SLOW_SAVE_SECONDS)
+    rank.commit(draft, 1, written=rank.write_files(draft, capture({"model": {"w": torch.ones(2)}})).result)
+    assert rank.wait()
+    rank.name_draft(2)
+
+    clock.now = 2 * SLOW_SAVE_SECONDS
+    rank.poll()
+    assert [type(event) for event in rank.events] == [Checkpoint]
+    clock.now = 4 * SLOW_SAVE_SECONDS
+    rank.poll()
+    assert [type(event) for event in rank.events] == [Checkpoint, CheckpointProblem]
+
+
 def test_retention_keeps_the_newest_and_the_best(job: CheckpointDir) -> None:
     rank = start_rank(job)
     for step in range(1, 6):

@@ -87,6 +87,12 @@ def test_deadlock_restarts_group() -> None:
     assert [event.reason for event in decision.events] == ["Hang"]
 
 
+def test_deadlock_is_found_after_a_standby_has_joined() -> None:
+    job = make_job(status=running(members=(0, 3, 2)))
+    last = run_plan(job, waiting(0), waiting(2), waiting(3, Phase.SYNCHRONIZING)).status.last_recovery
+    assert (last.failure_class, last.pod) == (FailureClass.HANG, "mnist-3")
+
+
 @pytest.mark.parametrize("phase", [Phase.RENDEZVOUS, Phase.STATE_TRANSFER])
 def test_deadlock_during_startup_restarts_group(phase: Phase) -> None:
     decision = run_plan(make_job(status=running()), waiting(0, phase), waiting(1, phase), waiting(2, phase))

@@ -258,9 +258,10 @@ def test_repeated_steps_are_no_progress(restored_steps: tuple[int, ...]) -> None
     assert (job.status.state, job.events[-1].reason, job.status.attempts) == ("Failed", "NoProgress", 4)
 
 
-def test_failure_at_a_new_step_is_progress() -> None:
+@pytest.mark.parametrize("source", ["memory", "volume", "remote"])
+def test_failure_at_a_new_step_is_progress(source: Any) -> None:
     job = restart_ranks()
-    fail_all_ranks(job, replace(KILLED, step=40), step=21, restore=replace(FROM_MEMORY, step=20))
+    fail_all_ranks(job, replace(KILLED, step=40), step=21, restore=Restore(step=20, source=source, call=1))
     assert (job.status.without_progress, job.status.restart_after) == (1, None)
 
 

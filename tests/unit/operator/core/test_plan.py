@@ -457,6 +457,18 @@ def test_job_created_suspended_waits_for_resume():
     assert run_plan(make_job(status=created.status)).status.incarnation == 1
 
 
+def test_job_created_suspended_shows_its_rejection_after_resume():
+    created = run_plan(make_job(suspend=True))
+    resumed = run_plan(make_job(status=created.status, claim=ClaimSpec(name="data")), claim=None)
+    assert resumed.status.state == "ClaimNotFound"
+
+
+@pytest.mark.parametrize("lost", [None, "pod mnist-1 was deleted"])
+def test_suspend_does_not_wait_for_a_finalizer(lost):
+    blocked = dead(1, deleting=True, has_finalizers=True, lost=lost)
+    assert run_plan(make_job(status=running(), suspend=True), blocked).status.state == "Suspended"
+
+
 def test_active_deadline_fails_job():
     job = make_job(status=running(), active_deadline=timedelta(seconds=10))
     assert run_plan(job, active(0), active(1), active(2)).requeue_at == later(10)

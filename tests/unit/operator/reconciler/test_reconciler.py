@@ -475,12 +475,13 @@ async def test_rejected_service_is_reported_once_without_backoff() -> None:
     assert sim.status.state == "Running"
 
 
-async def test_rejected_claim_is_reported_once() -> None:
+async def test_rejected_claim_is_reported_once_without_backoff() -> None:
     sim = ClusterSimulator()
 
     sim.kube.fault = reject_writes("persistentvolumeclaims", Rejected("exceeded quota", code=403))
     for _ in range(12):
         await sim.round()
+        await sim.reconciler.reconcile(KEY)  # Unlike a round, this does not hide an error.
     refusals = [e for e in sim.kube.events if e["reason"] == "ActionRefused"]
     assert len(refusals) == 1 and "PersistentVolumeClaim mnist-checkpoints" in refusals[0]["message"]
 

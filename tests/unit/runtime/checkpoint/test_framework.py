@@ -181,6 +181,14 @@ def test_hash_of_arguments_ignores_times_and_ranks():
     assert len({hash_without_times(["--value", value]) for value in settings}) == len(settings)
 
 
+def test_calls_with_one_model_have_their_own_snapshots(tmp_path):
+    def identify(**changes):
+        return Rank(tmp_path, call=replace(CALL, **changes)).identify_call()
+
+    assert len({identify(), identify(settings={"epochs": "5"}), identify(output_dir="other"), identify(data=1)}) == 4
+    assert identify(output_dir="out/2026-01-02_10-00-00") == identify(output_dir="out/2026-01-02_10-05-30")
+
+
 @pytest.mark.parametrize("model", [CALL.model, "unrecognized"])
 def test_checkpoint_of_another_format_is_refused_and_kept(tmp_path, model):
     first = start(tmp_path)

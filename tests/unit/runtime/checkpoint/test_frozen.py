@@ -115,6 +115,15 @@ def test_tensor_that_changes_leaves_frozen_file(job: CheckpointDir) -> None:
     assert (paths[1] / FROZEN).samefile(paths[2] / FROZEN)
 
 
+def test_change_before_the_first_save_is_noticed(job: CheckpointDir) -> None:
+    process, paths = Process(job), []
+    process.files.record_frozen({"model": process.model}, select_frozen(process.model))
+    for step in (1, 2):
+        process.model["average"].data.add_(1)
+        paths.append(process.save(step))
+    assert (paths[0] / FROZEN).samefile(paths[1] / FROZEN)
+
+
 def test_each_checkpoint_has_copy_without_hard_links(job: CheckpointDir, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object, **__: object) -> None:
         raise OSError(errno.EOPNOTSUPP, "Operation not supported")

@@ -203,3 +203,26 @@ def test_digests_ignore_the_layout_and_later_changes() -> None:
     digests = BatchDigests({"image": copy})
     copy.zero_()
     assert digests.read() == BatchDigests({"image": image}).read() != BatchDigests({"image": copy}).read()
+
+
+def test_unreadable_batch_has_no_digests() -> None:
+    class Lazy(dict[str, Any]):
+        def __getitem__(self, key: str) -> Any:
+            raise OSError("the file is closed")
+
+    assert BatchDigests([torch.ones(2), Lazy(image=None)]).read() == {}
+
+
+def test_dataset_may_replace_its_paths_with_arrays() -> None:
+    class Cache:
+        def __init__(self) -> None:
+            self.items: list[Any] = [f"{index}.npy" for index in range(24)]
+
+        def __call__(self, index: int) -> Any:
+            if index >= 20:  # By then, the recorder has found the list.
+                self.items[index] = np.full(2, index)
+            return index
+
+    batches, _ = Rank(Samples(Cache())).train(2)
+
+    assert torch.cat(batches).tolist() == [*range(24)] * 2

@@ -127,6 +127,20 @@ def test_subclass_that_prepares_its_iterator_is_resumed(count):
     assert new.dataset is DATA
 
 
+def test_subclass_whose_iterator_is_a_generator_is_resumed():
+    class Doubling(DataLoader):
+        def __iter__(self):
+            for batch in super().__iter__():
+                yield 2 * batch
+
+        def _get_iterator(self):  # With both methods, it is recorded instead of its base class, as in litdata.
+            return super()._get_iterator()
+
+    items = seek(Cursor("batches", cycle(Doubling(DATA))), capture_after(cycle(Doubling(DATA)), 4))
+
+    assert take(items, 2) == [8, 10]
+
+
 def test_loop_over_optimizers_does_not_compare_their_state():
     optimizer = torch.optim.Adam([parameter := torch.ones(1, requires_grad=True)])
     old = Cursor("optimizers", iter([optimizer, None]))
