@@ -38,3 +38,10 @@ def test_writable_allows_only_its_directory(tmp_path: Path, write: str) -> None:
     result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert "disttrain verify protects files" in result.stderr
     assert {path.parent.name for path in tmp_path.glob("*/model")} == {"job", "allowed"}
+
+
+def test_anonymous_file_can_be_resized(tmp_path: Path) -> None:
+    write = "fd = memfd_create(name); os.ftruncate(fd, 8); print(os.fstat(fd).st_size)"
+    source = "import os\nfrom disttrain_runtime.system.syscalls import memfd_create" + WRITES.format(write=write)
+    result = subprocess.run([sys.executable, "-c", source], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert result.stdout.split() == ["8"] * 3, result.stderr

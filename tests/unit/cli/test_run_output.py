@@ -102,6 +102,13 @@ def test_traffic_is_shown_with_a_unit() -> None:
     )
 
 
+@pytest.mark.parametrize(("reason", "tone"), [("Preparing", ""), ("WaitingForSource", "bad")])
+def test_preparation_is_a_problem_only_if_blocked(reason: str, tone: str) -> None:
+    condition = {"type": "WorkersReady", "status": "False", "reason": reason, "message": "pod mnist-0: cloning"}
+    status = {"conditions": [condition | {"lastTransitionTime": "2020-01-01T00:00:00Z"}]}
+    assert [line.tone for line in ProgressLog().lines(JobUpdated(Job(job() | {"status": status})))] == [tone]
+
+
 def test_second_message_has_new_time() -> None:
     log = ProgressLog()
     first, second = (log.lines(JobUpdated(build_job("RecoveryExact", "ChecksPassed", text)))[0] for text in "ab")

@@ -74,6 +74,16 @@ def test_cudnn_autotuning_reports_starting(monkeypatch: pytest.MonkeyPatch) -> N
     assert phases.count(Phase.STARTING) < 8
 
 
+def test_cudnn_autotuning_is_reported_if_forward_may_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    strategy, phases = make_recording_strategy(nn.Linear(12, 2))
+    monkeypatch.setattr(torch.backends.cudnn, "benchmark", True)
+    monkeypatch.setattr(strategy.plan, "_may_wait_in_forward", True)  # Only a plan that is built on a GPU sets it.
+    strategy.plan.device = torch.device("cuda")
+    for _ in range(2):
+        strategy.model(torch.randn(8, 12))
+    assert phases == [Phase.STARTING, Phase.SYNCHRONIZING]
+
+
 def make_recording_strategy(model: nn.Module) -> tuple[Strategy, list[Phase]]:
     """Return a strategy and the list to which it appends its phases."""
     phases: list[Phase] = []

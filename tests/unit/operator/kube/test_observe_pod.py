@@ -57,6 +57,12 @@ def test_oom_kill() -> None:
     assert parsed.lost is None and parsed.is_dead
 
 
+@pytest.mark.parametrize(("phase", "expected"), [("Pending", True), ("Running", True), ("Succeeded", False)])
+def test_pod_with_sidecar_outlives_trainer(phase: str, expected: bool) -> None:
+    """A pod stays Pending if its sidecar never starts."""
+    assert parse_pod(make_raw_pod(phase=phase, container=ended(0, "Completed"))).outlives_trainer is expected
+
+
 def test_container_exit_precedes_pod_phase() -> None:
     parsed = parse_pod(make_raw_pod(phase="Running", container=ended(0, "Completed")))
     assert parsed.exit is not None and parsed.exit.exit_code == 0 and not parsed.is_dead

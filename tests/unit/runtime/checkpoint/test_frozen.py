@@ -167,6 +167,15 @@ def test_only_equal_model_replaces_damaged_file(job: CheckpointDir) -> None:
     assert load(job.volume.path(1))["base"] == make_model()["base"].tolist()
 
 
+def test_repair_leaves_out_tensor_that_has_left_frozen_file(job: CheckpointDir) -> None:
+    process = Process(job)
+    process.capture()
+    process.model["average"].add_(1)
+    flip_last_bit(process.save(2) / FROZEN)
+    assert restore(job, make_model()).step == 2
+    assert load(job.volume.path(2)) == {name: tensor.tolist() for name, tensor in process.model.items()}
+
+
 @pytest.mark.parametrize("digests", [b"{", b"[]", b'{"other": ""}'])
 def test_checkpoint_with_malformed_digests_is_skipped(job: CheckpointDir, digests: bytes) -> None:
     process = Process(job)

@@ -3,15 +3,20 @@
 import ast
 import sys
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
 
+from disttrain_contract import env
 from disttrain_runtime.instrumentation.files.recorder import SaveRecorder
 from disttrain_runtime.instrumentation.loops.rewrite import rewrite_loops
 from disttrain_runtime.integrations.loops import fallback
+from disttrain_runtime.integrations.loops.call import LoopCall
 from disttrain_runtime.integrations.loops.fallback import EpochRestart, advance_counters, plan_restart, skip_items
 from disttrain_runtime.integrations.loops.position import CursorPosition, LoaderPosition, LoopPosition, OpenLoopPosition
+from disttrain_runtime.rank.checks import RecoveryChecks
+from disttrain_runtime.recovery.client import FromScript
 
 pytestmark = pytest.mark.torch
 SOURCE = "for epoch in range(3):\n    for batch in loader:\n        optimizer.step()\n"
@@ -67,6 +72,20 @@ def test_own_resume_needs_weights(tmp_path, monkeypatch, name, is_resume):
     monkeypatch.setattr(fallback, "RECORDER", recorder)
     monkeypatch.setattr(fallback, "count_updates", int)
     assert fallback.has_own_resume(SimpleNamespace(is_later_call=False, has_optimizer_state=False), 0) is is_resume
+
+
+@pytest.mark.parametrize(
+    ("incarnation", "own_step", "expected"),
+    [(1, 5, ["add_unchecked"]), (2, 5, ["add_not_restored"]), (2, 0, [])],
+    ids=["first start", "restart", "no own resume"],
+)
+def test_own_resume_without_position_is_not_exact(monkeypatch, incarnation, own_step, expected):
+    monkeypatch.setenv(env.INCARNATION, str(incarnation))
+    checks = Mock(RecoveryChecks)
+    call = SimpleNamespace(_session=SimpleNamespace(read_position=lambda: None, checks=checks))
+    LoopCall._begin_resume(call, FromScript(step=own_step), own_step)
+    description = "whatever the script's own resume leaves out (its checkpoint was the newest)"
+    assert checks.method_calls == [(name, (description,), {}) for name in expected]
 
 
 def test_opacus_gets_new_noise(monkeypatch):

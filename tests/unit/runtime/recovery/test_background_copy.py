@@ -158,3 +158,15 @@ def test_switch(monkeypatch: pytest.MonkeyPatch) -> None:
     with open_rank(CPU) as rank:
         assert run_steps(rank, 2) == [False, False]
         assert rank.snapshots.describe().blocking_reason == "background-snapshots is switched off"
+
+
+@pytest.mark.parametrize(("is_enabled", "saves"), [(True, 0), (False, 1)])
+def test_checkpoint_replaces_requested_snapshot_if_snapshots_are_off(is_enabled: bool, saves: int) -> None:
+    with (
+        patch.object(snapshots.Snapshots, "is_enabled", is_enabled),
+        open_rank(CPU) as rank,
+        patch.object(rank.points, "save") as save,
+    ):
+        rank.points.request_save(is_snapshot_enough=True)
+        run_steps(rank, 2)
+    assert save.call_count == saves

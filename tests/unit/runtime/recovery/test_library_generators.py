@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 import sys
 import tempfile
@@ -12,6 +13,7 @@ import torch
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.tracking.carried import CarriedState
+from disttrain_runtime.recovery.tracking.library_generators import find_generators
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 
 pytestmark = pytest.mark.torch
@@ -115,3 +117,14 @@ def test_temporary_names_do_not_repeat(train):
     names = {tempfile.mktemp() for _ in range(3)}
     Process(export)
     assert names.isdisjoint(draw() for _ in range(3))
+
+
+def test_search_leaves_no_ids_to_the_garbage_collector():
+    """A script may have turned it off."""
+    marker = -123456789
+    gc.disable()
+    try:
+        find_generators([marker])
+        assert sum(type(each) is set and marker in each for each in gc.get_objects()) == 0
+    finally:
+        gc.enable()

@@ -9,8 +9,11 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_runtime.checkpoint.memory_file import Label
+from disttrain_runtime.distributed.state_transfer import CHUNK, MAX_IN_FLIGHT, recv_chunks
+from disttrain_runtime.recovery.snapshots import state_file
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.serialization.packed import PackedState
+from support.harness.linked_ranks import link_threads, run_ranks
 
 pytestmark = pytest.mark.torch
 
@@ -47,3 +50,18 @@ def test_interrupted_copy_is_no_copy() -> None:
     with pytest.raises(ZeroDivisionError):
         write_shard(file, 2.0, lambda: 1 / 0)
     assert file.label is None
+
+
+def test_receiver_reuses_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    sent, received, chunks = StateFile(), StateFile(), []
+    shard = {"w": torch.arange(CHUNK)}
+    sent.write(PackedState(shard), Label(step=1), lambda: None)
+
+    def keep_chunks(tensors, *args):
+        recv_chunks((chunks.append(chunk) or chunk for chunk in tensors), *args)
+
+    monkeypatch.setattr(state_file, "recv_chunks", keep_chunks)
+    with link_threads(2, 1) as groups:
+        run_ranks(groups, lambda group: received.receive(group, 0) if group.rank else sent.send(group, 1))
+    assert torch.equal(received.read()["w"], shard["w"])
+    assert len(chunks) == 9 and len({chunk.data_ptr() for chunk in chunks}) <= MAX_IN_FLIGHT + 2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -65,3 +66,22 @@ def test_replaced_value_is_freed_before_the_next_review():
     tracker.begin_review(1)
     model[1].cache = None
     assert reference() is None
+
+
+@pytest.mark.parametrize("is_prepared", [False, True])
+def test_reference_to_wrapper_is_restored_unless_it_was_prepared(is_prepared):
+    """A library that finds the reference would not prepare the wrapper of the new process."""
+
+    def start_wrapped():
+        model, loss = nn.Linear(2, 2), SimpleNamespace(model=None)
+        model.loss, wrapper = loss, nn.Sequential(model)
+        roots = StateRoots(models={"model": model}, excluded={"wrapper": wrapper})
+        return loss, wrapper, StateTracker(roots, torch.device("cpu"))
+
+    (loss, wrapper, tracker), (other_loss, other_wrapper, other_tracker) = start_wrapped(), start_wrapped()
+    loss.model = wrapper
+    if is_prepared:
+        wrapper.max_length = 8
+    tracker.begin_review(1)
+    assert other_tracker.load(tracker.encode()[0], {}) == []
+    assert other_loss.model is (None if is_prepared else other_wrapper)

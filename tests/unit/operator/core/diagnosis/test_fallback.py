@@ -117,6 +117,13 @@ def test_fallback_after_timeout(spec: dict[str, Any], seconds: int) -> None:
     assert (job.recovery.source, job.recovery.lost_steps, job.recovery.recover_seconds) == ("volume", 5, 200.0)
 
 
+def test_error_while_restoring_later_call_is_not_charged() -> None:
+    job = start_restoring()
+    restored = training(0, 2, restore=Restore(step=20, source="volume", call=2))
+    job.plan(25, restored, crashed(1, 2, failed("it differs", FailureClass.CODE, rank=1, ago=2.0)))
+    assert_fallback(job, "rank 1 on mnist-1: it differs")
+
+
 @pytest.mark.parametrize("kind", [FailureClass.RECOVERY, FailureClass.CODE, FailureClass.HANG, FailureClass.NETWORK])
 def test_error_while_restoring_is_not_charged(kind: FailureClass) -> None:
     job = start_restoring(max_failures=1, rules=(Rule(action=RuleAction.FAIL, reason=FailureClass.CODE),))

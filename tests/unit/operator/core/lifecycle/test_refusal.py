@@ -34,6 +34,10 @@ def test_invalid_pod_fails_job_with_server_message() -> None:
     assert (failed.reason, failed.message) == ("InvalidPod", f"the worker pods cannot be created: {INVALID}")
 
 
+def test_long_server_message_is_cut() -> None:
+    assert error_from_response(422, "Invalid", "x" * 5000, None, "create pod").message == "x" * 4000
+
+
 def test_tightened_policy_does_not_fail_job_that_has_run() -> None:
     assert run_plan(make_job(status=starting()), pod_create_error=POD_SECURITY).status.state == "Failed"
     job = make_job(status=running(first_run=later(0)))

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import builtins
+import sys
 import traceback
 from dataclasses import dataclass
+from types import ModuleType
 from unittest.mock import Mock
 
 import pytest
@@ -40,3 +42,13 @@ def test_variable_set_before_library_imports_companion(monkeypatch: pytest.Monke
         watch_imports(Preloaded(reads={"accelerate": {}, "deepspeed": {"DS_ACCELERATOR": None}}), conflicts.append)
         builtins.__import__("deepspeed", {"__name__": "accelerate.state"})
     assert conflicts == ["the program changes DS_ACCELERATOR before it imports deepspeed"]
+
+
+def test_import_works_while_torch_is_half_imported(monkeypatch: pytest.MonkeyPatch) -> None:
+    name = "torch.distributed.distributed_c10d"
+    with monkeypatch.context() as patch:
+        patch.setitem(sys.modules, name, ModuleType(name))
+        patch.setattr(builtins, "__import__", builtins.__import__)
+        watch_imports(Preloaded(), pytest.fail)
+        imported = builtins.__import__("traceback")
+    assert imported is traceback
