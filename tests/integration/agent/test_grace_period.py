@@ -76,6 +76,7 @@ signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 connection = connect()
 connection.take_over(Instrumentation(integration="Trainer", recovery=RecoveryMode.CHECKPOINT))
 connection.heartbeat.enter(Phase.SAVING)
+print("saving", flush=True)
 with open(os.environ["FOLDER"] + "/state", "wb", buffering=0) as file:
     remaining = 25
     while remaining:
@@ -91,6 +92,7 @@ async def test_stopping_rank_saves_until_progress_ends(connected_agent: MakeAgen
     run = replace(python(SAVE_THAT_STALLS), processes_per_worker=1, grace_seconds=2.0)
     agent = connected_agent(run).start()
     await rig.until(lambda: rig.hub.assign(UID, make_assignment(1, processes=1)))
+    await until(lambda: "saving" in agent.output)  # Slow imports count as a transfer too.
     await until(lambda: (report := rig.hub.report_of(UID).report) and report.transfer_seconds)
     rig.hub.assign(UID, replace(make_assignment(2, processes=1), membership=None, group_rank=0, planned=True))
     await until(lambda: "killing the ranks" in agent.output)

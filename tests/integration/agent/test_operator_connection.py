@@ -265,9 +265,9 @@ async def test_resumed_agent_follows_new_incarnation(rig: Rig, connected_agent: 
 
 
 @pytest.mark.parametrize(
-    "directions", keep_first_in_ci([(), (TO_HUB,), (TO_AGENT,)]), ids=["both ways", "to the operator", "to the agent"]
+    "directions", keep_first_in_ci([[], [TO_HUB], [TO_AGENT]]), ids=["both ways", "to the operator", "to the agent"]
 )
-async def test_reconnects_after_partition(rig: Rig, connected_agent: MakeAgent, directions: tuple[int, ...]) -> None:
+async def test_reconnects_after_partition(rig: Rig, connected_agent: MakeAgent, directions: list[int]) -> None:
     """Each side has its own timeout, so a one-way partition is detected too."""
     proxy = Proxy(rig.port)
     agent = connected_agent(SLEEPER, port=await proxy.start()).start()

@@ -18,7 +18,7 @@ from disttrain_contract.env import RunConfig, WorkerEnv
 from disttrain_contract.messages import Assignment, Membership, Report, decode_report
 
 ROOT = Path(__file__).resolve().parents[3]
-TIMEOUT_SECONDS = 20.0
+TIMEOUT_SECONDS = 60.0
 """The default timeout for waiting, which is generous so that a busy machine causes no failures."""
 DRIVER = """
 import os, sys
