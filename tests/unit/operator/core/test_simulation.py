@@ -495,7 +495,9 @@ def check_members(observed: ObservedJob, new: Status) -> None:
     assert len(set(new.members)) == len(new.members)
     if new.incarnation != old.incarnation:
         assert (spec.min_workers or spec.workers) <= len(new.members) <= spec.workers
-    if old.members:
+    if finish.was_suspended(old) and new.members != old.members:
+        assert new.members == tuple(range(spec.workers)), "a resumed job starts with new pods"
+    elif old.members:
         for index in set(new.members) - set(old.members):
             pod = pod_at(observed, index)
             assert pod.exit is None and not pod.deleting and pod.agent.connected and pod.uid not in new.replacing
