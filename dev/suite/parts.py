@@ -154,7 +154,7 @@ _INTEGRATION_PARTS = {
 
 _CLIENTS = Selection(
     (
-        f"{_LOCAL[0]}/test_transformers.py::test_repeated_steps_are_logged_evaluated_and_saved_once[epochs]",
+        f"{_LOCAL[0]}/test_transformers.py::test_repeated_steps_are_logged_evaluated_and_saved_once",
         f"{_LOCAL[0]}/test_lightning.py::test_steps_since_the_snapshot_are_repeated",
         f"{_LOCAL[0]}/test_loops.py::test_steps_since_the_snapshot_are_repeated",
         f"{_LOCAL[0]}/test_protect.py::test_kills_in_and_after_the_block[engine]",

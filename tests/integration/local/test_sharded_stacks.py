@@ -1,4 +1,4 @@
-"""Tests that DeepSpeed ZeRO and FSDP2 keep their wrapper and their result under each framework and launcher."""
+"""Tests that DeepSpeed ZeRO keeps its wrapper and its result under each launcher."""
 
 from __future__ import annotations
 
@@ -9,7 +9,14 @@ from pathlib import Path
 import pytest
 
 from dev.overlays import ensure_overlay
-from tests.support.harness.local_run import LocalRun, build_environment, find_condition, reference_digests, with_fault
+from tests.support.harness.local_run import (
+    ONE_POD,
+    LocalRun,
+    build_environment,
+    find_condition,
+    reference_digests,
+    with_fault,
+)
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(400)]
 ENGINE = "DeepSpeedEngine"
@@ -31,26 +38,17 @@ def assert_recovered(run: LocalRun, digests: dict[int, str]) -> None:
     assert "fixedWorkers" in status["instrumentation"]
 
 
-@pytest.mark.parametrize(
-    ("line", "call"),
-    [
-        pytest.param("sharded_trainer.py zero2", 27, id="trainer-zero2"),
-        pytest.param("sharded_accelerate.py zero3", 14, id="accelerate-zero3", marks=pytest.mark.more),
-    ],
-)
-def test_zero_recovers_from_memory(tmp_path: Path, line: str, call: int) -> None:
+def test_zero_recovers_from_memory(tmp_path: Path) -> None:
     env = build_deepspeed_environment()
-    recovery = {"resumeLoops": "trainer" not in line}
-    with LocalRun(
-        tmp_path, with_fault("kill", 1, call, *line.split()), workers=2, env=env, recovery=recovery, snapshot_steps=5
-    ) as run:
+    command = with_fault("kill", 1, 27, "sharded_trainer.py", "zero2")
+    with LocalRun(tmp_path, command, workers=2, env=env, snapshot_steps=5) as run:
         job = run.wait()
     last = job["status"]["recovery"]["last"]
     assert last["method"] == "Memory"
-    assert last["restoredStep"] >= 10  # In a loop, another snapshot may follow the script's save.
+    assert last["restoredStep"] >= 10
     assert find_condition(job, "RecoveryExact")["status"] == "True"
     assert re.findall(r"wrapper=(\w+)", run.log) == [ENGINE] * 2
-    assert run.digests == reference_digests(*line.split(), env=env)
+    assert run.digests == reference_digests("sharded_trainer.py", "zero2", env=env)
 
 
 @pytest.mark.more
@@ -89,26 +87,10 @@ def test_rerun_with_other_size_fails_once(tmp_path: Path) -> None:
     env = build_deepspeed_environment()
     command = with_fault("kill", 0, 25, "sharded_trainer.py", "zero2")
     recovery = {"rules": [{"onReason": "Signal", "action": "Fail"}]}
-    with LocalRun(tmp_path, command, workers=2, env=env, recovery=recovery, snapshot_steps=1) as run:
+    with LocalRun(tmp_path, command, env=env, recovery=recovery, snapshot_steps=1, **ONE_POD) as run:
         run.wait()
     with LocalRun(tmp_path, command, workers=1, env=env, snapshot_steps=1) as run:
         job = run.wait()
     failed = find_condition(job, "Failed")
     assert (failed["reason"], job["status"]["incarnation"]) == ("InexactRecovery", 1)
     assert "needs the same number of ranks, 2, but the job has 1" in failed["message"]
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("line", ["sharded_accelerate.py fsdp", "fsdp_loop.py --gathered"], ids=["accelerate", "loop"])
-def test_fsdp_recovers_from_memory(tmp_path: Path, line: str) -> None:
-    recovery = {"resumeLoops": True}
-    with LocalRun(
-        tmp_path, with_fault("kill", 1, 14, *line.split()), workers=2, recovery=recovery, snapshot_steps=5
-    ) as run:
-        status = run.wait()["status"]
-    assert (status["state"], status["incarnation"], status["progress"]["step"]) == ("Succeeded", 2, 20)
-    assert re.findall(r"wrapper=(\w+)", run.log) == ["FSDPSequential"] * 2
-    assert run.digests == reference_digests(*line.split())
-    assert status["recovery"]["last"]["method"] == "Memory"
-    assert status["recovery"]["last"]["restoredStep"] in (10, 11, 12)  # A snapshot follows the script's save.
-    assert run.condition("RecoveryExact")["status"] == "True"

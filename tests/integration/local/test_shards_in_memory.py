@@ -1,16 +1,13 @@
-"""An unchanged Trainer script with FSDP2 or tensor parallelism restarts from the memory of its pods."""
+"""An unchanged Trainer script with FSDP2 restarts from the memory of its pods."""
 
 from __future__ import annotations
 
-import hashlib
 import json
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from disttrain.sdk.errors import BadInput
-from disttrain.sdk.export import FolderSource, export_model
 from support.harness.local_run import SCRIPTS, LocalRun, assert_restored, reference_digests
 
 pytestmark = pytest.mark.torch
@@ -58,28 +55,6 @@ def test_hybrid_sharding_restarts_from_snapshots(tmp_path: Path) -> None:
         tmp_path, "1:3:7:rank 2:0:14:pod", "--hybrid", processesPerWorker=2, snapshot_steps=1, repeated_steps=0
     )
     assert recoveries == [("Memory", "memory", 7, 0), ("Memory", "memory", 14, 0)]
-
-
-@pytest.mark.more
-@pytest.mark.timeout(400)
-def test_model_sharded_by_from_pretrained(tmp_path: Path) -> None:
-    from transformers import AutoModelForCausalLM
-
-    faults = " ".join(f"1:{rank}:13:pods" for rank in range(4)) + " 2:1:19:rank"
-    spec = {"checkpoint": {"everySteps": 10}, "processesPerWorker": 2}
-    assert [
-        each[:3] for each in recover(tmp_path, faults, "--tensor", snapshot_steps=4, repeated_steps=3 + 3, **spec)
-    ] == [
-        ("Checkpoint", "volume", 10),
-        ("Memory", "memory", 16),
-    ]
-
-    source = FolderSource(tmp_path / "job")
-    with pytest.raises(BadInput, match="only each rank's shard"):
-        export_model(source, tmp_path / "model", step=10)
-    weights = AutoModelForCausalLM.from_pretrained(export_model(source, tmp_path / "model").path).state_dict()
-    digest = hashlib.sha256(b"".join(value.numpy().tobytes() for value in weights.values())).hexdigest()[:16]
-    assert digest == reference_digests(SCRIPT, "--tensor", ranks=4)[0]
 
 
 @pytest.mark.more

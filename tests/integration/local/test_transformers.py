@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import signal
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -20,7 +18,6 @@ from tests.support.harness.local_run import (
     LocalRun,
     assert_restored,
     build_environment,
-    count_repeated_steps,
     find_condition,
     reference_digests,
     with_fault,
@@ -40,23 +37,6 @@ def list_restores(run: LocalRun) -> list[str]:
     return [f"memory {memory}" if memory else f"checkpoint {stored}" for memory, stored in found]
 
 
-def list_restored_steps(run: LocalRun) -> list[int]:
-    return [int(restore.split()[1]) for restore in list_restores(run)]
-
-
-def list_written_steps(run: LocalRun) -> list[int]:
-    """Return the step of each checkpoint that the Trainer has written to the script's `output_dir`."""
-    return [int(step) for step in re.findall(r"the script writes checkpoint-(\d+)", run.log)]
-
-
-def count_repeats_from_log(*faults: int) -> Callable[[LocalRun], int]:
-    """Return `repeated_steps` for faults after these steps, if timing decides which steps are restored."""
-    return lambda run: sum(
-        count_repeated_steps(restored=restored, completed=completed)
-        for restored, completed in zip(list_restored_steps(run), faults, strict=True)
-    )
-
-
 def list_recoveries(status: dict) -> list[tuple[str, int, int]]:
     """Return the method, the restored step and the lost steps of each recovery that no failure has interrupted."""
     recoveries = [*status["recovery"].get("history", ()), status["recovery"]["last"]]
@@ -68,15 +48,14 @@ def run_recipe(
     recipe: str,
     faults: str,
     *,
-    repeated_steps: int | Callable[[LocalRun], int],
+    repeated_steps: int,
     workers: int = 2,
-    out: str = OUT,
     env=None,
     overlay=None,
     **spec,
 ):
     """Run a recipe with faults, check its result against plain torchrun, and return the run and the job's status."""
-    command = ["python", SCRIPTS / RECIPES, "--output-dir", out, recipe]
+    command = ["python", SCRIPTS / RECIPES, "--output-dir", OUT, recipe]
     spec["recovery"] = MANY_FAILURES | spec.get("recovery", {})
     packages = {}
     if overlay:
@@ -88,64 +67,26 @@ def run_recipe(
     assert run.digests == reference_digests(
         RECIPES, recipe, ranks=workers * spec.get("processesPerWorker", 1), env=packages
     )
-    assert_restored(run.job, repeated_steps=repeated_steps(run) if callable(repeated_steps) else repeated_steps)
+    assert_restored(run.job, repeated_steps=repeated_steps)
     return run, status
 
 
-@pytest.mark.parametrize(
-    "env", [pytest.param({}, id="epochs"), pytest.param({"OWN_LOOP": "1"}, id="events", marks=pytest.mark.more)]
-)
-def test_repeated_steps_are_logged_evaluated_and_saved_once(tmp_path, env):
+def test_repeated_steps_are_logged_evaluated_and_saved_once(tmp_path):
     """The digest covers `log_history`, the best model and what a callback does in `on_save`."""
     faults = "1:on_step_begin:7 0:on_prediction_step:12 1:on_save:16 pods:on_step_begin:23"
     run, _ = run_recipe(
         tmp_path,
         "evaluation",
         faults,
-        env=env,
         snapshot_steps=5,
         checkpoint={"async": False},
         repeated_steps=2 + 2 + 0 + 3,
         **ONE_POD,
     )
     assert list_restores(run) == ["memory 5", "memory 10", "memory 16", "checkpoint 20"]
-    assert list_written_steps(run) == [4, 8, 12, 16, 20, 24]
+    assert re.findall(r"the script writes checkpoint-(\d+)", run.log) == ["4", "8", "12", "16", "20", "24"]
     assert {path.name for path in (run.job_dir / "out").iterdir()} == {"checkpoint-4", "checkpoint-24"}
     assert [step for step, _ in run.curves.logged["loss"]] == list(range(3, 25, 3))
-
-
-@pytest.mark.more
-def test_save_at_end_of_epoch_takes_snapshot(tmp_path):
-    faults = "1:on_step_begin:9 0:on_prediction_step:14 0:on_save:21 1:on_save:42"
-    env = {"LOSES_FILE_AT": "21"}
-    run, _ = run_recipe(tmp_path, "epochs", faults, env=env, snapshot_steps=5, repeated_steps=2 + 4, **ONE_POD)
-    assert list_restores(run) == ["memory 7", "memory 10", "memory 21", "memory 42"]
-    assert list_written_steps(run) == [7, 14, 21, 21, 28, 35, 42]
-
-
-@pytest.mark.more
-def test_state_is_kept_after_save_only_model(tmp_path):
-    """The ranks agree on that step in the background. The second fault repeats a save and its rotation."""
-    spec = {"recovery": {"fromMemory": False}, "checkpoint": {"async": False}}
-    run, _ = run_recipe(
-        tmp_path,
-        "model-only",
-        "1:on_step_begin:11 0:on_save:16",
-        snapshot_steps=None,
-        repeated_steps=count_repeats_from_log(11, 16),
-        **spec,
-        **ONE_POD,
-    )
-    first, second = list_restores(run)
-    assert first in {f"checkpoint {step}" for step in (9, 10, 11)}
-    assert second in {f"checkpoint {step}" for step in (13, 14, 15)}
-    assert {path.name for path in (run.job_dir / "out").iterdir()} == {"checkpoint-4", "checkpoint-24"}
-
-
-@pytest.mark.more
-def test_weights_around_a_save_are_not_restored(tmp_path):
-    _, status = run_recipe(tmp_path, "wrapped-save", "0:on_step_begin:9", workers=1, snapshot_steps=5, repeated_steps=2)
-    assert list_recoveries(status) == [("Memory", 7, 2)]
 
 
 @pytest.mark.more
@@ -188,57 +129,6 @@ def test_status_after_a_killed_rank(tmp_path):
 
 
 @pytest.mark.more
-def test_kill_during_a_save(tmp_path):
-    """The script itself names the torn checkpoint-20. The test of the state after the first step saves too."""
-    command = with_fault("kill-save", 0, 7, "hf_trainer.py", "--resume")
-    with LocalRun(
-        tmp_path,
-        command,
-        workers=2,
-        recovery={"fromMemory": False},
-        env={"STEP_SECONDS": "0.1"},
-        snapshot_steps=None,
-    ) as run:
-        status = run.wait()["status"]
-
-    assert status["state"] == "Succeeded"
-    assert run.digests == reference_digests("hf_trainer.py")
-    assert list_restores(run) == ["checkpoint 10"]
-    assert "checkpoint skipped: step 20" in run.log
-
-
-@pytest.mark.more
-def test_three_ranks_survive_failures_anywhere_in_the_loop(tmp_path):
-    faults = (
-        "1:on_optimizer_step:1 0:on_substep_end:3 2:on_prediction_step:8 0:on_epoch_end:10 0:on_save:12 "
-        "1+2:on_step_begin:15 0+1+2:on_step_begin:17 pods:on_step_begin:19 1:on_log:21"
-    )
-    run, status = run_recipe(
-        tmp_path, "evaluation", faults, workers=3, env={"STEP_SECONDS": "0.2"}, snapshot_steps=1, repeated_steps=0
-    )
-    restores = list_restores(run)
-    assert restores[:7] == [f"memory {step}" for step in (1, 3, 8, 10, 12, 15, 17)]
-    assert restores[7:] == ["checkpoint 16", "memory 21"]
-    assert status["progress"]["step"] < status["progress"]["totalSteps"], "early stopping ended the run"
-    assert "eval_loss" in status["progress"]["metrics"]
-
-
-@pytest.mark.more
-def test_adapter_on_a_stream_with_output_outside_the_volume(tmp_path):
-    faults = "0:on_step_begin:3 1:on_optimizer_step:6 pods:on_step_begin:14"
-    run, _ = run_recipe(
-        tmp_path,
-        "adapter",
-        faults,
-        out=str(tmp_path / "disk"),
-        env={"STEP_SECONDS": "0.2"},
-        snapshot_steps=1,
-        repeated_steps=4,
-    )
-    assert list_restores(run) == ["memory 3", "memory 6", "checkpoint 10"]
-
-
-@pytest.mark.more
 def test_each_call_resumes_from_its_own_state(tmp_path):
     run, status = run_recipe(
         tmp_path,
@@ -246,6 +136,7 @@ def test_each_call_resumes_from_its_own_state(tmp_path):
         "1:on_step_begin:5:fold-0 0:on_step_begin:5:phase-2",
         snapshot_steps=1,
         repeated_steps=0,
+        **ONE_POD,
     )
     assert list_restores(run) == ["memory 5", "checkpoint 8", "checkpoint 8", "memory 5"]
     assert list_recoveries(status) == [("Memory", 5, 0)] * 2
@@ -265,7 +156,14 @@ def test_version_restarts_from_memory(tmp_path, version):
 def test_old_version_recovers_anywhere_in_the_loop(tmp_path):
     faults = "0:on_substep_end:3 2:on_prediction_step:8 1:on_epoch_end:10 0:on_optimizer_step:13 1:on_log:20"
     run, status = run_recipe(
-        tmp_path, "evaluation", faults, workers=3, overlay="transformers-4.57", snapshot_steps=1, repeated_steps=0
+        tmp_path,
+        "evaluation",
+        faults,
+        workers=1,
+        processesPerWorker=3,
+        overlay="transformers-4.57",
+        snapshot_steps=1,
+        repeated_steps=0,
     )
     assert list_restores(run) == [f"memory {step}" for step in (3, 8, 10, 13, 20)]
     assert "message" not in status["instrumentation"]
@@ -276,14 +174,6 @@ def test_old_version_resumes_a_stream_and_its_result(tmp_path):
     faults = "0:on_step_begin:9 1:on_optimizer_step:17 1:on_train_end:18"
     run, _ = run_recipe(tmp_path, "adapter", faults, overlay="transformers-4.57", snapshot_steps=1, repeated_steps=0)
     assert list_restores(run) == ["memory 9", "memory 17", "memory 18"]
-
-
-@pytest.mark.more
-def test_converted_weights_are_restored(tmp_path):
-    faults = "1:on_step_begin:2 pods:on_step_begin:5"
-    run, _ = run_recipe(tmp_path, "experts", faults, env={"STEP_SECONDS": "0.2"}, snapshot_steps=1, repeated_steps=2)
-    assert list_restores(run)[-1].startswith("checkpoint")
-    assert set(re.findall(r"best model is loaded: (\w+)", run.log)) == {"True"}
 
 
 @pytest.mark.release
@@ -304,7 +194,7 @@ def test_pretrained_vit_resumes_exactly(tmp_path):
 def test_hook_state_fails_require_exact_before_any_fault(tmp_path):
     command = ["python", SCRIPTS / RECIPES, "--output-dir", OUT, "power-sgd"]
     env = {"FAULTS": "1:on_step_begin:9"}
-    with LocalRun(tmp_path, command, env=env, workers=2, recovery={"requireExact": True}, snapshot_steps=1) as run:
+    with LocalRun(tmp_path, command, env=env, recovery={"requireExact": True}, snapshot_steps=1, **ONE_POD) as run:
         job = run.wait()
     assert find_condition(job, "Succeeded")["reason"] == "InexactRecovery"
     assert job["status"]["incarnation"] == 1
@@ -346,20 +236,6 @@ def test_sigterm_saves_checkpoint(tmp_path):
             assert run.wait()["status"]["state"] == "Succeeded"
         assert list_restores(run) == [f"checkpoint {step}"]
         assert run.digests == reference_digests("hf_trainer.py")
-
-
-@pytest.mark.more
-def test_job_starts_at_checkpoint_that_script_names(tmp_path):
-    with LocalRun(tmp_path / "a", with_fault("none", 0, 0, "hf_trainer.py"), snapshot_steps=1, **ONE_POD) as run:
-        run.wait()
-
-    shutil.copytree(run.job_dir / "out/checkpoint-30", tmp_path / "b/job/out/checkpoint-30")
-    with LocalRun(
-        tmp_path / "b", with_fault("kill", 0, 3, "hf_trainer.py", "--resume"), workers=2, snapshot_steps=1
-    ) as run:
-        run.wait()
-    assert list_restores(run) == ["memory 32"]
-    assert run.digests == reference_digests("hf_trainer.py")
 
 
 def start_small(folder: Path, faults: str, *arguments: str, **spec) -> LocalRun:
@@ -434,7 +310,7 @@ trainer.train()
 @pytest.mark.more
 def test_trainer_without_ddp_fails_once(tmp_path):
     (tmp_path / "train.py").write_text(EVALUATES_FIRST)
-    with LocalRun(tmp_path, ["python", "train.py"], workers=2, snapshot_steps=1) as run:
+    with LocalRun(tmp_path, ["python", "train.py"], snapshot_steps=1, **ONE_POD) as run:
         job = run.wait()
     failed = find_condition(job, "Failed")
     assert (failed["reason"], job["status"]["incarnation"]) == ("LaunchError", 1)

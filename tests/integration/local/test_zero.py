@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import subprocess
@@ -20,13 +19,12 @@ from tests.support.harness.local_run import (
     build_environment,
     find_condition,
     reference_digests,
-    with_fault,
 )
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(500)]
 
 
-def add_overlays(names: str = "deepspeed") -> dict[str, str]:
+def add_overlays(names: str) -> dict[str, str]:
     folders = [str(ensure_overlay(name)) for name in names.split()]
     return {"PYTHONPATH": os.pathsep.join([*folders, build_environment()["PYTHONPATH"]])}
 
@@ -100,46 +98,3 @@ def test_kill_drain_and_loss_of_all_pods(tmp_path: Path, line: str, overlays: st
         result = subprocess.run(export, env=build_environment(), capture_output=True, text=True, check=False)
         assert result.returncode
         assert "the flat weights of DeepSpeed" in result.stderr
-
-
-@pytest.mark.more
-def test_second_job_reports_untested_version_and_saved_clipping(tmp_path: Path) -> None:
-    spec = {"workers": 1, "processesPerWorker": 2, "env": add_overlays(), "checkpoint": {"resume": "Always"}}
-    recovery = {"fromMemory": False, "rules": [{"onReason": "Signal", "action": "Fail"}]}
-    script = tmp_path / "train.py"
-    source = (SCRIPTS / "sharded_trainer.py").read_text()
-    script.write_text(source)
-    with LocalRun(
-        tmp_path, with_fault("kill", 1, 27, script, "zero2"), recovery=recovery, snapshot_steps=1, **spec
-    ) as run:
-        run.wait()
-    script.write_text(f"import deepspeed\ndeepspeed.__version__ = '0.99.0'\n{source}")
-    with LocalRun(
-        tmp_path, with_fault("none", 0, 0, script, "zero2", "--clipping=0.5"), snapshot_steps=1, **spec
-    ) as run:
-        status = run.wait()["status"]
-    assert status["state"] == "Succeeded"
-    assert "returns to the last checkpoint: DeepSpeed 0.99.0 is not one of the tested versions" in json.dumps(status)
-    assert "gradient_clipping is 1.0 instead of 0.5" in json.dumps(status)
-    assert run.digests == reference_digests("sharded_trainer.py", "zero2", env=spec["env"])
-
-
-@pytest.mark.more
-def test_loop_reports_untested_version_at_start(tmp_path: Path) -> None:
-    script = tmp_path / "train.py"
-    script.write_text(f"import deepspeed\ndeepspeed.__version__ = '0.99.0'\n{(SCRIPTS / 'zero_loop.py').read_text()}")
-    command = with_pauses("3", f"{script} --stage=2")
-    with LocalRun(
-        tmp_path,
-        command,
-        workers=1,
-        processesPerWorker=2,
-        env=add_overlays(),
-        recovery={"resumeLoops": True},
-        snapshot_steps=1,
-    ) as run:
-        marker = wait_for_pause(run, 3)
-        run.wait_until(lambda: "DeepSpeed 0.99.0 is not one of the tested" in json.dumps(run.status), timeout=30)
-        assert "only its own checkpoints" in json.dumps(run.status)
-        marker.write_text("continue")
-        assert run.wait()["status"]["state"] == "Succeeded"

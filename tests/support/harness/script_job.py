@@ -138,6 +138,13 @@ class ScriptJob:
         assert (report.step, report.repeated_steps) == (step, repeated_steps), report
         assert not (report.not_restored or report.unchecked or report.doubt or report.difference), report
 
+    def assert_all_restored(self, repeated_steps: Mapping[int, int]) -> None:
+        """Like `assert_restored` for every recovery. The keys are the restored steps."""
+        reports = self.reports.of(RecoveryReport)
+        assert {report.step: report.repeated_steps for report in reports} == repeated_steps, reports
+        for report in reports:
+            assert not (report.not_restored or report.unchecked or report.doubt or report.difference), report
+
     def run(self, failures: int = 0) -> ScriptJob:
         """Assert that this many starts fail, and that the next one succeeds."""
         for _ in range(failures):

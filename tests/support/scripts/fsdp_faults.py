@@ -1,7 +1,7 @@
 """A Trainer with FSDP2, dropout, accumulation, evaluation and a model that counts its forward passes.
 
 FAULTS lists INCARNATION:RANK:STEP:KIND. The fault happens in the forward pass after STEP steps, and its kind is `rank`,
-`pod` or `pods`, which every rank must have.
+`pod` or `all`, which every rank must have and which waits for pending checkpoints.
 With the kind `damage`, the snapshots that the rank holds are changed before it is killed. With `block`, the
 rank waits forever, as for a collective that gloo has lost.
 """
@@ -44,12 +44,11 @@ def inject_fault():
                     size = file.seek(0, os.SEEK_END)
                     file.seek(size // 4)  # The position comes before the weights, and the index after them.
                     file.write(bytes(size // 4))
-        if fault.endswith("pods"):
+        if fault.endswith("all"):
             while any(Path(options.output_dir).parent.glob("checkpoints/*/.writing-*")):
                 time.sleep(0.02)
-            time.sleep(0.5)  # The step history reaches the volume in the background.
             torch.distributed.barrier()
-        if fault.endswith(("pod", "pods")):
+        if fault.endswith("pod"):
             os.kill(int(os.environ["DISTTRAIN_HEARTBEAT_FILE"].split("/")[2]), signal.SIGKILL)
         os.kill(os.getpid(), signal.SIGKILL)
 

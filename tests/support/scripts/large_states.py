@@ -125,7 +125,8 @@ def run_zero():
 
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would be compiled, and is not needed.
     automatic = dict.fromkeys(("train_micro_batch_size_per_gpu", "gradient_clipping"), "auto")
-    return run_trainer(7, deepspeed={"zero_optimization": {"stage": 3}, **automatic})
+    zero = {"stage": 3, "reduce_bucket_size": 2 * WIDTH**2}  # The default bucket takes 2 GB on each rank.
+    return run_trainer(7, deepspeed={"zero_optimization": zero, **automatic})
 
 
 def run_lightning():

@@ -14,8 +14,9 @@ from disttrain.sdk.errors import PickleNotAllowed
 from disttrain.sdk.export import FolderSource, export_model
 from disttrain_contract.checkpoint_files import digest_manifest
 from disttrain_contract.export import JOINED_WEIGHTS
-from tests.support.harness.local_run import LocalRun, build_environment, with_fault
-from tests.support.job_files import read_files
+from support.harness.local_run import with_fault
+from support.harness.script_job import ScriptJob
+from support.job_files import read_files
 
 pytestmark = pytest.mark.torch
 
@@ -45,20 +46,17 @@ def test_export_has_the_trained_weights(
     from tokenizers import Tokenizer, models
     from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerFast
 
-    path = build_environment()["PYTHONPATH"]
-    if sharding.startswith("zero"):
-        path = f"{ensure_overlay('deepspeed')}{os.pathsep}{path}"
+    is_zero = sharding.startswith("zero")
     words = Tokenizer(models.WordLevel({"pad": 0, "word": 1}, unk_token="pad"))
     PreTrainedTokenizerFast(tokenizer_object=words, pad_token="pad").save_pretrained(tmp_path / "tokenizer")
     options = {"tied": ["--tied"], "lora": [f"--lora={tmp_path / 'base'}"]}[kind]
     command = with_fault(
         "none", 0, 0, "sharded_trainer.py", sharding, f"--tokenizer={tmp_path / 'tokenizer'}", *options
     )
-    with LocalRun(tmp_path, command, workers=2, env={"PYTHONPATH": path}, snapshot_steps=1) as run:
-        run.wait()
-    assert f"wrapper={'DeepSpeedEngine' if sharding.startswith('zero') else 'FSDP'}" in run.log, run.log
+    job = ScriptJob(tmp_path, command, framework="deepspeed" if is_zero else "trainer").run()
+    assert f"wrapper={'DeepSpeedEngine' if is_zero else 'FSDP'}" in job.log
 
-    source = FolderSource(run.job_dir)
+    source = FolderSource(job.job_dir)
     result = export_model(source, tmp_path / "model")
     assert {Path(name).suffix for name in result.files} <= {".json", ".safetensors", ".md"}, result.files
     assert AutoTokenizer.from_pretrained(result.path).get_vocab()["word"] == 1
@@ -70,15 +68,17 @@ def test_export_has_the_trained_weights(
         assert model.config.architectures == ["LlamaForCausalLM"]
         assert "generation_config.json" in result.files
     digest = hashlib.sha256(b"".join(parameter.detach().numpy().tobytes() for parameter in model.parameters()))
-    assert f"digest={digest.hexdigest()[:16]}" in run.log
+    assert f"digest={digest.hexdigest()[:16]}" in job.log
     if not is_joined:
         return
 
     checkpoint = Path(result.source)
     remove_joined_weights(checkpoint)
     (checkpoint / "zero_to_fp32.py").unlink(missing_ok=True)
-    monkeypatch.setenv("PYTHONPATH", path)
-    monkeypatch.syspath_prepend(path.split(os.pathsep)[0])
+    if is_zero:
+        overlay = str(ensure_overlay("deepspeed"))
+        monkeypatch.setenv("PYTHONPATH", overlay, prepend=os.pathsep)
+        monkeypatch.syspath_prepend(overlay)
     for step in (15, 20):  # The script has saved the first, and the runtime the second.
         with pytest.raises(PickleNotAllowed):
             export_model(source, tmp_path / "converted", step=step)
