@@ -4,7 +4,6 @@ import re
 
 import pytest
 
-from support.cases import more
 from support.harness.local_run import (
     ONE_POD,
     OUT,
@@ -17,17 +16,13 @@ from support.harness.local_run import (
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(900)]
 
 CLIENTS = SCRIPTS / "clients"
-JOBS = {
-    "Loop": {"command": ["python", CLIENTS / "with_loop.py"], "recovery": {"resumeLoops": True}},
-    "Trainer": {"command": ["python", CLIENTS / "with_trainer.py"]},
-    "Lightning": {"command": ["python", CLIENTS / "with_lightning.py"]},
-}
 
 
-def run_client(folder, client, damage):
+def run_client(folder, damage):
     """Return the finished job, and the digests that its ranks have printed."""
     env = {"DAMAGE": damage, "PYTHONPATH": f"{build_environment()['PYTHONPATH']}:{CLIENTS}"}
-    with LocalRun(folder, snapshot_steps=7, env=env, workers=1, processesPerWorker=3, **JOBS[client]) as run:
+    spec = {"workers": 1, "processesPerWorker": 3, "recovery": {"resumeLoops": True}}
+    with LocalRun(folder, ["python", CLIENTS / "with_loop.py"], snapshot_steps=7, env=env, **spec) as run:
         job = run.wait()
     assert job["status"]["state"] == "Succeeded"
     return job, set(re.findall(r"digest=(\w+)", run.log))
@@ -47,12 +42,11 @@ def run_odd_loop(folder, env):
     return run
 
 
-@pytest.mark.parametrize("client", ["Loop", *more("Trainer", "Lightning")])
-def test_nan_and_flip_in_last_step_are_healed(tmp_path, client):
-    job, digests = run_client(tmp_path / "damaged", client, "nan:11:1 flip:32:2")
+def test_nan_and_flip_in_last_step_are_healed(tmp_path):
+    job, digests = run_client(tmp_path / "damaged", "nan:11:1 flip:32:2")
     assert list_failures(job) == [("NonFinite", None), ("Divergence", 1)] and not job["status"].get("warnings")
     assert_restored(job, repeated_steps=3 + 4)
-    assert digests == run_client(tmp_path / "healthy", client, "")[1] and len(digests) == 1
+    assert digests == run_client(tmp_path / "healthy", "")[1] and len(digests) == 1
 
 
 @pytest.mark.more

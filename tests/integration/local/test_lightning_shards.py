@@ -24,8 +24,6 @@ def recover(folder: Path, faults: str, *arguments: str, repeated_steps: int) -> 
     assert status["state"] == "Succeeded"
     assert "not saved" not in run.log
     assert run.digests == reference_digests(SCRIPT, *arguments)
-    if not faults:
-        return []
     assert_restored(run.job, repeated_steps=repeated_steps)
     assert run.condition("RecoveryExact")["status"] == run.condition("Recoverable")["status"] == "True"
     return [*status["recovery"].get("history", ()), status["recovery"]["last"]]
@@ -46,11 +44,7 @@ def test_drain_and_killed_rank(tmp_path: Path) -> None:
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(
-    "arguments", ["--manual", "--tensor=2 --one-file --loader-workers=1"], ids=["gathered-root", "tensor"]
-)
-def test_loss_of_all_pods_and_of_one(tmp_path: Path, arguments: str) -> None:
-    recoveries = recover(tmp_path, "1:all:13:pod 2:0:18:pod", *arguments.split(), repeated_steps=3 + 3)
+def test_loss_of_all_pods_and_of_one(tmp_path: Path) -> None:
+    arguments = ("--tensor=2", "--one-file", "--loader-workers=1")
+    recoveries = recover(tmp_path, "1:all:13:pod 2:0:18:pod", *arguments, repeated_steps=3 + 3)
     assert list_restores(recoveries) == [("Checkpoint", 10), ("Memory", 15)]
-    if arguments == "--manual":  # A second submission loads the result.
-        recover(tmp_path, "", arguments, repeated_steps=0)

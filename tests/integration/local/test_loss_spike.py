@@ -12,16 +12,11 @@ from support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, find_warning
 pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(900)]
 
 CLIENTS = SCRIPTS / "clients"
-JOBS = {
-    "Trainer": {"command": ["python", CLIENTS / "with_trainer.py"]},
-    "Lightning": {"command": ["python", CLIENTS / "with_lightning.py"]},
-    "Task": {"entrypoint": "with_task:build", "workingDir": str(CLIENTS)},
-}
 
 
-def start(folder: Path, kind: str, env: dict[str, str], **checkpoint: int) -> LocalRun:
+def start(folder: Path, env: dict[str, str], **checkpoint: int) -> LocalRun:
     """Start a job without snapshots, so that a failure has to choose among the checkpoints."""
-    spec = JOBS[kind] | {"recovery": {"fromMemory": False}}
+    spec = {"entrypoint": "with_task:build", "workingDir": str(CLIENTS), "recovery": {"fromMemory": False}}
     settings = {"everySteps": 20, "keep": 2, "async": False, **checkpoint}
     return LocalRun(folder, env=env, checkpoint=settings, snapshot_steps=None, **ONE_POD, **spec)
 
@@ -32,19 +27,18 @@ def read_digest(run: LocalRun) -> str:
 
 
 def test_return_to_checkpoint_before_spike(tmp_path: Path) -> None:
-    kind = "Task"
-    with start(tmp_path / "healthy", kind, {}) as healthy:
+    with start(tmp_path / "healthy", {}) as healthy:
         job = healthy.wait()
     assert not find_warning(job, "Loss")
     assert 0 < job["status"]["progress"]["loss"] < 20 and healthy.curves.series["loss"]
 
-    with start(tmp_path, kind, {"SPIKE_STEP": "25"}) as spiked:
+    with start(tmp_path, {"SPIKE_STEP": "25"}) as spiked:
         job = spiked.wait()
     assert (spiked.exit_code, job["status"]["recovery"]["count"]) == (0, 0)
     assert re.search(r"at step 25,.* --from-step 20$", find_warning(job, "Loss")["message"])
     assert read_digest(spiked) != read_digest(healthy)
 
-    with start(tmp_path, kind, {"PAUSES": "43:SIGKILL"}, resumeFromStep=20) as resumed:
+    with start(tmp_path, {"PAUSES": "43:SIGKILL"}, resumeFromStep=20) as resumed:
         resumed.wait_until(lambda: len(list(resumed.job_dir.glob("paused-43-*"))) == 2)
         resumed.kill_rank(1)
         job = resumed.wait()
@@ -52,11 +46,3 @@ def test_return_to_checkpoint_before_spike(tmp_path: Path) -> None:
     assert read_digest(resumed) == read_digest(healthy)
     assert "resultProblems" not in job["status"]
     assert {path.name for path in resumed.job_dir.glob("previous/*/step-*")} == {"step-00000040", "step-00000048"}
-
-
-@pytest.mark.parametrize("kind", ["Trainer", "Lightning"])
-def test_save_at_spike_keeps_earlier_checkpoint(tmp_path: Path, kind: str) -> None:
-    with start(tmp_path, kind, {"SPIKE_STEP": "40"}, keep=1) as run:
-        job = run.wait()
-    assert re.search(r"at step 40,.* --from-step 20$", find_warning(job, "Loss")["message"])
-    assert list(run.job_dir.glob("checkpoints/**/step-00000020"))

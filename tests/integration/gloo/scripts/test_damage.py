@@ -1,4 +1,4 @@
-"""Tests which damage the ranks of a loop report, and the state to which they then return."""
+"""Tests which damage the ranks of a script report, and the state to which they then return."""
 
 import re
 
@@ -7,6 +7,7 @@ import pytest
 from disttrain_contract.env import CheckpointConfig
 from disttrain_contract.messages import Finding, Progress
 from support.harness.local_run import OUT, SCRIPTS, with_fault
+from support.harness.script_checks import assert_all_restored
 from support.harness.script_job import ScriptJob, run_plain, save_every
 
 pytestmark = pytest.mark.torch
@@ -73,9 +74,11 @@ def test_nan_in_one_shard_is_not_saved(tmp_path):
 
 
 @pytest.mark.more
-def test_save_at_spike_keeps_earlier_checkpoint(tmp_path):
-    settings = {"checkpoint": save_every(20, keep=1), "recovers_from_memory": False}
-    job = create_job(tmp_path, CLIENT, {"SPIKE_STEP": "40"}, **settings).run()
+@pytest.mark.parametrize("framework", [pytest.param(None, id="loop"), "trainer", "lightning"])
+def test_save_at_spike_keeps_earlier_checkpoint(tmp_path, framework):
+    command = ["python", SCRIPTS / f"clients/with_{framework or 'loop'}.py"]
+    settings = {"checkpoint": save_every(20, keep=1), "recovers_from_memory": False, "resume_loops": not framework}
+    job = ScriptJob(tmp_path, command, env={"SPIKE_STEP": "40"}, framework=framework, **settings).run()
     spike = job.reports.progress.loss_spike
     assert (spike.step, spike.checkpoint_step) == (40, 20)
     assert list(job.job_dir.glob("checkpoints/*/step-00000020"))
@@ -87,3 +90,15 @@ def test_chosen_step_needs_a_checkpoint(tmp_path):
     job = create_job(tmp_path, CLIENT, {}, checkpoint=save_every(7, resume_from_step=3))
     assert not job.start() and not job.reports.of(Progress)
     assert job.reports.all_failed_with("that step has no checkpoint. Choose one of")
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("framework", ["trainer", "lightning"])
+def test_nan_and_flip_in_last_step_are_healed(tmp_path, framework):
+    command, options = ["python", SCRIPTS / f"clients/with_{framework}.py"], {"framework": framework, "ranks": 3}
+    job = ScriptJob(tmp_path, command, env={"DAMAGE": "nan:11:1 flip:32:2"}, snapshot_every_steps=7, **options)
+    assert list_findings(job.run(failures=2)) == [("NonFinite", ()), ("Divergence", (1,))]
+    assert job.restores == ["memory 7", "memory 28"] and job.reports.progress.loss_spike is None
+    assert_all_restored(job, repeated_steps=3 + 4)
+    (digest,) = set(re.findall(r"digest=(\w+)", run_plain(tmp_path, command, **options).log))
+    assert re.findall(r"digest=(\w+)", job.log) == [digest] * 3

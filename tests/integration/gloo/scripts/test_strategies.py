@@ -1,4 +1,4 @@
-"""Loops train with `spec.strategy`, and end with the weights of an undisturbed run after a failure."""
+"""Scripts train with `spec.strategy`, and end with the weights of an undisturbed run after a failure."""
 
 import pytest
 
@@ -27,6 +27,30 @@ while step < 20:
         step += 1
 print(f"final rank={dist.get_rank()} world=2 step={step} digest={model.module.bias.detach().numpy().tobytes().hex()}")
 dist.destroy_process_group()
+"""
+EARLY_STOP = """
+import lightning, torch
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(4, 4)
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+    def training_step(self, batch):
+        return self.layer(batch).square().mean()
+
+    def on_train_batch_end(self, *_):
+        self.trainer.should_stop = self.global_step == 9
+
+    def on_train_epoch_end(self):
+        digest = self.layer.bias.detach().numpy().tobytes().hex()
+        print(f"final rank={self.global_rank} world=2 step={self.global_step} digest={digest}")
+
+trainer = lightning.Trainer(accelerator="cpu", devices=2, max_epochs=1, logger=False, enable_progress_bar=False)
+trainer.fit(Model(), torch.utils.data.DataLoader(torch.linspace(0, 1, 160).view(40, 4)))
 """
 
 
@@ -93,3 +117,25 @@ def test_epochs_of_different_lengths(tmp_path):
     job = ScriptJob(tmp_path, ["python", "train.py"], strategy=AVERAGING, resume_loops=True).run()
     assert job.digests[0] == job.digests[1]
     assert "not all ranks have ended an epoch" in job.instrumentation.message
+
+
+@pytest.mark.parametrize(
+    ("framework", "program", "strategy", "method"),
+    [
+        ("trainer", ["hf_trainer.py"], POWER_SGD, "powerSGD"),
+        ("lightning", ["lightning_fit.py", "--devices=2"], AVERAGING, "modelAveraging"),
+    ],
+    ids=["trainer", "lightning"],
+)
+def test_killed_rank(tmp_path, framework, program, strategy, method):
+    settings = {"framework": framework, "strategy": strategy, "snapshot_every_steps": 7}
+    job = ScriptJob(tmp_path / "killed", with_fault("kill", 1, 26, *program), **settings).run(failures=1)
+    assert_same_result(job, ScriptJob(tmp_path, with_fault("none", 1, 26, *program), **settings).run())
+    assert job.reports.progress.strategy.method == method
+    job.assert_restored("memory", 21, repeated_steps=4)
+
+
+def test_lightning_averages_after_early_stop(tmp_path):
+    (tmp_path / "train.py").write_text(EARLY_STOP)
+    job = ScriptJob(tmp_path, ["python", "train.py"], framework="lightning", strategy=AVERAGING).run()
+    assert job.reports.progress.step == 9 and job.digests[0] == job.digests[1]
