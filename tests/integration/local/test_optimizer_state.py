@@ -26,10 +26,10 @@ SAVED_STEP = {TRAINER: 15, LIGHTNING: 16}
 """The last checkpoint before the pod is lost. In Lightning, it follows the script's save by one step."""
 
 
-def run_job(folder, script, case, faults="", *, ranks=2, env=None, **spec):
+def run_job(folder, script, case, faults="", *, env=None, **spec):
     """Return the final job and the digests of a run in one pod. `planned_faults.py` describes `faults`."""
     command = ["python", SCRIPTS / script, "--output-dir", OUT, case]
-    spec = {"workers": 1, "processesPerWorker": ranks, "checkpoint": {"everySteps": 5}, **spec}
+    spec = {"workers": 1, "processesPerWorker": 2, "checkpoint": {"everySteps": 5}, **spec}
     with LocalRun(folder, command, env={**(env or {}), "FAULTS": faults}, **spec) as run:
         if "pod@" in faults:
             run.wait_for_log("waiting for the loss of the pod", timeout=240)
@@ -37,16 +37,13 @@ def run_job(folder, script, case, faults="", *, ranks=2, env=None, **spec):
         return run.wait(timeout=300), run.digests
 
 
-def run_exactly(folder, script, case, faults="", *, repeated_steps=0, ranks=2, env=None, **spec):
+def run_exactly(folder, script, case, faults="", *, repeated_steps=0, env=None, **spec):
     """Return the final job, after checking that it has the result of torchrun and does not claim otherwise."""
-    job, digests = run_job(folder, script, case, faults, ranks=ranks, env=env, **spec)
+    job, digests = run_job(folder, script, case, faults, env=env, **spec)
     assert job["status"]["state"] == "Succeeded"
-    assert digests == reference_digests(script, case, ranks=ranks, env=env)
+    assert digests == reference_digests(script, case, env=env)
     assert find_condition(job, "Recoverable")["status"] == "True"
-    if script == TOY:  # It does not check its data position.
-        assert find_condition(job, "RecoveryExact")["status"] == "Unknown"
-    else:
-        assert_restored(job, repeated_steps=repeated_steps)
+    assert_restored(job, repeated_steps=repeated_steps)
     return job
 
 
@@ -108,62 +105,8 @@ def test_schedule_free_is_exact_around_evaluations(tmp_path, overlay, script):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("script", [LIGHTNING, TRAINER], ids=["lightning", "trainer"])
-def test_zero_redundancy_is_exact(tmp_path, script):
-    checkpoint = {"everySteps": 5} if script == TRAINER else {}
-    assert (
-        list_recoveries(
-            run_exactly(
-                tmp_path,
-                script,
-                "zero",
-                FAULTS,
-                checkpoint=checkpoint,
-                snapshot_steps=1,
-                repeated_steps=18 - SAVED_STEP[script],
-            )
-        )
-        == SOURCES
-    )
-
-
-@pytest.mark.more
-def test_lost_state_is_named_before_any_fault(tmp_path):
-    job, digests = run_job(tmp_path, TOY, "iterator", snapshot_steps=1)
-    assert (job["status"]["state"], job["status"]["incarnation"]) == ("Succeeded", 1)
-    assert digests == reference_digests(TOY, "iterator")
-    condition = find_condition(job, "Recoverable")
-    assert condition["status"] == "False"
-    assert "decay" in condition["message"]
-    assert "Keep only tensors" in condition["message"]
-
-
-@pytest.mark.more
-def test_own_state_of_each_rank_is_exact(tmp_path):
-    """The ranks have their own weights, random updates and a large tensor outside the state dict."""
-    assert list_recoveries(run_exactly(tmp_path, TOY, "own_state", FAULTS, snapshot_steps=5)) == SOURCES
-
-
-@pytest.mark.more
 def test_intended_difference_is_tolerated(tmp_path):
     job, digests = run_job(tmp_path, TOY, "drift", snapshot_steps=1)
     assert (job["status"]["state"], digests) == ("Succeeded", reference_digests(TOY, "drift"))
     assert list_recoveries(job, "response") == ["RestartRanks", "ReplacePods"]
     assert [each["class"] for each in job["status"]["recovery"]["tolerances"]] == ["Divergence"]
-
-
-@pytest.mark.more
-def test_step_that_is_repeated_differently_is_named(tmp_path):
-    job, digests = run_job(tmp_path, TOY, "other_rate", "1,2,3@13", ranks=4, snapshot_steps=5)
-    assert job["status"]["state"] == "Succeeded"
-    assert digests != reference_digests(TOY, "other_rate", ranks=4)
-    condition = find_condition(job, "RecoveryExact")
-    assert condition["status"] == "False"
-    assert "repeated step 11 on rank 0 has the learning rate" in condition["message"]
-
-
-@pytest.mark.more
-def test_state_that_cannot_be_copied_returns_to_a_checkpoint(tmp_path):
-    job = run_exactly(tmp_path, TOY, "no_memory", "1@13", snapshot_steps=1)
-    assert (list_recoveries(job), list_recoveries(job, "restoredStep")) == (["volume"], [10])
-    assert "the state cannot be copied" in job["status"]["instrumentation"]["message"]

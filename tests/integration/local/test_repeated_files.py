@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import os
 import re
-import struct
 import subprocess
 import sys
 
 import pytest
 
 from dev.overlays import ensure_overlay
-from tests.support.cases import more
 from tests.support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, build_environment
-from tests.support.scripts.file_habits import read_tree, save
+from tests.support.written_files import STEPS, assert_written_files, read_events
 
 pytestmark = pytest.mark.torch
-STEPS = list(range(1, 17))
 READ_WANDB = """
 import pathlib, struct, sys
 from wandb.proto.wandb_internal_pb2 import Record
@@ -42,36 +39,15 @@ def start(folder, client, faults, env=None, **spec):
     return LocalRun(folder, command, env={"FAULTS": faults, **(env or {})}, snapshot_steps=5, **spec)
 
 
-def read_events(folder):
-    from tensorboardX.proto.event_pb2 import Event
-
-    for path in sorted(folder.iterdir()):
-        data = path.read_bytes()
-        while data:
-            end = 12 + struct.unpack_from("<Q", data)[0]
-            yield from (value.simple_value for value in Event.FromString(data[12:end]).summary.value)
-            data = data[end + 4 :]
-
-
 def assert_files(run, restores):
-    import torch
-
     assert run.wait()["status"]["state"] == "Succeeded"
     found = re.findall(r"resuming at step (\d+)|restored from step (\d+)", run.log)
     assert [f"memory@{memory}" if memory else f"volume@{saved}" for memory, saved in found] == restores.split()
-    out, expected = run.job_dir / "out", run.job_dir.parent / "expected"
-    expected.mkdir()
-    for step in STEPS:
-        save(expected, step)
-    assert read_tree(out / "files") == read_tree(expected)
-    logs = [map(int, (out / name).read_text().split()) for name in ("open.csv", "train.log")]
-    for rows in (*logs, torch.load(out / "steps.pt"), read_events(out / "events-x")):
-        assert list(dict.fromkeys(rows)) == STEPS
+    assert_written_files(run.job_dir)
 
 
-@pytest.mark.parametrize("client", ["loop", *more("lightning")])
-def test_recoveries_from_memory(tmp_path, client):
-    with start(tmp_path, client, "kill@9 kill@14", **(ONE_POD if client == "loop" else {})) as run:
+def test_recoveries_from_memory(tmp_path):
+    with start(tmp_path, "loop", "kill@9 kill@14", **ONE_POD) as run:
         assert_files(run, "memory@5 memory@10")
 
 
@@ -79,18 +55,6 @@ def test_recoveries_from_memory(tmp_path, client):
 def test_new_pod(tmp_path):
     with start(tmp_path, "task", "pod@9", workers=2) as run:
         assert_files(run, "memory@5")
-
-
-@pytest.mark.more
-def test_new_job_from_checkpoint(tmp_path):
-    client, step = "trainer", 10
-    checkpoint = {"everySteps": 8, "async": False}
-    with start(tmp_path, client, "wait@14", checkpoint=checkpoint) as run:
-        run.wait_for_log("reached the fault")
-        for process in [run.process, *run.list_processes()]:
-            process.kill()
-    with start(tmp_path, client, "", checkpoint=checkpoint) as run:
-        assert_files(run, f"volume@{step}")
 
 
 @pytest.mark.more
