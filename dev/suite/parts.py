@@ -157,7 +157,7 @@ _CLIENTS = Selection(
         f"{_LOCAL[0]}/test_transformers.py::test_repeated_steps_are_logged_evaluated_and_saved_once",
         f"{_LOCAL[0]}/test_lightning.py::test_steps_since_the_snapshot_are_repeated",
         f"{_LOCAL[0]}/test_loops.py::test_steps_since_the_snapshot_are_repeated",
-        f"{_LOCAL[0]}/test_protect.py::test_kills_in_and_after_the_block[engine]",
+        f"{_LOCAL[0]}/test_protect.py::test_kills_in_and_after_the_block",
     )
 )
 _TASKS = Selection((*_GLOO, "tests/unit/runtime/distributed"), _CI)

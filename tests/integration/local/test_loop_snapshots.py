@@ -12,7 +12,6 @@ from tests.support.harness.local_run import (
     SCRIPTS,
     LocalRun,
     assert_restored,
-    count_repeated_steps,
     reference_digests,
 )
 
@@ -20,11 +19,11 @@ pytestmark = pytest.mark.torch
 SCRIPT = SCRIPTS / "loop_snapshots.py"
 
 
-def run_loop(folder, kind, faults, snapshot_steps, *, seconds=0.05, recovery=None, **spec):
+def run_loop(folder, kind, faults, snapshot_steps, *, recovery=None, **spec):
     recovery = {"resumeLoops": True, **(recovery or {})}
     if kind == "local_steps":  # The faults count the restarts, and replicas that begin to differ would add one.
         recovery["rules"] = [{"onReason": "Divergence", "action": "Warn"}]
-    env = {"FAULTS": faults, "STEP_SECONDS": str(seconds)}
+    env = {"FAULTS": faults, "STEP_SECONDS": "0.05"}
     with LocalRun(
         folder,
         ["python", SCRIPT, "--output-dir", OUT, kind],
@@ -47,14 +46,6 @@ def assert_exact(run, kind, *, repeated_steps, ranks=2):
     assert_restored(run.job, repeated_steps=repeated_steps)
 
 
-@pytest.mark.more
-def test_average_recovers_with_default_interval(tmp_path):
-    run = run_loop(tmp_path, "average", "kill@250", None, seconds=0.02, workers=2)
-    ((source, step),) = list_restores(run)
-    assert source == "memory" and 0 < step < 250
-    assert_exact(run, "average", repeated_steps=count_repeated_steps(restored=step, completed=249))
-
-
 def test_error_deadlock_and_lost_pod_recover_from_memory(tmp_path):
     """The ranks have different weights by the time that a pod is lost."""
     faults = "raise@8 deadlock@13 pod@19"
@@ -69,25 +60,6 @@ def test_unseeded_frozen_layer_of_one_rank_falls_back_once(tmp_path):
     assert list_restores(run)[-1] == ("volume", 6) and "frozen weights" in run.status["recovery"]["last"]["fallback"]
     assert run.status["recovery"]["snapshot"]["bytes"] > 4 * 2100 * 2100, "later snapshots copy the layer"
     assert_exact(run, "frozen", ranks=1, repeated_steps=2)
-
-
-@pytest.mark.more
-def test_snapshot_wins_over_newer_save(tmp_path):
-    """The script's scheduler first changes after the first snapshot, and its last save leaves no epoch to run."""
-    run = run_loop(tmp_path, "own_resume", "kill@saved6 kill@saved24", 5, **ONE_POD)
-    first, second = list_restores(run)
-    assert first == ("memory", 5) and second[0] == "memory" and second[1] >= 20
-    assert_exact(run, "own_resume", repeated_steps=count_repeated_steps(restored=second[1], completed=24))
-    assert not list(run.job_dir.rglob("kept-*/**/*.pt")) and "before its last save" not in run.log
-
-
-@pytest.mark.more
-def test_checkpoint_follows_save_and_wins_over_next_one(tmp_path):
-    run = run_loop(tmp_path, "own_resume", "pod@saved12", None, checkpoint={"async": False}, **ONE_POD)
-    ((source, step),) = list_restores(run)
-    assert source == "volume" and 6 < step < 12
-    assert run.condition("RecoveryExact")["status"] == "True", "the volume has the steps after a checkpoint"
-    assert_exact(run, "own_resume", repeated_steps=12 - step)
 
 
 FAILS_IN_SYNC = """

@@ -47,24 +47,6 @@ def test_steps_since_the_snapshot_are_repeated(tmp_path):
     assert restores == ["memory 6", "memory 12", "checkpoint 15"]
 
 
-SHAPES = {
-    "iterator": ("1:forward:4 0:evaluation:8 1:update:11 pod:forward:18", [3, 8, 10], 15),
-    "prefetcher": ("1:forward:3 0:update:6 1:forward:9 pod:forward:18", [2, 5, 8], 15),
-    "critic": ("1:forward:5 0:forward:9 1:update:12 0:update:16 pod:forward:23", [4, 8, 11, 15], 20),
-    "accelerate": ("1:forward:3 0:update:6 1:evaluation:8 pod:forward:18", [2, 5, 8], 15),
-    "fabric": ("1:forward:3 0:update:6 1:evaluation:8 pod:forward:18", [2, 5, 8], 15),
-}
-"""For each kind of loop: its faults, the steps of the restored snapshots, and the step of the restored checkpoint."""
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("kind", SHAPES)
-def test_loop_continues_exactly(tmp_path, kind):
-    faults, snapshots, checkpoint = SHAPES[kind]
-    restores = recover(tmp_path, kind, faults, snapshot_steps=1, repeated_steps=2)
-    assert restores == [*(f"memory {step}" for step in snapshots), f"checkpoint {checkpoint}"]
-
-
 WITH_METRICS = """
 import os, signal, sys, time
 import torch, torch.distributed as dist
@@ -141,53 +123,6 @@ def test_loop_that_is_not_found_is_named_early(tmp_path):
     assert "disttrain_runtime.protect()" in run.condition("Recoverable")["message"]
     assert run.condition("RecoveryExact")["reason"] == "MayHaveStartedOver"
     assert "training may have started from the beginning" in run.log
-
-
-ENGINE = """
-import os, signal, torch, torch.distributed as dist
-import state
-
-def train_epoch(epoch):
-    for _ in range(4):
-        state.optimizer.zero_grad()
-        (state.model(torch.randn(2, 4)) * state.step).square().mean().backward()
-        if (state.step, dist.get_rank(), os.environ.get("DISTTRAIN_INCARNATION")) == (6, 1, os.environ.get("DIES", "")):
-            os.kill(os.getpid(), signal.SIGKILL)
-        state.optimizer.step()
-        state.step += 1
-"""
-MAIN = """
-import torch, torch.distributed as dist
-import engine, state
-
-dist.init_process_group("gloo")
-torch.manual_seed(0)
-state.model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
-state.optimizer = torch.optim.Adam(state.model.parameters(), 0.1)
-for epoch in range(3):
-    engine.train_epoch(epoch)
-digest = hash(tuple(state.model.module.weight[0].tolist())) % 2**32
-if dist.get_rank() == 0:
-    probe = torch.nn.Linear(1, 1)
-    optimizer = torch.optim.SGD(probe.parameters())
-    for _ in range(2):
-        optimizer.step()
-print(f"final rank={dist.get_rank()} world=2 step={state.step} digest={digest}\\n", end="")
-"""
-
-
-@pytest.mark.more
-def test_state_in_other_modules_and_loop_of_one_rank(tmp_path):
-    (tmp_path / "state.py").write_text("step = 0\n")
-    (tmp_path / "engine.py").write_text(ENGINE)
-    script = write_script(tmp_path, MAIN)
-    with LocalRun(
-        tmp_path, ["python", script], env={"DIES": "1"}, recovery={"resumeLoops": True}, snapshot_steps=1, **ONE_POD
-    ) as run:
-        status = run.wait()["status"]
-    assert list_restores(run) == ["memory 6"]
-    assert run.digests == reference_digests(script)
-    assert "not all ranks have entered the loop" in status["instrumentation"]["message"]
 
 
 UNSEEDED = """

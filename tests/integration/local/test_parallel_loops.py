@@ -1,39 +1,33 @@
-"""Own loops whose ranks hold different parameters: pipelines, experts, tensor parallelism and meshes."""
+"""An own loop whose mesh spans two pods survives a killed rank, the loss of both pods and a suspension."""
 
 from __future__ import annotations
 
-import hashlib
 import signal
-import subprocess
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 pytest.importorskip("torch")
 
-from safetensors.torch import load_file
 
-from support.harness.local_run import CLI, SCRIPTS, LocalRun, assert_restored, build_environment, reference_digests
+from support.harness.local_run import SCRIPTS, LocalRun, assert_restored, reference_digests
+from support.scenarios.loops import assert_export
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(600)]
 
 SCRIPT = SCRIPTS / "parallel_loop.py"
+ARGUMENTS = ["--layout=tensor", "--data-parallel=fsdp"]
 
 
-def list_arguments(case: str) -> list[str]:
-    return [f"--{name}={value}" for name, value in zip(("layout", "data-parallel"), case.split("+"), strict=False)]
-
-
-def start(folder: Path, case: str, pauses: str = "", **spec: Any) -> LocalRun:
-    defaults = {
+def start(folder: Path, pauses: str) -> LocalRun:
+    spec = {
         "workers": 2,
-        "processesPerWorker": 2 if "+" in case else 1,
+        "processesPerWorker": 2,
         "recovery": {"resumeLoops": True},
         "checkpoint": {"everySteps": 20, "async": False, "resume": "Always"},
     }
-    command = ["python", str(SCRIPT), *list_arguments(case)]
-    return LocalRun(folder, command, env={"PAUSES": pauses, "MARKS": str(folder)}, **defaults | spec)
+    command = ["python", str(SCRIPT), *ARGUMENTS]
+    return LocalRun(folder, command, env={"PAUSES": pauses, "MARKS": str(folder)}, snapshot_steps=5, **spec)
 
 
 def suspend_at(run: LocalRun, step: int) -> None:
@@ -57,34 +51,10 @@ def assert_exact(run: LocalRun, method: str, step: int) -> None:
     assert run.condition("Recoverable")["status"] == "True"
 
 
-def assert_export(run: LocalRun, prefixes: list[tuple[str, ...]] | None) -> None:
-    """Assert that the tensors with `prefixes[r]` are those of rank r, or else that the export is refused."""
-    target = run.job_dir.with_name("model")
-    command = [*CLI, "export", str(run.job_dir), str(target)]
-    result = subprocess.run(command, env=build_environment(), capture_output=True, text=True, check=False)
-    if prefixes is None:
-        assert result.returncode and "the ranks have different values of" in result.stderr
-        assert not (target / "model.safetensors").exists()
-        return
-    assert result.returncode == 0, result.stderr
-    weights = sorted(load_file(target / "model.safetensors").items())
-    for rank, own in enumerate(prefixes):
-        values = [tensor.tolist() for name, tensor in weights if name.startswith(own)]
-        assert hashlib.sha256(repr(values).encode()).hexdigest()[:16] == run.digests[rank]
-
-
-EXPORTED = {
-    "stages": [("stages.0.",), ("stages.1.",)],
-    "interleaved": [("stages.0.", "stages.2."), ("stages.1.", "stages.3.")],
-    "tensor": [("up.", "down.", "decay")],
-}
-
-
 @pytest.mark.more
-@pytest.mark.parametrize("case", ["stages", "interleaved", "tensor+fsdp", "manual-tensor+ddp"])
-def test_recovers_from_each_source(tmp_path: Path, case: str) -> None:
-    expected = reference_digests(SCRIPT, *list_arguments(case), ranks=4 if "+" in case else 2)
-    with start(tmp_path, case, "10 25 32", snapshot_steps=5) as run:
+def test_recovers_from_each_source(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    expected = reference_digests(SCRIPT, *ARGUMENTS, ranks=4)
+    with start(tmp_path, "10 25 32") as run:
         run.wait_for_log("paused at 10")
         run.kill_rank(1)
         (tmp_path / "go-10").touch()
@@ -97,26 +67,10 @@ def test_recovers_from_each_source(tmp_path: Path, case: str) -> None:
         run.wait_for_log("paused at 32")
         assert_exact(run, "Checkpoint", 20)
         suspend_at(run, 32)
-    with start(tmp_path, case, "32", snapshot_steps=5) as run:
+    with start(tmp_path, "32") as run:
         job = run.wait()
     assert job["status"]["state"] == "Succeeded"
     assert "paused at 32" not in run.log
     assert_restored(job, repeated_steps=0)
     assert run.digests == expected
-    assert_export(run, EXPORTED.get(case.partition("+")[0]))
-
-
-@pytest.mark.more
-def test_refuses_another_partition(tmp_path: Path) -> None:
-    """The ranks have equal shapes and equal initial weights, so only training shows that they differ."""
-    case = "equal-experts"
-    recovery = {"resumeLoops": True}
-    with start(tmp_path, case, "12", recovery=recovery, snapshot_steps=None) as run:
-        suspend_at(run, 12)
-    with start(tmp_path, case, workers=1, processesPerWorker=1, snapshot_steps=5) as run:
-        assert run.wait()["status"]["state"] == "Failed"
-        assert "2 ranks have saved cannot be loaded by 1" in run.condition("Failed")["message"]
-    with start(tmp_path, case, "12", recovery=recovery, snapshot_steps=None) as run:
-        assert_restored(run.wait(), repeated_steps=0)
-    assert "paused at 12" not in run.log
-    assert run.digests == reference_digests(SCRIPT, *list_arguments(case))
+    assert_export(run.job_dir, run.digests, [("up.", "down.", "decay")], capfd)

@@ -101,6 +101,7 @@ class ScriptJob:
         self._incarnation = self._damaged_step = 0
         self._log = folder / f"{self._worker.job_uid}.log"
         self._log.touch()
+        self._running: list[_Rank] = []
 
     @property
     def log(self) -> str:
@@ -177,13 +178,18 @@ class ScriptJob:
                 connect = _start_fork_server(self._framework).connect_to_new_process
                 stack.enter_context(mock.patch.object(forkserver, "connect_to_new_process", connect))
                 pod["PYTHONPATH"] = _build_search_path(self._framework)
-            ranks = [
+            ranks = self._running = [
                 stack.enter_context(closing(_Rank(spec.argv, {**spec.environment, **pod}, self._log)))
                 for spec in build_rank_specs(self._worker, members, 0, self._env)
             ]
             has_succeeded = self._supervise(ranks, until)
         assert not self._framework or "preloading is off" not in self.log, "each rank imports the framework again"
         return has_succeeded
+
+    def signal_ranks(self, number: int, *ranks: int) -> None:
+        """Send a signal to these ranks, or else to all. Call it from the `until` of `start`."""
+        for rank in ranks or range(self._ranks):
+            os.kill(self._running[rank].process.pid, number)
 
     def _supervise(self, ranks: list[_Rank], until: Callable[[], object]) -> bool:
         deadline = time.monotonic() + 2 * DEADLINE

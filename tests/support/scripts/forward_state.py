@@ -1,6 +1,7 @@
 """A model that counts its forward passes in every kind of state, under Lightning or a Trainer with FSDP2.
 
-With FAULTS set to a folder, rank 1 is killed in step 4, rank 0 in step 7, and their pod in step 11.
+With FAULTS set to a folder, rank 1 is killed in step 4, and rank 0 in steps 7 and 11. With KILLS_POD, the last
+fault also kills their pod.
 """
 
 import argparse
@@ -51,7 +52,7 @@ class Net(nn.Module):
         self.own = 0.5 * self.own + x.mean()
         step = int(self.small[0])
         if "FAULTS" in os.environ and os.environ["RANK"] in {4: "1", 7: "0", 11: "0"}.get(step, ""):
-            kill_once(Path(os.environ["FAULTS"], f"fault-{step}"), with_pod=step == 11)
+            kill_once(Path(os.environ["FAULTS"], f"fault-{step}"), with_pod=step == 11 and "KILLS_POD" in os.environ)
         loss = nn.functional.mse_loss(self.layer(x) + self.own + sum(self.count().values()) / 50, labels)
         if step > 1:  # A task warms up with the initial state at each start.
             print(

@@ -3,7 +3,8 @@
     python own_loops.py --output-dir DIR KIND
 
 FAULTS is a list of RANKS:PLACE:STEP, such as "1:forward:5 0+1:evaluation:8". Each kills these ranks once. The places
-are forward (before the step's update), update (right after it) and evaluation. RANKS may also be "pod".
+are forward (before the step's update), update (right after it) and evaluation. RANKS may also be "pod", or
+"wait", with which rank 0 waits to be killed.
 """
 
 import argparse
@@ -34,10 +35,13 @@ def inject(place, step):
     for fault in os.environ.get("FAULTS", "").split():
         ranks, *where = fault.split(":")
         marker = options.output_dir / f"{fault}-{RANK}"
-        if where == [place, str(step)] and str(RANK) in ranks.replace("pod", "0").split("+") and not marker.exists():
+        victims = ["0"] if ranks in ("pod", "wait") else ranks.split("+")
+        if where == [place, str(step)] and str(RANK) in victims and not marker.exists():
             options.output_dir.mkdir(exist_ok=True)
             marker.touch()
             print(f"fault: {fault}", flush=True)
+            if ranks == "wait":
+                time.sleep(3600)
             if ranks == "pod":  # The path is /proc/PID/fd/NUMBER, with the PID of the agent.
                 time.sleep(0.5)  # The step history reaches the volume in the background.
                 os.kill(int(os.environ["DISTTRAIN_HEARTBEAT_FILE"].split("/")[2]), signal.SIGKILL)

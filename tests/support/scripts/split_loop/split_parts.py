@@ -1,4 +1,4 @@
-"""The model and the data of `main.py`. Edit that file too after a change, because its text keys the reference run."""
+"""The model and the data of `main.py`."""
 
 import torch
 from torch.utils.data import DataLoader

@@ -1,0 +1,113 @@
+"""A loop keeps its weights after an edit, and on another number of ranks."""
+
+import re
+import shutil
+
+import pytest
+
+from disttrain_contract.env import CheckpointConfig
+from disttrain_contract.messages import Failure, FailureClass, RecoveryReport
+from support.harness.local_run import SCRIPTS
+from support.harness.script_job import ScriptJob, run_plain, save_every
+from support.scenarios.loops import list_not_restored
+
+pytestmark = [pytest.mark.torch, pytest.mark.more]
+SCRIPT = SCRIPTS / "loop_changes.py"
+TYPO = {"in model.parameters()]": "in modle.parameters()]", "LR = ": "\n\nLR = "}
+BUG = {"reach(step)": "reach(step)\n        assert step != 14"}
+NO_SEED = {"model = nn.Seq": "torch.seed()\nmodel = nn.Seq"}
+BREAK = {"\nweights = ": "\n    if step == 20:\n        break\nweights = "}
+INNER_LOOP = {"(model(batch) - 1)": "for _ in range(1):\n            (model(batch) - 1)"}
+
+
+def submit(folder, edits=None, *, kind="", **settings):
+    source = SCRIPT.read_text()
+    for old, new in (edits or {}).items():
+        assert old in source
+        source = source.replace(old, new)
+    (folder / "train.py").write_text(source)
+    shutil.copy(SCRIPTS / "planned_faults.py", folder)
+    settings.setdefault("checkpoint", CheckpointConfig(every_steps=1000, resume="Always"))
+    return ScriptJob(folder, ["python", "train.py", f"--kind={kind}"], resume_loops=True, **settings)
+
+
+def fail_after_step_13(folder, **options):
+    assert not submit(folder, BUG, checkpoint=save_every(13), **options).start()
+
+
+def list_steps(job):
+    return list(map(int, re.findall(r"computing (\d+)", job.log)))
+
+
+def assert_epoch_restarted(job, cause):
+    assert f"{cause}, so the interrupted epoch starts again" in str(list_not_restored(job))
+    for report in job.reports.of(RecoveryReport):
+        assert {"weights and buffers", "optimizer state"} <= {*report.checked} and not report.difference
+
+
+def test_fixed_typo_after_unseeded_loop_with_break(tmp_path):
+    assert not submit(tmp_path, TYPO | NO_SEED | BREAK, ranks=1).start()
+    job = submit(tmp_path, NO_SEED | BREAK, ranks=1).run()
+    assert list_steps(job) == [] and "step=20" in job.log
+
+
+def test_edit_inside_the_loop_resumes_exactly(tmp_path):
+    fail_after_step_13(tmp_path)
+    job = submit(tmp_path, require_exact=True).run()
+    assert (list_steps(job), job.digests) == ([*range(14, 31)], run_plain(tmp_path, ["python", SCRIPT]).digests)
+    job = submit(tmp_path, {"LR = 0.01": "LR = 0.005", "range(3)": "range(4)"}).run()
+    assert list_steps(job) == [*range(31, 41)] and "computing 31 at 0.005" in job.log
+    assert "param_groups[0].lr" in str(job.recovery)
+
+
+def test_other_structure_starts_the_epoch_again(tmp_path):
+    fail_after_step_13(tmp_path)
+    refused = submit(tmp_path, INNER_LOOP, require_exact=True)
+    assert not refused.start()
+    assert {each.failure_class for each in refused.reports.of(Failure)} - {FailureClass.NETWORK} == {
+        FailureClass.INEXACT
+    }
+    job = submit(tmp_path, INNER_LOOP).run()
+    assert job.digests == run_plain(tmp_path, ["python", SCRIPT, "--repeat-after=13"]).digests
+    assert_epoch_restarted(job, "the structure of the loops has changed")
+
+
+def test_fewer_ranks_continue(tmp_path):
+    fail_after_step_13(tmp_path, ranks=2, kind="one-cycle")
+    job = submit(tmp_path, ranks=1, kind="one-cycle").run()
+    assert list_steps(job) == [*range(14, 54)] and "step=53" in job.log
+    assert "global batch from 8 to 4" in job.instrumentation.message
+    assert_epoch_restarted(job, "the number of ranks has changed")
+    assert len(job.digests) == len(list_not_restored(job)) == 1
+
+
+WITHOUT_EPOCHS = """
+import torch
+from planned_faults import reach
+
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(torch.distributed.get_rank())
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+loader = torch.utils.data.DataLoader(torch.ones(20, 1))
+for step, _ in zip(range(1, 17), loader):
+    assert step < 7 or torch.distributed.get_world_size() == 2
+    reach(step)
+    print(f"computing {step} with {torch.rand(1).item()}\\n", end="", flush=True)
+    optimizer.zero_grad()
+    model(torch.ones(1)).backward()
+    optimizer.step()
+torch.distributed.barrier()
+torch.distributed.destroy_process_group()
+"""
+
+
+def test_loop_without_epochs_keeps_its_step(tmp_path):
+    edits = {SCRIPT.read_text(): WITHOUT_EPOCHS}
+    assert not submit(tmp_path, edits, ranks=1, checkpoint=save_every(6)).start()
+    settings = {"checkpoint": CheckpointConfig(every_steps=1000), "snapshot_every_steps": 5}
+    job = submit(tmp_path, edits, env={"FAULTS": "1@14"}, **settings).run(failures=1)
+    assert {*list_steps(job)} == {*range(7, 17)} and job.reports.progress.step == 16
+    assert len({*re.findall(r"computing \d+ with (\S+)", job.log)}) == 20, "each rank draws its own numbers"
+    assert job.restores == ["volume 6", "memory 10"]
+    assert_epoch_restarted(job, "the number of ranks has changed")
