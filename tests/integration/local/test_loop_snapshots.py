@@ -7,7 +7,6 @@ import re
 import pytest
 
 from tests.support.harness.local_run import (
-    ONE_POD,
     OUT,
     SCRIPTS,
     LocalRun,
@@ -60,40 +59,3 @@ def test_unseeded_frozen_layer_of_one_rank_falls_back_once(tmp_path):
     assert list_restores(run)[-1] == ("volume", 6) and "frozen weights" in run.status["recovery"]["last"]["fallback"]
     assert run.status["recovery"]["snapshot"]["bytes"] > 4 * 2100 * 2100, "later snapshots copy the layer"
     assert_exact(run, "frozen", ranks=1, repeated_steps=2)
-
-
-FAILS_IN_SYNC = """
-import os, torch, torch.distributed as dist
-from disttrain_runtime.recovery.session import TrainingSession
-
-sync = TrainingSession.sync
-
-def fail_once(session):
-    if (session.step, os.environ["RANK"], os.environ["DISTTRAIN_INCARNATION"]) == (10, "1", "1"):
-        raise ArithmeticError("a planned error")
-    sync(session)
-
-TrainingSession.sync = fail_once
-"""
-
-
-@pytest.mark.more
-def test_caught_error_of_sync_point_ends_the_rank(tmp_path):
-    (tmp_path / "train.py").write_text(FAILS_IN_SYNC + SCRIPT.read_text())
-    recovery = {"resumeLoops": True}
-    with LocalRun(
-        tmp_path, ["python", "train.py", "short_epochs"], recovery=recovery, snapshot_steps=5, **ONE_POD
-    ) as run:
-        run.wait()
-    assert "skipping an epoch after ArithmeticError" in run.log and list_restores(run) == [("memory", 5)]
-    assert_exact(run, "short_epochs", repeated_steps=5)
-
-
-@pytest.mark.more
-def test_own_iterators_in_local_variables(tmp_path):
-    command = ["python", SCRIPTS / "own_iterator.py"]
-    with LocalRun(tmp_path, command, recovery={"resumeLoops": True}, snapshot_steps=5, workers=1) as run:
-        job = run.wait()
-    assert list_restores(run) == [("memory", 10)]
-    assert run.digests == reference_digests("own_iterator.py", ranks=1)
-    assert_restored(job, repeated_steps=3)

@@ -1,4 +1,4 @@
-"""State in the objects of libraries, in hooks and in further optimizers is restored, or the status reports it."""
+"""State in the objects of libraries for reinforcement learning is restored."""
 
 from __future__ import annotations
 
@@ -8,16 +8,13 @@ import re
 import pytest
 
 from dev.overlays import ensure_overlay
-from tests.support.cases import more
 from tests.support.harness.local_run import ONE_POD, OUT, SCRIPTS, LocalRun, build_environment, reference_digests
 
 pytestmark = pytest.mark.torch
 LOOP, FRAMEWORKS = SCRIPTS / "reachable_state.py", SCRIPTS / "reachable_state_frameworks.py"
 
 
-def add_libraries(case):
-    if case not in ("simulator", "prioritized_replay", "trainer", "lightning"):
-        return {}
+def add_libraries():
     return {"PYTHONPATH": f"{ensure_overlay('reinforcement')}{os.pathsep}{build_environment()['PYTHONPATH']}"}
 
 
@@ -25,7 +22,7 @@ def recover(folder, script, case, **spec):
     recovery = {"resumeLoops": script == LOOP}
     command = ["python", script, "--output-dir", OUT, case]
     with LocalRun(
-        folder, command, env={"FAULTS": "0@19", **add_libraries(case)}, recovery=recovery, snapshot_steps=5, **spec
+        folder, command, env={"FAULTS": "0@19", **add_libraries()}, recovery=recovery, snapshot_steps=5, **spec
     ) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
     assert re.findall(r"resuming at step (\d+)", run.log) == ["15"]
@@ -38,28 +35,14 @@ def assert_exact(run, expected):
         assert run.condition(kind)["status"] == "True", run.condition(kind)
 
 
-@pytest.mark.parametrize(
-    "case",
-    [
-        *more("library_state", "only_in_backward", "periodic_averaging", "second_optimizer"),
-        pytest.param("simulator", marks=pytest.mark.release),
-        pytest.param("prioritized_replay", marks=pytest.mark.release),
-    ],
-)
+@pytest.mark.release
+@pytest.mark.parametrize("case", ["simulator", "prioritized_replay"])
 def test_loop_is_exact(case, tmp_path):
-    assert_exact(recover(tmp_path, LOOP, case, **ONE_POD), reference_digests(LOOP, case, env=add_libraries(case)))
+    assert_exact(recover(tmp_path, LOOP, case, **ONE_POD), reference_digests(LOOP, case, env=add_libraries()))
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("framework", ["trainer", "lightning"])
 def test_framework_is_exact(framework, tmp_path):
     run = recover(tmp_path, FRAMEWORKS, framework, workers=1)
-    assert_exact(run, reference_digests(FRAMEWORKS, framework, ranks=1, env=add_libraries(framework)))
-
-
-@pytest.mark.more
-def test_lost_state_is_reported(tmp_path):
-    run = recover(tmp_path, LOOP, "second_hook", **ONE_POD)
-    assert run.digests != reference_digests(LOOP, "second_hook"), "the case has become exact"
-    assert run.condition("RecoveryExact")["status"] == "False"
-    assert re.search("after a failure, .*the hooks of", run.log)
+    assert_exact(run, reference_digests(FRAMEWORKS, framework, ranks=1, env=add_libraries()))

@@ -2,14 +2,13 @@
 
     python library_habits.py --output-dir DIR KIND
 
-FAULT is kill or pod. It strikes once, before the backward pass of step 19.
+With KILL, rank 1 is killed once, before the backward pass of step 19.
 """
 
 import argparse
 import hashlib
 import os
 import signal
-import time
 from pathlib import Path
 
 import torch
@@ -32,11 +31,8 @@ model = nn.parallel.DistributedDataParallel(nn.Sequential(nn.Linear(8, 8), nn.Ta
 
 
 def compute_loss(batch, step):
-    fault = os.environ.get("FAULT")
-    if fault and (RANK, step, os.environ["TORCHELASTIC_RESTART_COUNT"]) == (1, 19, "0"):
-        time.sleep(0.5)  # The step history and the status are written in the background.
-        agent = int(os.environ["DISTTRAIN_HEARTBEAT_FILE"].split("/")[2])
-        os.kill(agent if fault == "pod" else os.getpid(), signal.SIGKILL)
+    if os.environ.get("KILL") and (RANK, step, os.environ["TORCHELASTIC_RESTART_COUNT"]) == (1, 19, "0"):
+        os.kill(os.getpid(), signal.SIGKILL)
     return (model(batch[0]) - batch[1]).pow(2).mean()
 
 

@@ -1,4 +1,4 @@
-"""A function that trains from iterators of the script's own class. Rank 0 is killed once, after step 13."""
+"""A function that trains from iterators of the script's own class. With KILL, it is killed once, after step 13."""
 
 import hashlib
 import os
@@ -44,7 +44,7 @@ def train(model):
     step = 0
     for _ in range(3):
         for item in looped:
-            if step == 13 and os.environ.get("DISTTRAIN_INCARNATION") == "1":
+            if step == 13 and os.environ.get("KILL") and os.environ.get("DISTTRAIN_INCARNATION") == "1":
                 os.kill(os.getpid(), signal.SIGKILL)
             inputs = item + next(advanced) + called.take() + loaded.take()
             optimizer.zero_grad()

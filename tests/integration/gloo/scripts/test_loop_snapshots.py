@@ -48,3 +48,34 @@ def test_checkpoint_follows_save_and_wins_over_next_one(tmp_path):
     step = job.run().recovery.step
     assert job.restores == [f"volume {step}"] and 6 < step < 12
     assert_exact(job, "own_resume", repeated_steps=[12 - step])
+
+
+FAILS_IN_SYNC = """
+import os, torch, torch.distributed as dist
+from disttrain_runtime.recovery.session import TrainingSession
+
+sync = TrainingSession.sync
+
+def fail_once(session):
+    if (session.step, os.environ["RANK"], os.environ["DISTTRAIN_INCARNATION"]) == (10, "1", "1"):
+        raise ArithmeticError("a planned error")
+    sync(session)
+
+TrainingSession.sync = fail_once
+"""
+
+
+def test_caught_error_of_sync_point_ends_the_rank(tmp_path):
+    (tmp_path / "train.py").write_text(FAILS_IN_SYNC + SCRIPT.read_text())
+    command = ["python", "train.py", "short_epochs"]
+    job = ScriptJob(tmp_path, command, resume_loops=True, snapshot_every_steps=5).run(failures=1)
+    assert "skipping an epoch after ArithmeticError" in job.log and job.restores == ["memory 5"]
+    assert_exact(job, "short_epochs", repeated_steps=[5])
+
+
+def test_own_iterators_in_local_variables(tmp_path):
+    command = ["python", SCRIPTS / "own_iterator.py"]
+    job = ScriptJob(tmp_path, command, ranks=1, env={"KILL": "1"}, resume_loops=True, snapshot_every_steps=5)
+    assert job.run(failures=1).restores == ["memory 10"]
+    assert job.digests == run_plain(tmp_path, command, ranks=1).digests
+    assert_all_restored(job, repeated_steps=[3])

@@ -1,12 +1,10 @@
 """A fused optimizer needs its state in the memory format of the parameters, which digests of values do not see."""
 
-from __future__ import annotations
-
 import re
 
 import pytest
 
-from tests.support.harness.local_run import LocalRun
+from support.harness.script_job import ScriptJob, save_every
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
@@ -36,22 +34,11 @@ def build():
 
 
 def test_task_with_channels_last_resumes_exactly(tmp_path):
+    settings = {"entrypoint": "train:build", "recovers_from_memory": False, "checkpoint": save_every(4)}
     results = []
-    for step in ("0", "6"):
-        folder = tmp_path / step
-        folder.mkdir()
-        (folder / "train.py").write_text(PROGRAM)
-        checkpoint = {"everySteps": 4, "async": False}
-        with LocalRun(
-            folder,
-            env={"KILL_STEP": step},
-            workers=1,
-            recovery={"fromMemory": False},
-            checkpoint=checkpoint,
-            snapshot_steps=None,
-            entrypoint="train:build",
-        ) as run:
-            run.wait()
-        results.append(re.findall(r"RESULT (.*)", run.log))
-    assert "restored from step 4" in run.log
+    for step, failures in (("0", 0), ("6", 1)):
+        job = ScriptJob(tmp_path / step, [], ranks=1, env={"KILL_STEP": step}, **settings)
+        (job.folder / "train.py").write_text(PROGRAM)
+        results.append(re.findall(r"RESULT (.*)", job.run(failures).log))
+    assert job.restores == ["volume 4"]
     assert results[0] == results[1] != []

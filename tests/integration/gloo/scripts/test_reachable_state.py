@@ -1,0 +1,33 @@
+"""State in the objects of libraries, in hooks and in further optimizers is restored, or the ranks report it."""
+
+import re
+
+import pytest
+
+from support.harness.local_run import OUT, SCRIPTS
+from support.harness.script_job import ScriptJob, run_plain
+from support.scenarios.loops import assert_all_restored, find_unrecoverable
+
+pytestmark = [pytest.mark.torch, pytest.mark.more]
+
+
+def recover(folder, case):
+    """Return a job that has failed in step 19, and its control."""
+    command = ["python", SCRIPTS / "reachable_state.py", "--output-dir", OUT, case]
+    job = ScriptJob(folder, command, env={"FAULTS": "0@19"}, resume_loops=True, snapshot_every_steps=5)
+    assert job.run(failures=1).restores == ["memory 15"]
+    return job, run_plain(folder, command)
+
+
+@pytest.mark.parametrize("case", ["library_state", "only_in_backward", "periodic_averaging", "second_optimizer"])
+def test_loop_is_exact(case, tmp_path):
+    job, control = recover(tmp_path, case)
+    assert job.digests == control.digests and find_unrecoverable(job) == ()
+    assert_all_restored(job, repeated_steps=[3])
+
+
+def test_lost_state_is_reported(tmp_path):
+    job, control = recover(tmp_path, "second_hook")
+    assert job.digests != control.digests, "the case has become exact"
+    assert job.recovery.not_restored or job.recovery.difference
+    assert re.search("after a failure, .*the hooks of", job.log)
