@@ -1,7 +1,8 @@
 """Runs an unchanged script on forked ranks, with the test in the role of the agent and the planner.
 
 The ranks get the environment and the entry point that an agent gives them, but nothing has to import torch. Use this
-for what the ranks do by themselves, and `LocalRun` for a decision of the agent or the planner.
+for what the ranks do by themselves, and `LocalRun` for a decision of the agent or the planner. A script's fault that
+kills its agent would kill pytest, so kill the ranks and clear `memory` instead.
 
 Example:
     job = ScriptJob(tmp_path, with_fault("kill", 1, 25, "ddp_loop.py"), resume_loops=True, snapshot_every_steps=7)
@@ -39,6 +40,7 @@ from disttrain_contract.messages import (
     RecoveryReport,
     Restore,
     decode_rank_message,
+    merge_not_recoverable,
 )
 from disttrain_runtime.agent.forkserver import script
 from disttrain_runtime.agent.launching.launch import build_rank_specs
@@ -49,6 +51,8 @@ from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT, RankMessages
 
 PEER_SECONDS = 5.0
 """How long the peers of a failed rank may take to notice it and exit."""
+DEFAULT_CHECKPOINTS = CheckpointConfig(every_seconds=600, has_default_interval=True)
+"""The settings of a job that has chosen no interval, except that no timed save falls into a test."""
 FRAMEWORK_IMPORTS = {
     "trainer": "from transformers import LlamaForCausalLM, Trainer",
     "lightning": "import lightning",
@@ -132,6 +136,21 @@ class ScriptJob:
         """Each restore of rank 0, as in "memory 25" or "volume 20"."""
         return [f"{restore.source} {restore.step}" for restore in self.reports.of(Restore, 0) if restore.step]
 
+    @property
+    def not_restored(self) -> list[str]:
+        """The state that any recovery has not restored."""
+        return sorted({name for report in self.reports.of(RecoveryReport) for name in report.not_restored})
+
+    @property
+    def not_recoverable(self) -> tuple[str, ...] | None:
+        """What a recovery would lose by each rank's last test, or None without a test or without protection."""
+        latest = {
+            rank: body
+            for rank, _, body in self.reports.messages
+            if isinstance(body, Instrumentation) and (body.not_recoverable is not None or body.is_unprotected)
+        }.values()
+        return None if any(each.is_unprotected for each in latest) else merge_not_recoverable(latest)
+
     def assert_restored(self, source: str, step: int, *, repeated_steps: int) -> None:
         """Assert that the last recovery restored all state, and that this many steps had their earlier losses."""
         assert (source, step) in [(restore.source, restore.step) for restore in self.reports.restores]
@@ -139,12 +158,23 @@ class ScriptJob:
         assert (report.step, report.repeated_steps) == (step, repeated_steps), report
         assert not (report.not_restored or report.unchecked or report.doubt or report.difference), report
 
-    def assert_all_restored(self, repeated_steps: Mapping[int, int]) -> None:
-        """Like `assert_restored` for every recovery. The keys are the restored steps."""
-        reports = self.reports.of(RecoveryReport)
-        assert {report.step: report.repeated_steps for report in reports} == repeated_steps, reports
-        for report in reports:
-            assert not (report.not_restored or report.unchecked or report.doubt or report.difference), report
+    def assert_all_restored(self, *, repeated_steps: list[int] | int) -> None:
+        """Assert that every recovery restored all state.
+
+        Args:
+            repeated_steps: How many steps had their earlier losses, either after each recovery or in total.
+        """
+        counts, restores = {}, 0
+        for rank, _, body in self.reports.messages:
+            restores += rank == 0 and isinstance(body, Restore)
+            if isinstance(body, RecoveryReport):
+                assert body.checked, body
+                assert not (body.not_restored or body.unchecked or body.doubt or body.difference), body
+                counts[restores] = body.repeated_steps
+        assert self.restores[-1].endswith(f" {self.recovery.step}"), "the last restore was not checked"
+        assert not self.recovery.is_comparing, self.recovery
+        found = list(counts.values())
+        assert repeated_steps in (found, sum(found)), f"the restores {self.restores} have repeated {found} steps"
 
     def run(self, failures: int = 0) -> ScriptJob:
         """Assert that this many starts fail, and that the next one succeeds."""

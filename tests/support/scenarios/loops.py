@@ -10,37 +10,7 @@ from pathlib import Path
 import pytest
 from safetensors.torch import load_file
 
-from disttrain_contract.messages import Instrumentation, RecoveryReport, Restore, merge_not_recoverable
 from support.cli import run_cli
-from support.harness.script_job import ScriptJob
-
-
-def assert_all_restored(job: ScriptJob, *, repeated_steps: list[int]) -> None:
-    """Assert that every recovery restored all state, and how many steps after each had their earlier losses."""
-    found: list[int | None] = []
-    for body in job.reports.of(object, 0):
-        if isinstance(body, Restore) and body.step:
-            found.append(None)
-        elif isinstance(body, RecoveryReport):
-            assert body.checked and not (body.not_restored or body.unchecked or body.doubt or body.difference), body
-            found[-1] = body.repeated_steps
-    assert found == repeated_steps, f"the restores {job.restores} have repeated {found} steps"
-    assert not job.recovery.is_comparing, job.recovery
-
-
-def list_not_restored(job: ScriptJob) -> list[str]:
-    """Return the state that any recovery has not restored."""
-    return sorted({name for report in job.reports.of(RecoveryReport) for name in report.not_restored})
-
-
-def find_unrecoverable(job: ScriptJob) -> tuple[str, ...] | None:
-    """Return what a recovery would lose by each rank's last test, or None without a test or without protection."""
-    latest = {
-        rank: body
-        for rank, _, body in job.reports.messages
-        if isinstance(body, Instrumentation) and (body.not_recoverable is not None or body.is_unprotected)
-    }.values()
-    return None if any(each.is_unprotected for each in latest) else merge_not_recoverable(latest)
 
 
 def assert_forward_state(log: str, control: str, counts: list[int]) -> None:

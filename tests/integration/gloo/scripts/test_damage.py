@@ -7,7 +7,6 @@ import pytest
 from disttrain_contract.env import CheckpointConfig
 from disttrain_contract.messages import Finding, Progress
 from support.harness.local_run import OUT, SCRIPTS, with_fault
-from support.harness.script_checks import assert_all_restored
 from support.harness.script_job import ScriptJob, run_plain, save_every
 
 pytestmark = pytest.mark.torch
@@ -99,6 +98,6 @@ def test_nan_and_flip_in_last_step_are_healed(tmp_path, framework):
     job = ScriptJob(tmp_path, command, env={"DAMAGE": "nan:11:1 flip:32:2"}, snapshot_every_steps=7, **options)
     assert list_findings(job.run(failures=2)) == [("NonFinite", ()), ("Divergence", (1,))]
     assert job.restores == ["memory 7", "memory 28"] and job.reports.progress.loss_spike is None
-    assert_all_restored(job, repeated_steps=3 + 4)
+    job.assert_all_restored(repeated_steps=3 + 4)
     (digest,) = set(re.findall(r"digest=(\w+)", run_plain(tmp_path, command, **options).log))
     assert re.findall(r"digest=(\w+)", job.log) == [digest] * 3

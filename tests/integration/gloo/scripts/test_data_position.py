@@ -6,10 +6,10 @@ import pytest
 
 from disttrain_contract.env import CheckpointConfig
 from support.harness.local_run import OUT, SCRIPTS
-from support.harness.script_checks import (
-    assert_all_restored,
+from support.harness.script_job import (
+    ScriptJob,
+    run_plain,
 )
-from support.harness.script_job import ScriptJob, run_plain
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
@@ -45,7 +45,7 @@ def test_failures_do_not_change_the_batches(tmp_path):
     assert job.digests == run_plain(tmp_path, **describe_program(arguments)).digests
     assert job.reports.progress.step == 48
     assert job.restores == ["memory 6", "memory 16", "memory 22", "memory 25", "volume 35"]
-    assert_all_restored(job, repeated_steps=3)
+    job.assert_all_restored(repeated_steps=3)
     assert "data position" in str(job.recovery.checked)
     assert "number of steps" in str(job.recovery.checked)
 
@@ -66,7 +66,7 @@ def test_workers_continue_without_reading_again(tmp_path, arguments):
     assert job.restores == ["memory 25", "memory 30"]
     assert "batches again" not in job.log
     # The losses of the first epoch are zero and confirm nothing. It has 16 steps with the Trainer, and otherwise 32.
-    assert_all_restored(job, repeated_steps=3 + 4 if arguments.startswith("trainer") else 34 - 32)
+    job.assert_all_restored(repeated_steps=3 + 4 if arguments.startswith("trainer") else 34 - 32)
 
 
 def test_recovery_in_an_epoch_without_validation(tmp_path):
@@ -75,7 +75,7 @@ def test_recovery_in_an_epoch_without_validation(tmp_path):
     job = run_with_faults(tmp_path, arguments, "1:37 0:72 1:83", snapshot_steps=5, loses_memory=True)
     assert job.restores == ["memory 35", "memory 70", "volume 80"]
     assert job.digests == run_plain(tmp_path, **describe_program(arguments)).digests
-    assert_all_restored(job, repeated_steps=2 + 2 + 3)
+    job.assert_all_restored(repeated_steps=2 + 2 + 3)
 
 
 def test_workers_of_an_unfinished_evaluation_are_reported(tmp_path):

@@ -4,7 +4,7 @@ import pytest
 
 from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain, save_every
-from support.scenarios.loops import assert_all_restored, assert_forward_state
+from support.scenarios.loops import assert_forward_state
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
@@ -19,4 +19,4 @@ def test_every_kind_of_state_is_restored(tmp_path):
     assert job.run().restores == ["memory 3", "memory 6", "volume 9"]
     # FSDP drops what a forward pass writes to a gathered parameter.
     assert_forward_state(job.log, run_plain(tmp_path, command, framework="trainer").log, [12, 12, 1, 12])
-    assert_all_restored(job, repeated_steps=[0, 0, 0])
+    job.assert_all_restored(repeated_steps=[0, 0, 0])

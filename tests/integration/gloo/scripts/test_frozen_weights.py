@@ -23,7 +23,7 @@ def test_snapshot_leaves_out_frozen_base(tmp_path):
     job.memory.clear()
     assert job.run(failures=1).restores == ["memory 2", "volume 7", "memory 10"]
     assert job.digests == run_plain(tmp_path, [*COMMAND, "--fsdp"], framework="trainer").digests
-    job.assert_all_restored({2: 0, 7: 2, 10: 0})
+    job.assert_all_restored(repeated_steps=[0, 2, 0])
     assert 0 < job.reports.progress.snapshot.bytes < 0.05 * BASE_BYTES / 2
 
 

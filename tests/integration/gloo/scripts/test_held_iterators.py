@@ -4,7 +4,6 @@ import pytest
 
 from support.harness.local_run import OUT, SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain
-from support.scenarios.loops import assert_all_restored, find_unrecoverable
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 COMMAND = ["python", SCRIPTS / "held_iterators.py", "--output-dir", OUT]
@@ -14,8 +13,8 @@ def recover(folder, command, faults, ranks, env=None):
     env = env or {"FAULTS": " ".join(map(str, faults))}
     job = ScriptJob(folder, command, ranks=ranks, env=env, resume_loops=True, snapshot_every_steps=5)
     assert job.run(failures=len(faults)).restores == [f"memory {step - 4}" for step in faults]
-    assert find_unrecoverable(job) == ()
-    assert_all_restored(job, repeated_steps=[3] * len(faults))
+    assert job.not_recoverable == ()
+    job.assert_all_restored(repeated_steps=[3] * len(faults))
     assert job.digests == run_plain(folder, command, ranks=ranks).digests
     return job
 

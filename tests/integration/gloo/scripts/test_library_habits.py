@@ -4,7 +4,6 @@ import pytest
 
 from support.harness.local_run import OUT, SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain, save_every
-from support.scenarios.loops import assert_all_restored
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
@@ -18,7 +17,7 @@ def recover(folder, kind, source="memory", **settings):
         job.memory.clear()
     assert job.run().digests == run_plain(folder, command).digests
     assert job.restores == [f"{source} 15"]
-    assert_all_restored(job, repeated_steps=[3])
+    job.assert_all_restored(repeated_steps=[3])
     return job
 
 

@@ -7,12 +7,12 @@ import pytest
 
 from disttrain_contract.env import CheckpointConfig
 from support.harness.local_run import OUT, SCRIPTS, with_fault
-from support.harness.script_checks import (
+from support.harness.script_job import (
     DEFAULT_CHECKPOINTS,
-    assert_all_restored,
-    list_not_recoverable,
+    ScriptJob,
+    run_plain,
+    save_every,
 )
-from support.harness.script_job import ScriptJob, run_plain, save_every
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
@@ -45,7 +45,7 @@ def run_variant(folder, variant, faults, *arguments, snapshot_steps, repeated_st
     assert "not saved" not in job.log
     assert set(re.findall(r"fault: (\S+)", job.log)) == set(faults.split())
     assert job.digests == run_plain(folder, command, framework="lightning", ranks=ranks).digests
-    assert_all_restored(job, repeated_steps=repeated_steps)
+    job.assert_all_restored(repeated_steps=repeated_steps)
     return job
 
 
@@ -167,8 +167,8 @@ def test_gathered_root_of_sharded_model(tmp_path):
     assert not job.start()
     job.memory.clear()
     assert job.run(failures=1).restores == ["volume 10", "memory 15"]
-    assert_all_restored(job, repeated_steps=3 + 3)
-    assert list_not_recoverable(job) == ()
+    job.assert_all_restored(repeated_steps=3 + 3)
+    assert job.not_recoverable == ()
 
     rerun = ScriptJob(tmp_path, command, **settings).run()
     assert rerun.restores == ["volume 20"]

@@ -9,7 +9,6 @@ from disttrain_contract.env import CheckpointConfig
 from disttrain_contract.messages import Failure, FailureClass, RecoveryReport
 from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain, save_every
-from support.scenarios.loops import list_not_restored
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 SCRIPT = SCRIPTS / "loop_changes.py"
@@ -40,7 +39,7 @@ def list_steps(job):
 
 
 def assert_epoch_restarted(job, cause):
-    assert f"{cause}, so the interrupted epoch starts again" in str(list_not_restored(job))
+    assert f"{cause}, so the interrupted epoch starts again" in str(job.not_restored)
     for report in job.reports.of(RecoveryReport):
         assert {"weights and buffers", "optimizer state"} <= {*report.checked} and not report.difference
 
@@ -78,7 +77,7 @@ def test_fewer_ranks_continue(tmp_path):
     assert list_steps(job) == [*range(14, 54)] and "step=53" in job.log
     assert "global batch from 8 to 4" in job.instrumentation.message
     assert_epoch_restarted(job, "the number of ranks has changed")
-    assert len(job.digests) == len(list_not_restored(job)) == 1
+    assert len(job.digests) == len(job.not_restored) == 1
 
 
 WITHOUT_EPOCHS = """

@@ -5,7 +5,6 @@ import pytest
 from disttrain_contract.env import CheckpointConfig
 from support.harness.local_run import OUT, SCRIPTS, count_repeated_steps
 from support.harness.script_job import ScriptJob, run_plain
-from support.scenarios.loops import assert_all_restored
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 SCRIPT = SCRIPTS / "loop_snapshots.py"
@@ -20,7 +19,7 @@ def create_job(folder, kind, faults, *, seconds=0.05, **settings):
 
 def assert_exact(job, kind, *, repeated_steps):
     assert job.digests == run_plain(job.folder, [*COMMAND, kind]).digests
-    assert_all_restored(job, repeated_steps=repeated_steps)
+    job.assert_all_restored(repeated_steps=repeated_steps)
 
 
 def test_average_recovers_with_default_interval(tmp_path):
@@ -78,4 +77,4 @@ def test_own_iterators_in_local_variables(tmp_path):
     job = ScriptJob(tmp_path, command, ranks=1, env={"KILL": "1"}, resume_loops=True, snapshot_every_steps=5)
     assert job.run(failures=1).restores == ["memory 10"]
     assert job.digests == run_plain(tmp_path, command, ranks=1).digests
-    assert_all_restored(job, repeated_steps=[3])
+    job.assert_all_restored(repeated_steps=[3])

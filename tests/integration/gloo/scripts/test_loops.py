@@ -5,7 +5,6 @@ import pytest
 from disttrain_contract.env import CheckpointConfig
 from support.harness.local_run import OUT, SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain
-from support.scenarios.loops import assert_all_restored, find_unrecoverable
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
@@ -34,8 +33,8 @@ def test_loop_continues_exactly(tmp_path, kind):
     job.run()
 
     assert job.restores == [*(f"memory {step}" for step in snapshots), f"volume {checkpoint}"]
-    assert job.instrumentation.integration == "Loop" and find_unrecoverable(job) == ()
-    assert_all_restored(job, repeated_steps=[0] * len(snapshots) + [2])
+    assert job.instrumentation.integration == "Loop" and job.not_recoverable == ()
+    job.assert_all_restored(repeated_steps=[0] * len(snapshots) + [2])
     assert job.digests == run_plain(tmp_path, command, framework=framework).digests
 
 
@@ -78,6 +77,6 @@ def test_state_in_other_modules_and_loop_of_one_rank(tmp_path):
     command = ["python", tmp_path / "train.py"]
     job = ScriptJob(tmp_path, command, env={"DIES": "1"}, resume_loops=True, snapshot_every_steps=6).run(failures=1)
     assert job.restores == ["memory 6"]
-    assert_all_restored(job, repeated_steps=[3])
+    job.assert_all_restored(repeated_steps=[3])
     assert job.digests == run_plain(tmp_path, command).digests
     assert "not all ranks have entered the loop" in job.instrumentation.message

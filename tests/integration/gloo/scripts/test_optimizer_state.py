@@ -5,12 +5,11 @@ import pytest
 from disttrain_contract.env import CheckpointConfig
 from disttrain_contract.messages import RecoveryReport
 from support.harness.local_run import OUT, SCRIPTS
-from support.harness.script_checks import (
+from support.harness.script_job import (
     DEFAULT_CHECKPOINTS,
-    assert_all_restored,
-    list_not_recoverable,
+    ScriptJob,
+    run_plain,
 )
-from support.harness.script_job import ScriptJob, run_plain
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
@@ -32,7 +31,7 @@ def run_job(folder, command, faults="", **settings):
 def run_toy_exactly(folder, case, faults, **settings):
     job = run_job(folder, [*TOY, case], faults, **settings)
     assert job.digests == run_plain(folder, [*TOY, case]).digests
-    assert list_not_recoverable(job) == ()
+    assert job.not_recoverable == ()
     assert not any(report.not_restored or report.difference for report in job.reports.of(RecoveryReport))
     assert "data position" in str(job.recovery.unchecked), "the toy framework does not check it"
     return job
@@ -51,14 +50,14 @@ def test_zero_redundancy_is_exact(tmp_path, framework, script, checkpoint, saved
     job = run_job(tmp_path, command, FAULTS, framework=framework, checkpoint=checkpoint, snapshot_every_steps=1)
     assert job.restores == ["memory 7", f"volume {saved_step}"]
     assert job.digests == run_plain(tmp_path, command, framework=framework).digests
-    assert list_not_recoverable(job) == ()
-    assert_all_restored(job, repeated_steps=18 - saved_step)
+    assert job.not_recoverable == ()
+    job.assert_all_restored(repeated_steps=18 - saved_step)
 
 
 def test_lost_state_is_named_before_any_fault(tmp_path):
     job = run_job(tmp_path, [*TOY, "iterator"], snapshot_every_steps=1)
     assert job.digests == run_plain(tmp_path, [*TOY, "iterator"]).digests
-    assert any("decay" in loss and "Keep only tensors" in loss for loss in list_not_recoverable(job))
+    assert any("decay" in loss and "Keep only tensors" in loss for loss in job.not_recoverable)
 
 
 def test_own_state_of_each_rank_is_exact(tmp_path):

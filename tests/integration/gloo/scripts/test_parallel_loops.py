@@ -7,7 +7,7 @@ import pytest
 from disttrain_contract.messages import FailureClass
 from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain, save_every
-from support.scenarios.loops import assert_all_restored, assert_export, find_unrecoverable
+from support.scenarios.loops import assert_export
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
@@ -46,12 +46,12 @@ def test_recovers_from_each_source(tmp_path, capfd, case, ranks):
     interrupt_at(job, 25, signal.SIGKILL)
     job.memory.clear()
     interrupt_at(job, 32, signal.SIGTERM)
-    assert job.restores == ["memory 5", "volume 20"] and find_unrecoverable(job) == ()
-    assert_all_restored(job, repeated_steps=[4, 4])
+    assert job.restores == ["memory 5", "volume 20"] and job.not_recoverable == ()
+    job.assert_all_restored(repeated_steps=[4, 4])
 
     job = submit(tmp_path, case, "32", ranks=ranks, snapshot_every_steps=5).run()
     assert "paused at 32" not in job.log
-    assert_all_restored(job, repeated_steps=[0])
+    job.assert_all_restored(repeated_steps=[0])
     assert job.digests == run_plain(tmp_path, build_command(case), ranks=ranks).digests
     assert_export(job.job_dir, job.digests, EXPORTED.get(case), capfd)
 
@@ -64,6 +64,6 @@ def test_refuses_another_partition(tmp_path):
     assert not refused.start() and refused.reports.all_failed_with("2 ranks have saved cannot be loaded by 1")
     assert refused.reports.failure(0).failure_class == FailureClass.ENTRYPOINT
     job = submit(tmp_path, case, "12").run()
-    assert_all_restored(job, repeated_steps=[0])
+    job.assert_all_restored(repeated_steps=[0])
     assert "paused at 12" not in job.log
     assert job.digests == run_plain(tmp_path, build_command(case)).digests

@@ -8,7 +8,6 @@ import pytest
 from disttrain_contract.env import CheckpointConfig
 from support.harness.local_run import SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain
-from support.scenarios.loops import assert_all_restored, find_unrecoverable
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 COMMAND = ["python", SCRIPTS / "protected_loops.py"]
@@ -35,8 +34,8 @@ def test_kills_in_and_after_the_block(tmp_path, style, killed, restored, setting
     # A loop that ignores `is_finished` makes one more step, which the end of the block undoes.
     last = 41 if style == "no-loader" else 40
     assert list_steps(job) == [*range(1, killed), *range(restored + 1, last + 1)]
-    assert_all_restored(job, repeated_steps=[killed - 1 - restored, 0])
-    assert find_unrecoverable(job) == ()
+    job.assert_all_restored(repeated_steps=[killed - 1 - restored, 0])
+    assert job.not_recoverable == ()
     assert job.digests == run_plain(tmp_path, command).digests
 
 
@@ -65,7 +64,7 @@ def test_new_job_continues_from_checkpoint(tmp_path):
 
 def test_mistakes_are_reported_before_a_failure(tmp_path):
     job = ScriptJob(tmp_path, [*COMMAND, "mistakes"], snapshot_every_steps=5).run()
-    message = "; ".join(find_unrecoverable(job))
+    message = "; ".join(job.not_recoverable)
     assert "the position of a DataLoader that protect() has not got" in message
     assert "the position of the loop would be lost" in message
     assert "the gradients that remain from earlier steps" in message

@@ -6,7 +6,6 @@ import pytest
 
 from support.harness.local_run import OUT, SCRIPTS
 from support.harness.script_job import ScriptJob, run_plain
-from support.scenarios.loops import assert_all_restored, find_unrecoverable
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
@@ -22,8 +21,8 @@ def recover(folder, case):
 @pytest.mark.parametrize("case", ["library_state", "only_in_backward", "periodic_averaging", "second_optimizer"])
 def test_loop_is_exact(case, tmp_path):
     job, control = recover(tmp_path, case)
-    assert job.digests == control.digests and find_unrecoverable(job) == ()
-    assert_all_restored(job, repeated_steps=[3])
+    assert job.digests == control.digests and job.not_recoverable == ()
+    job.assert_all_restored(repeated_steps=[3])
 
 
 def test_lost_state_is_reported(tmp_path):

@@ -25,7 +25,7 @@ def test_model_sharded_by_from_pretrained(tmp_path):
     assert not job.start()
     job.memory.clear()
     assert job.run(failures=1).restores == ["volume 10", "memory 16"]
-    job.assert_all_restored({10: 3, 16: 3})
+    job.assert_all_restored(repeated_steps=[3, 3])
     assert job.digests == run_plain(tmp_path, command, **options).digests
 
     source = FolderSource(job.job_dir)

@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 
 from support.harness.local_run import with_fault
-from support.harness.script_checks import (
+from support.harness.script_job import (
     DEFAULT_CHECKPOINTS,
-    assert_all_restored,
+    ScriptJob,
+    run_plain,
 )
-from support.harness.script_job import ScriptJob, run_plain
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
@@ -21,7 +21,7 @@ NO_SNAPSHOTS = {"recovers_from_memory": False, "checkpoint": replace(DEFAULT_CHE
 def run_exactly(folder, rank, step, *program, repeated_steps, framework="lightning", **settings):
     job = ScriptJob(folder, with_fault("kill", rank, step, *program), framework=framework, **settings).run(failures=1)
     assert job.digests == run_plain(folder, with_fault("none", 0, 0, *program), framework=framework).digests
-    assert_all_restored(job, repeated_steps=repeated_steps)
+    job.assert_all_restored(repeated_steps=repeated_steps)
     return job
 
 

@@ -37,7 +37,7 @@ def test_repeated_steps_are_logged_evaluated_and_saved_once(tmp_path):
     settings = {"snapshot_every_steps": 5, "checkpoint": save_every(1000)}
     job = run_recipe(tmp_path, "evaluation", faults, loses_memory_at=23, env={"OWN_LOOP": "1"}, **settings)
     assert job.restores == ["memory 5", "memory 10", "memory 16", "volume 20"]
-    job.assert_all_restored({5: 2, 10: 2, 16: 0, 20: 3})
+    job.assert_all_restored(repeated_steps=[2, 2, 0, 3])
     assert list_written_steps(job) == [4, 8, 12, 16, 20, 24]
     assert {path.name for path in (job.job_dir / "out").iterdir()} == {"checkpoint-4", "checkpoint-24"}
     assert {each.step for each in job.reports.of(LoggedMetrics) if "loss" in each.values} == set(range(3, 25, 3))
@@ -47,7 +47,7 @@ def test_save_at_end_of_epoch_takes_snapshot(tmp_path):
     faults = "1:on_step_begin:9 0:on_prediction_step:14 0:on_save:21 1:on_save:42"
     job = run_recipe(tmp_path, "epochs", faults, env={"LOSES_FILE_AT": "21"}, snapshot_every_steps=5)
     assert job.restores == ["memory 7", "memory 10", "memory 21", "memory 42"]
-    job.assert_all_restored({7: 2, 10: 4, 21: 0, 42: 0})
+    job.assert_all_restored(repeated_steps=[2, 4, 0, 0])
     assert list_written_steps(job) == [7, 14, 21, 21, 28, 35, 42]
 
 
@@ -58,16 +58,15 @@ def test_state_is_kept_after_save_only_model(tmp_path):
     job = run_recipe(tmp_path, "model-only", faults, recovers_from_memory=False, checkpoint=checkpoint)
     first, second = (int(restore.removeprefix("volume ")) for restore in job.restores)
     assert first in (9, 10, 11) and second in (13, 14, 15)
-    job.assert_all_restored(
-        {step: count_repeated_steps(restored=step, completed=fault) for step, fault in ((first, 11), (second, 16))}
-    )
+    repeated = [count_repeated_steps(restored=first, completed=11), count_repeated_steps(restored=second, completed=16)]
+    job.assert_all_restored(repeated_steps=repeated)
     assert {path.name for path in (job.job_dir / "out").iterdir()} == {"checkpoint-4", "checkpoint-24"}
 
 
 def test_weights_around_a_save_are_not_restored(tmp_path):
     job = run_recipe(tmp_path, "wrapped-save", "0:on_step_begin:9", ranks=1, snapshot_every_steps=5)
     assert job.restores == ["memory 7"]
-    job.assert_all_restored({7: 2})
+    job.assert_all_restored(repeated_steps=[2])
 
 
 def test_kill_during_a_save(tmp_path):
@@ -91,7 +90,7 @@ def test_three_ranks_survive_failures_anywhere_in_the_loop(tmp_path):
     steps = (1, 3, 8, 10, 12, 15, 17)
     assert job.restores == [*(f"memory {step}" for step in steps), "volume 16", "memory 21"]
     # Only the steps of the start that saved checkpoint 16 can be compared, and it made just one more.
-    job.assert_all_restored(dict.fromkeys((*steps, 16, 21), 0))
+    job.assert_all_restored(repeated_steps=[0] * len(job.restores))
     assert job.reports.progress.step < job.reports.progress.total_steps, "early stopping ended the run"
     assert "eval_loss" in job.reports.progress.metrics
 
@@ -101,7 +100,7 @@ def test_adapter_on_a_stream_with_output_outside_the_volume(tmp_path):
     options = {"out": tmp_path / "disk", "env": {"STEP_SECONDS": "0.2"}}
     job = run_recipe(tmp_path, "adapter", faults, loses_memory_at=14, snapshot_every_steps=3, **options)
     assert job.restores == ["memory 3", "memory 6", "volume 10"]
-    job.assert_all_restored({3: 0, 6: 2, 10: 4})
+    job.assert_all_restored(repeated_steps=[0, 2, 4])
 
 
 def test_converted_weights_are_restored(tmp_path):
@@ -110,7 +109,7 @@ def test_converted_weights_are_restored(tmp_path):
         tmp_path, "experts", faults, loses_memory_at=5, snapshot_every_steps=2, checkpoint=save_every(1000)
     )
     assert job.restores == ["memory 2", "volume 3"]
-    job.assert_all_restored({2: 0, 3: 2})
+    job.assert_all_restored(repeated_steps=[0, 2])
     assert set(re.findall(r"best model is loaded: (\w+)", job.log)) == {"True"}
 
 
