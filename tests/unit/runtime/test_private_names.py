@@ -67,3 +67,18 @@ def test_private_names_are_declared():
         if path.parent.name != "torch_compat" and (names := find_private_names(path.read_text()) - declared):
             found[str(path.relative_to(RUNTIME))] = names
     assert not found, "Move torch's names to torch_compat, and add others to private_api.py or OTHER_NAMES"
+
+
+def test_no_private_attribute_is_inherited_from_a_library():
+    """A subclass can read one through `self`, although another version of the library may lack it."""
+    used, defined = set(), set()
+    for path in RUNTIME.rglob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text())):
+            match node:
+                case ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
+                    defined.add(name)
+                case ast.Name(name, ast.Store()) | ast.Attribute(_, name, ast.Store()):
+                    defined.add(name)
+                case ast.Attribute(ast.Name("self"), name) if path.parent.name != "torch_compat":
+                    used.update(PRIVATE.findall(name))
+    assert not used - defined, "Read torch's attributes in torch_compat"
