@@ -61,6 +61,12 @@ def test_panel_without_status() -> None:
     assert "workers 0/3   checkpoint -   recoveries 0" in text_of(console)
 
 
+def test_panel_has_no_bar_without_progress() -> None:
+    console = terminal()
+    console.print(panel(Job(job()), NOW))
+    assert [line.split()[0] for line in text_of(console).splitlines()] == ["mnist", "workers"]
+
+
 def test_lines_are_printed_above_panel() -> None:
     console = terminal()
     with FollowView(console) as view:

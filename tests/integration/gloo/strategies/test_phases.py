@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from disttrain_contract.stall import Phase
-from disttrain_contract.strategy import Parallelism, StrategyConfig
+from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
 from disttrain_runtime.strategies import Strategy, StrategyHooks, make_strategy
 from disttrain_runtime.strategies.parallel.pipeline.stage import get_forward_phase
 from support.harness.gloo_group import run_on_ranks
@@ -75,7 +75,8 @@ def test_cudnn_autotuning_reports_starting(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_cudnn_autotuning_is_reported_if_forward_may_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    strategy, phases = make_recording_strategy(nn.Linear(12, 2))
+    gossip = StrategyConfig(synchronization=Synchronization(method="gossip"))
+    strategy, phases = make_recording_strategy(nn.Linear(12, 2), gossip)
     monkeypatch.setattr(torch.backends.cudnn, "benchmark", True)
     monkeypatch.setattr(strategy.plan, "_may_wait_in_forward", True)  # Only a plan that is built on a GPU sets it.
     strategy.plan.device = torch.device("cuda")
@@ -84,11 +85,12 @@ def test_cudnn_autotuning_is_reported_if_forward_may_wait(monkeypatch: pytest.Mo
     assert phases == [Phase.STARTING, Phase.SYNCHRONIZING]
 
 
-def make_recording_strategy(model: nn.Module) -> tuple[Strategy, list[Phase]]:
+def make_recording_strategy(model: nn.Module, config: StrategyConfig | None = None) -> tuple[Strategy, list[Phase]]:
     """Return a strategy and the list to which it appends its phases."""
     phases: list[Phase] = []
     task = replace(build_deterministic_task(), model=model)
-    return make_strategy(StrategyConfig(), task, torch.device("cpu"), StrategyHooks(enter=phases.append)), phases
+    hooks = StrategyHooks(enter=phases.append)
+    return make_strategy(config or StrategyConfig(), task, torch.device("cpu"), hooks), phases
 
 
 def record_phases(join_group: JoinGroup, config: StrategyConfig) -> list[Phase]:

@@ -6,8 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 from torch.distributed.checkpoint.stateful import Stateful
+from torch.utils.data import DataLoader
 
 from disttrain_runtime.integrations.loops import cursor
+from disttrain_runtime.integrations.loops.position import SourcePositions
 from disttrain_runtime.integrations.loops.sources import BatchSources
 from disttrain_runtime.integrations.loops.streams import capture_stream, load_stream
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
@@ -113,3 +115,11 @@ def test_started_generator_is_read_again():
 
 def test_stateful_protocol_does_not_hide_the_state_dict():
     assert has_own_state_dict(Stream)
+
+
+def test_saved_name_cannot_run_code():
+    owner, name = Mock(batches=None), "owner.run().batches"
+    owner.run.return_value = owner
+    target = SourcePositions(iterators={name: Mock(count=0, num_loaders=0)}, passes={name: "loader"})
+    BatchSources({"loader": DataLoader([0])}).seek([sys._getframe()], target, Mock(), Mock(), Mock())
+    owner.run.assert_not_called()

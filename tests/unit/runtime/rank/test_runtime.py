@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import sys
 
 import pytest
@@ -71,3 +72,20 @@ def test_refusal_has_traceback_only_with_cause(monkeypatch, capfd, cause):
     printed = capfd.readouterr().err
     assert "TaskError: no batch" in printed
     assert ("Traceback" in printed) == (cause is not None)
+
+
+@pytest.mark.usefixtures("restore_signal_handlers")
+def test_dying_loader_does_not_interrupt_report(monkeypatch):
+    def raise_like_torch(*_):
+        raise RuntimeError("DataLoader worker is killed by signal")
+
+    def report(failure):
+        signal.raise_signal(signal.SIGCHLD)
+        messages.append(failure.message)
+
+    config = WorkerConfig(rank_info=RankInfo(), identity=JobIdentity(), run=RunConfig(), job_dir=None)
+    runtime, messages = RankRuntime(config, Heartbeat.from_env({})), []
+    monkeypatch.setattr(runtime.reporter, "report_failure", report)
+    signal.signal(signal.SIGCHLD, raise_like_torch)
+    runtime.report_failure(ValueError("own"))
+    assert messages == ["ValueError: own"]

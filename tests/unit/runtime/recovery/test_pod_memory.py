@@ -167,6 +167,15 @@ def test_drain_on_a_slow_link(volume: str, step: int, generations: int) -> None:
         assert job.run() == step
 
 
+@pytest.mark.parametrize("is_hanging", [False, True])
+def test_drain_skips_checkpoint_while_volume_hangs(monkeypatch: pytest.MonkeyPatch, is_hanging: bool) -> None:
+    monkeypatch.setattr("disttrain_runtime.recovery.sync.is_volume_hanging", lambda: is_hanging)
+    with open_job(SHARDED) as job:
+        job.volume = "fast"
+        job.run(1, Fault("drain", point=0, pod=1, seconds=30))
+        assert (job.saved_step is None) == is_hanging
+
+
 def test_transfer_fails_on_one_rank_during_the_checkpoint_of_a_drain(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail_transfer(points: SyncPoints, *_: object) -> None:
         if points._group.is_rank_zero and (transfer := points._snapshots._transfer) is not None:
