@@ -53,6 +53,8 @@ _OUTAGE_PHRASES = re.compile(
 A bare number in parentheses is not enough: it may be a tensor size.
 """
 
+_DEAD_LOADER = re.compile(r"RuntimeError: DataLoader worker \(pid")
+_CLOSED_SOCKET_ERRORS = ("BrokenPipeError", "ConnectionRefusedError", "ConnectionResetError")
 
 _READ_ONLY_PATH = re.compile(rf"\[Errno {errno.EROFS}\][^']*'([^']+)'")
 
@@ -68,7 +70,11 @@ def is_read_only_mount_error(last_line: str, mounts: Path = MOUNTS) -> bool:
 
 def find_external_cause(chain: str) -> str:
     """Return the line of the first external error in the text of an exception chain, or "" if there is none."""
-    return next(filter(classify_external_error, list_exceptions(chain)), "")
+    lines = list_exceptions(chain)
+    if any(map(_DEAD_LOADER.match, lines)):
+        # The rank fetches each batch through a local socket, which the worker's death has closed.
+        lines = [line for line in lines if not line.startswith(_CLOSED_SOCKET_ERRORS)]
+    return next(filter(classify_external_error, lines), "")
 
 
 def classify_external_error(last_line: str) -> FailureClass | None:

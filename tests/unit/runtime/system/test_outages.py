@@ -116,6 +116,17 @@ def test_classification_survives_dataloader(error: Exception, failure_class: str
     assert classify_failure(caught.value).failure_class == failure_class
 
 
+@pytest.mark.parametrize("number", [errno.ECONNRESET, errno.ECONNREFUSED, errno.EPIPE])
+@pytest.mark.parametrize("end", ["(pid 25) is killed by signal: Killed. ", "(pid(s) 25) exited unexpectedly"])
+def test_socket_of_dead_loader_is_no_outage(number: int, end: str) -> None:
+    with pytest.raises(RuntimeError) as caught:
+        try:
+            raise OSError(number, os.strerror(number))
+        finally:
+            raise RuntimeError(f"DataLoader worker {end}")
+    assert classify_failure(caught.value).failure_class == "CodeError"
+
+
 MOUNTS = """30 1 0:40 / / ro,relatime - overlay overlay rw
 31 30 254:0 /a /data ro,relatime - ext4 /dev/vda rw
 32 30 254:0 /b /checkpoints rw,relatime - ext4 /dev/vdb ro
