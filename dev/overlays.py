@@ -119,6 +119,7 @@ def ensure_overlay(name: str) -> Path:
             if edits:
                 _edit_sources(partial / name, edits)
             partial.rename(folder)
+        _replace_shebangs(folder / "bin")
     return folder
 
 
@@ -144,6 +145,14 @@ def update_overlay_lock(name: str) -> None:
         subprocess.run(command, input="\n".join(OVERLAYS[name]), text=True, cwd=folder, check=True)
         entries = re.split(r"^(?=\S)", output.read_text(), flags=re.MULTILINE)
     lock.write_text("".join(entry for entry in entries if entry and entry.split()[0] not in locked))
+
+
+def _replace_shebangs(scripts: Path) -> None:
+    """Let the scripts use the Python on PATH, because the cache outlives the checkout that has installed them."""
+    for path in filter(Path.is_file, scripts.glob("*")):
+        with path.open("rb") as file:
+            if re.fullmatch(rb"#!\S*/python[\d.]*\n", file.readline(4096)):
+                path.write_bytes(b"#!/usr/bin/env python\n" + file.read())
 
 
 def _edit_sources(package: Path, edits: dict[str, str]) -> None:
