@@ -179,14 +179,6 @@ class CheckpointManager(ABC):
         """Why the last save has failed, or None if it has not."""
         return self._store.problem
 
-    @property
-    def is_writing(self) -> bool:
-        """Whether a commit or an upload may be outstanding. Any thread may read this."""
-        pending = self._pending.copy()
-        if pending and self._config.run.checkpoint.remote:  # An upload starts only when `poll` collects the commit.
-            return True
-        return not all(commit.done() for commit in pending) or self._store.is_uploading
-
     def join(self, config: WorkerConfig) -> None:
         """Prepare for a training call. Drafts that were not committed are given up."""
         self._config = config

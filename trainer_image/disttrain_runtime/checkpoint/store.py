@@ -448,12 +448,6 @@ class CheckpointStore:
         self._file_upload = FileUpload(self._file_uploader, request, time.monotonic() + OUTAGE_WAIT_SECONDS)
         return self._file_upload
 
-    @property
-    def is_uploading(self) -> bool:
-        """See `Mirror.is_uploading`."""
-        mirror = self._mirror
-        return mirror is not None and mirror.is_uploading
-
     def poll_uploads(self) -> None:
         """Report the uploads that have ended."""
         if self._mirror is not None:

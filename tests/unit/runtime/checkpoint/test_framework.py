@@ -378,16 +378,6 @@ def test_failed_save_is_reported(tmp_path):
     assert Rank(tmp_path).restore().path is None
 
 
-def test_is_writing_until_the_upload_ends(tmp_path):
-    rank = start(tmp_path, remote=f"file://{tmp_path}/bucket")
-    rank.commit(rank.create_draft(1), 1)
-    rank._pending[-1].result()
-    assert rank.is_writing
-    rank.finish()
-    assert not rank.is_writing
-    rank.begin_call(CALL)  # This stops the mirror process.
-
-
 @pytest.mark.more
 def test_upload_ignores_the_response_to_an_abandoned_one(tmp_path):
     rank = Rank(tmp_path, rank=1, remote=f"file://{tmp_path}/bucket")

@@ -106,11 +106,6 @@ class Mirror:
         """The PID of the mirror process, or None if it has not been started."""
         return self._process.pid
 
-    @property
-    def is_uploading(self) -> bool:
-        """Whether `poll` has yet to see the upload of the last offered step succeed."""
-        return self._target_step is not None
-
     def fetch(
         self,
         fence: Fence,
