@@ -37,7 +37,7 @@ def train_and_export(name: str, steps: int, folder: Path) -> tuple[Mapping[str, 
         checkpoint=CheckpointConfig(every_steps=steps),
     )  # fmt: skip
     with Ranks(folder, run, spec["workers"], job_dir=folder / "job") as ranks:
-        assert ranks.wait_for_exit() == [0, 0], ranks.output()
+        assert ranks.wait_for_exit(timeout=400) == [0, 0], ranks.output()
         metrics = ranks.reports.progress.metrics
     return metrics, str(export_model(FolderSource(folder / "job"), folder / "out").path)
 

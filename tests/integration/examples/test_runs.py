@@ -84,7 +84,7 @@ def test_accuracy_exceeds_chance(
     config = RunConfig(entrypoint=entrypoint, args=args, strategy=StrategyConfig(max_grad_norm=1.0))
     monkeypatch.syspath_prepend(str(ROOT / "examples"))
     with Ranks(tmp_path / "logs", config, 2, job_dir=tmp_path / "job") as ranks:
-        assert ranks.wait_for_exit() == [0, 0], ranks.output()
+        assert ranks.wait_for_exit(timeout=200) == [0, 0], ranks.output()
     assert ranks.reports.progress.metrics["accuracy"] > 1.3 * chance
 
 

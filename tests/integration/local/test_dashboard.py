@@ -25,7 +25,7 @@ def test_page_shows_failures_live_and_after_the_end(tmp_path: Path) -> None:
     env = {"KUBECONFIG": str(tmp_path / "missing")}
     with serve_dashboard(tmp_path, "--output-dir", "job", env=env) as url, open_page(url) as page:
         expect(page.locator("main")).to_contain_text("There are no runs")
-        with LocalRun(tmp_path, ["python", SCRIPT], checkpoint={"everySteps": 10}, snapshot_steps=1, **SPEC) as run:
+        with LocalRun(tmp_path, ["python", SCRIPT], checkpoint={"everySteps": 50}, snapshot_steps=7, **SPEC) as run:
 
             def check_usage_and_kill() -> None:
                 expect(page.locator("tr", has_text="job-1")).to_contain_text(" GiB", timeout=60_000)

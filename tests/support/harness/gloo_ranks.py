@@ -48,7 +48,7 @@ from support.harness.faulty_network import FaultyNetwork
 USER = "TEST_RANK_UID"
 """The environment variable with the UID that a rank switches to."""
 DEADLINE = 90.0
-"""The limit for any wait, in seconds. It is exceeded only if a rank hangs or the machine is very slow."""
+"""The default limit for a wait, in seconds. It is exceeded only if a rank hangs or the machine is very slow."""
 
 # This must precede the import of torch. Spinning threads would slow down all ranks.
 os.environ["OMP_NUM_THREADS"] = "1"
@@ -229,9 +229,9 @@ class Ranks:
             pod = {"LOCAL_RANK": str(number % size), "LOCAL_WORLD_SIZE": str(size), contract.SHARD_FILES: files}
         return self._env | rank_variables(rank, self.world) | pod | network_env
 
-    def wait_for_exit(self) -> list[int | None]:
+    def wait_for_exit(self, timeout: float = DEADLINE) -> list[int | None]:
         """Wait for all processes and return their exit codes, which are negative for a signal."""
-        deadline = time.monotonic() + DEADLINE
+        deadline = time.monotonic() + timeout
         while self._closed < self._started:
             self._next(deadline)
         for process in self.processes:
@@ -247,7 +247,7 @@ class Ranks:
         try:
             rank, item = self._events.get(timeout=max(0.01, deadline - time.monotonic()))
         except queue.Empty:
-            raise AssertionError(f"nothing happened for {DEADLINE} s\n{self.stacks()}") from None
+            raise AssertionError(f"the ranks have timed out\n{self.stacks()}") from None
         if item is None:
             self._closed += 1
             return rank, None

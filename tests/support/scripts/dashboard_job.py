@@ -4,7 +4,6 @@ With the file `fail`, rank 1 raises an error once. With the file `finish`, the r
 """
 
 import os
-import subprocess
 import time
 from pathlib import Path
 
@@ -28,7 +27,7 @@ def train():
     for _ in range(10):
         for inputs in batches:
             if dist.get_rank() == 1 and (job_dir / "fail").exists():
-                subprocess.run(["rm", job_dir / "fail"], check=True)  # A recovery would undo this rank's own removal.
+                (job_dir / "fail").unlink()
                 raise ValueError(f"bad batch {HTML}")
             optimizer.zero_grad()
             loss = (model(inputs) - inputs.sum(1, keepdim=True)).square().mean()
