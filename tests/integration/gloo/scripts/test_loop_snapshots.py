@@ -55,10 +55,10 @@ from disttrain_runtime.recovery.session import TrainingSession
 
 sync = TrainingSession.sync
 
-def fail_once(session):
+def fail_once(session, **options):
     if (session.step, os.environ["RANK"], os.environ["DISTTRAIN_INCARNATION"]) == (10, "1", "1"):
         raise ArithmeticError("a planned error")
-    sync(session)
+    sync(session, **options)
 
 TrainingSession.sync = fail_once
 """
