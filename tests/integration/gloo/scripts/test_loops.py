@@ -2,9 +2,8 @@
 
 import pytest
 
-from disttrain_contract.env import CheckpointConfig
 from support.harness.local_run import OUT, SCRIPTS
-from support.harness.script_job import ScriptJob, run_plain
+from support.harness.script_job import ScriptJob, run_plain, save_every
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
@@ -24,7 +23,7 @@ def test_loop_continues_exactly(tmp_path, kind):
     faults, snapshots, checkpoint = SHAPES[kind]
     command = ["python", SCRIPTS / "own_loops.py", "--output-dir", OUT, kind]
     env, framework = {"FAULTS": faults, "STEP_SECONDS": "0.1"}, "lightning" if kind == "fabric" else None
-    settings = {"resume_loops": True, "snapshot_every_steps": 1, "checkpoint": CheckpointConfig(every_steps=5)}
+    settings = {"resume_loops": True, "snapshot_every_steps": 1, "checkpoint": save_every(5)}
     job = ScriptJob(tmp_path, command, env=env, framework=framework, **settings)
     for _ in snapshots:
         assert not job.start()
