@@ -76,7 +76,7 @@ def check_model(directory: Path) -> None:
 
 
 def wait_for_line(cluster: Cluster, text: str) -> None:
-    cluster.until(f"train-0 prints {text}", lambda: text in cluster.kubectl("logs", "train-0", check=False).stdout)
+    cluster.until(f"train-0 prints {text}", lambda: text in cluster.read_log("train-0"))
 
 
 def list_access_pods(cluster: Cluster) -> list[Any]:

@@ -22,9 +22,9 @@ from typing import Any
 from dev.access import environment, image
 from dev.demo.__main__ import select_job_target
 from disttrain.sdk.connection import connect
-from disttrain.sdk.errors import NotFound, Unreachable
+from disttrain.sdk.errors import NotFound, Refused, Unreachable
 from disttrain.sdk.transport import Request, Transport
-from disttrain_contract import labels
+from disttrain_contract import labels, names
 from disttrain_contract.paths import BUNDLE_PYTHON
 
 Wire = dict[str, Any]
@@ -142,7 +142,14 @@ class Cluster:
     def list(self, kind: str, selector: str = "") -> list[Wire]:
         return self._read(kind, labelSelector=selector)["items"]
 
-    def _read(self, kind: str, suffix: str = "", **query: str) -> Wire:
+    def read_log(self, pod: str) -> str:
+        """Return a worker's log, which is empty until its container has started."""
+        try:
+            return self._read("pod", f"/{pod}/log", container=names.CONTAINER)
+        except Refused:
+            return ""
+
+    def _read(self, kind: str, suffix: str = "", **query: str) -> Any:
         path = API_PATHS[kind].format(namespace=self.namespace) + suffix
         request = Request(method="GET", path=path, query=query)
         try:
@@ -328,7 +335,7 @@ class Job:
         """
 
         def check() -> str | None:
-            log = self.cluster.kubectl("logs", f"{self.name}-{worker}", check=False).stdout
+            log = self.cluster.read_log(f"{self.name}-{worker}")
             return log if all(part in log for part in expected) else None
 
         return self.cluster.until(f"{self.name}-{worker} prints {expected}", check, timeout)
