@@ -44,6 +44,7 @@ from disttrain_contract.messages import (
 )
 from disttrain_runtime.agent.forkserver import script
 from disttrain_runtime.agent.launching.launch import build_rank_specs
+from disttrain_runtime.agent.ranks.cleanup import kill_process_group
 from disttrain_runtime.agent.ranks.snapshot_memory import SnapshotMemory
 from disttrain_runtime.checkpoint.step_rows import StepRowWriter
 from disttrain_runtime.rank.heartbeat import HeartbeatPage
@@ -224,7 +225,7 @@ class ScriptJob:
     def _supervise(self, ranks: list[_Rank], until: Callable[[], object]) -> bool:
         deadline = time.monotonic() + 2 * DEADLINE
         while True:
-            codes = [rank.process.exitcode for rank in ranks]
+            codes = [rank.poll() for rank in ranks]
             for number, rank in enumerate(ranks):
                 for event, body in map(decode_rank_message, rank.read_lines()):
                     self.reports.messages.append((number, event, body))
@@ -269,12 +270,20 @@ def _start_fork_server(framework: str) -> forkserver.ForkServer:
 class _Rank:
     def __init__(self, argv: Sequence[str], environment: dict[str, str], log: Path) -> None:
         self._page, self._unread = HeartbeatPage(), b""
+        self._exit_code: int | None = None
         self._page.set_tolerated(())
         self._socket, theirs = socket.socketpair()
         environment[contract.HEARTBEAT_FILE] = self._page.path
         self.process = MP_CONTEXT.Process(target=_run_script, args=(argv, environment, theirs, log))
         with theirs:
             self.process.start()
+
+    def poll(self) -> int | None:
+        """Return the exit code. Like the agent, end the rank's loader workers, which keep its sockets open."""
+        if self._exit_code is None and self.process.exitcode is not None:
+            self._exit_code = self.process.exitcode
+            kill_process_group(self.process.pid)
+        return self._exit_code
 
     def read_lines(self) -> list[bytes]:
         with suppress(BlockingIOError):
@@ -286,6 +295,7 @@ class _Rank:
     def close(self) -> None:
         self.process.kill()
         self.process.join()
+        self.poll()
         self._socket.close()
         self._page.close()
 
@@ -294,6 +304,7 @@ def _run_script(argv: Sequence[str], environment: dict[str, str], channel: socke
     import numpy as np
     import torch
 
+    os.setsid()
     os.chdir(log.parent)
     for number in (1, 2):
         os.dup2(os.open(log, os.O_WRONLY | os.O_APPEND), number)

@@ -54,7 +54,7 @@ def test_generated_run_name_resumes_and_is_named(tmp_path):
     settings = {"checkpoint": CheckpointConfig(every_steps=10), "recovers_from_memory": False}
     job = ScriptJob(tmp_path, command, framework="lightning", ranks=1, **settings).run(failures=1)
     assert job.restores == ["volume 20"]
-    assert "model.hparams.run_name" in str(job.recovery)
+    assert "model.hparams.run_name" in str(job.recovery.unchecked)
 
 
 def test_three_ranks_recover_anywhere_in_an_epoch(tmp_path):

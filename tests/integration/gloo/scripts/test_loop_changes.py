@@ -56,7 +56,7 @@ def test_edit_inside_the_loop_resumes_exactly(tmp_path):
     assert (list_steps(job), job.digests) == ([*range(14, 31)], run_plain(tmp_path, ["python", SCRIPT]).digests)
     job = submit(tmp_path, {"LR = 0.01": "LR = 0.005", "range(3)": "range(4)"}).run()
     assert list_steps(job) == [*range(31, 41)] and "computing 31 at 0.005" in job.log
-    assert "param_groups[0].lr" in str(job.recovery)
+    assert "param_groups[0].lr" in str(job.recovery.unchecked)
 
 
 def test_other_structure_starts_the_epoch_again(tmp_path):

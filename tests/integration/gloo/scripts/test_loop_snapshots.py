@@ -1,4 +1,4 @@
-"""A program's own loop repeats the steps since its snapshot, and ends with the weights that it has under torchrun."""
+"""A program's own loop repeats the steps since its snapshot, and ends with its weights without the runtime."""
 
 import pytest
 

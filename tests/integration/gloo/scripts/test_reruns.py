@@ -1,4 +1,4 @@
-"""A second call of a loop and a second submission of its job end with the weights that they have under torchrun."""
+"""A second call of a loop and a second submission of its job end with their weights without the runtime."""
 
 import re
 
@@ -62,7 +62,7 @@ def test_renumbered_fold_restarts_with_warning(tmp_path):
         ),
     ],
 )
-def test_second_run_trains_as_under_torchrun(tmp_path, first, second, policy):
+def test_second_run_trains_as_without_runtime(tmp_path, first, second, policy):
     for job in (
         submit(tmp_path, first, every_steps=4),
         ScriptJob(tmp_path / "plain", build_command(first), instrumentation="None"),

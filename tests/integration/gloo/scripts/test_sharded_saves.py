@@ -87,6 +87,7 @@ def test_error_between_collectives_restarts_all_ranks(tmp_path):
     job = ScriptJob(tmp_path, command, framework="trainer", **settings).run(failures=1)
     assert job.reports.failure(1).failure_class == "Storage"
     assert job.reports.all_failed_with("Input/output error")
+    assert job.restores == ["memory 3"]
     assert job.digests == compute_digests(tmp_path, "sharded_trainer.py", "fsdp-sharded", framework="trainer")
 
 

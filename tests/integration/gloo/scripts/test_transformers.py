@@ -40,7 +40,8 @@ def test_repeated_steps_are_logged_evaluated_and_saved_once(tmp_path):
     job.assert_all_restored(repeated_steps=[2, 2, 0, 3])
     assert list_written_steps(job) == [4, 8, 12, 16, 20, 24]
     assert {path.name for path in (job.job_dir / "out").iterdir()} == {"checkpoint-4", "checkpoint-24"}
-    assert {each.step for each in job.reports.of(LoggedMetrics) if "loss" in each.values} == set(range(3, 25, 3))
+    logged = [each.step for each in job.reports.of(LoggedMetrics) if "loss" in each.values]
+    assert logged == [3, 6, 6, 9, 12, 12, 15, 18, 21, 21, 24], "only a repeated step is logged again"
 
 
 def test_save_at_end_of_epoch_takes_snapshot(tmp_path):
@@ -85,8 +86,8 @@ def test_three_ranks_survive_failures_anywhere_in_the_loop(tmp_path):
         "1:on_optimizer_step:1 0:on_substep_end:3 2:on_prediction_step:8 0:on_epoch_end:10 0:on_save:12 "
         "1+2:on_step_begin:15 0+1+2:on_step_begin:17 0+1+2:on_step_begin:19 1:on_log:21"
     )
-    env = {"STEP_SECONDS": "0.2"}
-    job = run_recipe(tmp_path, "evaluation", faults, loses_memory_at=19, ranks=3, env=env, snapshot_every_steps=1)
+    settings = {"snapshot_every_steps": 1, "checkpoint": save_every(1000)}
+    job = run_recipe(tmp_path, "evaluation", faults, loses_memory_at=19, ranks=3, **settings)
     steps = (1, 3, 8, 10, 12, 15, 17)
     assert job.restores == [*(f"memory {step}" for step in steps), "volume 16", "memory 21"]
     # Only the steps of the start that saved checkpoint 16 can be compared, and it made just one more.
@@ -97,7 +98,7 @@ def test_three_ranks_survive_failures_anywhere_in_the_loop(tmp_path):
 
 def test_adapter_on_a_stream_with_output_outside_the_volume(tmp_path):
     faults = "0:on_step_begin:3 1:on_optimizer_step:8 0+1:on_step_begin:14"
-    options = {"out": tmp_path / "disk", "env": {"STEP_SECONDS": "0.2"}}
+    options = {"out": tmp_path / "disk", "checkpoint": save_every(1000)}
     job = run_recipe(tmp_path, "adapter", faults, loses_memory_at=14, snapshot_every_steps=3, **options)
     assert job.restores == ["memory 3", "memory 6", "volume 10"]
     job.assert_all_restored(repeated_steps=[0, 2, 4])
