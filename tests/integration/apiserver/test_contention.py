@@ -35,7 +35,7 @@ async def test_constant_job_updates_do_not_block_recovery(harness: OperatorHarne
 
     writing = [asyncio.create_task(annotate_forever()) for _ in range(3)]
     try:
-        agents = await harness.start_agents("mnist")
+        agents = await harness.start_agents("mnist", spread=True)
         for incarnation in range(1, 3):
             await harness.form_group("mnist", agents, incarnation)
             harness.fail_rank(agents[incarnation % 2], incarnation)

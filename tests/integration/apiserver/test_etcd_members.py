@@ -31,7 +31,7 @@ async def find_etcd_leader(harness: OperatorHarness) -> EtcdMember:
 @pytest.mark.more
 async def test_etcd_leader_failure_only_delays_recovery(harness: OperatorHarness) -> None:
     operator = harness.start_operator()
-    agents = await harness.run_job("mnist")
+    agents = await harness.run_job("mnist", spread=True)
     first = await find_etcd_leader(harness)
     first.kill()
     harness.fail_rank(agents[1], incarnation=1)

@@ -1,10 +1,9 @@
-"""Submits 10,000 generated manifests to a real API server and operator, while a job of another namespace recovers."""
+"""Submits generated manifests to a real API server and operator, while a job of another namespace recovers."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-import os
 from collections import Counter
 
 import pytest
@@ -17,7 +16,6 @@ from support.harness.operator_harness import OperatorHarness
 
 pytestmark = [pytest.mark.server, pytest.mark.more, pytest.mark.timeout(3600)]
 
-MANIFESTS = int(os.environ.get("DISTTRAIN_GENERATED_MANIFESTS", "10000"))
 BATCH = 500
 NAMESPACE = "generated"
 REFUSED = "refused by the API server"
@@ -63,7 +61,8 @@ def delete_all(harness: OperatorHarness) -> None:
         harness.server.kubectl("delete", "--raw", kind.path(NAMESPACE))
 
 
-async def test_each_manifest_is_refused_or_reconciled(harness: OperatorHarness) -> None:
+@pytest.mark.parametrize("count", [1000, pytest.param(10_000, marks=pytest.mark.release)])
+async def test_each_manifest_is_refused_or_reconciled(harness: OperatorHarness, count: int) -> None:
     operator = harness.start_operator()
     harness.server.kubectl("create", "namespace", NAMESPACE)
     harness.server.kubectl("create", "serviceaccount", "default", "-n", NAMESPACE)
@@ -73,8 +72,8 @@ async def test_each_manifest_is_refused_or_reconciled(harness: OperatorHarness) 
     agents = await harness.run_job("neighbor", recovery={"rules": [{"onReason": "CodeError", "action": "Ignore"}]})
 
     outcomes: Counter[str] = Counter()
-    for incarnation, first in enumerate(range(0, MANIFESTS, BATCH), start=1):
-        jobs = [generate_job(number, NAMESPACE) for number in range(first, min(first + BATCH, MANIFESTS))]
+    for incarnation, first in enumerate(range(0, count, BATCH), start=1):
+        jobs = [generate_job(number, NAMESPACE) for number in range(first, min(first + BATCH, count))]
         batch = asyncio.gather(*(submit(harness, JOBS, job) for job in jobs))
         harness.fail_rank(agents[0], incarnation)
         await harness.form_group("neighbor", agents, incarnation + 1)
@@ -91,8 +90,8 @@ async def test_each_manifest_is_refused_or_reconciled(harness: OperatorHarness) 
         assert not errors, errors[0]
 
     assert operator.process.poll() is None and operator.is_leader
-    assert outcomes.total() == MANIFESTS
-    assert min(outcomes[REFUSED], outcomes["WaitingForWorkers"]) > MANIFESTS // 100, f"one-sided: {outcomes}"
+    assert outcomes.total() == count
+    assert min(outcomes[REFUSED], outcomes["WaitingForWorkers"]) > count // 100, f"one-sided: {outcomes}"
     assert (await harness.driver.job("neighbor"))["status"]["recovery"]["count"] == incarnation
 
 

@@ -88,7 +88,7 @@ async def test_lagging_server_causes_no_pod_restart_or_double_charge(
     pair: ServerPair, harness: OperatorHarness, lag: None
 ) -> None:
     harness.start_operator()
-    agents = await harness.run_job("mnist")
+    agents = await harness.run_job("mnist", spread=True)
     before = {pod["metadata"]["uid"] for pod in await harness.driver.pods("mnist")}
     for incarnation in (1, 2):
         harness.fail_rank(agents[incarnation % 2], incarnation)

@@ -63,7 +63,7 @@ async def test_api_server_outage_restarts_operator_but_not_training(harness: Ope
 @pytest.mark.more
 async def test_etcd_hang_and_restart_only_delay_recovery(harness: OperatorHarness) -> None:
     harness.start_operator()
-    agents = await harness.run_job("mnist")
+    agents = await harness.run_job("mnist", spread=True)
     harness.server.etcd.signal(signal.SIGSTOP)
     harness.fail_rank(agents[1], incarnation=1)
     await asyncio.sleep(2.5)

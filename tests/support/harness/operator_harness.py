@@ -31,20 +31,24 @@ class OperatorHarness:
         found = {"apiVersion": labels.API_VERSION, "kind": labels.KIND, "spec": full_spec}
         return await self.driver.api.create(JOBS, found | {"metadata": {"name": name, "namespace": "team"}})
 
-    async def start_agents(self, job: str, workers: int = 2, *, bind: bool = True) -> list[SimulatedAgent]:
-        """Start the job's pods and connect an agent for each."""
+    async def start_agents(
+        self, job: str, workers: int = 2, *, bind: bool = True, spread: bool = False
+    ) -> list[SimulatedAgent]:
+        """Start the job's pods and connect an agent for each. With `spread`, each pod has a node of its own."""
         found = []
         for index in range(workers):
-            pod = await self.driver.start_pod(f"{job}-{index}", bind)
+            pod = await self.driver.start_pod(f"{job}-{index}", bind, node=f"node-{index + 1 if spread else 1}")
             token = await self.driver.token(pod)
             found.append(SimulatedAgent(lambda: [o.stream_port for o in self.operators], token))
         self.agents += found
         return found
 
-    async def run_job(self, job: str, incarnation: int = 1, **spec: Any) -> list[SimulatedAgent]:
+    async def run_job(
+        self, job: str, incarnation: int = 1, *, spread: bool = False, **spec: Any
+    ) -> list[SimulatedAgent]:
         """Submit a job, and return its agents once the group is running."""
         await self.submit(job, **spec)
-        agents = await self.start_agents(job)
+        agents = await self.start_agents(job, spread=spread)
         await self.form_group(job, agents, incarnation)
         return agents
 
@@ -58,14 +62,17 @@ class OperatorHarness:
         await self.condition(job, "Running", "True")
 
     def fail_rank(self, agent: SimulatedAgent, incarnation: int) -> None:
-        """Report an exception from the agent's rank. `form_group` then simulates the recovery."""
+        """Report an exception from the agent's rank. `form_group` then simulates the recovery.
+
+        Each incarnation has another error. A second failure on the same node still counts as the same fault, whose pods
+        are replaced, so a test with two failures needs `spread`.
+        """
+        message = f"ValueError: bad batch in incarnation {incarnation}"
         agent.send_report(
             Report(
                 incarnation=incarnation,
                 state=AgentState.FAILED,
-                failure=Failure(
-                    rank=1, local_rank=0, exit_code=1, failure_class=FailureClass.CODE, message="ValueError: bad"
-                ),
+                failure=Failure(rank=1, local_rank=0, exit_code=1, failure_class=FailureClass.CODE, message=message),
             )
         )
 

@@ -113,11 +113,11 @@ class ClusterDriver:
         reply = await self.api._rest.request("PATCH", url, headers, {"metadata": {"annotations": annotations}})  # type: ignore[no-untyped-call]
         assert reply.status == 200, await reply.text()
 
-    async def start_pod(self, name: str, bind: bool = True, image_id: str = "x") -> Raw:
-        """Mark a pod as running with an IP address, after binding it to a node if `bind` is set."""
+    async def start_pod(self, name: str, bind: bool = True, image_id: str = "x", node: str = "node-1") -> Raw:
+        """Mark a pod as running with an IP address, after binding it to `node` if `bind` is set."""
         await self.until(lambda: self.api.get(PODS, "team", name))
         if bind:
-            binding = {"metadata": {"name": name}, "target": {"kind": "Node", "name": "node-1"}}
+            binding = {"metadata": {"name": name}, "target": {"kind": "Node", "name": node}}
             await self.api._request("create", PODS, PODS.path("team", name, "binding"), binding)
         pod = await self.api.get(PODS, "team", name)
         index = int(name.rsplit("-", 1)[1])
