@@ -156,13 +156,13 @@ explore-meshes: setup ## test 10 times as many random device meshes (15 minutes;
 test-gpu: setup ## run the tests of the simulated GPU on real ones (needs two NVIDIA GPUs, and four for all cases)
 	@$(PY) -m dev.gpu_report -q $(PYTEST_OPTIONS) tests/integration/gpu
 
-# The test environment with another torch, such as TORCH='torch==2.14.*'.
+# The test environment with another torch, such as TORCH='torch==2.14.*'. Its few tests compile what they import.
 .PHONY: other-venv
 other-venv: .venv/bin/uv
 	@.venv/bin/uv venv --quiet --clear --python $(PY) .venv/other
 	@ln -s ../../bin/uv .venv/other/bin/uv
 	@.venv/bin/uv export --quiet --frozen --no-hashes --all-extras --prune torch --output-file .venv/other/requirements.txt
-	@.venv/bin/uv pip install --quiet --python .venv/other --compile-bytecode --requirements .venv/other/requirements.txt '$(or $(TORCH),torch)'
+	@.venv/bin/uv pip install --quiet --python .venv/other --requirements .venv/other/requirements.txt '$(or $(TORCH),torch)'
 
 # The lowest versions that the extra `cli` allows. pytest, torch and the other libraries of the tests come from .venv.
 .PHONY: lowest-venv
@@ -174,7 +174,7 @@ lowest-venv: .venv/bin/uv
 
 .PHONY: newest-venv
 newest-venv: other-venv
-	@.venv/bin/uv pip install --quiet --python .venv/other --compile-bytecode --upgrade $(NEWEST)
+	@.venv/bin/uv pip install --quiet --python .venv/other --upgrade $(NEWEST)
 	@.venv/bin/uv pip freeze --python .venv/other | grep $(NEWEST:%=-e ^%==)
 
 .PHONY: compatibility
