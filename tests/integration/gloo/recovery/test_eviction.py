@@ -136,7 +136,9 @@ async def test_trainer_runs_until_replacement_has_imported(
     expected = reference_digests("hf_trainer.py", "--steps=120")
     monkeypatch.setenv("STEP_SECONDS", "0.4")
     command = (sys.executable, *with_fault("none", 0, 0, "hf_trainer.py", "--steps=120")[1:])
-    job = LocalJob(rig, tmp_path, RunConfig(command=command, processes_per_worker=1, grace_seconds=120), standby=0)
+    # Without frequent snapshots, the evicted worker would train for only 20 s, which a slow import outlasts.
+    run = RunConfig(command=command, processes_per_worker=1, grace_seconds=120, snapshot_every_steps=10)
+    job = LocalJob(rig, tmp_path, run, standby=0)
     try:
         await job.reconcile_until(lambda: job.job.status.progress and job.job.status.progress.step > 3, "training")
         job.evict(0)

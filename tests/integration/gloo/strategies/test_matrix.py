@@ -256,7 +256,7 @@ def list_local_sgd_cases() -> Iterator[Any]:
         "hybrid roundRobin none",
     ):
         yield make_case(names, same, CLIPPED, **UNEVEN)
-    yield make_case("pipeline+hybrid gossip topK", same, CLIPPED, world=8, **EVEN)
+    yield make_case("pipeline+hybrid gossip topK", same, CLIPPED, world=8, use_sgd=True, **EVEN)
     formula = Expectation(train_round_robin_reference, 5e-4, 5e-4)
     yield make_case("tensor roundRobin2 none", formula, world=6, **UNEVEN)
 
