@@ -100,8 +100,9 @@ def test_fault_in_each_phase_keeps_result(gpus):
 @pytest.mark.more
 def test_fsdp_trainer_restarts_from_memory(gpus):
     script = SCRIPTS / "fsdp_faults.py"
-    run = gpus.run(script, env={"FAULTS": "1:1:7:rank 2:0:14:pod"}, snapshot_steps=4)
+    run = gpus.run(script, env={"FAULTS": "1:1:7:rank 2:0:19:pod"}, snapshot_steps=4)
     assert run.digests == parse_digests(gpus.run_undisturbed(script)) != {}
     last = run.status["recovery"]["last"]
-    assert (last["method"], last["restoredStep"]) == ("Memory", 12)
-    assert_restored(run.job, repeated_steps=3 + 2)
+    assert (last["method"], last["restoredStep"]) == ("Memory", 16)
+    # Each fault loses three steps, and the outcome of the last one had not left the device.
+    assert_restored(run.job, repeated_steps=2 + 2)
