@@ -14,6 +14,7 @@ import torch
 from disttrain_contract.env import INCARNATION
 from disttrain_runtime.checkpoint.sharing import FileWriter
 from disttrain_runtime.system.memory import find_memory_cgroup
+from disttrain_runtime.system.syscalls import memfd_create
 from disttrain_runtime.task import Task
 from support.harness.limits import Cgroup
 from support.tasks import basic
@@ -45,8 +46,6 @@ def build_under_limit(cgroup: str, peak: int = 0, gate_dir: Path | None = None, 
         basic.wait_at_gate(gate_dir, step)
         if step <= GROWTH_STEP:
             group = find_memory_cgroup()
-            os.posix_fallocate(
-                os.memfd_create("data"), 0, int(0.96 * group.limit_bytes()) - group.unreclaimable_bytes()
-            )
+            os.posix_fallocate(memfd_create("data"), 0, int(0.96 * group.limit_bytes()) - group.unreclaimable_bytes())
 
     return replace(task, loss=basic.StepHook(task.loss, 1, [GROWTH_STEP - 1, GROWTH_STEP, GATE_STEP], grow))
