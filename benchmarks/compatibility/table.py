@@ -52,8 +52,8 @@ _SHARDED = """
 ## Sharded models
 
 Instead of a recipe, these stacks have tests of [whole jobs](../tests/integration/local/test_sharded_stacks.py) or of
-[their ranks](../tests/integration/gloo/scripts/test_sharded_stacks.py). Each kills one of two CPU ranks and compares the
-final weights with an undisturbed run without disttrain. See [FSDP and DeepSpeed](guides/sharded-models.md).
+[their ranks](../tests/integration/gloo/scripts/test_sharded_stacks.py). Each kills one of two CPU ranks and compares
+the final weights with an undisturbed run without disttrain. See [FSDP and DeepSpeed](guides/sharded-models.md).
 
 | Program | DeepSpeed ZeRO-2 and ZeRO-3 | FSDP2 |
 |---|---|---|
