@@ -30,6 +30,10 @@ BENCHMARKS = {
     "rivals": Benchmark(
         "faults.compare", "The cost of those faults, against JobSet and NVRx", nodes=3, image="trainer"
     ),
+    "evidence": Benchmark(
+        "faults.evidence", "The cost of a cut link and of a dead node, against JobSet", nodes=3, image="trainer"
+    ),
+    "diagnosis": Benchmark("diagnosis", "Wrong blames and unhealed jobs in 2,000 simulated histories"),
     "slow-network": Benchmark("slow_network", "Time to the same loss with each method for scripts (needs root)"),
     "data-position": Benchmark("data_position", "Loaded batches of a recovery late in an epoch"),
     "snapshots": Benchmark("snapshots", "Pause, step time and memory of snapshots"),

@@ -6,15 +6,17 @@ Each fault is a context manager that is held until the job has ended. It affects
 
 from __future__ import annotations
 
+import signal
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import permutations
 from pathlib import Path
 
 from benchmarks.recovery import faults
+from dev import install
 from dev.cluster import addresses, cgroups, network
 from dev.cluster.command import run
 from dev.cluster.render import CGROUP_ROOT
@@ -119,6 +121,52 @@ def cut_link(victim: Victim) -> Iterator[None]:
         counters = map(str.split, run([*iptables, "-nvL", "FORWARD"]).splitlines())
         if any(tuple(fields[-2:]) in pairs and fields[0] != "0" for fields in counters):
             victim.record_occurrence()
+
+
+class PowerCut:
+    """Cuts the power of a node without the leading operator, once several jobs are ready for it. A context manager.
+
+    The node's link goes down and the jobs' processes are killed. Its kubelet keeps running, but can tell nobody. The
+    node returns at the end of the block.
+
+    Attributes:
+        node: The node on which the jobs must start.
+    """
+
+    def __init__(self, cluster: Cluster, job_count: int = 1) -> None:
+        self._cluster = cluster
+        self.node = find_node_without_leader(cluster)
+        self._net = addresses.NodeNet(addresses.node_number(self.node))
+        self._barrier = threading.Barrier(job_count, action=lambda: network.partition(self._net), timeout=300)
+
+    def __enter__(self) -> PowerCut:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        network.heal(self._net)
+        self._cluster.kubectl("wait", "--for=condition=Ready", f"node/{self.node}", "--timeout=120s", timeout=130)
+
+    @contextmanager
+    def inject(self, victim: Victim) -> Iterator[None]:
+        """Wait for the other jobs, and then end the victim's pod with its node."""
+        processes = faults.list_pod_processes(victim.job, victim.pod)
+        self._barrier.wait()
+        faults.signal_all(processes, signal.SIGKILL)
+        victim.record_occurrence()
+        yield
+
+
+def find_node_without_leader(cluster: Cluster) -> str:
+    """Return the last node on which the leading operator does not run."""
+
+    def find_leader_node() -> str | None:  # The chart may just have been upgraded.
+        holder = (system.get("lease", "disttrain") or {"spec": {}})["spec"].get("holderIdentity") or ""
+        pods = [pod for pod in system.list("pods") if "deletionTimestamp" not in pod["metadata"]]
+        return next((pod["spec"]["nodeName"] for pod in pods if holder.startswith(pod["metadata"]["name"])), None)
+
+    system = replace(cluster, namespace=install.NAMESPACE)
+    leader_node = system.until("an operator holds the lease", find_leader_node)
+    return max(name for node in cluster.list("nodes") if (name := node["metadata"]["name"]) != leader_node)
 
 
 @contextmanager

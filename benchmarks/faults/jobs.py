@@ -69,6 +69,10 @@ def build_placement(pod_labels: Mapping[str, str], case: Case, nodes: Sequence[s
         selector = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "In", "values": nodes}]}
         required = {"nodeSelectorTerms": [selector]}
         pod["affinity"]["nodeAffinity"] = {"requiredDuringSchedulingIgnoredDuringExecution": required}
+    if nodes and case.workers == 1:
+        first = {"matchFields": [{"key": "metadata.name", "operator": "In", "values": [nodes[0]]}]}
+        preferred = [{"weight": 100, "preference": first}]
+        pod["affinity"]["nodeAffinity"]["preferredDuringSchedulingIgnoredDuringExecution"] = preferred
     if case.inject is not injection.drain_node:
         pod["tolerations"] = [{"key": "node.kubernetes.io/unschedulable", "operator": "Exists"}]
     return pod

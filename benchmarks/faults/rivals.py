@@ -59,9 +59,11 @@ class JobSet:
 
     Attributes:
         uses_nvrx: Whether the launcher is NVRx's `ft_launcher` instead of torchrun.
+        toleration_seconds: How long a pod stays on a node that is not ready. Kubernetes' default is 300 s.
     """
 
     uses_nvrx: bool = False
+    toleration_seconds: int | None = None
 
     def build_arguments(self, case: Case) -> tuple[str, ...]:
         return "/code/rival_script.py", "plain", f"--steps={case.steps}"
@@ -84,6 +86,8 @@ class JobSet:
             "--monitor-interval=0.1", "--rdzv-backend=c10d", f"--rdzv-endpoint={name}-w-0-0.{name}:29400",
             f"--rdzv-conf=is_host=$((GROUP_RANK == 0)),read_timeout={JOIN_SECONDS},join_timeout={JOIN_SECONDS}",
         ]  # fmt: skip
+        if case.workers == 1:  # The name of the pod may still point to its predecessor.
+            options = ["--standalone", "--max-restarts=1", "--monitor-interval=0.1"]
         script = [*self.build_arguments(case), *jobs.build_options(name, case), f"--timeout-seconds={HANG_SECONDS}"]
         script += ["--heartbeats"] if self.uses_nvrx else []
         return ["sh", "-c", " ".join(["exec python -m", *launcher, *options, *script])]
@@ -110,10 +114,16 @@ class JobSet:
             "volumes": [
                 *jobs.VOLUMES,
                 {"name": "checkpoints", "persistentVolumeClaim": {"claimName": claim}},
-                {"name": "nvrx", "hostPath": {"path": str(NVRX_FOLDER)}},
+                {"name": "nvrx", "hostPath": {"path": str(NVRX_FOLDER), "type": "DirectoryOrCreate"}},
             ],
         }
+        if (seconds := self.toleration_seconds) is not None:
+            taints = (f"node.kubernetes.io/{name}" for name in ("unreachable", "not-ready"))
+            short = {"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds}
+            pod["tolerations"] = [*pod.get("tolerations", ()), *({"key": key, **short} for key in taints)]
         job = {"parallelism": case.workers, "completions": case.workers, "backoffLimit": 0, "template": {"spec": pod}}
+        if case.workers == 1:  # A Job fails only once its pods have ended, which they never do on a dead node.
+            job |= {"backoffLimit": MAX_RESTARTS, "podReplacementPolicy": "TerminatingOrFailed"}
         spec = {
             "failurePolicy": {"maxRestarts": MAX_RESTARTS},
             "replicatedJobs": [{"name": "w", "template": {"spec": job}}],
@@ -149,8 +159,8 @@ def _install_nvrx(cluster: Cluster) -> None:
 
 
 @contextmanager
-def install_rivals(log: Path) -> Iterator[None]:
-    """Add JobSet and NVRx to the local cluster, and remove them afterwards. JobSet's output goes to `log`."""
+def install_jobset(log: Path) -> Iterator[Cluster]:
+    """Add JobSet to the local cluster, and remove it afterwards. Yield a namespace. JobSet's output goes to `log`."""
     toolchain.ensure(current_paths(), (JOBSET,))
     with ExitStack() as stack:
         cluster = stack.enter_context(create_namespace("bench-rivals"))
@@ -164,5 +174,12 @@ def install_rivals(log: Path) -> Iterator[None]:
         controller = stack.enter_context(subprocess.Popen(command, stdout=output, stderr=output))
         stack.callback(controller.kill)
         stack.callback(shutil.rmtree, NVRX_FOLDER, ignore_errors=True)
+        yield cluster
+
+
+@contextmanager
+def install_rivals(log: Path) -> Iterator[None]:
+    """Do the same as `install_jobset`, and install NVRx too."""
+    with install_jobset(log) as cluster:
         _install_nvrx(cluster)
         yield

@@ -53,11 +53,11 @@ class CaseRunner:
         for node in NODES:
             self._free_nodes.put(node)
 
-    def run(self, name: str, system: jobs.System, case: Case) -> Outcome:
+    def run(self, name: str, system: jobs.System, case: Case, nodes: Sequence[str] = ()) -> Outcome:
         """Run one case and print its row. An error of the benchmark counts against this case only."""
         try:
-            with self._reserve_faulty_node() if case.is_node_faulty else nullcontext(()) as nodes:
-                outcome = self._run_in_namespace(name, system, case, nodes)
+            with self._reserve_faulty_node() if case.is_node_faulty else nullcontext(nodes) as allowed:
+                outcome = self._run_in_namespace(name, system, case, allowed)
         except (Exception, SystemExit) as error:
             traceback.print_exc()
             outcome = Outcome(state=f"{type(error).__name__} in the benchmark")

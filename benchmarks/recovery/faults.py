@@ -159,18 +159,15 @@ def freeze_pod(job: Job, pod: str) -> Iterator[str]:
 
     The signals come from the host, because the agent is PID 1 and cannot be stopped from inside its container.
     """
-    namespace = _run_kubectl(job, "exec", pod, "--", "readlink", "/proc/self/ns/pid")
-    processes = _list_processes(namespace)
-    if not processes:
-        raise InjectionError(f"the processes of pod {pod} are not visible on this machine")
-    timer = threading.Timer(SILENT_SECONDS, _signal_all, (processes, signal.SIGCONT))
+    processes = list_pod_processes(job, pod)
+    timer = threading.Timer(SILENT_SECONDS, signal_all, (processes, signal.SIGCONT))
     try:
-        _signal_all(processes, signal.SIGSTOP)
+        signal_all(processes, signal.SIGSTOP)
         timer.start()
         yield pod
     finally:
         timer.cancel()
-        _signal_all(processes, signal.SIGCONT)
+        signal_all(processes, signal.SIGCONT)
 
 
 @contextmanager
@@ -318,6 +315,14 @@ def _run_script(job: Job, pod: str, script: str, *arguments: str) -> str:
     return _run_kubectl(job, "exec", pod, "--", PYTHON, "-c", script, *arguments)
 
 
+def list_pod_processes(job: Job, pod: str) -> list[psutil.Process]:
+    """Return the processes of a pod's first container, as the host sees them."""
+    processes = _list_processes(_run_kubectl(job, "exec", pod, "--", "readlink", "/proc/self/ns/pid"))
+    if not processes:
+        raise InjectionError(f"the processes of pod {pod} are not visible on this machine")
+    return processes
+
+
 def _list_processes(namespace: str) -> list[psutil.Process]:
     """Return the processes in a container's PID namespace, which is named as in `pid:[4026532201]`."""
     if namespace == str(Path("/proc/self/ns/pid").readlink()):
@@ -330,7 +335,8 @@ def _list_processes(namespace: str) -> list[psutil.Process]:
     return processes
 
 
-def _signal_all(processes: list[psutil.Process], number: signal.Signals) -> None:
+def signal_all(processes: list[psutil.Process], number: signal.Signals) -> None:
+    """Send a signal to those of the processes that still exist."""
     for process in processes:
         with suppress(psutil.NoSuchProcess):
             process.send_signal(number)

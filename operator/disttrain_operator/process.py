@@ -138,6 +138,7 @@ class Operator:
             get_agent_status=self.hub.report_of,
             leading_seconds=lambda: self.hub.leading_seconds,
             accepting_seconds=lambda: self.hub.accepting_seconds,
+            reachable_seconds=lambda: self.hub.reachable_seconds,
             is_leader=self.leader,
             now=now,
             owned=OwnedObjects(self.cluster, self.discovery, self._list_owned_kinds(now)),
@@ -149,6 +150,7 @@ class Operator:
             node_records=self.node_store.records,
             trusted_nodes=self.settings.trusted_nodes,
             unhealthy_nodes=self.nodes.problems,
+            not_ready_nodes=self.nodes.not_ready,
             node_sizes=self.nodes.sizes,
             max_claim_bytes=self.settings.max_claim_bytes,
         )

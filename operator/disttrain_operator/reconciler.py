@@ -8,6 +8,7 @@ since it was read. The actions are idempotent, and any later reconcile that sees
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
@@ -124,6 +125,7 @@ class Reconciler:
         get_agent_status: Returns the hub's state of an agent, given the pod's UID.
         leading_seconds: Returns `AgentHub.leading_seconds`.
         accepting_seconds: Returns `AgentHub.accepting_seconds`.
+        reachable_seconds: Returns `AgentHub.reachable_seconds`. A local run cannot be cut off from its agents.
         owned: Maintains the objects beside the pods. A local run has none.
         workloads: The connection to Kueue, or None without a cluster.
         gang: How jobs get all their pods or none.
@@ -132,6 +134,7 @@ class Reconciler:
         read_evictions: Returns the events with which KAI explains the preemptions of a job's pods.
         trusted_nodes: Nodes that are never avoided.
         unhealthy_nodes: `NodeWatch.problems`, which the watch keeps up to date.
+        not_ready_nodes: `NodeWatch.not_ready`.
         node_sizes: `NodeWatch.sizes`.
         max_claim_bytes: The size up to which claims are expanded.
         is_local: Whether this is `disttrain run --local`.
@@ -149,6 +152,7 @@ class Reconciler:
     accepting_seconds: Callable[[], float]
     is_leader: Callable[[], bool]
     now: Callable[[], datetime]
+    reachable_seconds: Callable[[], float] = lambda: math.inf
     owned: OwnedObjects | None = None
     workloads: Workloads | None = None
     gang: GangPolicy = field(default_factory=GangPolicy)
@@ -158,6 +162,7 @@ class Reconciler:
     node_records: NodeRecords = field(default_factory=NodeRecords)
     trusted_nodes: frozenset[str] = frozenset()
     unhealthy_nodes: dict[str, NodeProblem] = field(default_factory=dict)
+    not_ready_nodes: set[str] = field(default_factory=set)
     node_sizes: dict[str, Amounts] = field(default_factory=dict)
     max_claim_bytes: int = 0
     is_local: bool = False
@@ -365,6 +370,8 @@ class Reconciler:
             ignored_queue=None if self.is_local else queue_names.describe_ignored_queue(job, self.gang),
             trusted_nodes=self.trusted_nodes,
             unhealthy_nodes=dict(self.unhealthy_nodes),
+            not_ready_nodes=frozenset(self.not_ready_nodes),
+            reachable_seconds=self.reachable_seconds(),
             node_sizes=tuple(self.node_sizes.values()),
             max_claim_bytes=self.max_claim_bytes,
             is_local=self.is_local,

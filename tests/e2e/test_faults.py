@@ -14,6 +14,7 @@ from benchmarks.faults import jobs
 from benchmarks.faults.cases import FAULTS
 from dev.cluster import local
 from dev.cluster.paths import current_paths
+from support.cases import more
 from support.harness.cluster import Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(1200)]
@@ -21,11 +22,12 @@ pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(1
 EXPECTED = {
     "nan-node": {"class": "NonFinite", "verdict": "Node"},  # The first new pod may already be on another node.
     "dead-mount": {"class": "Storage", "response": "ReplacePods", "verdict": "Pod"},
+    "cut-link": {"class": "Hang", "response": "ReplacePods", "verdict": "Pod"},
 }
 """Fields of the last recovery from each fault."""
 
 
-@pytest.mark.parametrize("fault", EXPECTED)
+@pytest.mark.parametrize("fault", ["nan-node", "dead-mount", *more("cut-link")])
 def test_job_survives_fault(cluster: Cluster, fault: str, tmp_path: Path) -> None:
     paths = current_paths()
     if cluster.kubeconfig != paths.kubeconfig or len(local.node_names(paths)) < 2:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from benchmarks.faults.injection import find_node_without_leader
 from benchmarks.recovery import commits as fencing
 from dev.cluster import local, network
 from dev.cluster.addresses import NodeNet, node_number
@@ -24,17 +25,9 @@ OBSERVATION_SECONDS = 10.0
 @pytest.fixture
 def node_network(system: Cluster) -> Iterator[NodeNet]:
     """Return the network of a node that does not run the leading operator, and heal it afterwards."""
-
-    def find_leader_node() -> str | None:  # An earlier test may just have upgraded the chart.
-        holder = (system.get("lease", "disttrain") or {"spec": {}})["spec"].get("holderIdentity") or ""
-        pods = [pod for pod in system.list("pods") if "deletionTimestamp" not in pod["metadata"]]
-        return next((pod["spec"]["nodeName"] for pod in pods if holder.startswith(pod["metadata"]["name"])), None)
-
-    leader_node = system.until("an operator holds the lease", find_leader_node)
-    names = local.node_names(current_paths())
-    if len(names) < 2:
+    if len(local.node_names(current_paths())) < 2:
         pytest.skip("two nodes of the local cluster are needed: make cluster-up NODES=2")
-    net = NodeNet(node_number(next(name for name in names if name != leader_node)))
+    net = NodeNet(node_number(find_node_without_leader(system)))
     yield net
     network.heal(net)
 

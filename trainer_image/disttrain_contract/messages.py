@@ -20,7 +20,7 @@ from disttrain_contract.compat import StrEnum
 from disttrain_contract.decode import build, parse_object
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.preflight import MAX_ROUNDS, PreflightReport, PreflightRequest
-from disttrain_contract.stall import Stall
+from disttrain_contract.stall import PauseFacts, Stall
 from disttrain_contract.step_times import MAX_SHOWN_RANKS, RankTimes, StepTimes, Straggler
 
 VERSION = 2
@@ -563,7 +563,9 @@ class Report:
     stall: Stall | None = None
     """Set if one rank of the pod is hung or all have stalled. It describes the rank that is most likely the cause."""
     pause: Stall | None = None
-    """Like `stall`, but set after a few seconds and kept after a failure. It only serves to explain a timeout."""
+    """Like `stall`, but set after a few seconds and kept after a failure. It causes no restart by itself."""
+    pause_facts: PauseFacts | None = None
+    """Set during a pause if a collective is pending or a peer does not answer."""
     waiting: bool | None = None
     """Whether all ranks of the pod have been waiting for other ranks for a while. None if they send no heartbeats."""
     is_idle: bool = False
@@ -657,8 +659,8 @@ class Assignment:
     """How long the ranks keep training after the agent's SIGTERM, because their replacement is starting."""
     finished_launches: int = 0
     """The number of launchers whose ranks have finished in all pods, and which may therefore return."""
-    transfer_minutes: int = 0
-    """The sum of the pods' `Report.transfer_seconds`. While it changes, a rank may wait for others without limit."""
+    peers: tuple[str, ...] = ()
+    """With a membership, the addresses that the agent probes during a pause: the first pod and both neighbors."""
     tolerated: tuple[FailureClass, ...] = ()
     """The classes of `Finding` with which the ranks continue. They add up within an incarnation."""
     tolerates_harmless: bool = False
@@ -750,6 +752,16 @@ def decode_assignment(text: str | bytes) -> Assignment:
     return build(Assignment, parse_object(text))
 
 
+def strip_ages(report: Report) -> Report:
+    """Return the report without the times that change continuously, and that its receiver can compute."""
+    return replace(
+        report,
+        activity=None,
+        failure=report.failure and replace(report.failure, seconds_ago=0.0),
+        pause_facts=report.pause_facts and replace(report.pause_facts, seconds=0.0),
+    )
+
+
 def truncate_report(report: Report) -> Report:
     """Truncate every string and list in a report to its limit, so that it fits in a frame and in the status."""
     progress = report.progress
@@ -804,6 +816,7 @@ def truncate_report(report: Report) -> Report:
         failure=failure,
         stall=_truncate_stall(report.stall),
         pause=_truncate_stall(report.pause),
+        pause_facts=_truncate_facts(report.pause_facts),
         finding=_truncate_finding(report.finding),
     )
 
@@ -857,6 +870,17 @@ def _truncate_stall(stall: Stall | None) -> Stall | None:
     )
 
 
+def _truncate_facts(facts: PauseFacts | None) -> PauseFacts | None:
+    if facts is None:
+        return None
+    collectives = tuple(
+        replace(c, operation=c.operation[:MAX_DIGEST], group=c.group[:MAX_DIGEST], location=c.location[:MAX_FINDING])
+        for c in facts.collectives[:MAX_SUSPECTS]
+    )
+    probes = tuple(replace(probe, address=probe.address[:MAX_DIGEST]) for probe in facts.failed_probes[:MAX_SUSPECTS])
+    return replace(facts, collectives=collectives, failed_probes=probes)
+
+
 def encode_within(report: Report, limit: int) -> str:
     """Encode a report in at most `limit` bytes, for a WebSocket frame or a termination message.
 
@@ -876,7 +900,7 @@ def _shrink_report(report: Report) -> Iterator[Report]:
     report = replace(report, rank_times=(), progress=report.progress and replace(report.progress, step_times=()))
     yield report
     if report.pause is not None:
-        report = replace(report, pause=None)
+        report = replace(report, pause=None, pause_facts=None)
         yield report
     if (attached := report.instrumentation) is not None and attached.not_recoverable:
         # The operator keeps the earlier report, whereas a part of the list would replace that.

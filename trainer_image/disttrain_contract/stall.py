@@ -51,6 +51,8 @@ class Phase(IntEnum):
 
 VOLUME_HANG_SECONDS = 10.0
 """A volume hangs if it leaves a small write unanswered for this long."""
+MAX_PROBE_FAILURES = 4
+"""Further failures are not counted, so that a lasting one causes no further reports."""
 HANG_TIMEOUT_HINT = (
     "; if this duration is normal, set spec.recovery.hangTimeoutSeconds, then suspend and resume the job"
 )
@@ -73,7 +75,7 @@ class Severity(IntEnum):
     OVERDUE = 1
     """The group hangs unless one of its ranks works."""
     HUNG = 2
-    """The rank is stopped or has exceeded the limit of its phase, whatever the other ranks do."""
+    """The rank is stopped, or a task's step has exceeded the user's timeout, whatever the other ranks do."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,21 +98,23 @@ class Stall:
     location: str = ""
     """The file name and line of the wait in the program. Empty if the rank is stopped or blocked in the kernel."""
     observed: bool = False
-    """Whether the rank is an observed script, to which the limits of the phases do not apply.
+    """Whether the rank is an observed script, whose phase says little.
 
     Only the stack tells whether such a rank waits for others. `busy` then means that it may just be slow, because it
     computes, prints or waits for a disk. A group with a busy rank must not be restarted.
     """
     in_collective: bool = False
-    """Whether the stack of an observed script, or else a pending collective on a GPU, shows a wait for other ranks."""
+    """Whether the stack, the phase or a pending collective shows a wait for other ranks, or cannot rule one out."""
     collective: str = ""
     """A collective that a rank of the pod has entered and not completed, according to torch's flight recorder."""
     is_absent: bool = False
     """Whether the flight recorder shows that this rank is in no collective. In a rendezvous, it cannot connect."""
     needs_waiting_peer: bool = False
     """Whether the stall is overdue only if another rank waits. A script without one may wait for a service."""
+    needs_idle_peer: bool = False
+    """Whether the stall is overdue only if another rank is idle outside a wait. A rank that spins may be computing."""
     message: str = ""
-    """One line that describes the stall of an observed script or of a hung rank."""
+    """One line that describes the stall, unless the rank is a task's and waits for other ranks."""
 
     @property
     def is_waiting(self) -> bool:
@@ -123,6 +127,59 @@ class Stall:
     def is_outside_collectives(self) -> bool:
         """Whether `is_absent` rules out a wait. gloo does not record the sends and receives of some phases."""
         return self.is_absent and self.phase not in (*RECOVERY_PHASES, Phase.EXCHANGING)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PendingCollective:
+    """The oldest operation that a rank has entered and not completed, according to torch's flight recorder."""
+
+    operation: str
+    """The backend and the operation, such as "nccl:all_reduce"."""
+    number: int
+    """Its sequence number in the group."""
+    group: str = ""
+    """Identifies the process group, and is equal on all of its ranks. Empty if it is unknown."""
+    numel: int = 0
+    """The number of elements of an all-reduce. It is 0 for other operations, whose sizes may differ between ranks."""
+    is_p2p: bool = False
+    rank: int = 0
+    location: str = ""
+    """The file name and line at which the program waits, once the rank's stack has been dumped."""
+
+    @property
+    def is_on_gpu(self) -> bool:
+        """Whether NCCL runs it."""
+        return self.operation.startswith("nccl")
+
+    def describe(self) -> str:
+        """Return the operation and its number, for messages."""
+        return f"{self.operation} (sequence number {self.number})"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FailedProbe:
+    """Another pod that does not answer attempts to open a TCP connection."""
+
+    address: str
+    failures: int
+    """The number of consecutive attempts, up to `MAX_PROBE_FAILURES`."""
+    has_worked: bool = True
+    """Whether it has answered before. A firewall may drop all probes, although it lets the ranks through."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PauseFacts:
+    """The evidence that an agent gathers while all ranks of its pod pause."""
+
+    seconds: float = 0.0
+    """For how long `collectives` have been pending without any work or traffic. A change of this causes no report."""
+    step_seconds: float = 0.0
+    """The duration of a typical step, or 0 if none has been timed."""
+    collectives: tuple[PendingCollective, ...] = ()
+    """The different collectives of the ranks, each with the lowest rank that is in it, without sends and receives."""
+    is_blocked: bool = False
+    """Whether every rank of the pod is in one of them."""
+    failed_probes: tuple[FailedProbe, ...] = ()
 
 
 def blame_key(stall: Stall) -> tuple[bool, bool, bool, int, int]:
@@ -142,12 +199,3 @@ def describe_absence(cause: Stall, stalls: Sequence[Stall]) -> str:
     if not collective or not cause.is_outside_collectives or sum(stall.is_absent for stall in stalls) != 1:
         return ""
     return f"the other ranks wait for rank {cause.rank} in {collective}"
-
-
-def is_deadlocked(stalls: Sequence[Stall | None]) -> bool:
-    """Return whether every rank of the group is waiting, so that no collective can complete.
-
-    Args:
-        stalls: One entry per worker, with None for a worker that reports no stall.
-    """
-    return bool(stalls) and all(s is not None and s.is_waiting and not s.observed for s in stalls)

@@ -18,7 +18,7 @@ from dev.access import REPOSITORY
 
 ROOTS = ("operator", "trainer_image")
 LIMITS = {
-    "trainer_image/disttrain_runtime/agent/watchdog/scripts.py": "WARNING_SECONDS, HANG_SECONDS, BUSY_SECONDS",
+    "trainer_image/disttrain_runtime/agent/watchdog/detection.py": "WARNING_SECONDS, HANG_SECONDS, BUSY_SECONDS",
     "operator/disttrain_operator/core/diagnosis/findings.py": "LONG_PAUSE",
     "operator/disttrain_operator/kube/observe_spec.py": "DEFAULT_EVERY_SECONDS",
 }
@@ -33,7 +33,9 @@ def export_product(commit: str | None, folder: Path) -> Path:
     else:
         export_commit(commit, folder)
     for name, constants in LIMITS.items():
-        (folder / name).write_text(scale_constants((folder / name).read_text(), constants))
+        earlier = (folder / name).with_name("scripts.py")  # Until 0.5, scripts had limits of their own.
+        file = earlier if earlier.exists() else folder / name
+        file.write_text(scale_constants(file.read_text(), constants))
     for root in ROOTS:
         compileall.compile_dir(folder / root, quiet=1)
     return folder

@@ -159,10 +159,11 @@ class Recovery(ApiModel):
     hang_timeout_seconds: int | None = Field(
         None,
         ge=1,
-        description="Seconds without progress after which the ranks count as hung and restart. For a Task, the default "
-        "is the larger of 1.8 s and five times the 99th percentile of the step time, and 60 s while loading data. "
-        "Startup, the first steps, saving and evaluation get more time. For a script, the default is 120 s in which "
-        "no rank works, or three times its longest pause. If set, a script restarts even without a snapshot, and a "
+        description="Seconds without progress after which the ranks count as hung and restart. Without it, a cut "
+        "link, collectives that do not match and a deadlock are found in 20 to 45 s. Any other pause may last for "
+        "120 s if ranks wait for an idle one, and otherwise for 600 s, or for three times the longest earlier pause. "
+        "For a Task, the value applies to the phases of a step after the first two steps, and can only extend the "
+        "limits of startup, saving and evaluation. If it is set, a script restarts even without a snapshot, and a "
         "command that reports no steps counts as hung when all its processes have been idle for this long. Existing "
         "pods keep their value, so suspend and resume the job to apply a change.",
     )

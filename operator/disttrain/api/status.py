@@ -316,10 +316,13 @@ class Occurrence(ApiModel):
     failure_class: Annotated[str, Field(max_length=64)] = Field(alias="class", description="Class of the failure.")
     symptom: Annotated[str, Field(max_length=64)] = Field(description="How the escalation treats it.")
     signature: Annotated[str, Field(max_length=64)] = Field(description="Equal for the same fault on any rank.")
+    at: Time | None = Field(None, description="When it appeared.")
     step: int | None = Field(None, description="The last completed step.")
+    verified_step: int | None = Field(None, description="For damaged state, the last step at which it was intact.")
     suspects: list[Suspect] | None = Field(None, max_length=512, description="Where it may have begun.")
     ambiguous: bool | None = Field(None, description="Whether only one of the suspects is the cause.")
     may_be_mount: bool | None = Field(None, description="Whether a dead mount could look like this.")
+    has_control: bool | None = Field(None, description="Whether workers on other nodes did the same work without it.")
     response: Annotated[str, Field(max_length=64)] | None = Field(None, description="The stage of the escalation.")
     targets: list[Suspect] | None = Field(None, max_length=512, description="The workers that were replaced or moved.")
 
@@ -376,7 +379,13 @@ class NodeFailure(ApiModel):
     node: Annotated[str, Field(max_length=253)] = Field(description="Name of the node.")
     failure_class: Annotated[str, Field(max_length=64)] = Field(alias="class", description="Class of the failure.")
     evidence: Annotated[str, Field(max_length=64)] | None = Field(
-        None, description="Left if the job has left the node, and Confirmed if that has helped or the node was lost."
+        None,
+        description="Left if only this job avoids the node. Confirmed if other jobs do too, after a hardware error, a "
+        "failed preflight check, the loss of the node, or a fault that returned there while other nodes passed. "
+        "Withdrawn if the fault has then followed the job. Absent for a mere suspicion.",
+    )
+    signature: Annotated[str, Field(max_length=64)] | None = Field(
+        None, description="The fault whose appearance on another node would clear this one."
     )
     at: Time = Field(description="When the failure happened.")
 
@@ -596,7 +605,7 @@ class DistTrainJobStatus(ApiModel):
     start_time: Time | None = Field(None, description="When the job last became active.")
     first_run_time: Time | None = Field(None, description="When all workers were first running.")
     preflight: Annotated[str, Field(max_length=64)] | None = Field(
-        None, description="Running or Finished. Absent until the next preflight check begins."
+        None, description="Requested, Running or Finished. Absent until the next preflight check begins."
     )
     preflight_time: Time | None = Field(None, description="When a preflight check last began or ended.")
     remote_recovery_time: Time | None = Field(None, description="When the last problem with remote storage ended.")

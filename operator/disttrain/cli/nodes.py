@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated
 
@@ -33,7 +34,7 @@ def nodes(
     """
     from disttrain.cli.render.formatting import pluralize
     from disttrain.sdk import errors, node_records
-    from disttrain_operator.core.workers.node_health import ALL_NODES
+    from disttrain_operator.core.workers.node_health import ALL_NODES, is_confirmed
 
     words = [*(words or ()), *([ALL_NODES] if all_nodes else ())]
     if words and (len(words) != 2 or words[0] != "clear"):
@@ -42,8 +43,10 @@ def nodes(
     if words:
         count = node_records.clear_records(client.transport, client.namespace, words[1], session.now())
         print(f"cleared {pluralize(count, 'record')}")
-    elif (history := node_records.read_records(client.transport, client.namespace)).records:
-        _print_records(history, session.now())
+        return
+    history = node_records.read_records(client.transport, client.namespace)
+    if records := tuple(filter(is_confirmed, history.records)):
+        _print_records(replace(history, records=records), session.now())
     else:
         session.note("no node has recent failures")
 
@@ -54,14 +57,14 @@ def _print_records(history: NodeHistory, now: datetime) -> None:
     from disttrain.cli.render import formatting
     from disttrain_operator.core.workers.node_health import ALL_NAMESPACES, NodeScore, score_nodes
 
-    columns = ("NODE", "NAMESPACE", "SCORE", "AVOIDED FOR", "LAST FAILURE", "EVIDENCE")
+    columns = ("NODE", "NAMESPACE", "SCORE", "AVOIDED FOR", "LAST FAILURE", "FAILURES")
     table = Table(*columns, box=None, padding=(0, 3, 0, 0), pad_edge=False, header_style="dim")
     scores = {(r.failure.node, r.namespace): NodeScore(r.failure.node, r.namespace, 0.0) for r in history.records}
     scores |= {(score.node, score.namespace): score for score in score_nodes(history, now)}
     for (node, namespace), score in sorted(scores.items()):
         records = (r for r in history.records if r.failure.node == node)
         failures = [r.failure for r in records if namespace in (r.namespace, ALL_NAMESPACES)]
-        kinds = Counter(f"{f.evidence.lower()} {f.failure_class}" for f in failures)
+        kinds = Counter(f.failure_class for f in failures)
         table.add_row(
             node,
             "(all)" if namespace == ALL_NAMESPACES else namespace,

@@ -18,7 +18,15 @@ from http import HTTPStatus
 from websockets.frames import CloseCode, Frame, Opcode
 from websockets.http11 import Request, Response
 
-from disttrain_contract.messages import LEASE_SECONDS, Assignment, Progress, Report, decode_report
+from disttrain_contract.messages import (
+    HEARTBEAT_SECONDS,
+    LEASE_SECONDS,
+    Assignment,
+    Progress,
+    Report,
+    decode_report,
+    strip_ages,
+)
 from disttrain_operator.agent_server.authentication import Authenticate, CachedAuthenticator, PodIdentity
 from disttrain_operator.agent_server.connection import Connection, build_upgrade
 
@@ -98,6 +106,7 @@ class AgentHub:
         self._clock = clock
         self._records: dict[str, _Record] = {}
         self._leading_since: float | None = None
+        self._reachable_since: float | None = None
         self._last_review_delay = -math.inf
         """When a token review last failed or was slow."""
 
@@ -115,6 +124,11 @@ class AgentHub:
     def accepting_seconds(self) -> float:
         """How long agents have been accepted without delay. Only for that time does a missing agent count as silent."""
         return 0.0 if self._leading_since is None else self._clock() - max(self._leading_since, self._last_review_delay)
+
+    @property
+    def reachable_seconds(self) -> float:
+        """How long at least one agent has been connected. If none is, this operator may be the one that is cut off."""
+        return 0.0 if self._reachable_since is None else self._clock() - self._reachable_since
 
     def report_of(self, pod_uid: str) -> AgentStatus:
         """Return the current status of a pod's agent, which is empty if it has never connected."""
@@ -155,13 +169,18 @@ class AgentHub:
         """Expire leases, process deferred reports and notifications, and drop all agents if this is not the leader."""
         now = self._clock()
         if not self._is_leader():
-            self._leading_since = None
+            self._leading_since = self._reachable_since = None
             self.drop_all()
             return
         if self._leading_since is None:
             self._leading_since = now
         for uid, record in list(self._records.items()):
             self._sweep_one(uid, record, now)
+        # An agent that has missed a heartbeat proves nothing, because the leases of a partition end one by one.
+        if not any(r.connection and now - r.last_seen < 2 * HEARTBEAT_SECONDS for r in self._records.values()):
+            self._reachable_since = None
+        elif self._reachable_since is None:
+            self._reachable_since = now
 
     def drop_all(self) -> None:
         """Close all streams and drop all records, because leadership was lost or the server is stopping."""
@@ -274,9 +293,8 @@ _ANY_PROGRESS = Progress(step=0)
 
 def _strip_volatile_fields(report: Report) -> Report:
     """Return the report without the progress values and the times, whose changes are not urgent."""
-    failure = replace(report.failure, seconds_ago=0.0) if report.failure is not None else None
-    report = replace(report, activity=None, rank_times=(), transfer_seconds=report.transfer_seconds // 60)
-    return replace(report, progress=_ANY_PROGRESS if report.progress is not None else None, failure=failure)
+    report = replace(strip_ages(report), rank_times=(), transfer_seconds=report.transfer_seconds // 60)
+    return replace(report, progress=_ANY_PROGRESS if report.progress is not None else None)
 
 
 def _get_bearer_token(request: Request) -> str:

@@ -69,6 +69,10 @@ class Symptom(StrEnum):
     """An error that the same steps would raise again, and that has come without progress since the last failure."""
     HARDWARE = "Hardware"
     HUNG_MOUNT = "HungMount"
+    CUT_LINK = "CutLink"
+    """Pods that the operator hears from do not answer each other."""
+    MISMATCH = "Mismatch"
+    """The ranks have called different collectives."""
     PAUSE = "Pause"
     """A hang that may end by itself."""
     LONG_PAUSE = "LongPause"
@@ -90,11 +94,13 @@ class Evidence(StrEnum):
     """A job's evidence of a node's part in a failure."""
 
     SUSPECTED = "Suspected"
-    """The fault began on the node, and has passed without proof that the node caused it."""
+    """The fault began on the node, and has passed. Nobody avoids the node, but this job leaves it if that recurs."""
     LEFT = "Left"
-    """The job has left the node, and it is not known whether that has helped. Only this job avoids the node."""
+    """The job has left the node, but the fault may have passed by itself. Only this job avoids the node."""
     CONFIRMED = "Confirmed"
-    """The node was lost, or the fault has stayed on it and has ended elsewhere."""
+    """The node has had a hardware error or was not ready, or a fault has returned there while other nodes passed."""
+    WITHDRAWN = "Withdrawn"
+    """The fault has followed the job to another node. The entry cancels the record that other jobs may have seen."""
 
 
 class Waiver(StrEnum):
@@ -373,6 +379,8 @@ class NodeFailure:
     failure_class: FailureClass
     at: datetime
     evidence: Evidence = Evidence.SUSPECTED
+    signature: str | None = None
+    """Set with a verdict against the node, which is withdrawn if a fault with this signature appears elsewhere."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -417,12 +425,17 @@ class Occurrence:
     symptom: Symptom
     signature: str
     """Equal for the same fault on any rank and at any step."""
+    at: datetime | None = None
     step: int | None = None
+    verified_step: int = 0
+    """For damaged state, see `Finding.verified_step`."""
     suspects: tuple[Suspect, ...] = ()
     is_ambiguous: bool = False
     """Whether only one of the suspects is the cause."""
     may_be_mount: bool = False
     """Whether a dead mount could look like this."""
+    has_control: bool = False
+    """Whether it began on a single node, while workers on other nodes did the same work without it."""
     response: Response | None = None
     targets: tuple[Suspect, ...] = ()
     """See `Experiment.targets`."""
@@ -494,6 +507,8 @@ class StandbyFailures:
 class PreflightState(StrEnum):
     """How far the preflight check has come."""
 
+    REQUESTED = "Requested"
+    """The escalation needs a check, even if the spec asks for none."""
     RUNNING = "Running"
     FINISHED = "Finished"
 
@@ -860,6 +875,10 @@ class ObservedJob:
     """Nodes that the administrator has exempted from being avoided."""
     unhealthy_nodes: Mapping[str, NodeProblem] = field(default_factory=dict)
     """The nodes that have a configured condition or taint."""
+    not_ready_nodes: frozenset[str] = frozenset()
+    """The nodes whose Ready condition is not True."""
+    reachable_seconds: float = inf
+    """For how long at least one agent, of any job, has been connected to the operator."""
     node_sizes: tuple[Amounts, ...] = ()
     """The allocatable resources of each node. It is empty if the operator does not watch nodes."""
     is_local: bool = False

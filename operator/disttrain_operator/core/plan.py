@@ -27,6 +27,7 @@ from disttrain_operator.core import admission, conditions, timing
 from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreateService, DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.diagnosis import (
+    evidence,
     failure,
     fallback,
     faults,
@@ -76,7 +77,16 @@ from disttrain_operator.core.reporting.status import (
 from disttrain_operator.core.reporting.strategy import update_strategy_warning
 from disttrain_operator.core.warnings import clear_warnings
 from disttrain_operator.core.wording import format_count
-from disttrain_operator.core.workers import graceful_stop, group, launch, node_health, program, progress, versions
+from disttrain_operator.core.workers import (
+    graceful_stop,
+    group,
+    launch,
+    node_health,
+    program,
+    progress,
+    silence,
+    versions,
+)
 from disttrain_operator.core.workers.members import (
     all_member_pods,
     default_members,
@@ -265,7 +275,7 @@ def _reconcile_group(observed: ObservedJob, now: datetime, *, observe_only: bool
             actions.append(DeletePod(leaving.name, leaving.uid))
     actions += graceful_stop.request_stops(observed)
     if not any(isinstance(action, Assign) for action in actions):  # An agent keeps only its latest assignment.
-        actions += [*findings.release_ranks(observed)] or group.announce_transfers(observed)
+        actions += findings.release_ranks(observed)
 
     pause_deadline = findings.compute_pause_deadline(status)
     requeue_at = timing.earliest(
@@ -275,7 +285,7 @@ def _reconcile_group(observed: ObservedJob, now: datetime, *, observe_only: bool
         wait.until,
         None if observe_only else status.gang.release_at,
         standby.next_requeue(observed, status, now),
-        failure.next_silence_timeout(observed, now),
+        _find_next_diagnosis(observed, now),
         fallback.next_timeout_check(observed, status, now),
         None if observe_only else volume_hang.compute_mount_deadline(status, now),
         pause_deadline if pause_deadline is not None and pause_deadline > now else None,
@@ -287,6 +297,14 @@ def _reconcile_group(observed: ObservedJob, now: datetime, *, observe_only: bool
     )
     reason = _describe_group(status, backing_off, saving)
     return Plan(status=status, actions=tuple(actions), requeue_at=requeue_at, reason=reason)
+
+
+def _find_next_diagnosis(observed: ObservedJob, now: datetime) -> datetime | None:
+    """Return when the present evidence will be enough to act on, if no report changes it."""
+    diagnosis = evidence.diagnose(observed)
+    seconds = diagnosis and diagnosis.remaining_seconds, silence.count_seconds_to_next_change(observed)
+    limit = timing.MAX_BACKOFF.total_seconds()  # A wrong report must not overflow a date.
+    return timing.earliest(*(now + timedelta(seconds=min(each, limit)) for each in seconds if each and each > 0))
 
 
 def _handle_failures(observed: ObservedJob, failures: tuple[MemberFailure, ...], now: datetime) -> Plan:

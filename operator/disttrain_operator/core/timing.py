@@ -13,9 +13,12 @@ from disttrain_operator.core.model import Job, Status
 BACKOFF = tuple(timedelta(seconds=s) for s in (0, 1, 10, 100, 300))
 """The restart delay by the number of consecutive charged failures without progress.
 
-Most failures are transient, so the first two cost almost nothing. Later ones suggest an outage, and with the default
-budget of 5 a job survives one of nearly seven minutes. `escalation` detects a bug much earlier.
+Most failures are transient, so the first two cost almost nothing. Later ones suggest an outage that is not recognized
+as one, and with the default budget of 5 a job survives one of nearly seven minutes. `escalation` detects a bug much
+earlier.
 """
+OUTAGE_BACKOFF = tuple(timedelta(seconds=s) for s in (0, 1, 10, 30, 60))
+"""The restart delay by the number of retries of a recognized outage. Its end is noticed within a minute."""
 MAX_BACKOFF = BACKOFF[-1]
 UNCHARGED_RETRY = timedelta(seconds=5)
 """The restart delay after an uncharged failure without progress, which limits the cost of an endless loop."""
@@ -38,9 +41,19 @@ def restart_delay(without_progress: int, *, charged: bool, progressed: bool) -> 
     return BACKOFF[min(without_progress, len(BACKOFF)) - 1] if charged else UNCHARGED_RETRY
 
 
+def outage_delay(retries: int) -> timedelta:
+    """Return the delay before the next incarnation during an outage that has been retried this often."""
+    return OUTAGE_BACKOFF[min(retries, len(OUTAGE_BACKOFF) - 1)]
+
+
 def is_backing_off(status: Status, now: datetime) -> bool:
     """Return whether the current incarnation must still wait for its restart delay."""
     return status.restart_after is not None and now < status.restart_after <= now + CLOCK_SKEW_FACTOR * MAX_BACKOFF
+
+
+def count_remaining_backoff(status: Status, now: datetime) -> timedelta:
+    """Return how much of the current restart delay is left."""
+    return status.restart_after - now if status.restart_after and is_backing_off(status, now) else timedelta(0)
 
 
 def standby_retry_time(status: Status) -> datetime | None:

@@ -1,4 +1,4 @@
-"""Watches the nodes for the conditions and taints in the chart's `unhealthyNodes`.
+"""Watches the nodes for their readiness, and for the conditions and taints in the chart's `unhealthyNodes`.
 
 Nodes are parsed one at a time, and only their problems, readiness and sizes are kept. Jobs also run without this
 watch, so a missing permission is only logged.
@@ -79,6 +79,7 @@ class NodeWatch:
 
     def _update(self, name: str, node: Raw | None) -> None:
         problem = None
+        was_not_ready = name in self.not_ready
         self.not_ready.discard(name)
         if node is None:
             self.sizes.pop(name, None)
@@ -93,4 +94,5 @@ class NodeWatch:
             self.problems[name] = problem
         if problem != previous:
             logger.info("node %s has %s", name, problem.description if problem else "recovered or been deleted")
+        if problem != previous or was_not_ready != (name in self.not_ready):
             self._on_change(name)

@@ -74,6 +74,35 @@ async def test_worker_moves_once_there_is_room(
 
 
 @pytest.mark.more
+async def test_only_worker_leaves_node_that_is_not_ready(
+    harness: OperatorHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kubectl, driver = harness.server.kubectl, harness.driver
+    monkeypatch.setenv("DISTTRAIN_UNHEALTHY_CONDITIONS", "KernelDeadlock")
+    harness.start_operator()
+    try:
+        for node in ("node-1", "node-2"):
+            create_node(harness.server, node, cpu="8")
+        await harness.submit("mnist", workers=1)
+        (agent,) = await harness.start_agents("mnist", 1)
+        await harness.form_group("mnist", [agent], 1)
+        await agent.stop()
+        await harness.condition("mnist", "WorkersReady", "False")
+        status = {"status": {"conditions": [{"type": "Ready", "status": "Unknown"}]}}
+        kubectl("patch", "node/node-1", "--subresource=status", "-p", json.dumps(status))
+
+        token = await driver.token(await driver.start_pod("mnist-1", node="node-2"))
+        assert (await driver.job("mnist"))["status"]["incarnation"] == 1
+        harness.agents.append(SimulatedAgent(lambda: [o.stream_port for o in harness.operators], token))
+        await harness.form_group("mnist", harness.agents[-1:], 2)
+        await driver.until(lambda: "mnist-0" not in kubectl("get", "pods", "-n", "team"))
+        recovery = (await driver.job("mnist"))["status"]["recovery"]
+        assert "node node-1 is not ready" in recovery["last"]["cause"]
+    finally:
+        kubectl("delete", "nodes", "--all")
+
+
+@pytest.mark.more
 async def test_job_deletion_ends_handover(harness: OperatorHarness) -> None:
     kubectl = harness.server.kubectl
     harness.start_operator()

@@ -39,6 +39,14 @@ def test_rank_with_stuck_device_is_replaced(gpus):
     assert any(cause in event["message"] for event in run.events)
 
 
+@simulator_only
+def test_peer_that_holds_the_gil_does_not_delay_the_restart(gpus):
+    """The job has its default limits, with which a rank that seems to compute would get ten minutes."""
+    env = {"TORCH_FR_BUFFER_SIZE": "2000", "SIMGPU_HOLD_GIL": "1"}
+    run = gpus.run("own_loop", "asleep", env=env, timeout=280, snapshot_steps=1)
+    assert_recovered_from_memory(gpus, "own_loop", run, "Hang")
+
+
 def test_timeout_of_script_ends_wait_for_stuck_device(gpus):
     """The job has not opted in to hang recovery."""
     run = gpus.run("hf_trainer", "stuck-device short-timeout", snapshot_steps=1)

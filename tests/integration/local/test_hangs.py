@@ -69,3 +69,40 @@ def test_printing_thread_does_not_hide_hang(tmp_path: Path) -> None:
 )
 def test_pause_is_no_hang(tmp_path: Path, pause: str) -> None:
     assert run_loop(tmp_path, pause, ONE_POD, hangTimeoutSeconds=10)["status"]["incarnation"] == 1
+
+
+COLLECTIVES = """
+import os, torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+other = dist.new_group()
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for step in range(12):
+    optimizer.zero_grad()
+    model(torch.randn(2, 4)).square().mean().backward()
+    optimizer.step()
+    if step == 8 and dist.get_rank() == 0:
+        dist.all_reduce(torch.ones(3))
+    elif step == 8:
+        {call}
+"""
+
+
+def test_different_collectives_fail_the_job_with_both_lines(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(COLLECTIVES.format(call="dist.broadcast(torch.ones(3), 0)"))
+    with LocalRun(tmp_path, ["python", "train.py"], workers=2) as run:
+        run.wait()
+        message = run.condition("Failed")["message"]
+    assert run.status["incarnation"] == 2
+    assert "rank 0 is in gloo:all_reduce of 3 elements at train.py:13, but rank 1 is in gloo:broadcast" in message
+    assert message.endswith("at train.py:15")
+
+
+def test_deadlock_is_found_before_the_limit_for_a_pause(tmp_path: Path) -> None:
+    call = 'dist.all_reduce(torch.ones(3), group=other if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0" else None)'
+    (tmp_path / "train.py").write_text(COLLECTIVES.format(call=call))
+    with LocalRun(tmp_path, ["python", "train.py"], recovery={"resumeLoops": True}, snapshot_steps=5, **ONE_POD) as run:
+        status = run.wait()["status"]
+    assert (status["state"], status["recovery"]["last"]["class"]) == ("Succeeded", "Hang")
+    assert "has waited for other ranks for 30 s" in status["recovery"]["last"]["cause"], "the stall was still a warning"

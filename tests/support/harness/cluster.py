@@ -48,11 +48,7 @@ WAIT_SECONDS = 300
 Pods without a CPU request get little time beside the local tests. Their first import of torch has taken 82 s.
 """
 SLOW_HANG_DETECTION = {"hangTimeoutSeconds": 30}
-"""A `spec.recovery` for tests that count recoveries.
-
-Jobs of parallel tests can starve each other for longer than the default limit of 1.8 s, which would add a recovery. A
-real deadlock is still detected and still fails the test.
-"""
+"""A `spec.recovery` for tests that count recoveries. Parallel tests can starve a rank for some seconds."""
 CODE_VOLUME = {
     "volumes": [{"name": "code", "configMap": {"name": "code"}}],
     "volumeMounts": [{"name": "code", "mountPath": "/code"}],

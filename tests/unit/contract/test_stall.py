@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from disttrain_contract.stall import Phase, Stall, blame_key, is_deadlocked
+from disttrain_contract.stall import Phase, Stall, blame_key
 
 
 def make_stall(phase: Phase, step: int = 40, *, stopped: bool = False, busy: bool = False) -> Stall:
@@ -45,11 +45,3 @@ def test_blames_rank_furthest_behind() -> None:
         == 1
     )
     assert find_culprit(make_stall(Phase.COORDINATING, step=41), make_stall(Phase.BACKWARD, step=40)) == 1
-
-
-def test_deadlock_requires_all_ranks_waiting() -> None:
-    waiting = make_stall(Phase.BACKWARD)
-    assert is_deadlocked([waiting, waiting])
-    assert not is_deadlocked([waiting, make_stall(Phase.FORWARD)])
-    assert not is_deadlocked([waiting, None])
-    assert not is_deadlocked([])

@@ -34,7 +34,9 @@ NOT_REASONS = {
     # The responses, symptoms, conclusions, verdicts and evidence of the escalation.
     "Warn", "RestartRanks", "ReplacePods", "LeaveNode",
     "Error", "Exception", "HungMount", "LongPause", "Pause", "Slowness", "WrongState",
-    "Retry", "Tolerate", "Pod", "Program", "Transient", "Confirmed", "Left", "Suspected",
+    "Retry", "Tolerate", "Pod", "Program", "Transient", "Confirmed", "Left", "Suspected", "Withdrawn",
+    # The rows of the table of evidence, and a state of the preflight check.
+    "CutLink", "Deadlock", "HungRank", "LostPods", "Mismatch", "Overdue", "Requested",
     # Words in the status of claims and pods.
     "Bound", "Mi", "StorageClass", "ContainerCannotRun", "OOMKilled", "StartError",
     # Reasons in the status of Kueue's Workloads.

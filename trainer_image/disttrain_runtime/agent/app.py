@@ -51,6 +51,7 @@ from disttrain_runtime.agent.command.controller import CommandCallbacks, Command
 from disttrain_runtime.agent.command.program import Program, describe_fork_server
 from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
+from disttrain_runtime.agent.group_fence import GroupFence
 from disttrain_runtime.agent.launching.host_network import build_interface_env, reserve_port_block
 from disttrain_runtime.agent.launching.launch import RankSpec, find_interpreter, get_job_directory
 from disttrain_runtime.agent.preflight import PreflightRunner
@@ -165,7 +166,7 @@ class App:
         self._caches = CacheSync(worker, environment)
         self._integration = ""
         self._is_storing_result = self._file_sync is not None
-        self._is_terminating = False
+        self._is_terminating = self._is_whole_group = False
 
         self._output = PodOutput(get_job_directory(worker), worker.worker_index, self._on_output_drained)
         self._output.capture_logging()
@@ -208,6 +209,7 @@ class App:
         waiting = self._watchdog.waiting
         report = build_report(self._agent, self._rank_reports, self._processes, self._loop.time(), stall, waiting)
         report = replace(report, pause=self._pause_at_failure if self._agent.failure else self._watchdog.pause)
+        report = replace(report, pause_facts=self._watchdog.facts if report.state is AgentState.RUNNING else None)
         fork_server_error = self._fork_server.error if self._fork_server is not None else None
         port_block = self._port_lock.getsockname()[1] if self._port_lock is not None else None
         report = replace(report, source=self._source, port_block=port_block, is_idle=self._watchdog.is_idle)
@@ -363,6 +365,8 @@ class App:
             lambda: self._supervisor.list_killed(),
             lambda urgent: self._notify_operator(urgent=urgent),
         )
+        has_volume = job_dir is not None and not worker.run.checkpoint.is_remote_only and bool(worker.operator_url)
+        self._fence = GroupFence(job_dir, worker.job_uid, self._on_fenced) if job_dir and has_volume else None
         return self._volume.environment | (self._step_rows.environment if self._step_rows is not None else {})
 
     def _create_client(self) -> OperatorClient:
@@ -373,7 +377,6 @@ class App:
         def on_assignment(assignment: Assignment) -> None:
             self._loop.call_soon(self._on_assignment, assignment)
             self._loop.call_soon(self._command.on_assignment, assignment)
-            self._watchdog.record_group_transfer(assignment.transfer_minutes)
             self._loop.call_soon(self._update_preflight)
 
         def on_connection_change(connected: bool) -> None:
@@ -441,6 +444,25 @@ class App:
             self._schedule_tick()
             self._notify_operator()
         self._update_file_sync()
+        self._update_fence()
+
+    def _update_fence(self) -> None:
+        agent = self._agent
+        if self._fence is None or (assignment := agent.assignment) is None:
+            return
+        if assignment.group_rank == 0 and assignment.membership is not None:
+            self._fence.announce(assignment.incarnation)
+        # A pod that knows of the next incarnation was not left out, and its ranks may be taking their last snapshot.
+        self._fence.watch(assignment.incarnation if agent.live and not agent.connected else None)
+
+    def _on_fenced(self, incarnation: int) -> None:
+        """Kill the ranks. After a SIGTERM, a script might still overwrite the saves of its successor."""
+        if self._agent.live and self._agent.incarnation < incarnation:
+            message = f"the operator has begun start {incarnation} without this pod, which it cannot reach"
+            code = int(ExitCode.STOPPED)
+            self._fail_ranks(
+                Failure(rank=0, local_rank=0, exit_code=code, failure_class=FailureClass.NODE, message=message)
+            )
 
     def _explain_event(self, event: sm.AgentEvent) -> sm.AgentEvent:
         if isinstance(event, sm.RankFailed | sm.RankExited) and event.failure is not None:
@@ -465,6 +487,7 @@ class App:
                 self._volume.hung_seconds = 0.0
                 self._exited_step = 0
                 self._activity = ActivityLog(self._loop.time())
+                self._watchdog.set_peers(self._agent.assignment.peers if self._agent.assignment is not None else ())
                 self._protect_previous_logs(members)
                 members = self._command.begin_incarnation(members, group_rank)
                 self._start_when_ready(members, group_rank)
@@ -559,7 +582,7 @@ class App:
         if refusal := self._command.refusal or (self._file_sync.failure if self._file_sync is not None else None):
             self._fail_ranks(refusal)
             return
-        self._watchdog.is_whole_group = members.workers == 1
+        self._is_whole_group = members.workers == 1
         if not self._supervisor.kill_orphans():
             self._loop.call_later(CLEANUP_POLL_SECONDS, self._start_when_ready, members, group_rank)
             return
@@ -602,7 +625,7 @@ class App:
         self._is_terminating = True
         modes = {attached.recovery for attached in self._rank_reports.instrumentation.values()}
         is_managed = bool(modes - {RecoveryMode.RESTART})
-        self._handle(sm.SigtermReceived(may_hand_over=is_managed and not self._watchdog.is_whole_group))
+        self._handle(sm.SigtermReceived(may_hand_over=is_managed and not self._is_whole_group))
 
     def _on_rank_lines(self, spec: RankSpec, lines: list[bytes]) -> None:
         if self._output.is_refused is not None and self._has_trained():

@@ -64,7 +64,9 @@ def _get_default_device(rank_info: RankInfo) -> torch.device:
     return torch.device("cuda", rank_info.local_rank) if torch.cuda.is_available() else torch.device("cpu")
 
 
-def form_group(rank_info: RankInfo, is_cancelled: Callable[[], bool]) -> Group:
+def form_group(
+    rank_info: RankInfo, is_cancelled: Callable[[], bool], on_joined: Callable[[], None] = lambda: None
+) -> Group:
     """Initialize the default process group through MASTER_ADDR and MASTER_PORT. Collective.
 
     CUDA tensors use NCCL, with one process per GPU, and CPU tensors use gloo.
@@ -72,6 +74,7 @@ def form_group(rank_info: RankInfo, is_cancelled: Callable[[], bool]) -> Group:
     Args:
         rank_info: The rank of this process and the size of the group.
         is_cancelled: Polled while waiting. Returns True if the group is no longer wanted.
+        on_joined: Called when all ranks have reached the store, and before the backend connects them.
 
     Raises:
         PeerGoneError: The rendezvous was cancelled or timed out, or a peer does not have the job's secret.
@@ -81,7 +84,7 @@ def form_group(rank_info: RankInfo, is_cancelled: Callable[[], bool]) -> Group:
         torch.cuda.set_device(device)
     backend = "cpu:gloo,cuda:nccl" if device.type == "cuda" else "gloo"
     join_default_group(
-        rank_info, is_cancelled, backend, SUPERVISED_TIMEOUT if HEARTBEAT_FILE in os.environ else TIMEOUT
+        rank_info, is_cancelled, on_joined, backend, SUPERVISED_TIMEOUT if HEARTBEAT_FILE in os.environ else TIMEOUT
     )
     authenticate_peers()
     return Group(rank_info.rank, rank_info.world_size, device, rank_info.local_world_size)
@@ -90,12 +93,14 @@ def form_group(rank_info: RankInfo, is_cancelled: Callable[[], bool]) -> Group:
 def join_default_group(
     rank_info: RankInfo,
     is_cancelled: Callable[[], bool],
+    on_joined: Callable[[], None],
     backend: str | None,
     timeout: timedelta | None,
     **options: Any,
 ) -> None:
     """Create the group with the given arguments of `init_process_group`, but do not authenticate it. Collective."""
     store = _rendezvous(rank_info, is_cancelled)
+    on_joined()
     connect_timeout = CONNECT * math.ceil(rank_info.world_size / _RANKS_PER_CONNECT)
     init_default_group(
         backend,

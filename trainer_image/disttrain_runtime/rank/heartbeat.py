@@ -38,14 +38,14 @@ from threading import Thread, current_thread, main_thread
 from disttrain_contract.compat import IntEnum
 from disttrain_contract.env import HEARTBEAT_FILE
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.stall import Phase
+from disttrain_contract.stall import PendingCollective, Phase
 from disttrain_runtime.system import syscalls
-from disttrain_runtime.torch_compat.flight_recorder import find_pending_collective
+from disttrain_runtime.torch_compat.flight_recorder import list_pending_collectives
 from disttrain_runtime.torch_compat.lazy import find_compiler_callbacks
 
 PAGE = 8192
 RING_SIZE = 500
-"""The number of recent step durations that are stored: enough that one outlier does not move the 99th percentile."""
+"""The number of recent step durations that are stored."""
 _POSITION = struct.Struct("=qqd")
 """The number of completed steps, the phase, and the time at which the phase began."""
 _pack_position = _POSITION.pack_into
@@ -66,8 +66,8 @@ _EXIT_STATE_OFFSET = _FINISHED_OFFSET + 1
 _REQUEST_OFFSET = 4096
 _SEMAPHORE_BYTES = 32
 _ANSWER_OFFSET = _REQUEST_OFFSET + _SEMAPHORE_BYTES
-_ANSWER = struct.Struct("=127s?d")
-"""The pending collective, whether it is known, and the start time of the phase in which it was read."""
+_ANSWER = struct.Struct("=96s8sqq?d")
+"""The first five fields of the `PendingCollective`, and the start time of the phase in which it was read."""
 _IS_ASKED_OFFSET = _ANSWER_OFFSET + _ANSWER.size
 _NEW_GROUP_OFFSET = _IS_ASKED_OFFSET + 1
 _DEADLINE_OFFSET = _NEW_GROUP_OFFSET + 1
@@ -75,6 +75,7 @@ _PEAK_OFFSET = _DEADLINE_OFFSET + _DURATION.size
 _SIZE = struct.Struct("=q")
 _TRAINED_OFFSET = _PEAK_OFFSET + _SIZE.size
 _INJECTED_OFFSET = _TRAINED_OFFSET + 1
+_AT_STORE_OFFSET = _INJECTED_OFFSET + 1
 _HARMLESS_OFFSET = PAGE - 3
 _FINDING_OFFSETS = {FailureClass.NON_FINITE: PAGE - 2, FailureClass.DIVERGENCE: PAGE - 1}
 """Each byte is set if the operator acts on that class, so a rank without an operator tolerates both."""
@@ -121,7 +122,7 @@ class HeartbeatRecord:
     durations: tuple[float, ...] = field(default=(), compare=False)
     """The durations of the most recent timed steps in seconds, in no particular order."""
     is_observed: bool = field(default=False, compare=False)
-    """Whether the rank is an unchanged script, to which the time limits of the phases do not apply."""
+    """Whether the rank is an unchanged script, whose phases say little."""
     in_collective: bool = field(default=False, compare=False)
     """Whether the stack of an observed rank last showed a wait for other ranks."""
     moves: int = field(default=0, compare=False)
@@ -133,8 +134,12 @@ class HeartbeatRecord:
     """Whether a training call has completed, and no step has begun since."""
     has_injected_hang: bool = field(default=False, compare=False)
     """Whether `disttrain verify` has made the group hang, so that a short limit applies."""
-    collective: str | None = field(default=None, compare=False)
-    """The answer to `HeartbeatPage.request_collective` in this phase: "" if none is pending, or None if unknown."""
+    is_at_store: bool = field(default=False, compare=False)
+    """Whether the rank is in the first part of a rendezvous, which uses only the TCP store."""
+    is_recorder_read: bool = field(default=False, compare=False)
+    """Whether the rank has answered `HeartbeatPage.request_collective` in this phase."""
+    collective: PendingCollective | None = field(default=None, compare=False)
+    """The latest such answer, or None if no collective was pending."""
 
 
 class Heartbeat:
@@ -175,8 +180,10 @@ class Heartbeat:
         semaphore = _get_semaphore(self._page)
         while _libc.sem_wait(semaphore) == 0:
             since = self._since
-            found = find_pending_collective(self._began_ns)
-            _ANSWER.pack_into(self._page, _ANSWER_OFFSET, (found or "").encode(), found is not None, since)
+            if (pending := list_pending_collectives(self._began_ns)) is not None:
+                first = pending[0] if pending else PendingCollective(operation="", number=0)
+                fields = first.operation.encode(), first.group.encode(), first.number, first.numel, first.is_p2p
+                _ANSWER.pack_into(self._page, _ANSWER_OFFSET, *fields, since)
             self._page[_IS_ASKED_OFFSET] = False
 
     @property
@@ -253,8 +260,12 @@ class Heartbeat:
             listener(step, self)
 
     def set_observed(self, is_observed: bool) -> None:
-        """Record whether the rank is an unchanged script, to which the time limits of the phases do not apply."""
+        """Record whether the rank is an unchanged script, whose phases say little."""
         self._page[_OBSERVED_OFFSET] = is_observed
+
+    def set_at_store(self, is_at_store: bool) -> None:
+        """Set `HeartbeatRecord.is_at_store`."""
+        self._page[_AT_STORE_OFFSET] = is_at_store
 
     def set_exit_state(self, state: ExitState) -> None:
         """Record whether this process is running or how it ends, for a shell that hides its exit code."""
@@ -387,7 +398,11 @@ def read_heartbeat(page: mmap.mmap | bytearray) -> HeartbeatRecord | None:
         return None
     durations = struct.unpack_from(f"={min(timed, RING_SIZE)}d", page, _RING_OFFSET)
     in_collective, moves = _ACTIVITY.unpack_from(page, _ACTIVITY_OFFSET)
-    collective, is_known, answered_since = _ANSWER.unpack_from(page, _ANSWER_OFFSET)
+    operation, group, number, numel, is_p2p, answered_since = _ANSWER.unpack_from(page, _ANSWER_OFFSET)
+    collective = None
+    if answered_since == since and operation[0]:
+        operation, group = (text.rstrip(b"\0").decode(errors="replace") for text in (operation, group))
+        collective = PendingCollective(operation=operation, group=group, number=number, numel=numel, is_p2p=is_p2p)
     return HeartbeatRecord(
         step=step,
         phase=Phase(phase),
@@ -401,7 +416,9 @@ def read_heartbeat(page: mmap.mmap | bytearray) -> HeartbeatRecord | None:
         is_new_group=bool(page[_NEW_GROUP_OFFSET]),
         has_finished_training=bool(page[_TRAINED_OFFSET]),
         has_injected_hang=bool(page[_INJECTED_OFFSET]),
-        collective=collective.rstrip(b"\0").decode(errors="replace") if is_known and answered_since == since else None,
+        is_at_store=bool(page[_AT_STORE_OFFSET]),
+        is_recorder_read=answered_since == since,
+        collective=collective,
     )
 
 

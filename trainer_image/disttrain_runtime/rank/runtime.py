@@ -103,7 +103,9 @@ class RankRuntime:
         self.stop_requested = True
         _thread.start_new_thread(self.on_stop, ())  # The interrupted code may hold any lock, also one of `threading`.
 
-    def form_group(self, form: Callable[[RankInfo, Callable[[], bool]], Group] = form_group) -> Group:
+    def form_group(
+        self, form: Callable[[RankInfo, Callable[[], bool], Callable[[], None]], Group] = form_group
+    ) -> Group:
         """Rendezvous with the other ranks and initialize the default process group. Collective.
 
         Args:
@@ -114,8 +116,9 @@ class RankRuntime:
         """
         self.heartbeat.begin()
         self.sockets = GroupSockets()
+        self.heartbeat.set_at_store(True)
         self.heartbeat.enter(Phase.RENDEZVOUS)
-        group = form(self.config.rank_info, self.is_cancelled)
+        group = form(self.config.rank_info, self.is_cancelled, lambda: self.heartbeat.set_at_store(False))
         self.heartbeat.enter(Phase.STARTING)
         return group
 

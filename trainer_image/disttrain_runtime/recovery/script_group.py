@@ -107,8 +107,8 @@ def _find_repeatable_options(arguments: Mapping[str, Any], environment: Mapping[
 def _create_group(runtime: RankRuntime, options: Mapping[str, Any]) -> None:
     """Create the default group with these options of `init_process_group`. Collective."""
 
-    def form(rank_info: RankInfo, is_cancelled: Callable[[], bool]) -> Group:
-        join_default_group(rank_info, is_cancelled, **{"backend": None, "timeout": None, **options})
+    def form(rank_info: RankInfo, is_cancelled: Callable[[], bool], on_joined: Callable[[], None]) -> Group:
+        join_default_group(rank_info, is_cancelled, on_joined, **{"backend": None, "timeout": None, **options})
         return link_ranks(torch.device("cpu"))
 
     disable_reverse_lookups()

@@ -9,9 +9,14 @@ looks like the ranks that wait for it, and the recorder cannot tell them apart.
 
 from __future__ import annotations
 
+import math
 import pickle
 import sys
+import zlib
 from contextlib import suppress
+from typing import Any
+
+from disttrain_contract.stall import PendingCollective
 
 _RECORDERS: tuple[tuple[str, dict[str, str]], ...] = (
     ("_dump_nccl_trace", {}),
@@ -22,23 +27,34 @@ _RECORDERS: tuple[tuple[str, dict[str, str]], ...] = (
 """The functions that dump the recorders of ProcessGroupNCCL, of its successor under either name, and of gloo."""
 
 
-def find_pending_collective(since_ns: int) -> str | None:
-    """Describe the oldest collective that has not completed, and prefer one on a GPU.
+def list_pending_collectives(since_ns: int) -> list[PendingCollective] | None:
+    """Return the operations that have not completed, with those on a GPU first, and otherwise the oldest.
 
     Args:
         since_ns: A wall-clock time. Older entries are ignored, because an earlier group may have left them pending.
 
     Returns:
-        An empty string if there is none, or None if this process has no flight recorder.
+        None if this process has no flight recorder.
     """
     c10d = sys.modules.get("torch._C._distributed_c10d")
-    result = None
+    result: list[PendingCollective] | None = None
     for function, options in _RECORDERS:
         with suppress(AttributeError, KeyError, RuntimeError, TypeError):  # They differ between versions and builds.
             dump = getattr(c10d, function)(includeStackTraces=False, onlyActive=True, **options)
-            for entry in pickle.loads(dump)["entries"]:  # noqa: S301 - this process wrote it, and JSON is much slower
-                if not entry["retired"] and entry["time_created_ns"] >= since_ns:
-                    number = entry["p2p_seq_id" if entry["is_p2p"] else "collective_seq_id"]
-                    return f"{entry['profiling_name']} (sequence number {number})"
-            result = ""
+            trace = pickle.loads(dump)  # noqa: S301 - this process wrote it, and JSON is much slower
+            entries = (e for e in trace["entries"] if not e["retired"] and e["time_created_ns"] >= since_ns)
+            result = [*(result or ()), *(_parse_entry(entry, trace.get("pg_config", {})) for entry in entries)]
     return result
+
+
+def _parse_entry(entry: dict[str, Any], groups: dict[str, Any]) -> PendingCollective:
+    operation, name = entry["profiling_name"], entry["process_group"][0]
+    # The disjoint parts of a split group may share a name, so the ranks are part of the identity.
+    ranks = groups.get(name, {}).get("ranks")
+    return PendingCollective(
+        operation=operation,
+        number=entry["p2p_seq_id" if entry["is_p2p"] else "collective_seq_id"],
+        group=f"{zlib.crc32(f'{name} {ranks}'.encode()):08x}" if ranks else "",
+        numel=sum(map(math.prod, entry["input_sizes"])) if operation.endswith(":all_reduce") else 0,
+        is_p2p=entry["is_p2p"],
+    )

@@ -1811,10 +1811,11 @@ spec:
                   hangTimeoutSeconds:
                     minimum: 1
                     type: integer
-                    description: Seconds without progress after which the ranks count as hung and restart. For a Task, the
-                      default is the larger of 1.8 s and five times the 99th percentile of the step time, and 60 s while loading
-                      data. Startup, the first steps, saving and evaluation get more time. For a script, the default is 120
-                      s in which no rank works, or three times its longest pause. If set, a script restarts even without a
+                    description: Seconds without progress after which the ranks count as hung and restart. Without it, a cut
+                      link, collectives that do not match and a deadlock are found in 20 to 45 s. Any other pause may last
+                      for 120 s if ranks wait for an idle one, and otherwise for 600 s, or for three times the longest earlier
+                      pause. For a Task, the value applies to the phases of a step after the first two steps, and can only
+                      extend the limits of startup, saving and evaluation. If it is set, a script restarts even without a
                       snapshot, and a command that reports no steps counts as hung when all its processes have been idle for
                       this long. Existing pods keep their value, so suspend and resume the job to apply a change.
                   snapshotEverySteps:
@@ -2044,7 +2045,7 @@ spec:
               preflight:
                 maxLength: 64
                 type: string
-                description: Running or Finished. Absent until the next preflight check begins.
+                description: Requested, Running or Finished. Absent until the next preflight check begins.
               preflightTime:
                 format: date-time
                 type: string
@@ -2750,9 +2751,16 @@ spec:
                           description: Equal for the same fault on any rank.
                           maxLength: 64
                           type: string
+                        at:
+                          format: date-time
+                          type: string
+                          description: When it appeared.
                         step:
                           type: integer
                           description: The last completed step.
+                        verifiedStep:
+                          type: integer
+                          description: For damaged state, the last step at which it was intact.
                         suspects:
                           maxItems: 512
                           type: array
@@ -2781,6 +2789,9 @@ spec:
                         mayBeMount:
                           type: boolean
                           description: Whether a dead mount could look like this.
+                        hasControl:
+                          type: boolean
+                          description: Whether workers on other nodes did the same work without it.
                         response:
                           maxLength: 64
                           type: string
@@ -2936,8 +2947,13 @@ spec:
                         evidence:
                           maxLength: 64
                           type: string
-                          description: Left if the job has left the node, and Confirmed if that has helped or the node was
-                            lost.
+                          description: Left if only this job avoids the node. Confirmed if other jobs do too, after a hardware
+                            error, a failed preflight check, the loss of the node, or a fault that returned there while other
+                            nodes passed. Withdrawn if the fault has then followed the job. Absent for a mere suspicion.
+                        signature:
+                          maxLength: 64
+                          type: string
+                          description: The fault whose appearance on another node would clear this one.
                         at:
                           description: When the failure happened.
                           format: date-time

@@ -5,7 +5,8 @@ Take a GPU that computes NaN on node-3, which runs worker 1:
 1. The first NaN has no history. It may be a single flipped bit, so the ranks restart and repeat the steps.
 2. The NaN returns in worker 1. That worker gets a new pod on the same node, so that only the pod changes.
 3. The NaN returns again, and worker 1 leaves node-3.
-4. Training passes the step. The last change was the node, so the verdict is that the node was faulty.
+4. Training passes the step. The last change was the node, and the workers on other nodes never had the NaN, so the
+   verdict is that the node was faulty.
 
 If the NaN had appeared on the new node too, no experiment would be left. The fault would be the program's, and a
 `Conclusion` would say whether the job fails, retries or continues.
@@ -27,6 +28,8 @@ LINK_CLASSES = frozenset({FailureClass.NETWORK, FailureClass.HANG})
 """A broken link appears as either, depending on whose timeout comes first."""
 MAX_HARDWARE_MOVES = 3
 """After this many moves without progress, there is no healthy node or the program causes the hardware error."""
+MAX_DAMAGE_RESTARTS = 3
+"""Damage that appears at another step each time is repaired this often in a row before it counts as the program's."""
 MAX_SUSPICIONS = 2
 """A node is left at once if this many of the job's faults have begun only there, although each has passed."""
 
@@ -69,11 +72,34 @@ def choose_response(
         can_leave_node: Whether the job may have other nodes to go to.
         suspicions: How many earlier faults have begun on the node of `current`, if none has begun elsewhere.
     """
-    if can_leave_node:
-        move = Experiment(Response.LEAVE_NODE, current.suspects)
-    else:
-        move = Experiment(Response.REPLACE_PODS, current.suspects)
+    move = Experiment(Response.LEAVE_NODE if can_leave_node else Response.REPLACE_PODS, current.suspects)
+    same = [each for each in history if each.signature == current.signature]
+    if (response := _respond_to_known_cause(history, same, current, move)) is not None:
+        return response
 
+    related = [each for each in history if _is_related(each, current)]
+    # New ranks would block on a hung mount or a cut link just as the old ones did, so these skip the restart.
+    is_in_pod = current.symptom in (Symptom.HUNG_MOUNT, Symptom.CUT_LINK) and bool(current.suspects)
+    if not related and not is_in_pod:
+        # Bad memory can crash a rank every few hours, although each restart seems to help.
+        is_node_unreliable = suspicions >= MAX_SUSPICIONS
+        if is_node_unreliable and can_leave_node:
+            return move
+        return RESTART
+
+    if current.is_ambiguous and not current.suspects:
+        experiment = _try_all_pods(related)
+    elif current.is_ambiguous:
+        experiment = _try_next_candidate(related, current, can_leave_node=can_leave_node)
+    else:
+        experiment = _try_next_stage(related, same, current, can_leave_node=can_leave_node)
+    return experiment or _conclude(history, same, current)
+
+
+def _respond_to_known_cause(
+    history: Sequence[Occurrence], same: Sequence[Occurrence], current: Occurrence, move: Experiment
+) -> Experiment | Conclusion | None:
+    """Return the response to a symptom that needs no further stages to be located, or None for any other."""
     # An ECC error names its device, so a restart on that device would show nothing new.
     if current.symptom is Symptom.HARDWARE:
         if has_exhausted_moves(history):
@@ -87,25 +113,15 @@ def choose_response(
         return move
 
     # A second pause on the same line is the program's own wait. Its step may differ, as with a timed evaluation.
-    same = [each for each in history if each.signature == current.signature]
     if current.symptom is Symptom.PAUSE and same:
         return Conclusion.TOLERATE
 
-    related = [each for each in history if _is_related(each, current)]
-    # New ranks would block on a hung mount just as the old ones did, so that symptom skips the restart.
-    needs_first_stage = not related and current.symptom is not Symptom.HUNG_MOUNT
-    if needs_first_stage:
-        # Bad memory can crash a rank every few hours, although each restart seems to help.
-        is_node_unreliable = suspicions >= MAX_SUSPICIONS
-        if is_node_unreliable and can_leave_node:
-            return move
+    # No pod or node makes ranks call different collectives. A race between them may not recur.
+    if current.symptom is Symptom.MISMATCH:
+        if same:
+            return Conclusion.FAIL
         return RESTART
-
-    if current.is_ambiguous:
-        experiment = _try_next_candidate(related, current, can_leave_node=can_leave_node)
-    else:
-        experiment = _try_next_stage(related, same, current, can_leave_node=can_leave_node)
-    return experiment or _conclude(history, same, current)
+    return None
 
 
 def has_exhausted_moves(history: Iterable[Occurrence]) -> bool:
@@ -113,10 +129,17 @@ def has_exhausted_moves(history: Iterable[Occurrence]) -> bool:
     return sum(each.symptom is Symptom.HARDWARE for each in history) >= MAX_HARDWARE_MOVES
 
 
+def _is_unlocated(occurrence: Occurrence) -> bool:
+    """Return whether the ranks have lost each other, and any pod of a larger group may be the cause."""
+    return occurrence.failure_class in LINK_CLASSES and occurrence.is_ambiguous and not occurrence.suspects
+
+
 def _is_related(earlier: Occurrence, current: Occurrence) -> bool:
     """Return whether the response to an earlier occurrence also counts as an experiment on the current one."""
     if earlier.signature == current.signature:
         return True
+    if _is_unlocated(current):
+        return earlier.is_ambiguous and earlier.failure_class in LINK_CLASSES
     # One bad device can crash a rank in one attempt, and raise an error in the next.
     shares_place = bool(_get_places(earlier.suspects) & _get_places(current.suspects))
     if not current.is_ambiguous:
@@ -170,6 +193,15 @@ def _try_next_stage(
     return None
 
 
+def _try_all_pods(related: Sequence[Occurrence]) -> Experiment | None:
+    """Restart once more, so that the preflight check can name a node, and then give every worker a new pod."""
+    if len(related) == 1:
+        return RESTART
+    if any(each.response is Response.REPLACE_PODS and not each.targets for each in related):
+        return None
+    return Experiment(Response.REPLACE_PODS)
+
+
 def _try_next_candidate(
     related: Sequence[Occurrence], current: Occurrence, *, can_leave_node: bool
 ) -> Experiment | None:
@@ -200,7 +232,9 @@ def _conclude(
 ) -> Conclusion | Experiment:
     """Decide what becomes of a fault that neither new pods nor other nodes can heal."""
     if current.symptom in _TOLERABLE:
-        if same:
+        # The state was intact at the step of the last damage, so this may be a second flipped bit.
+        is_new_damage = bool(same) and 0 < (same[-1].step or 0) <= current.verified_step < (current.step or 0)
+        if same and not (is_new_damage and len(same) < MAX_DAMAGE_RESTARTS):
             return Conclusion.TOLERATE
         return RESTART  # The experiments were made for another fault, so this one has not had its restart.
 

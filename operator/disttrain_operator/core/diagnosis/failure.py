@@ -7,9 +7,7 @@ root cause may still be reported. `restart` then acts on the root cause.
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
-from datetime import datetime, timedelta
 
 from disttrain_contract import exits
 from disttrain_contract.failures import (
@@ -23,18 +21,10 @@ from disttrain_contract.failures import (
 from disttrain_contract.messages import AgentState, Failure
 from disttrain_contract.names import pod_name
 from disttrain_contract.stall import Stall
-from disttrain_operator.core.conditions import ConditionType, is_true
-from disttrain_operator.core.model import AgentView, ContainerExit, Job, ObservedJob, Pod, RuleAction, Symptom
-from disttrain_operator.core.workers import graceful_stop, group, memory
+from disttrain_operator.core.diagnosis import evidence
+from disttrain_operator.core.model import ContainerExit, Job, ObservedJob, Pod, RuleAction, Symptom
+from disttrain_operator.core.workers import graceful_stop, group, memory, silence
 from disttrain_operator.core.workers.members import all_member_pods, member_indices
-
-SILENCE_TIMEOUT_SECONDS = 7.0
-"""The silence after which a member is lost if its group has failed or is waiting: the 6 s lease plus one second.
-
-Its node may be gone, so the pod is force-deleted. If it comes back, the newer incarnation fences it.
-"""
-COMMAND_SILENCE_TIMEOUT_SECONDS = 30.0
-"""The same timeout if it is unknown whether the group is waiting, because a command sends no heartbeats."""
 
 _POD_DISK_HINT = (
     "without a volume, each pod keeps the job's files and whole checkpoints on its node's disk. Raise "
@@ -90,6 +80,8 @@ class MemberFailure:
     """The UIDs of the pods in which it may have begun, from the detector. `pod` is empty if none is certain."""
     is_ambiguous: bool = False
     """Whether only one of `suspects` is the cause."""
+    verified_step: int = 0
+    """See `Finding.verified_step`."""
     may_be_harmless: bool = False
     """See `Finding.may_be_harmless`."""
 
@@ -132,10 +124,12 @@ def find_failures(observed: ObservedJob) -> tuple[MemberFailure, ...]:
     job = observed.job
     pods = all_member_pods(observed)
     failures = [_detect_pod_failure(pod, job) for pod in pods if pod.uid not in job.status.replacing]
-    if _is_group_running(observed):
+    if silence.is_group_running(observed):
         present = {pod.index for pod in pods} | set(job.status.finished)
         failures += [_from_missing_pod(index, job) for index in member_indices(job) if index not in present]
-    failures += find_lost_members(observed, _get_silence_timeout(observed))
+    diagnosis = evidence.diagnose(observed)
+    if diagnosis is not None and diagnosis.is_due and diagnosis.indication is evidence.Indication.LOST_PODS:
+        failures += (_from_silent_pod(observed, pod) for pod in diagnosis.pods)
     return tuple(f for f in failures if f is not None)
 
 
@@ -164,70 +158,11 @@ def select_action(job: Job, cause: MemberFailure) -> RuleAction:
     return RuleAction.IGNORE if cause.failure_class in NEVER_CHARGED else RuleAction.RESTART_GROUP
 
 
-def _is_group_running(observed: ObservedJob) -> bool:
-    return is_true(observed.job.status.conditions, ConditionType.RUNNING)
-
-
-# Silent members
-
-
-def find_lost_members(observed: ObservedJob, timeout: float = SILENCE_TIMEOUT_SECONDS) -> tuple[MemberFailure, ...]:
-    """Return a failure for each member that has been silent for `timeout` seconds.
-
-    Disconnected members on the same node are included. Their last heartbeats differ by up to two seconds, and a group
-    that formed in between would fail again at once.
-    """
-    members = group.member_pods(observed).values()
-    silent = [pod for pod in members if _is_silent(pod, timeout)]
-    uids = {pod.uid for pod in silent}
-    nodes = {pod.node for pod in silent if pod.node is not None}
-    return tuple(_from_silent_pod(p) for p in members if p.uid in uids or (p.node in nodes and _is_silent(p, 0.0)))
-
-
-def next_silence_timeout(observed: ObservedJob, now: datetime) -> datetime | None:
-    """Return when the next disconnected member will count as lost."""
-    timeout = _get_silence_timeout(observed)
-    if timeout == math.inf:
-        return None
-    agents = (pod.agent for pod in group.member_pods(observed).values() if pod.exit is None)
-    remaining = (_extend_timeout(a, timeout) - a.silent_seconds for a in agents if a is not None and not a.connected)
-    soonest = min((seconds for seconds in remaining if seconds > 0), default=None)
-    return now + timedelta(seconds=soonest) if soonest is not None else None
-
-
-def _is_silent(pod: Pod, seconds: float) -> bool:
-    agent = pod.agent
-    if pod.exit is not None or agent is None or agent.connected:
-        return False
-    return agent.silent_seconds >= _extend_timeout(agent, seconds)
-
-
-def _extend_timeout(agent: AgentView, seconds: float) -> float:
-    """Allow for the new connection that an agent opens after its preparation, while it starts its fork server."""
-    return max(seconds, COMMAND_SILENCE_TIMEOUT_SECONDS) if agent.report.preparation is not None else seconds
-
-
-def _get_silence_timeout(observed: ObservedJob) -> float:
-    """Return how many seconds a member may be silent while no rank has failed.
-
-    Training does not need the connection to the operator, so silence matters only if all connected members are waiting
-    for a peer. If no member is connected, the operator itself is probably partitioned.
-    """
-    if not _is_group_running(observed):
-        return SILENCE_TIMEOUT_SECONDS  # No rank is running that could notice the loss.
-    incarnation = observed.job.status.incarnation
-    reports = [
-        pod.report
-        for pod in group.member_pods(observed).values()
-        if pod.agent is not None
-        and pod.agent.connected
-        and not pod.deleting
-        and not group.is_finished(pod, incarnation)
-    ]
-    waiting = {r.waiting if r is not None and r.incarnation == incarnation else False for r in reports}
-    if not waiting or False in waiting:
-        return math.inf
-    return COMMAND_SILENCE_TIMEOUT_SECONDS if None in waiting else SILENCE_TIMEOUT_SECONDS
+def find_lost_members(observed: ObservedJob) -> tuple[MemberFailure, ...]:
+    """Return a failure for each silent member, given that a peer has already failed for lack of it."""
+    members = list(group.member_pods(observed).values())
+    silent = [pod for pod in members if silence.count_remaining_seconds(pod, silence.SILENCE_SECONDS) <= 0]
+    return tuple(_from_silent_pod(observed, pod) for pod in evidence.add_silent_neighbors(members, silent))
 
 
 # Members that are worth waiting for before a restart
@@ -426,16 +361,19 @@ def _from_dead_pod(pod: Pod, job: Job) -> MemberFailure:
     )
 
 
-def _from_silent_pod(pod: Pod) -> MemberFailure:
-    seconds = pod.agent.silent_seconds if pod.agent is not None else SILENCE_TIMEOUT_SECONDS
+def _from_silent_pod(observed: ObservedJob, pod: Pod) -> MemberFailure:
+    seconds = pod.agent.silent_seconds if pod.agent is not None else 0.0
+    problem = f"it is frozen, or node {pod.node or '?'} is down or unreachable"
+    if pod.node in observed.not_ready_nodes:
+        problem = f"node {pod.node} is not ready"
+    symptom = f"no heartbeat from pod {pod.name} for {seconds:.0f} s" if pod.agent else f"pod {pod.name} cannot start"
     return MemberFailure(
         index=pod.index,
         pod=pod.name,
         pod_uid=pod.uid,
         node=pod.node,
         failure_class=FailureClass.NODE,
-        message=f"no heartbeat from pod {pod.name} for {seconds:.0f} s: it is frozen, or node {pod.node or '?'} is "
-        "down or unreachable",
+        message=f"{symptom}: {problem}",
         step=_get_step(pod),
         node_at_fault=not pod.deleting,
         silent_seconds=seconds,

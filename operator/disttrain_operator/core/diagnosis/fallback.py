@@ -4,7 +4,7 @@ The methods are tried in the order of `RecoveryMode`, each in an incarnation of 
 `SnapshotUse` describes, and only this module gives up a snapshot. A method is pending until all ranks have completed a
 step, which may be a repeated one. An error or a stall before that is attributed to the method, and `restart.fall_back`
 starts the next incarnation without charging a failure. An error of the program recurs with the last method, and counts
-then. An outage, a kill and a lost pod are never attributed to a method.
+then. An outage, a cut link, a kill and a lost pod are never attributed to a method.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from disttrain_operator.core import timing
 from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
 from disttrain_operator.core.diagnosis import hangs
 from disttrain_operator.core.diagnosis.failure import MemberFailure
-from disttrain_operator.core.model import ObservedJob, SnapshotUse, Status
+from disttrain_operator.core.model import ObservedJob, SnapshotUse, Status, Symptom
 from disttrain_operator.core.warnings import find_warning
 from disttrain_operator.core.workers import group, program
 from disttrain_operator.core.workers.members import find_bucket_problem
@@ -91,7 +91,7 @@ def find_failed_method(observed: ObservedJob, status: Status, cause: MemberFailu
         if report is not None and report.restore is not None and report.restore.is_stored_snapshot:
             return RecoveryMode.MEMORY  # It gets two attempts as well, and the checkpoints are not at fault.
         return method if _has_loaded_additions(status) and not observed.job.run.require_exact else None
-    if _precedes_second_load(observed, status, cause.step):
+    if cause.symptom is Symptom.CUT_LINK or _precedes_second_load(observed, status, cause.step):
         return None
     is_crash = cause.failure_class is FailureClass.SIGNAL and not cause.is_external_kill
     return method if method is RecoveryMode.MEMORY and (is_crash or cause.failure_class in _METHOD_ERRORS) else None

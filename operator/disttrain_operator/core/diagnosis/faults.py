@@ -14,9 +14,9 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import MAX_SUSPECTS, Progress
@@ -45,8 +45,10 @@ from disttrain_operator.core.workers import budget, group, node_health, program,
 from disttrain_operator.core.workers.members import all_member_pods, list_current_reports, member_indices
 
 MAX_OCCURRENCES = 24
-MAX_LINK_SUSPECTS = 3
-"""The number of workers that are tried if the ranks cannot reach each other, and none is known to be the cause."""
+OUTAGE_LIMIT = timedelta(hours=1)
+"""How long an outage is retried outside the failure budget."""
+DAMAGE_INTERVALS = 3
+"""The history of damaged state is kept for this many snapshot intervals. A run diverges at varying steps."""
 
 _SEPARATE_CLASSES = (FailureClass.NON_FINITE, FailureClass.DIVERGENCE, FailureClass.STRAGGLER)
 """Each has a history of its own. All other classes share one, because a bad mount or device can fail in many ways."""
@@ -59,8 +61,8 @@ _SUSPICIOUS_CLASSES = frozenset({
     FailureClass.NON_FINITE,
 })  # fmt: skip
 """How bad hardware, a bad driver or a bad mount appears from inside a pod."""
-_COMPUTE_CLASSES = frozenset({FailureClass.CODE, FailureClass.DEVICE, FailureClass.NON_FINITE, FailureClass.DIVERGENCE})
-"""Faults that are far more likely to come from a node's device than from a pod."""
+_COMPUTE_CLASSES = frozenset({FailureClass.DEVICE, FailureClass.NON_FINITE, FailureClass.DIVERGENCE})
+"""Faults that are far more likely to come from a node's device than from a pod, a service or one rank's duties."""
 _VARIABLE_TEXT = re.compile(
     r"(?P<code>\b(?:code|status|signal|errno|error):? \d+)|0x[0-9a-f]+|(?<![\w.])\d+(?:\.\d+)?(?:e[-+]?\d+)?(?!\w)"
     r"|'[^']*/[^']*'",
@@ -87,11 +89,42 @@ def build_occurrence(observed: ObservedJob, status: Status, cause: MemberFailure
         failure_class=cause.failure_class,
         symptom=cause.symptom or _classify_error(observed, status, cause, now),
         signature=compute_signature(cause),
+        at=now,
         step=cause.step,
+        verified_step=cause.verified_step,
         suspects=tuple(Suspect(members.index(pod.index), pod.uid, pod.node) for pod in pods[:MAX_SUSPECTS]),
         is_ambiguous=is_ambiguous,
         may_be_mount=may_be_mount,
+        has_control=not is_ambiguous and _has_control(observed, cause, pods),
     )
+
+
+def _has_control(observed: ObservedJob, cause: MemberFailure, suspects: Sequence[Pod]) -> bool:
+    """Return whether a fault has begun on one node, while workers on other nodes did the same work without it.
+
+    Without that, success after a move proves nothing: a data server may have recovered at the same time.
+    """
+    nodes = {pod.node or pod.uid for pod in suspects}
+    others = [pod for pod in group.member_pods(observed).values() if (pod.node or pod.uid) not in nodes]
+    if len(nodes) != 1 or not others or cause.failure_class is FailureClass.OUTAGE:
+        return False
+    is_compared = cause.symptom in (Symptom.SLOWNESS, Symptom.CUT_LINK, Symptom.HUNG_MOUNT)
+    if is_compared or cause.failure_class in _COMPUTE_CLASSES:
+        return True
+    # The first worker also logs, saves and uploads, which no other worker does.
+    if any(pod.index == member_indices(observed.job)[0] for pod in suspects):
+        return False
+    is_crash = cause.failure_class is FailureClass.SIGNAL
+    return is_crash or any(_has_reached_collective(pod, observed.job.status.incarnation) for pod in others)
+
+
+def _has_reached_collective(pod: Pod, incarnation: int) -> bool:
+    """Return whether a worker has got past its own part of the step. A slower one may yet meet the same error."""
+    if (report := pod.report) is None or report.incarnation != incarnation:
+        return False
+    if report.failure is not None:
+        return report.failure.failure_class is FailureClass.NETWORK
+    return report.pause is not None and report.pause.is_waiting
 
 
 def compute_signature(cause: MemberFailure) -> str:
@@ -102,6 +135,10 @@ def compute_signature(cause: MemberFailure) -> str:
         detail = cause.message.replace(cause.pod, "", 1)
         if frames := _TRACEBACK_FRAME.findall(cause.traceback or ""):
             detail = _VARIABLE_TEXT.sub(lambda match: match["code"] or "#", detail) + frames[-1]
+    elif cause.symptom is Symptom.SLOWNESS:  # Another slow rank is another fault.
+        detail = str(cause.rank)
+    elif cause.symptom in (Symptom.CUT_LINK, Symptom.MISMATCH):
+        detail = cause.symptom
     elif cause.may_be_harmless:  # To tolerate this finding must not tolerate real damage of the same class.
         detail = "harmless"
     else:
@@ -141,9 +178,9 @@ def _find_suspects(observed: ObservedJob, cause: MemberFailure) -> tuple[list[Po
         others = (f.pod_uid for f in failure.find_failures(observed) if f.pod_uid and compute_signature(f) == signature)
         return [pods[uid] for uid in dict.fromkeys((cause.pod_uid, *others))], False
     if cause.failure_class in escalation.LINK_CLASSES:
-        # The pod that has reported a lost connection is only one of its ends.
-        candidates = [pods[uid] for uid in dict.fromkeys((cause.pod_uid, *pods))]
-        return candidates[:MAX_LINK_SUSPECTS], len(pods) > 1
+        # The pod that has reported a lost connection is only one of its ends. The other is known only in a pair.
+        ends = [pods[uid] for uid in dict.fromkeys((cause.pod_uid, *pods))]
+        return ends if len(ends) <= 2 else [], len(ends) > 1
     return [], False
 
 
@@ -189,6 +226,26 @@ def choose_response(
     return current, choice
 
 
+def needs_preflight(status: Status, cause: MemberFailure) -> bool:
+    """Return whether the ranks have lost each other again, although none of them stands out."""
+    is_unexplained = cause.failure_class in escalation.LINK_CLASSES and not cause.is_own and cause.suspects is None
+    history = list_history(status, cause.failure_class)
+    return is_unexplained and any(each.failure_class in escalation.LINK_CLASSES for each in history)
+
+
+def count_outage_retries(status: Status, current: Occurrence, now: datetime) -> int | None:
+    """Return how often an outage has been retried, or None if this is no outage or it has outlasted `OUTAGE_LIMIT`."""
+    if not _is_outage(current):
+        return None
+    earlier = [each for each in status.occurrences if _is_outage(each)]
+    since = min((each.at for each in earlier if each.at is not None), default=now)
+    return len(earlier) if now - since < OUTAGE_LIMIT else None
+
+
+def _is_outage(occurrence: Occurrence) -> bool:
+    return occurrence.failure_class is FailureClass.OUTAGE or occurrence.symptom is Symptom.CUT_LINK
+
+
 def _can_leave_node(observed: ObservedJob, current: Occurrence) -> bool:
     """Return whether there may be another node for the suspects, and the user and the administrator allow a move."""
     nodes = {suspect.node for suspect in current.suspects}
@@ -222,6 +279,7 @@ def start_experiment(
     now: datetime,
 ) -> Status:
     """Record an occurrence with its response, and request the new pods that the response needs."""
+    status = _withdraw_verdicts(status, current, now)
     occurrences = (*status.occurrences, replace(current, response=experiment.response, targets=experiment.targets))
     # The first ones have the experiments, which must not be repeated. The others are only retries.
     half = MAX_OCCURRENCES // 2
@@ -401,7 +459,7 @@ def _has_ended(observed: ObservedJob, status: Status, last: Occurrence, now: dat
     findings = [report.finding for report in list_current_reports(observed) if report.finding is not None]
     if last.failure_class in _SEPARATE_CLASSES and findings:
         intact_step = min(findings[0].verified_step, findings[0].step - 1)
-        return intact_step >= (last.step or 1)
+        return intact_step >= (last.step or 1) + _count_watched_steps(observed, status, last)
 
     if is_true(status.conditions, ConditionType.SUCCEEDED):
         return True
@@ -416,7 +474,7 @@ def _has_passed_step(
     fault_step = last.step or 0
     if reported is not None and reported.step >= fault_step:
         if last.failure_class in _SEPARATE_CLASSES:  # Damaged state makes steps too, so only a check counts.
-            return reported.verified_step > fault_step
+            return reported.verified_step > fault_step + _count_watched_steps(observed, status, last)
         if reported.step == last.step:  # This may be the last step, which completes a recovery.
             return (step or 0) > reported.step + 1
     if not program.reports_steps(spec, status):  # A set-up can take long before it fails again.
@@ -429,6 +487,16 @@ def _has_passed_step(
     has_failed_since = recovery.incarnation > last.incarnation
     is_between_failures = has_failed_since and (recovery.step or 0) <= reached <= fault_step
     return not is_between_failures and budget.has_progressed(spec, status, now, step)
+
+
+def _count_watched_steps(observed: ObservedJob, status: Status, last: Occurrence) -> int:
+    """Return for how many steps after damaged state its history is kept."""
+    recovery, snapshot = _find_recovery(status, last), status.snapshot
+    interval = (recovery.lost_steps or 0) if recovery is not None else 0
+    if snapshot is not None:
+        speed = (status.progress and status.progress.steps_per_second) or observed.steps_per_second
+        interval = max(interval, snapshot.every_steps or round((snapshot.every_seconds or 0.0) * speed))
+    return DAMAGE_INTERVALS * interval
 
 
 def _has_regained_speed(observed: ObservedJob, last: Occurrence, reported: Progress) -> bool:
@@ -457,9 +525,11 @@ def _record_verdict(observed: ObservedJob, status: Status, history: Sequence[Occ
     in_use = {pod.node for pod in group.member_pods(observed).values()}
     was_prevented = recovery is not None and bool(recovery.obstacle)
     has_new_pods = last.response is not Response.RESTART_RANKS and not was_prevented
-    if has_new_pods and (node := _find_displaced_node(last, in_use)):
+    if has_new_pods and _has_failed_control(history) and (node := _find_displaced_node(last, in_use)):
         status = _set_verdict(_revise_left_nodes(status, history, {}), history, Verdict.NODE)
-        return add_node_failure(status, NodeFailure(node, last.failure_class, now, Evidence.CONFIRMED), now)
+        return add_node_failure(
+            status, NodeFailure(node, last.failure_class, now, Evidence.CONFIRMED, last.signature), now
+        )
 
     # An outage ends by itself at some time, whatever was tried last.
     have_new_pods_helped = has_new_pods and last.failure_class is not FailureClass.OUTAGE
@@ -496,12 +566,43 @@ def _blame_left_nodes(status: Status, history: Sequence[Occurrence], in_use: set
     if last.symptom is Symptom.HARDWARE:  # Each node has reported an error of its own.
         moves = history
     blamed = {node for each in moves for node in _list_nodes_to_leave(each.response, each.targets)} - in_use
-    # Other jobs avoid a confirmed node. A move as a precaution, or away from one end of a link, is too weak for that.
-    has_persisted = len(history) > 1 or last.symptom in (Symptom.HARDWARE, Symptom.SLOWNESS)
-    evidence = Evidence.LEFT
-    if has_persisted and not last.is_ambiguous:
-        evidence = Evidence.CONFIRMED
+    is_proven = last.symptom is Symptom.HARDWARE or _has_failed_control(history)  # Other jobs then avoid the node too.
+    evidence = Evidence.CONFIRMED if is_proven else Evidence.LEFT
     return _revise_left_nodes(_set_verdict(status, history, Verdict.NODE), history, dict.fromkeys(blamed, evidence))
+
+
+def _has_failed_control(history: Sequence[Occurrence]) -> bool:
+    """Return whether a fault has returned to the same node, and to no other, while the same work passed elsewhere."""
+    last = history[-1]
+    if last.symptom is Symptom.SLOWNESS:  # It is reported only after many comparisons with the other ranks.
+        return last.has_control
+    same = [each for each in history if each.signature == last.signature]
+    places = {suspect.place for each in same for suspect in each.suspects}
+    return len(places) == 1 and not last.is_ambiguous and any(each.has_control for each in same[1:])
+
+
+def _withdraw_verdicts(status: Status, current: Occurrence, now: datetime) -> Status:
+    """Clear the nodes that were blamed for a fault, because it has followed the job. It had only paused."""
+    nodes = {suspect.node for suspect in current.suspects}
+
+    def is_refuted(entry: NodeFailure) -> bool:
+        is_recent = now - entry.at < node_health.HALF_LIFE
+        return entry.signature == current.signature and entry.node not in nodes and is_recent
+
+    if not (refuted := {entry.node for entry in status.node_failures if is_refuted(entry)}):
+        return status
+    failures = tuple(
+        replace(entry, evidence=Evidence.WITHDRAWN, signature=None) if is_refuted(entry) else entry
+        for entry in status.node_failures
+    )
+
+    def update(recovery: Recovery) -> Recovery:
+        is_part = recovery.failure_class is current.failure_class and recovery.node in (None, *refuted)
+        return (
+            replace(recovery, verdict=Verdict.TRANSIENT) if is_part and recovery.verdict is Verdict.NODE else recovery
+        )
+
+    return _update_recoveries(replace(status, node_failures=failures), update)
 
 
 def _find_suspicious_node(history: Sequence[Occurrence]) -> str | None:
@@ -541,6 +642,10 @@ def _set_verdict(status: Status, history: Sequence[Occurrence], verdict: Verdict
         is_part = recovery.incarnation >= history[0].incarnation and recovery.failure_class in classes
         return replace(recovery, verdict=verdict) if is_part else recovery
 
+    return _update_recoveries(status, update)
+
+
+def _update_recoveries(status: Status, update: Callable[[Recovery], Recovery]) -> Status:
     last = status.last_recovery and update(status.last_recovery)
     return replace(status, last_recovery=last, earlier_recoveries=tuple(map(update, status.earlier_recoveries)))
 
@@ -548,11 +653,14 @@ def _set_verdict(status: Status, history: Sequence[Occurrence], verdict: Verdict
 def _revise_left_nodes(status: Status, history: Sequence[Occurrence], kept: dict[str, Evidence]) -> Status:
     """Remove the entries of the nodes that were left for this fault, or give them the evidence in `kept`."""
     left = {(n, each.failure_class) for each in history for n in _list_nodes_to_leave(each.response, each.targets)}
+    # The report of a device holds even if the job meets another bad node.
+    is_final = not history or history[-1].symptom is Symptom.HARDWARE
+    signature = None if is_final else history[-1].signature
     failures = []
     for entry in status.node_failures:
         is_of_this_fault = entry.evidence is Evidence.LEFT and (entry.node, entry.failure_class) in left
         if not is_of_this_fault:
             failures.append(entry)
         elif entry.node in kept:
-            failures.append(replace(entry, evidence=kept[entry.node]))
+            failures.append(replace(entry, evidence=kept[entry.node], signature=signature))
     return replace(status, node_failures=tuple(failures))

@@ -152,6 +152,7 @@ def _find_damage_failure(observed: ObservedJob) -> MemberFailure | None:
         cause if is_located else replace(cause, pod="", node=None),
         rank=finding.ranks[0] if is_located and not finding.is_ambiguous else None,
         step=finding.step,
+        verified_step=finding.verified_step,
         is_step_exact=finding.is_waiting,
         seconds_ago=_count_damaged_steps(finding) / speed if speed else 0.0,
         symptom=None if has_rule else Symptom.WRONG_STATE,
@@ -239,8 +240,9 @@ def _is_timeout_enforced(observed: ObservedJob) -> bool:
 def _describe_hang_obstacle(observed: ObservedJob, hang: MemberFailure) -> str | None:
     """Return why a hang is not healed, or None if it is."""
     job = observed.job
-    is_stopped = hang.stall is not None and hang.stall.stopped  # Like a killed rank, it will not continue by itself.
-    if is_stopped or _is_timeout_enforced(observed):
+    # Like a killed rank, a stopped one will not continue by itself. Nor will collectives that do not match.
+    is_stopped = hang.stall is not None and hang.stall.stopped
+    if is_stopped or hang.symptom is Symptom.MISMATCH or _is_timeout_enforced(observed):
         return None
     is_restarting = not program.has_resumed(job.spec, job.status) and progress.find_progress(observed) is None
     if hang.pause_location is None and (is_restarting or job.spec.runs_task):  # It waits for no code of the user's.

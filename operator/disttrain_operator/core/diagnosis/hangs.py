@@ -1,33 +1,25 @@
-"""Combines the stalls that the agents report into the hang of a group. `findings` decides the response.
+"""Describes a group that stands still, and turns the diagnosis of a hang into a failure.
 
-The agents keep the time limits, and send a report when a stall reaches one. The planner therefore needs no timer.
+`evidence` decides whether the group hangs, and `findings` whether the job acts on that.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import PurePosixPath
 
 from disttrain_contract import paths
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.stall import (
-    HANG_TIMEOUT_HINT,
-    Phase,
-    Severity,
-    Stall,
-    blame_key,
-    describe_absence,
-    is_deadlocked,
-)
-from disttrain_operator.core.conditions import ConditionType, is_true
+from disttrain_contract.stall import HANG_TIMEOUT_HINT, PendingCollective, Phase, Severity, Stall, describe_absence
+from disttrain_operator.core.diagnosis import evidence
+from disttrain_operator.core.diagnosis.evidence import Diagnosis, Indication, select_cause
 from disttrain_operator.core.diagnosis.failure import MemberFailure
-from disttrain_operator.core.model import ObservedJob, Pod
+from disttrain_operator.core.model import ObservedJob, Pod, Symptom
 from disttrain_operator.core.workers import group
-from disttrain_operator.core.workers.members import find_bucket_problem, list_current_reports, member_indices
+from disttrain_operator.core.workers.members import list_current_reports
 
-_TIMEOUT = re.compile(r"time(?:d )?out", re.IGNORECASE)
+_TIMEOUT = re.compile(r"time(?:d )?out(?! watchdog)", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,17 +28,27 @@ class GroupStall:
 
     pod: Pod
     stall: Stall
-    is_hung: bool
-    """Whether the limits have passed, so that waiting longer is unlikely to help."""
+    diagnosis: Diagnosis | None
+    """Set if waiting longer is unlikely to help."""
     is_deadlock: bool
     """Whether all ranks wait for each other."""
     absence: str = ""
     """See `describe_absence`."""
 
     @property
+    def is_hung(self) -> bool:
+        """Whether the evidence suffices, or the limits have passed."""
+        return self.diagnosis is not None
+
+    @property
     def message(self) -> str:
         """One line that says what the rank is doing."""
         stall = self.stall
+        if self.diagnosis is not None and self.diagnosis.links:
+            return _describe_cut_link(self.diagnosis, stall)
+        if self.diagnosis is not None and self.diagnosis.collectives:
+            calls = ", but ".join(map(_describe_call, self.diagnosis.collectives))
+            return f"the ranks have called different collectives after step {stall.step}: {calls}"
         if stall.message or stall.observed:
             detail = stall.message or f"no step for {stall.seconds:.0f} s after step {stall.step}"
             if self.absence:
@@ -66,39 +68,75 @@ class GroupStall:
         )
 
 
+def _describe_cut_link(diagnosis: Diagnosis, stall: Stall) -> str:
+    source, target = diagnosis.links[0]
+    pairs = {frozenset(pod.uid for pod in link) for link in diagnosis.links}
+    others = f", and {len(pairs) - 1} more pairs of pods are cut off too" if len(pairs) > 1 else ""
+    return (
+        f"the network drops the packets from pod {source.describe()} to pod {target.describe()}{others}; no step for "
+        f"{stall.seconds:.0f} s after step {stall.step}"
+    )
+
+
+def _describe_call(call: PendingCollective) -> str:
+    size = f" of {call.numel} elements" if call.numel else ""
+    return f"rank {call.rank} is in {call.operation}{size} at {call.location or 'an unknown line'}"
+
+
 def find_stall(observed: ObservedJob) -> GroupStall | None:
-    """Return the stall of the group if all running members have stalled, or if one has that waits for nobody."""
+    """Return the stall of the group if it hangs, if all running members have stalled, or if one waits for nobody."""
     incarnation = observed.job.status.incarnation
-    pods = [pod for _, pod in sorted(group.member_pods(observed).items()) if not group.is_finished(pod, incarnation)]
-    entries = [(pod, stall) for pod in pods if (stall := _get_stall(pod, incarnation)) is not None]
+    pods = [pod for pod in group.member_pods(observed).values() if not group.is_finished(pod, incarnation)]
+    diagnosis = evidence.diagnose(observed)
+    if diagnosis is not None and (not diagnosis.is_due or diagnosis.indication is Indication.LOST_PODS):
+        diagnosis = None
+    # The facts of a pause can show a hang before any agent has reached its limit for a stall.
+    has_facts = diagnosis is not None and diagnosis.indication not in (Indication.HUNG_RANK, Indication.OVERDUE)
+    entries = [(pod, stall) for pod in pods if (stall := _get_stall(pod, incarnation, or_pause=has_facts)) is not None]
     if not entries or any(r.finding is not None and r.finding.is_waiting for r in list_current_reports(observed)):
         return None
     stalls = [stall for _, stall in entries]
-    pod, worst = _select_cause(entries)
+    pod, worst = select_cause(entries)
+    if has_facts:
+        return GroupStall(pod, replace(worst, in_collective=True, is_absent=False, busy=False), diagnosis, True)
     is_complete = len(entries) == len(pods)
-    is_hung = _is_hung(observed, entries, worst, is_complete=is_complete)
-    if not is_hung and not any(stall.observed or stall.severity is Severity.WARNING for stall in stalls):
-        return None  # The limits of a task are so short that a stall alone means little.
-    if not is_hung and not is_complete and (worst.is_waiting or worst.busy):
+    if diagnosis is None and not any(stall.observed or stall.severity is Severity.WARNING for stall in stalls):
+        return None  # The limits for a rendezvous and for a task's step are so short that a stall alone means little.
+    if diagnosis is None and not is_complete and (worst.is_waiting or worst.busy):
         return None  # The cause may be in a pod that has not reported yet.
     is_deadlock = is_complete and worst.is_waiting and not any(stall.busy for stall in stalls)
-    return GroupStall(pod, worst, is_hung, is_deadlock, describe_absence(worst, stalls))
+    return GroupStall(pod, worst, diagnosis, is_deadlock, describe_absence(worst, stalls))
 
 
 def find_hang(observed: ObservedJob) -> MemberFailure | None:
     """Return the hang of the group as a failure of the rank that is most likely its cause."""
-    if (hang := find_stall(observed)) is None or not hang.is_hung:
+    if (hang := find_stall(observed)) is None or (diagnosis := hang.diagnosis) is None:
         return None
-    stall, message = hang.stall, hang.message
+    stall = replace(hang.stall, seconds=_measure_stall(hang.pod, hang.stall))
+    cause = _build_failure(hang.pod, stall, replace(hang, stall=stall).message if diagnosis.links else hang.message)
+    if diagnosis.indication is Indication.MISMATCH:
+        return replace(cause, pod="", node=None, rank=None, symptom=Symptom.MISMATCH, suspects=())
+    if diagnosis.indication is Indication.CUT_LINK:
+        return replace(
+            cause,
+            pod="",
+            node=None,
+            rank=None,
+            symptom=Symptom.CUT_LINK,
+            suspects=tuple(pod.uid for pod in diagnosis.pods) or None,
+            is_ambiguous=len({pod.node or pod.uid for pod in diagnosis.pods}) > 1 or _is_one_link(diagnosis),
+        )
     if not stall.observed:
-        message += f"; the stacks of all ranks are in {_describe_stack_location(observed)}"
-        message += "" if stall.message else HANG_TIMEOUT_HINT
+        message = f"{cause.message}; the stacks of all ranks are in {_describe_stack_location(observed)}"
+        cause = replace(cause, message=message if stall.severity is Severity.HUNG else message + HANG_TIMEOUT_HINT)
     may_end = not stall.is_waiting or stall.is_outside_collectives
     return replace(
-        _build_failure(hang.pod, replace(stall, seconds=_measure_stall(hang.pod, stall)), message),
-        is_awaited=bool(hang.absence),
-        pause_location=stall.location if may_end and stall.location else None,
+        cause, is_awaited=bool(hang.absence), pause_location=stall.location if may_end and stall.location else None
     )
+
+
+def _is_one_link(diagnosis: Diagnosis) -> bool:
+    return len({pod.uid for link in diagnosis.links for pod in link}) == 2
 
 
 def explain_timeout(observed: ObservedJob, cause: MemberFailure) -> MemberFailure:
@@ -117,7 +155,7 @@ def explain_timeout(observed: ObservedJob, cause: MemberFailure) -> MemberFailur
     has_timeout = any(_TIMEOUT.search(each.message) for each in failures)
     has_ended = status.finished or any(each.ended_rank is not None for each in failures)
     entries = [(pod, stall) for pod, report in reports if (stall := report.stall or report.pause) is not None]
-    pod, stall = _select_cause(entries)
+    pod, stall = select_cause(entries)
     has_failed = any(each.rank == stall.rank for each in failures)
     is_absent = describe_absence(stall, [each for _, each in entries]) or not (stall.is_waiting or has_failed)
     if has_ended or not is_absent or not (has_timeout or stall.message):
@@ -130,36 +168,16 @@ def explain_timeout(observed: ObservedJob, cause: MemberFailure) -> MemberFailur
     return replace(hang, exit_code=cause.exit_code, seconds_ago=cause.seconds_ago, is_awaited=True)
 
 
-def _get_stall(pod: Pod, incarnation: int) -> Stall | None:
-    return pod.report.stall if pod.report is not None and group.is_active(pod, incarnation) else None
-
-
-def _select_cause(entries: Sequence[tuple[Pod, Stall]]) -> tuple[Pod, Stall]:
-    """Return the most likely cause. If only the first of several pods is not trying to connect, nobody can reach it."""
-    is_connecting = [stall.phase is Phase.RENDEZVOUS and stall.is_absent for _, stall in entries]
-    if len(entries) > 2 and all(is_connecting[1:]):
-        return entries[0]
-    hung = [(pod, stall) for pod, stall in entries if stall.severity is Severity.HUNG and not stall.is_waiting]
-    return min(hung or entries, key=lambda entry: blame_key(entry[1]))
-
-
-def _is_hung(observed: ObservedJob, entries: Sequence[tuple[Pod, Stall]], worst: Stall, *, is_complete: bool) -> bool:
-    # The ranks of a disconnected agent may have continued since its report.
-    stalls = [stall for pod, stall in entries if pod.agent is not None and pod.agent.connected]
-    if any(stall.severity is Severity.HUNG for stall in stalls):
-        return worst.severity is not Severity.WARNING
-    if not is_complete or len(stalls) < len(entries) or any(s.busy or s.severity is Severity.WARNING for s in stalls):
-        return False
-    if all(stall.needs_waiting_peer for stall in stalls):
-        return False
-    if any(stall.observed for stall in stalls):
-        return worst.phase is not Phase.STARTING or find_bucket_problem(observed) is None
-    is_running = is_true(observed.job.status.conditions, ConditionType.RUNNING)
-    return is_running and len(stalls) == len(member_indices(observed.job)) and is_deadlocked(stalls)
+def _get_stall(pod: Pod, incarnation: int, *, or_pause: bool) -> Stall | None:
+    if pod.report is None or not group.is_active(pod, incarnation):
+        return None
+    return pod.report.stall or (pod.report.pause if or_pause else None)
 
 
 def _measure_stall(pod: Pod, stall: Stall) -> float:
     """Return the seconds since the stall began. `Stall.seconds` stands still between two reports."""
+    if pod.report is not None and pod.report.pause_facts is not None:
+        stall = replace(stall, seconds=max(stall.seconds, pod.report.pause_facts.seconds))
     activity = pod.report.activity if pod.report is not None else None
     if activity is None or not activity.stalls or activity.stalls[-1].end is not None:
         return stall.seconds

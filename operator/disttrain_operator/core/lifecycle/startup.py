@@ -7,7 +7,8 @@ no limit. A job that has run is never failed for these causes, because it has st
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import math
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
 
@@ -18,7 +19,7 @@ from disttrain_operator.core.conditions import Condition, ConditionType, find
 from disttrain_operator.core.lifecycle import finish
 from disttrain_operator.core.model import Evidence, NodeFailure, ObservedJob, Pod, Status
 from disttrain_operator.core.pod_problems import PodWait
-from disttrain_operator.core.workers import group, node_health, progress
+from disttrain_operator.core.workers import group, node_health, progress, silence
 
 START_FAILED = "StartFailed"
 CRASH_LOOP = "CrashLoopBackOff"
@@ -75,6 +76,9 @@ def limit_wait(observed: ObservedJob, decision: Plan, now: datetime) -> Plan:
             deadlines.append(now + remaining)
         elif remaining is not None and (response := _respond(observed, status, pod, message, now)) is not None:
             return response
+    if isinstance(result := _limit_connection_wait(observed, status, now), Plan):
+        return result
+    deadlines.append(result)
     return replace(decision, status=status, requeue_at=timing.earliest(*deadlines))
 
 
@@ -127,13 +131,38 @@ def _find_limit(observed: ObservedJob, wait: PodWait) -> timedelta | None:
 def _respond(observed: ObservedJob, status: Status, pod: Pod, message: str, now: datetime) -> Plan | None:
     """Replace the pod if another node may help. Otherwise fail the job, or return None if it has run."""
     has_run = progress.has_run(status)
-    recent = (f for f in status.node_failures if now - f.at < node_health.HALF_LIFE)
-    tried = {f.node for f in recent if f.failure_class is FailureClass.IMAGE}
     works_elsewhere = has_run or any(_has_started(p) for p in observed.pods if not p.foreign)
-    if pod.node is None or _has_started(pod) or not works_elsewhere or pod.node in tried or len(tried) >= MAX_NODES:
+    if _has_started(pod) or not works_elsewhere or not _may_try_other_node(status, pod, now):
         return None if has_run else _fail(observed, status, message, now)
     # The node's other pods go too, because one that is blocked there later would look like a failed replacement.
-    uids = (p.uid for p in group.member_pods(observed).values() if p.node == pod.node and not _has_started(p))
+    pods = (p for p in group.member_pods(observed).values() if p.node == pod.node and not _has_started(p))
+    return _replace_pods(status, pod, pods, message, now)
+
+
+def _limit_connection_wait(observed: ObservedJob, status: Status, now: datetime) -> Plan | datetime | None:
+    """Replace a pod that cannot reach the operator although others can, or return when to check that again."""
+    deadlines = []
+    alive = [pod for pod in group.member_pods(observed).values() if not pod.deleting and pod.exit is None]
+    for pod in alive:
+        seconds = silence.count_seconds_to_connect(observed, pod)
+        if 0 < seconds < math.inf:
+            deadlines.append(now + timedelta(seconds=seconds))
+        elif seconds <= 0 and silence.is_operator_reachable(observed) and _may_try_other_node(status, pod, now):
+            message = f"pod {pod.name} has not reached the operator in {silence.CONNECT_SECONDS:g} s, but others have"
+            return _replace_pods(status, pod, (p for p in alive if p.node == pod.node and not p.agent), message, now)
+    return timing.earliest(*deadlines)
+
+
+def _may_try_other_node(status: Status, pod: Pod, now: datetime) -> bool:
+    recent = (f for f in status.node_failures if now - f.at < node_health.HALF_LIFE)
+    tried = {f.node for f in recent if f.failure_class is FailureClass.IMAGE}
+    return pod.node is not None and pod.node not in tried and len(tried) < MAX_NODES
+
+
+def _replace_pods(status: Status, pod: Pod, pods: Iterable[Pod], message: str, now: datetime) -> Plan:
+    """Replace `pods`, and keep their successors off the node of `pod`."""
+    assert pod.node is not None
+    uids = (each.uid for each in pods)
     failure = NodeFailure(pod.node, FailureClass.IMAGE, now, Evidence.LEFT)
     failures = node_health.record_failure(status.node_failures, failure, now)
     message = f"{message}; the pod is replaced, on another node than {pod.node} if there is one"

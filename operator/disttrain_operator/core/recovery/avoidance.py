@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import datetime, timedelta
 
+from disttrain_contract.failures import FailureClass
 from disttrain_operator.core import timing
 from disttrain_operator.core.actions import Action, CreatePod, DeletePod, Event, Plan
 from disttrain_operator.core.conditions import ConditionType, is_true
@@ -21,6 +22,8 @@ from disttrain_operator.core.workers.members import member_indices
 
 TIMEOUT = timedelta(seconds=30)
 """How long a pod waits for another node. An autoscaler announces a new node within that time."""
+NOT_READY_TIME = timedelta(seconds=60)
+"""How long Kubernetes may take to notice a lost node. Until then, the scheduler would put a new pod on it."""
 
 
 def bar_nodes(observed: ObservedJob, decision: Plan, now: datetime) -> Plan:
@@ -81,6 +84,8 @@ def _find_barred_nodes(observed: ObservedJob, waiver: Waiver | None, now: dateti
         for f in node_health.list_departures(observed, now)
         if not any(pod.node == f.node and pod.created is not None and pod.created > f.at for pod in members)
     }
+    if len(observed.node_sizes) == 1:  # The operator runs there too, so only the pod was lost.
+        barred -= {f.node for f in observed.job.status.node_failures if f.failure_class is FailureClass.NODE}
     if observed.gang.scheduler is GangScheduler.KAI and waiver is None:
         barred |= set(avoided) - {pod.node for pod in members}
     by_index = dict.fromkeys(group.desired_indices(observed), tuple(node for node in avoided if node in barred))
@@ -104,4 +109,6 @@ def _list_overdue_pods(observed: ObservedJob, now: datetime) -> list[Pod]:
 def _compute_deadline(observed: ObservedJob, pod: Pod, now: datetime) -> datetime:
     # A successor must get its waiver before `replacement` concludes that there is no room.
     is_successor = observed.job.status.replacement is not None and pod.index not in member_indices(observed.job)
-    return (pod.created or now) + (replacement.ROOM_TIME / 2 if is_successor else TIMEOUT)
+    deadline = (pod.created or now) + (replacement.ROOM_TIME / 2 if is_successor else TIMEOUT)
+    losses = (f for f in observed.job.status.node_failures if f.failure_class is FailureClass.NODE)
+    return max([deadline, *(f.at + NOT_READY_TIME for f in losses if f.node in pod.barred_nodes and f.at <= now)])

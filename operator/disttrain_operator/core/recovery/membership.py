@@ -14,9 +14,8 @@ from disttrain_contract.messages import Assignment
 from disttrain_contract.names import pod_name
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.conditions import ConditionType, is_true
-from disttrain_operator.core.diagnosis import failure
 from disttrain_operator.core.model import ObservedJob, Pod, Status
-from disttrain_operator.core.workers import group, memory, program, progress, relocation, versions
+from disttrain_operator.core.workers import group, memory, program, progress, relocation, silence, versions
 from disttrain_operator.core.workers.members import all_member_pods, member_indices
 
 WARM_UP_SECONDS = 10.0
@@ -162,7 +161,7 @@ def _has_ready_target(observed: ObservedJob) -> bool:
 def may_reconnect(pod: Pod) -> bool:
     """Return whether a member that is not ready lost its connection so recently that it is expected back."""
     is_alive = pod.exit is None and not pod.deleting
-    return is_alive and pod.agent is not None and pod.agent.silent_seconds < failure.SILENCE_TIMEOUT_SECONDS
+    return is_alive and pod.agent is not None and pod.agent.silent_seconds < silence.SILENCE_SECONDS
 
 
 def extend_replacing(

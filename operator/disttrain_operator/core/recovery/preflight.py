@@ -1,24 +1,26 @@
 """`spec.preflight`: checks the members before they get their group, and replaces the members that are faulty.
 
 A check is due until `Status.preflight` says that it has finished. A hardware fault and a resume clear that field.
-Meanwhile the group is not running, so none of its timeouts has started.
+Meanwhile the group is not running, so none of its timeouts has started. The escalation also requests a check, with or
+without `spec.preflight`, to locate a fault in which no rank stands out.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.preflight import PreflightOutcome
+from disttrain_contract.preflight import DEFAULT_TIMEOUT_SECONDS, PreflightOutcome
 from disttrain_operator.core import timing
 from disttrain_operator.core.actions import Assign, Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.diagnosis import escalation
 from disttrain_operator.core.diagnosis.failure import MemberFailure
 from disttrain_operator.core.lifecycle import finish
-from disttrain_operator.core.model import ObservedJob, PreflightState, Status
+from disttrain_operator.core.model import ObservedJob, PreflightSpec, PreflightState, Status
 from disttrain_operator.core.recovery import restart
 from disttrain_operator.core.recovery.preflight_rounds import Verdict, judge_pods
 from disttrain_operator.core.reporting.status import PREFLIGHT_PASSED, set_job_condition, update_workers_ready
@@ -28,17 +30,20 @@ from disttrain_operator.core.workers.members import member_indices
 
 _FAILED = "PreflightFailed"
 _MAX_NAMED_PODS = 4
+_DIAGNOSTIC_CHECK = PreflightSpec(timeout_seconds=DEFAULT_TIMEOUT_SECONDS, slowdown_factor=math.inf)
+"""The check of a job without `spec.preflight`. It looks for the cause of a hang, which a slow pod is not."""
 
 
 def is_due(observed: ObservedJob) -> bool:
     """Return whether the group must wait for a check."""
-    return observed.job.spec.preflight is not None and observed.job.status.preflight is not PreflightState.FINISHED
+    state = observed.job.status.preflight
+    return observed.job.spec.preflight is not None if state is None else state is not PreflightState.FINISHED
 
 
 def find_verdict(observed: ObservedJob, now: datetime) -> Verdict | None:
     """Return the state of the check, or None if none is due or a member is missing or still stops its old ranks."""
     job = observed.job
-    if job.spec.preflight is None or not is_due(observed) or timing.is_backing_off(job.status, now):
+    if not is_due(observed) or timing.is_backing_off(job.status, now):
         return None
     if group.find_members_to_replace(observed):
         return None
@@ -46,14 +51,14 @@ def find_verdict(observed: ObservedJob, now: datetime) -> Verdict | None:
     reports = [pod.report for pod in pods.values() if group.is_ready(pod) and pod.report is not None]
     if sum(report.incarnation == job.status.incarnation for report in reports) < len(member_indices(job)):
         return None
-    return judge_pods(job.spec.preflight, job.status.incarnation, pods)
+    return judge_pods(job.spec.preflight or _DIAGNOSTIC_CHECK, job.status.incarnation, pods)
 
 
 def continue_check(observed: ObservedJob, status: Status, verdict: Verdict, now: datetime) -> Plan:
     """Request the current round, or record the final verdict."""
     if not verdict.requests:
         return _conclude(observed, status, verdict, now)
-    if status.preflight is None:
+    if status.preflight is not PreflightState.RUNNING:
         status = clear_warnings(status, WarningType.PREFLIGHT)
         status = replace(status, preflight=PreflightState.RUNNING, preflight_time=now)
         status = update_workers_ready(observed, status, now)
@@ -70,7 +75,10 @@ def _assign_round(observed: ObservedJob, verdict: Verdict) -> Iterator[Assign]:
 
 def _conclude(observed: ObservedJob, status: Status, verdict: Verdict, now: datetime) -> Plan:
     status = replace(status, preflight=PreflightState.FINISHED, preflight_time=now)
-    if message := _describe_fatal_result(observed, status, verdict):
+    if observed.job.spec.preflight is None and verdict.faulty and not _names_one_node(observed, verdict):
+        # The user has not asked for the check. It may fail where the program does not, or a switch may be down.
+        verdict = replace(verdict, faulty={}, unknown=verdict.unknown | verdict.faulty)
+    if observed.job.spec.preflight is not None and (message := _describe_fatal_result(observed, status, verdict)):
         return finish.fail(observed, status, now, _FAILED, message)
     findings = verdict.slow | verdict.faulty
     if findings and not escalation.has_exhausted_moves(status.occurrences):
@@ -87,6 +95,12 @@ def _conclude(observed: ObservedJob, status: Status, verdict: Verdict, now: date
         status = set_job_condition(observed, status, kind, True, PREFLIGHT_PASSED, verdict.summary, now)
         status = clear_warnings(status, WarningType.PREFLIGHT)
     return Plan(status=status, requeue_at=now, reason="the preflight check has ended")
+
+
+def _names_one_node(observed: ObservedJob, verdict: Verdict) -> bool:
+    """Return whether all faulty pods are on one node, and the job has another node that has passed."""
+    places = {rank: pod.node or pod.uid for rank, pod in group.member_pods(observed).items()}
+    return len({places[rank] for rank in verdict.faulty}) == 1 < len(set(places.values()))
 
 
 def _describe_fatal_result(observed: ObservedJob, status: Status, verdict: Verdict) -> str | None:

@@ -34,6 +34,8 @@ from disttrain_operator.core.model import (
     Evidence,
     NodeFailure,
     ObservedJob,
+    Occurrence,
+    PreflightState,
     Recovery,
     RuleAction,
     SnapshotUse,
@@ -44,7 +46,7 @@ from disttrain_operator.core.model import (
 from disttrain_operator.core.recovery import membership
 from disttrain_operator.core.reporting.status import set_job_condition
 from disttrain_operator.core.reporting.tracebacks import shorten_traceback
-from disttrain_operator.core.warnings import clear_warnings
+from disttrain_operator.core.warnings import clear_warnings, find_warning
 from disttrain_operator.core.wording import format_count, keep_last_lines
 from disttrain_operator.core.workers import budget, graceful_stop, group, memory, progress, relocation, step_times
 from disttrain_operator.core.workers.members import list_current_reports
@@ -190,7 +192,7 @@ def fall_back(
         last = replace(last, method=next_method, restored_step=None, source=None, lost_steps=None)
         status = replace(status, last_recovery=last.add_fallback(method, why))
     message = f"recovery with the method {method} did not complete: {why}"
-    delay = status.restart_after - now if status.restart_after and timing.is_backing_off(status, now) else timedelta(0)
+    delay = timing.count_remaining_backoff(status, now)
     plan = _start_next_incarnation(observed, status, FailureClass.RECOVERY, message, pods_to_replace, delay, now)
     return replace(plan, status=replace(plan.status, snapshot_use=use))
 
@@ -222,9 +224,12 @@ def _decide(observed: ObservedJob, cause: MemberFailure, pods_to_replace: tuple[
     if choice is Conclusion.TOLERATE:
         return findings.tolerate(status, cause, now)
     # The escalation limits these restarts by itself, and a finding alone must not fail a job.
-    is_free = isinstance(choice, Experiment) and (is_hardware or cause.symptom is not None)
-    is_free = is_free and not spec.has_rule_for(cause.failure_class)
-    charged = action is RuleAction.RESTART_GROUP and not is_free
+    is_finding = cause.symptom not in (None, Symptom.MISMATCH)
+    has_rule = spec.has_rule_for(cause.failure_class)
+    is_free = isinstance(choice, Experiment) and (is_hardware or is_finding) and not has_rule
+    retries = None if has_rule or choice is None else faults.count_outage_retries(status, current, now)
+    charged = action is RuleAction.RESTART_GROUP and not is_free and retries is None
+    status = _record_node_failure(observed, status, cause, now)
     status = _record_failure(spec, status, cause, charged=charged, progressed=progressed, now=now)
     message = cause.message if cause.failure_class is FailureClass.RUN_CHANGED else _describe_failure(cause)
     if action is RuleAction.FAIL:
@@ -240,15 +245,33 @@ def _decide(observed: ObservedJob, cause: MemberFailure, pods_to_replace: tuple[
     delay = timing.restart_delay(status.without_progress, charged=charged, progressed=was_training)
     if choice is not None:
         experiment = choice if isinstance(choice, Experiment) else escalation.RESTART
-        status = faults.start_experiment(observed, status, cause, current, experiment, now)
-        message += faults.describe_experiment(observed, experiment)
+        status, action_text = _start_experiment(observed, status, cause, current, experiment, now)
+        message += action_text
         if is_free or (current.symptom is Symptom.EXCEPTION and experiment != escalation.RESTART):
             delay = timedelta(0)  # Waiting helps only with an error that may pass.
+        elif retries is not None:
+            delay = timing.outage_delay(retries)
+            message += "; an outage counts against spec.recovery.budget only after an hour" if retries else ""
     status = _record_response(status, cause.failure_class)
-    if status.restart_after is not None and timing.is_backing_off(status, now):
-        delay = max(delay, status.restart_after - now)  # Losing a pod during a back-off must not shorten it.
+    delay = max(delay, timing.count_remaining_backoff(status, now))  # Losing a pod must not shorten a back-off.
     status = replace(status, recoveries=status.recoveries + 1)
     return _start_next_incarnation(observed, status, cause.failure_class, message, pods_to_replace, delay, now)
+
+
+def _start_experiment(
+    observed: ObservedJob,
+    status: Status,
+    cause: MemberFailure,
+    current: Occurrence,
+    experiment: Experiment,
+    now: datetime,
+) -> tuple[Status, str]:
+    """Return the status with the experiment, and clauses that describe it and each begin with "; "."""
+    text = faults.describe_experiment(observed, experiment)
+    if faults.needs_preflight(status, cause):
+        status = replace(status, preflight=PreflightState.REQUESTED)
+        text += "; no rank stands out, so all pods get the preflight check"
+    return faults.start_experiment(observed, status, cause, current, experiment, now), text
 
 
 def _fail_or_skip_restore(
@@ -284,7 +307,7 @@ def _record_failure(
         recovery = replace(recovery, step=last.step, step_is_lower_bound=last.step_is_lower_bound)
         status = replace(status, last_recovery=replace(last, lost_steps=None))
     return replace(
-        _record_node_failure(status, cause, now),
+        status,
         last_recovery=recovery,
         earlier_recoveries=_archive_last_recovery(status),
         charges=usage.charges,
@@ -406,10 +429,19 @@ def _archive_last_recovery(status: Status) -> tuple[Recovery, ...]:
     return tuple(reversed(newest_first))
 
 
-def _record_node_failure(status: Status, cause: MemberFailure, now: datetime) -> Status:
+def _record_node_failure(observed: ObservedJob, status: Status, cause: MemberFailure, now: datetime) -> Status:
     """Record the faults that need no experiment: a lost node, and a pod that should start on another node."""
-    if cause.node is not None and cause.is_before_trainer:
+    if cause.node is None:
+        return status
+    if cause.is_before_trainer:
         return faults.add_node_failure(status, NodeFailure(cause.node, FailureClass.IMAGE, now, Evidence.LEFT), now)
-    if cause.node is not None and cause.node_at_fault and cause.failure_class is FailureClass.NODE:
+    if not cause.node_at_fault or cause.failure_class is not FailureClass.NODE:
+        return status
+    if cause.node in observed.not_ready_nodes:
         return faults.add_node_failure(status, NodeFailure(cause.node, FailureClass.NODE, now, Evidence.CONFIRMED), now)
-    return status
+    was_rejected = any(pod.uid == cause.pod_uid and pod.lost and not pod.deleting for pod in observed.pods)
+    # A pod cannot end while its volume hangs. If the job hears from another pod there, the node is up.
+    neighbors = (pod for pod in observed.pods if pod.node == cause.node and pod.uid != cause.pod_uid)
+    if not was_rejected and (find_warning(status, WarningType.VOLUME) or any(map(group.is_ready, neighbors))):
+        return status
+    return faults.add_node_failure(status, NodeFailure(cause.node, FailureClass.NODE, now, Evidence.LEFT), now)

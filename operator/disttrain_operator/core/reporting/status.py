@@ -34,7 +34,7 @@ from disttrain_operator.core.reporting.tracebacks import shorten_traceback
 from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage
 from disttrain_operator.core.warnings import clear_warnings, find_warning, set_warning
 from disttrain_operator.core.wording import format_count
-from disttrain_operator.core.workers import group, program, progress, relocation, versions
+from disttrain_operator.core.workers import group, program, progress, relocation, silence, versions
 from disttrain_operator.core.workers.members import find_remote_copy, list_current_reports, member_indices
 from disttrain_operator.core.workers.stragglers import choose_shown_factor, describe_straggler
 
@@ -287,7 +287,7 @@ def update_workers_ready(observed: ObservedJob, status: Status, now: datetime) -
     connected = status.workers.ready + len(status.finished)
     mismatch = group.describe_process_mismatch(observed) or versions.describe_mismatch(observed)
     if connected >= len(members) and mismatch is None:
-        if status.preflight is PreflightState.RUNNING and observed.job.spec.preflight is not None:
+        if status.preflight is PreflightState.RUNNING:
             message = "checking the devices and the links between the pods"
             return set_job_condition(observed, status, kind, None, PREFLIGHT_RUNNING, message, now)
         slow_restart = _describe_fork_server_errors(observed)
@@ -529,12 +529,14 @@ def _check_pod_start(observed: ObservedJob, members: frozenset[int], now: dateti
 
 def _check_reports(observed: ObservedJob, status: Status, members: frozenset[int]) -> Blocker | None:
     """Report members of a running group that the operator does not hear from. They may well be training."""
-    limit = 0.0 if _is_stale(status) else AGENT_CONNECT_SECONDS  # The timers restart with the operator.
+    outcome = silence.describe_wait(observed)
+    limit = 0.0 if outcome or _is_stale(status) else AGENT_CONNECT_SECONDS  # The timers restart with the operator.
     silent = sorted(name for name, seconds in _list_unconnected_pods(observed, members) if seconds >= limit)
     if not silent or not is_true(status.conditions, ConditionType.RUNNING):
         return None
     others = f" and {len(silent) - 1} more" if len(silent) > 1 else ""
     fix = f". Check its node, NetworkPolicies, DNS and the operator's certificate, and see kubectl logs {silent[0]}"
+    fix += f". {outcome}" if outcome else ""
     return STATUS_STALE, (
         f"the status may be out of date, because no reports arrive from worker {silent[0]}{others}. Training may "
         f"continue meanwhile{'' if observed.is_local else fix}"
@@ -549,10 +551,12 @@ def _check_agents(observed: ObservedJob, members: frozenset[int]) -> Blocker | N
         return None
     if observed.is_local:
         return "AgentNotConnected", f"worker {name} has started, but its agent has not connected. See its output above"
-    return "AgentNotConnected", (
-        f"pod {name} is running, but its agent cannot reach the operator. Check NetworkPolicies, DNS and the "
+    pod = next(pod for pod in observed.pods if pod.name == name)
+    message = (
+        f"pod {pod.describe()} is running, but its agent cannot reach the operator. Check NetworkPolicies, DNS and the "
         f"operator's certificate, and see kubectl logs {name}"
     )
+    return "AgentNotConnected", ". ".join(filter(None, (message, silence.describe_wait(observed))))
 
 
 def next_connect_warning(observed: ObservedJob, now: datetime) -> datetime | None:
@@ -564,13 +568,12 @@ def next_connect_warning(observed: ObservedJob, now: datetime) -> datetime | Non
 
 def _list_unconnected_pods(observed: ObservedJob, members: frozenset[int]) -> Iterator[tuple[str, float]]:
     """Yield the name of each running member whose agent is not connected, and for how many seconds."""
-    is_running = is_true(observed.job.status.conditions, ConditionType.RUNNING)
     for pod in observed.pods:
         if pod.index not in members or pod.foreign or pod.exit is not None or pod.running_seconds is None:
             continue
         if pod.agent is None:
             yield pod.name, pod.running_seconds
-        elif is_running and not pod.agent.connected:
+        elif not pod.agent.connected:
             yield pod.name, pod.agent.silent_seconds
 
 

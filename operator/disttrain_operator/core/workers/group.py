@@ -20,7 +20,7 @@ from disttrain_operator.core import admission, timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.model import HARMLESS_LOCATION, Job, ObservedJob, Pod, SnapshotUse, Status
-from disttrain_operator.core.workers import node_health, program, relocation
+from disttrain_operator.core.workers import node_health, program, relocation, silence
 from disttrain_operator.core.workers.members import all_member_pods, member_indices
 
 # Worker indices
@@ -40,6 +40,10 @@ def list_target_indices(observed: ObservedJob) -> tuple[int, ...]:
 
 
 def _count_targets(observed: ObservedJob) -> int:
+    return max(_count_move_targets(observed), silence.count_successors(observed))
+
+
+def _count_move_targets(observed: ObservedJob) -> int:
     if old := find_members_to_replace(observed):
         return 0 if relocation.describe_obstacle_to_successors(observed) else len(old)
     return int(_needs_move_target(observed))
@@ -228,7 +232,7 @@ def is_failed_start_counted(pod: Pod, status: Status) -> bool:
 
 def is_unreachable(pod: Pod) -> bool:
     """Return whether the pod's node appears to be gone, so that no kubelet would complete a graceful deletion."""
-    return pod.lost is not None or (pod.exit is None and pod.agent is not None and not pod.agent.connected)
+    return pod.lost is not None or silence.is_silent(pod)
 
 
 def is_blocked_by_finalizer(pod: Pod) -> bool:
@@ -348,15 +352,18 @@ def reconcile_pods(observed: ObservedJob, now: datetime) -> Iterator[CreatePod |
     nodes_to_leave = relocation.find_nodes_to_leave(observed)
     stopping = {pod.uid for pod in _find_stopping_surplus(observed)}
     for pod in observed.pods:
-        if pod.foreign or pod.uid in stopping or (pod.deleting and not is_unreachable(pod)):
+        # A pod whose agent has never connected would otherwise stay until Kubernetes gives its node up.
+        has_no_kubelet = is_unreachable(pod) or (pod.agent is None and pod.node in observed.not_ready_nodes)
+        if pod.foreign or pod.uid in stopping or (pod.deleting and not has_no_kubelet):
             continue
         if backing_off and pod.is_dead and pod.lost is None:
             continue
-        is_misplaced = pod.index in targets and pod.node in nodes_to_leave
+        is_stranded = has_no_kubelet and pod.node in observed.not_ready_nodes
+        is_misplaced = pod.index in targets and (pod.node in nodes_to_leave or is_stranded)
         excludes_healthy = pod.node is None and not nodes_to_leave.issuperset(pod.excluded_nodes)
         is_surplus = pod.index not in desired or is_misplaced or excludes_healthy
         if pod.uid in job.status.replacing or is_surplus or is_outdated(pod, job):
-            yield DeletePod(pod.name, pod.uid, force=is_unreachable(pod) or pod.exit is not None)
+            yield DeletePod(pod.name, pod.uid, force=has_no_kubelet or pod.exit is not None)
     if backing_off or _is_leaving_shared_node(observed):
         return
     members = frozenset(member_indices(job))
@@ -425,31 +432,28 @@ def assign_agents(observed: ObservedJob, membership: Membership | None) -> Itera
     job = observed.job
     wait = Assignment(job_uid=job.uid, incarnation=job.status.incarnation, planned=is_planned_restart(job.status))
     start = replace(wait, tolerated=list_tolerated(job), tolerates_harmless=tolerates_harmless(job))
-    for group_rank, pod in member_pods(observed).items():
+    members = member_pods(observed)
+    for group_rank, pod in members.items():
         if is_ready(pod) and not is_active(pod, wait.incarnation):
-            yield Assign(pod.uid, replace(start, group_rank=group_rank, membership=membership))
+            peers = _list_peers(members, group_rank) if membership is not None else ()
+            yield Assign(pod.uid, replace(start, group_rank=group_rank, membership=membership, peers=peers))
     for pod in (*ready_standbys(observed), *_find_stopping_surplus(observed)):
         has_copy = pod.report is not None and pod.report.transfer is not None
         if has_copy or not has_state(pod, wait.incarnation, AgentState.IDLE):
             yield Assign(pod.uid, wait)
 
 
+def _list_peers(members: dict[int, Pod], group_rank: int) -> tuple[str, ...]:
+    """Return the value of `Assignment.peers`. With hostNetwork, the pods of a node share an address."""
+    ranks = 0, (group_rank - 1) % len(members), (group_rank + 1) % len(members)
+    addresses = dict.fromkeys(members[rank].ip for rank in ranks)
+    return tuple(address for address in addresses if address is not None and address != members[group_rank].ip)
+
+
 def list_transfer_seconds(observed: ObservedJob) -> list[int]:
     """Return each member's `Report.transfer_seconds` in the current incarnation."""
     reports = (pod.report for pod in member_pods(observed).values())
     return [r.transfer_seconds for r in reports if r is not None and r.incarnation == observed.job.status.incarnation]
-
-
-def announce_transfers(observed: ObservedJob) -> Iterator[Assign]:
-    """Tell the agents of waiting ranks that other pods make progress in sending or saving state."""
-    if not (minutes := sum(seconds // 60 for seconds in list_transfer_seconds(observed))):
-        return
-    job = observed.job
-    notice = Assignment(job_uid=job.uid, incarnation=job.status.incarnation, transfer_minutes=minutes)
-    for group_rank, pod in member_pods(observed).items():
-        is_waiting = pod.report is not None and (pod.report.waiting or pod.report.is_idle)
-        if is_waiting and is_ready(pod) and is_active(pod, notice.incarnation):
-            yield Assign(pod.uid, replace(notice, group_rank=group_rank))
 
 
 def stop_agents(job: Job, pods: Iterable[Pod], reason: str) -> Iterator[Assign]:

@@ -1,8 +1,8 @@
 """Decides from recent failures which nodes new pods avoid. `avoidance` applies that to the pods.
 
 Each job writes its evidence to `status.recovery.nodeFailures`. The operator copies it into the `NodeHistory`, which
-outlives the job. A program can fake any failure, even the silence of a lost node. A record therefore counts only for
-its own namespace, unless Kubernetes or another namespace agrees.
+outlives the job, and of which only confirmed failures count. A program can fake any failure, even the silence of a lost
+node. A record therefore counts only for its own namespace, unless Kubernetes or another namespace agrees.
 """
 
 from __future__ import annotations
@@ -22,8 +22,6 @@ HALF_LIFE = timedelta(hours=1)
 
 Twice as many failures keep a node avoided only one hour longer.
 """
-SUSPECTED_WEIGHT = 0.4
-"""One suspicion stays below `AVOID_THRESHOLD`, and two within two hours reach it. Other evidence weighs 1."""
 AVOID_THRESHOLD = 0.5
 MAX_AGE = 8 * HALF_LIFE
 """Older failures are dropped. Their weight is below 1 % of the original."""
@@ -75,8 +73,15 @@ def record_failure(failures: tuple[NodeFailure, ...], new: NodeFailure, now: dat
 
 
 def list_records(namespace: str, status: Status) -> list[NodeRecord]:
-    """Return the evidence of a job that also counts for other jobs."""
-    return [NodeRecord(namespace, f) for f in status.node_failures if f.evidence is not Evidence.LEFT]
+    """Return the evidence of a job that concerns other jobs. Kubernetes may yet confirm the loss of a silent pod."""
+    shared = Evidence.CONFIRMED, Evidence.WITHDRAWN
+    failures = (f for f in status.node_failures if f.evidence in shared or f.failure_class is FailureClass.NODE)
+    return [NodeRecord(namespace, f) for f in failures]
+
+
+def is_confirmed(record: NodeRecord) -> bool:
+    """Return whether a record counts against its node."""
+    return record.was_not_ready or record.failure.evidence is Evidence.CONFIRMED
 
 
 def add_records(history: NodeHistory, records: Iterable[NodeRecord], now: datetime) -> NodeHistory:
@@ -112,9 +117,10 @@ def clear_node(history: NodeHistory, node: str, now: datetime) -> NodeHistory:
     return NodeHistory(records, {**history.cleared, node: at})
 
 
-def _rank_record(record: NodeRecord) -> tuple[bool, bool, datetime, str, str, str]:
+def _rank_record(record: NodeRecord) -> tuple[bool, bool, bool, datetime, str, str, str]:
     f = record.failure
-    return record.was_not_ready, f.evidence is Evidence.CONFIRMED, f.at, f.node, f.failure_class, record.namespace
+    is_withdrawn = f.evidence is Evidence.WITHDRAWN  # It replaces the record that it was made from.
+    return is_withdrawn, record.was_not_ready, is_confirmed(record), f.at, f.node, f.failure_class, record.namespace
 
 
 def _is_current(failure: NodeFailure, history: NodeHistory, now: datetime) -> bool:
@@ -127,7 +133,7 @@ def _is_current(failure: NodeFailure, history: NodeHistory, now: datetime) -> bo
 
 def score_nodes(history: NodeHistory, now: datetime, trusted_nodes: Set[str] = frozenset()) -> list[NodeScore]:
     """Return the positive scores for each namespace and for `ALL_NAMESPACES`, highest first."""
-    records = [r for r in history.records if _is_current(r.failure, history, now)]
+    records = [r for r in history.records if is_confirmed(r) and _is_current(r.failure, history, now)]
     records = [r for r in records if trusted_nodes.isdisjoint((ALL_NODES, r.failure.node))]
     by_namespace: dict[str, list[NodeFailure]] = defaultdict(list)
     for record in records:
@@ -154,15 +160,9 @@ def _list_agreements(scores: Iterable[NodeScore]) -> list[tuple[float, str]]:
 
 
 def _weigh_failures(failures: Iterable[NodeFailure], now: datetime) -> dict[str, float]:
-    """Add up the weights by node. Suspicions count by their excess, because a program may fail everywhere."""
     scores: dict[str, float] = defaultdict(float)
-    suspicions: dict[str, float] = defaultdict(float)
     for f in failures:
-        weights = suspicions if f.evidence is Evidence.SUSPECTED else scores
-        weights[f.node] += 0.5 ** (max(timedelta(0), now - f.at) / HALF_LIFE)
-    second_highest = sorted([0.0, 0.0, *suspicions.values()])[-2]
-    for node, weight in suspicions.items():
-        scores[node] += SUSPECTED_WEIGHT * max(0.0, weight - second_highest)
+        scores[f.node] += 0.5 ** (max(timedelta(0), now - f.at) / HALF_LIFE)
     return scores
 
 
@@ -170,12 +170,11 @@ def _weigh_failures(failures: Iterable[NodeFailure], now: datetime) -> dict[str,
 
 
 def list_departures(observed: ObservedJob, now: datetime) -> list[NodeFailure]:
-    """Return the failures for which the job has left a working node within `HALF_LIFE`, newest first."""
+    """Return the failures for which the job has left a node within `HALF_LIFE`, newest first."""
     return [
         f
         for f in reversed(observed.job.status.node_failures)
-        if f.evidence is not Evidence.SUSPECTED
-        and f.failure_class is not FailureClass.NODE
+        if f.evidence in (Evidence.LEFT, Evidence.CONFIRMED)
         and now - f.at < HALF_LIFE
         and _is_current(f, observed.node_history, now)
         and observed.trusted_nodes.isdisjoint((ALL_NODES, f.node))
@@ -194,14 +193,19 @@ def find_nodes_to_avoid(observed: ObservedJob, now: datetime) -> tuple[str, ...]
 
 
 def list_events(observed: ObservedJob, status: Status, now: datetime) -> Iterator[Event]:
-    """Yield an event for each node that the new status makes other jobs avoid."""
+    """Yield an event for each node that the new status makes other jobs avoid, or clears again."""
     if status.node_failures == observed.job.status.node_failures:
         return
-    known = {score.node for score in _list_avoided_scores(observed, observed.job.status, now)}
-    for score in _list_avoided_scores(observed, status, now):
+    for f in status.node_failures:
+        if f.evidence is Evidence.WITHDRAWN and f not in observed.job.status.node_failures:
+            yield Event(
+                "NodeCleared", f"the fault ({f.failure_class}) has followed the job, so {f.node} is not its cause"
+            )
+    known = {(score.node, score.namespace) for score in _list_avoided_scores(observed, observed.job.status, now)}
+    for score in sorted(_list_avoided_scores(observed, status, now), key=lambda each: each.namespace != ALL_NAMESPACES):
         classes = ", ".join(sorted({f.failure_class for f in status.node_failures if f.node == score.node}))
-        if classes and score.node not in known:
-            known.add(score.node)
+        if classes and known.isdisjoint({(score.node, score.namespace), (score.node, ALL_NAMESPACES)}):
+            known.add((score.node, score.namespace))
             minutes = max(1, round(score.avoided_for.total_seconds() / 60))
             jobs = "all namespaces" if score.namespace == ALL_NAMESPACES else f"namespace {score.namespace}"
             effect = f"for the next {minutes} min, new worker pods in {jobs} use other nodes if they can"

@@ -15,7 +15,7 @@ from disttrain_contract.env import compute_stop_seconds, estimate_handover_secon
 from disttrain_contract.failures import FailureClass
 from disttrain_operator.core import admission
 from disttrain_operator.core.model import ObservedJob, Pod, Replacement, Status
-from disttrain_operator.core.workers import program
+from disttrain_operator.core.workers import program, silence
 from disttrain_operator.core.workers.members import find_bucket_problem, find_remote_copy
 
 SHORTEST_NOTICE_SECONDS = 30
@@ -36,7 +36,8 @@ def get_blocking_request(status: Status) -> Replacement | None:
 def find_nodes_to_leave(observed: ObservedJob) -> frozenset[str]:
     """Return the nodes on which a pod cannot take the place of a member that leaves."""
     request = observed.job.status.replacement
-    return frozenset((*observed.unhealthy_nodes, *(request.excluded_nodes if request is not None else ())))
+    requested = request.excluded_nodes if request is not None else ()
+    return frozenset((*observed.unhealthy_nodes, *requested, *silence.find_nodes_to_leave(observed)))
 
 
 def describe_obstacle_to_successors(observed: ObservedJob) -> str | None:

@@ -31,6 +31,9 @@ from tests.support.harness.agent_server import Rig, pod
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
 
+TIMEOUT = 3.0
+"""By default, a rank that is not stopped would get two minutes or more."""
+
 
 async def start_group(start: StartAgent, rig: Rig, *args: str, processes: int = 3, **options: Any) -> AgentProcess:
     agent = start(*args, url=f"wss://localhost:{rig.port}", ca=rig.certificates.ca, processes=processes, **options)
@@ -64,7 +67,7 @@ def read_stacks(tmp_path: Path) -> str:
 async def test_hung_rank_is_reported_with_its_stack(
     start: StartAgent, rig: Rig, tmp_path: Path, fault: str, function: str
 ) -> None:
-    await start_group(start, rig, f"--fault={fault}")
+    await start_group(start, rig, f"--fault={fault}", timeout=TIMEOUT)
     stall = await wait_for_hang(rig)
     assert (stall.rank, stall.step) == (1, 30)
     assert stall.phase is Phase.FORWARD
@@ -81,7 +84,6 @@ async def test_hung_rank_is_reported_with_its_stack(
 async def test_stopped_rank_is_blamed(start: StartAgent, rig: Rig, tmp_path: Path) -> None:
     agent = await start_group(start, rig, "--pause=0.01")
     await until(lambda: "] step 1/" in agent.output, "the first step", seconds=90)
-    await asyncio.sleep(1.0)  # The first steps have a longer limit.
     os.kill(rank_processes(agent)[2], signal.SIGSTOP)
     stall = await wait_for_hang(rig)
     assert stall.rank == 2 and stall.stopped
@@ -106,7 +108,7 @@ async def test_waiting_for_slow_loader_of_peer_is_no_hang(start: StartAgent) -> 
 
 @pytest.mark.more
 async def test_busy_rank_is_blamed_under_tensor_parallelism(start: StartAgent, rig: Rig) -> None:
-    await start_group(start, rig, "--fault=spin", processes=2, strategy=TENSOR_PARALLEL)
+    await start_group(start, rig, "--fault=spin", timeout=TIMEOUT, processes=2, strategy=TENSOR_PARALLEL)
     stall = await wait_for_hang(rig)
     assert stall.rank == 1 and "in loop_forever" in stall.message
     assert stall.busy
@@ -114,10 +116,9 @@ async def test_busy_rank_is_blamed_under_tensor_parallelism(start: StartAgent, r
 
 @pytest.mark.more
 async def test_rank_with_stuck_loader_is_blamed(start: StartAgent, rig: Rig) -> None:
-    """The job sets a timeout, because the default limit for loading is a minute."""
     agent = await start_group(start, rig, "--loaders=1", "--pause=0.01", timeout=3.0)
     await until(lambda: "] step 1/" in agent.output, "the first step", seconds=90)
-    await asyncio.sleep(4.0)  # Until a step has been timed, the limit is five minutes.
+    await asyncio.sleep(4.0)  # Until a step has been timed, the default limits apply.
     os.kill(find_loader(rank_processes(agent)[2]), signal.SIGSTOP)
     stall = await wait_for_hang(rig)
     assert stall.rank == 2 and stall.phase is Phase.LOADING
@@ -144,7 +145,7 @@ async def test_killed_loader_fails_its_rank(start: StartAgent) -> None:
 @pytest.mark.more
 async def test_stacks_of_waiting_pods_are_saved(start: StartAgent, rig: Rig, tmp_path: Path) -> None:
     """The group may end before the other pod's agent sees a stall."""
-    agents = {w: start_connected(start, rig, "--fault=sleep", processes=1, worker=w) for w in "ab"}
+    agents = {w: start_connected(start, rig, "--fault=sleep", timeout=TIMEOUT, processes=1, worker=w) for w in "ab"}
     first, second = (assignment(n, workers=2, processes=1) for n in (1, 2))
     await until(lambda: all([rig.hub.assign(pod(w).uid, first) for w in agents]), "both agents")
     await wait_for_hang(rig, "b")
@@ -159,7 +160,7 @@ async def test_stacks_of_waiting_pods_are_saved(start: StartAgent, rig: Rig, tmp
 @pytest.mark.more
 async def test_restart_ends_rank_that_holds_gil(start: StartAgent, rig: Rig) -> None:
     """All three seem to wait in their backward pass, but one can no longer run a signal handler."""
-    agent = start_connected(start, rig, "--fault=backward_deadlock")
+    agent = start_connected(start, rig, "--fault=backward_deadlock", timeout=TIMEOUT)
     assert (await wait_for_stall(rig)).step == 30
     rig.hub.assign(UID, assignment(2))
     await until(lambda: latest_report(rig, 2), "the next incarnation")
@@ -182,7 +183,7 @@ async def test_deadlocked_ranks_are_dumped_and_recover(
     start: StartAgent, rig: Rig, tmp_path: Path, fault: str, frame: str, blamed: int | None
 ) -> None:
     """Rank 1 misses an all-reduce. It is blamed unless its stack shows a receive, as that of a pipeline stage does."""
-    agent = start_connected(start, rig, f"--fault={fault}")
+    agent = start_connected(start, rig, f"--fault={fault}", timeout=TIMEOUT)
     stall = await wait_for_stall(rig)
     assert "backward" in stall.traceback
     assert stall.collective.startswith("gloo:all_")

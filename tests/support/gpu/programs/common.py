@@ -108,6 +108,7 @@ FAULTS = {
     "kill-in-transfer": ("forward", kill_in_transfer),
     "freeze": ("forward", freeze),
     "stuck-device": ("forward", block_backward),
+    "asleep": ("forward", lambda _: time.sleep(600)),
     "block-connect": ("forward", lambda _: (JOB / f"block-{dist.get_rank()}").touch()),
     "link-error": ("validation", break_link),
     "failed-gradients": ("forward", break_link),

@@ -17,7 +17,6 @@ from support.snapshots import (
     active,
     crashed,
     failed,
-    get_assignments,
     make_job,
     make_pod,
     make_report,
@@ -121,12 +120,6 @@ def test_rank_missing_from_collective_is_named(absent: set[int], is_named: bool)
     status = run_plan(make_job(status=running()), *pods).status
     assert ("wait for rank 2 in nccl:all_reduce" in status.last_recovery.cause) == is_named
     assert ([suspect.uid for suspect in status.occurrences[-1].suspects] == [pods[2].uid]) == is_named
-
-
-def test_waiting_pods_learn_of_long_save() -> None:
-    saving = make_pod(0, make_report(1, transfer_seconds=130))
-    decision = run_plan(make_job(status=running()), saving, make_pod(1, make_report(1, waiting=True)), active(2))
-    assert [(a.group_rank, a.transfer_minutes) for a in get_assignments(decision).values()] == [(1, 2)]
 
 
 STUCK = Stall(step=40, phase=Phase.BETWEEN_STEPS, seconds=120.0, observed=True, location="train.py:7")

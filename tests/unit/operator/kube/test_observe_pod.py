@@ -12,7 +12,7 @@ from disttrain_contract import labels
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, encode_within
 from disttrain_operator.core.diagnosis.failure import classify_dead_pod
-from disttrain_operator.core.model import Pod
+from disttrain_operator.core.model import Evidence, Pod
 from disttrain_operator.core.pod_problems import classify_wait
 from disttrain_operator.kube.observe_pod import parse_pod
 from support.raw_objects import ended, make_raw_pod, waiting
@@ -94,12 +94,12 @@ def test_pod_terminated_by_cluster_is_lost(status: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("reason", ["UnexpectedAdmissionError", "TopologyAffinityError"])
-def test_node_that_rejects_pod_is_avoided(reason: str) -> None:
-    """The scheduler does not know that the device plugin is broken, and could choose the node again."""
+def test_node_that_rejects_pod_is_left(reason: str) -> None:
+    """The scheduler could choose the node again. The cause may be the pod's requests, so other jobs may use it."""
     rejected = parse_pod(make_raw_pod(phase="Failed", reason=reason, message="Pod was rejected: Allocate failed"))
     decision = run_plan(make_job(workers=2, status=running()), active(1), rejected)
-    assert [f.node for f in decision.status.node_failures] == ["node-1"] and decision.status.attempts == 0
-    assert "NodeAvoided" in [e.reason for e in decision.events]
+    assert [(f.node, f.evidence) for f in decision.status.node_failures] == [("node-1", Evidence.LEFT)]
+    assert decision.status.attempts == 0 and "NodeAvoided" not in [e.reason for e in decision.events]
 
 
 def test_unreachable_node_is_not_at_fault_for_deleted_pod() -> None:

@@ -21,11 +21,11 @@ class ActivityLog:
         return replace(self, first_step=self._get_offset(now))
 
     def with_stall(self, stall: Stall | None, now: float) -> ActivityLog:
-        """Return a copy in which a script's stall or a task's hang has begun or ended, given the pod's stall."""
+        """Return a copy in which a stall has begun or ended, given the pod's stall."""
         last = self.stalls[-1] if self.stalls else Interval(start=0.0, end=0.0)
         if last.end is None and stall is None:
             return replace(self, stalls=(*self.stalls[:-1], replace(last, end=self._get_offset(now))))
-        if last.end is not None and stall is not None and (stall.observed or stall.severity is Severity.HUNG):
+        if last.end is not None and stall is not None and (stall.observed or stall.severity is not Severity.OVERDUE):
             begun = Interval(start=max(last.end, self._get_offset(now - stall.seconds)))
             return replace(self, stalls=(*self.stalls, begun)[-MAX_STALLS:])
         return self

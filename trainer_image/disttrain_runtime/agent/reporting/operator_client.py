@@ -13,7 +13,7 @@ import socket
 import ssl
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from urllib.parse import urlsplit
 
@@ -30,6 +30,7 @@ from disttrain_contract.messages import (
     Report,
     decode_assignment,
     encode_within,
+    strip_ages,
     truncate_report,
 )
 from disttrain_contract.names import STREAM_PATH
@@ -187,7 +188,7 @@ class OperatorClient:
         while True:
             flush = self._flush
             report = truncate_report(self._report())
-            if sent is None or flush is not None or _without_age(report) != _without_age(sent):
+            if sent is None or flush is not None or strip_ages(report) != strip_ages(sent):
                 await connection.send(encode_within(report, MAX_MESSAGE_BYTES))
                 sent = report
                 sent_at = clock()
@@ -218,11 +219,6 @@ class OperatorClient:
             logger.warning("not connected to the operator, training continues: %s", problem)
         else:
             logger.info("connected to the operator")
-
-
-def _without_age(report: Report) -> Report:
-    """Return the report without its activity and the age of its failure, which change all the time."""
-    return replace(report, activity=None, failure=report.failure and replace(report.failure, seconds_ago=0.0))
 
 
 def _build_tls_context(endpoint: OperatorEndpoint) -> ssl.SSLContext | None:

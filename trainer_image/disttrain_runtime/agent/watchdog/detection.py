@@ -1,155 +1,47 @@
-"""The rules that decide when a rank is hung. Pure: `monitor` supplies the samples and the elapsed time.
+"""The time limits for a pause without evidence of its cause, which are the same for tasks and scripts. Pure.
 
-A rank makes progress when its step or phase changes, or when it reads or writes data while it starts or saves.
-Outside a step, a download or an upload is progress too; see `traffic`.
-
-It is stalled when it makes no progress within a limit, which depends on the phase and, for the phases of a training
-step, on the recent step durations. A stalled rank is not necessarily hung: one that waits inside a collective is
-blocked by a peer, and that peer's own agent detects the hang.
+A rank that works has no limit, a busy rank has a long one, and an idle rank a shorter one. `timers` defines the terms.
+A stall is a warning at first, and later overdue. The operator finds a hang once the stalls of all pods are overdue, or
+sooner if the pods' `PauseFacts` show the cause.
 """
 
 from __future__ import annotations
 
-import math
 import statistics
-from collections.abc import Iterable
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from disttrain_contract.stall import RECOVERY_PHASES, Phase, Stall
+from disttrain_contract.stall import RECOVERY_PHASES, FailedProbe, PauseFacts, PendingCollective, Phase, Severity, Stall
+from disttrain_runtime.agent.watchdog.timers import POLL_SECONDS, USER_PHASES, StallTimer, is_in_collective
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
-from disttrain_runtime.system.procfs import MIN_PROGRESS_BYTES
 
-POLL_SECONDS = 0.2
-"""The sampling interval. A stall is reported at the last sample before the limit."""
-MAX_GAP_SECONDS = 3 * POLL_SECONDS
-"""The most that one sample adds to a stall.
-
-If the agent did not run for a minute, the ranks probably did not either.
-"""
-
-FLOOR_SECONDS = 1.8
-"""The lowest limit. Page faults, garbage collection and slow disks cause shorter stalls on any busy machine.
-
-Dumping the stacks takes up to 0.1 s more, so a hung rank is reported within two seconds of its last heartbeat.
-"""
+WARNING_SECONDS, HANG_SECONDS, BUSY_SECONDS = 30.0, 120.0, 600.0
+"""The default limits for a warning, for an idle rank for which others wait, and for any other rank."""
+PAUSE_FACTOR = 3.0
+"""The default limits rise to this multiple of a step, and of the longest pause after which the rank has continued."""
+BUSY_FACTOR = 10.0
+"""The limit for a busy script as a multiple of spec.recovery.hangTimeoutSeconds."""
+STOPPED_SECONDS = 1.8
+"""The limit for a rank that a signal has stopped. With the dump of the stacks, it is reported within two seconds."""
+RECOVERY_SECONDS = 30.0
+"""The limit for a rendezvous, and for a chunk of a snapshot. It counts only if all pods report such a wait."""
+CONNECT_SECONDS = 300.0
+"""The least limit while NCCL may be connecting."""
+CALLBACK_SECONDS = 3600.0
+"""The limit for a task that computes between two steps. Unlike a script's stack, its stack is not sampled."""
 WAITING_SECONDS = 5.0
-"""A wait for peers is reported after this long, well before any limit, so the operator can blame a silent pod."""
+"""A wait for peers is reported after this long, and its facts are refreshed at this interval."""
 PAUSE_SECONDS, PAUSE_STEPS = 3.0, 2.0
 """`Report.pause` is set after this long and this many typical steps, so that slow steps alone cause no reports."""
 IDLE_SECONDS = 10.0
-IDLE_CPU_SECONDS = 0.02
-"""A rank is idle if its main thread has used less CPU time than this in `IDLE_SECONDS`."""
-PERCENTILE_FACTOR = 5.0
-"""The limit as a multiple of the 99th percentile of the step durations.
-
-With heavy-tailed durations (log-normal, sigma 0.6), one step in several million exceeds it.
-"""
-WARMUP_STEPS = 20
-"""The number of timed steps from which the percentile is used."""
-WARMUP_SECONDS, WARMUP_FACTOR = 30.0, 10.0
-"""The minimum limit, and the multiple of the longest step, until then. Caches and compilers are still warming up."""
-FIRST_STEP_SECONDS = 300.0
-"""The limit for the first step, which compiles and opens connections."""
-
-PROBE_FRACTION = 0.5
-"""The fraction of the limit at which the volume is probed."""
+"""`Report.is_idle` is set after this long."""
 EARLY_DUMP_FRACTION = 0.6
-"""The fraction of the limit at which the stacks are dumped if all local ranks are waiting.
+"""The fraction of a short limit at which the stacks of a task's waiting ranks are dumped.
 
-The hung rank may be in another pod, whose agent reports it and so ends the group. It may have stalled a whole step
-before the local ranks did, which is a fifth of the limit.
+The hung rank may be in another pod, whose agent reports it and so ends the group.
 """
-
-EXCHANGE_SECONDS = 600.0
-"""The limit for a sync point of ranks that train independently in between.
-
-Step durations do not predict it. At 15 Mbit/s, a gigabyte takes ten minutes.
-"""
-PHASE_LIMITS = {
-    Phase.STARTING: 3600.0,  # A task may download data, and loading a large checkpoint may be slow.
-    Phase.BETWEEN_STEPS: 3600.0,  # A script may evaluate or export a model without sending heartbeats.
-    Phase.SAVING: 600.0,
-    Phase.EVALUATING: 300.0,  # Per batch.
-    Phase.LOADING: 60.0,  # The data store may stall.
-    Phase.RENDEZVOUS: 30.0,  # A peer may be late, but the operator acts if all pods report this wait.
-    Phase.STATE_TRANSFER: 30.0,  # Per chunk of 4 MB, which normally takes milliseconds.
-    Phase.EXCHANGING: EXCHANGE_SECONDS,
-}
-"""Generous limits in seconds for the phases that are not part of every step, or that wait for storage."""
-STORAGE_PHASES = frozenset({Phase.STARTING, Phase.SAVING})
-"""The phases in which reading or writing is progress, whether the rank does it or one of its helper processes."""
-MAX_CHUNK_SECONDS = 10.0
-"""The most that one sign of progress adds to the duration of a transfer."""
-PAUSED_OUTPUT_SECONDS = 60.0
-"""How long a rank is excused while its output is not read, for example because the node's log disk has stalled.
-
-After that it counts as stalled, because it blocks all other ranks.
-"""
-COLLECTIVE_WAIT_SECONDS = 900.0
-"""How long a rank may wait inside a collective before it counts as hung, unless a peer is moving state.
-
-Its peers may be loading, saving or evaluating, and a peer that hangs is reported much earlier.
-"""
-RENDEZVOUS_WAIT_SECONDS = 3600.0
-"""Replaces `COLLECTIVE_WAIT_SECONDS` at a rendezvous or sync point, because peers may be STARTING for this long."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TreeUsage:
-    """The resources that a script and all its descendants have used so far."""
-
-    cpu_seconds: float
-    child_cpu_seconds: float = 0.0
-    """The part of `cpu_seconds` outside the process that trains."""
-    io_bytes: int = 0
-    """See `procfs.read_io_bytes`."""
-    foreground_io_bytes: int = 0
-    """See `procfs.read_foreground_io_bytes`."""
-    output_bytes: int = 0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RankSample:
-    """One observation of a rank: its heartbeat, and the kernel's view of its main thread."""
-
-    heartbeat: HeartbeatRecord | None
-    """None if the rank writes no heartbeat, like a user's script."""
-    state: str = "S"
-    """The state in /proc: R running, S sleeping, D waiting for I/O, T stopped, t traced."""
-    cpu_seconds: float = 0.0
-    starved_seconds: float = 0.0
-    """The total time for which it was runnable but had no CPU."""
-    io_bytes: int | None = None
-    """See `procfs.read_io_bytes`. It is measured only if `uses_storage`."""
-    has_traffic: bool = False
-    """One of its connections has just completed another piece of a transfer."""
-    is_volume_blocking: bool = False
-    """See `VolumeMonitor.may_be_blocking`."""
-    paused: bool = False
-    """The agent is not reading its output, so it may be blocked on a write."""
-    output_bytes: int = 0
-    """The bytes printed so far."""
-    usage: TreeUsage | None = None
-    """It is measured only now and then while a script pauses."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StallTimer:
-    """The latest sample of a rank, and the timers that have run since it last made progress."""
-
-    sample: RankSample
-    stalled_seconds: float = 0.0
-    """The time for which it could have made progress but did not."""
-    volume_seconds: float = 0.0
-    """The part of the stall that the volume may have caused, which counts toward no limit."""
-    cpu_before: float = 0.0
-    """Its CPU time when the stall began."""
-    paused_seconds: float = 0.0
-    """The time for which its output has not been read."""
-    idle_seconds: float = 0.0
-    """The part of the stall since it last computed or waited for a disk."""
-    cpu_when_active: float = 0.0
-    """Its CPU time at that moment."""
+_OCCASIONAL_PHASES = frozenset({*USER_PHASES, *RECOVERY_PHASES, Phase.SAVING, Phase.EVALUATING, Phase.EXCHANGING})
+"""The phases of a task that are not part of every step, so that spec.recovery.hangTimeoutSeconds only extends them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -166,182 +58,266 @@ class HangPolicy:
     """The ranks have been started to continue from a snapshot, and have not found it yet."""
 
 
-def is_script(policy: HangPolicy, heartbeat: HeartbeatRecord | None) -> bool:
-    """Return whether the rules of `scripts` apply to a rank. The rules here then apply only if it is stopped."""
-    if heartbeat is None:
-        return policy.scripts
-    return heartbeat.is_observed and heartbeat.phase not in RECOVERY_PHASES
+@dataclass(frozen=True, slots=True)
+class _Limits:
+    """The seconds after which a stall is a warning, and after which an idle and a busy rank are overdue."""
+
+    warning: float
+    idle: float
+    busy: float
 
 
-def update_timer(before: StallTimer | None, sample: RankSample, elapsed: float) -> StallTimer:
-    """Add a sample, taken `elapsed` seconds after the previous one, and return the updated timers."""
-    if before is None or _has_progressed(before, sample):
-        return StallTimer(sample=sample, cpu_before=sample.cpu_seconds)
-    starved = max(0.0, sample.starved_seconds - before.sample.starved_seconds)
-    paused_seconds = before.paused_seconds + min(elapsed, MAX_GAP_SECONDS) if sample.paused else 0.0
-    excused = 0.0 < paused_seconds <= PAUSED_OUTPUT_SECONDS or sample.state == "t"  # State t means a debugger.
-    counted = 0.0 if excused else max(0.0, min(elapsed, MAX_GAP_SECONDS) - starved)
-    is_active = sample.state == "D" or sample.cpu_seconds - before.cpu_when_active >= IDLE_CPU_SECONDS
+def detect_stall(policy: HangPolicy, timer: StallTimer) -> Stall | None:
+    """Return the stall of a rank, without its stack, or None if it has reached no limit."""
+    heartbeat = timer.sample.heartbeat
+    if timer.sample.state == "T":
+        is_due = timer.stopped_seconds + POLL_SECONDS > (policy.timeout or STOPPED_SECONDS)
+        return replace(build_stall(policy, timer), severity=Severity.HUNG) if is_due else None
+    least = _compute_connect_limit(policy, heartbeat)
+    if heartbeat is not None and heartbeat.phase in RECOVERY_PHASES:
+        return _detect_stalled_recovery(policy, timer, max(least, policy.timeout or 0.0))
+    if policy.timeout is not None and not _is_script(policy, heartbeat):
+        if _is_in_timed_step(heartbeat):
+            return _detect_late_step(policy, timer, max(least, policy.timeout))
+        return _detect_pause(replace(policy, timeout=None), timer, max(least, policy.timeout))
+    return _detect_pause(policy, timer, least)
+
+
+def _detect_stalled_recovery(policy: HangPolicy, timer: StallTimer, least: float) -> Stall | None:
+    """Apply the limit of the runtime's own code, whose waits are short unless a peer is late."""
+    seconds = timer.still_seconds - timer.volume_seconds + POLL_SECONDS
+    if seconds <= max(least, RECOVERY_SECONDS):
+        return None
+    stall = replace(build_stall(policy, timer), severity=Severity.OVERDUE)
+    is_loading_state = stall.busy and seconds <= max(least, BUSY_SECONDS)
+    return None if is_loading_state else stall
+
+
+def _detect_late_step(policy: HangPolicy, timer: StallTimer, limit: float) -> Stall | None:
+    """Apply the user's timeout to a task's step. Its phase shows that the rank neither evaluates nor saves."""
+    if timer.still_seconds - timer.volume_seconds + POLL_SECONDS <= limit:
+        return None
+    stall = build_stall(policy, timer)
+    return replace(stall, severity=Severity.OVERDUE if stall.is_waiting else Severity.HUNG)
+
+
+def _detect_pause(policy: HangPolicy, timer: StallTimer, least: float) -> Stall | None:
+    """Apply the limits for a pause that may be the program's own.
+
+    Before the first step, a program may download or prepare data for any time. It is then stalled only if it does
+    nothing but wait for other ranks, or if it is idle although it is known to be about to train.
+    """
+    if timer.still_seconds < (policy.timeout or WARNING_SECONDS):
+        return None
+    heartbeat = timer.sample.heartbeat
+    limits = _compute_limits(policy, timer, least)
+    stall = build_stall(policy, timer)
+    idle_seconds = _count_idle_seconds(policy, timer)
+    is_busy = idle_seconds < limits.warning / 2
+    is_idle = idle_seconds >= limits.idle
+    is_in_first_step = not stall.observed and stall.phase is not Phase.STARTING
+    expects_steps = policy.timeout is not None or policy.is_resuming or stall.step > 0 or is_in_first_step
+    is_stuck = (stall.in_collective and not is_busy) or (expects_steps and is_idle)
+    if timer.still_seconds < limits.warning or not (timer.has_stepped or is_stuck):
+        return None
+
+    seconds = timer.still_seconds - timer.volume_seconds
+    # No snapshot covers the work of a script after its training.
+    is_unprotected = heartbeat is not None and heartbeat.has_finished_training and policy.timeout is None
+    if is_unprotected or not (is_idle or seconds >= limits.busy):
+        # Nothing shows whether a task moves through its code, so a long callback or first step causes no warning.
+        is_expected = is_busy and not stall.observed and not _is_in_timed_step(heartbeat)
+        return None if is_expected else replace(stall, busy=is_busy)
+    is_short = policy.timeout is None and seconds < BUSY_SECONDS
     return replace(
-        before,
-        idle_seconds=0.0 if is_active else before.idle_seconds + counted,
-        cpu_when_active=sample.cpu_seconds if is_active else before.cpu_when_active,
-        sample=sample,
-        stalled_seconds=before.stalled_seconds + counted,
-        volume_seconds=before.volume_seconds + (counted if sample.is_volume_blocking and sample.state != "T" else 0.0),
-        paused_seconds=paused_seconds,
+        stall,
+        severity=Severity.OVERDUE,
+        needs_waiting_peer=is_short and not stall.in_collective,
+        needs_idle_peer=_is_wait_unknown(policy, timer) and seconds < limits.busy,
     )
-
-
-def uses_storage(heartbeat: HeartbeatRecord | None) -> bool:
-    """Return whether reading or writing is progress. A script has no heartbeat in the first part of its set-up."""
-    return heartbeat is None or heartbeat.phase in STORAGE_PHASES
-
-
-def has_moved_data(before: RankSample, now: RankSample) -> bool:
-    """Return whether a rank has read, written, received or sent more than a little between two samples."""
-    if now.has_traffic:
-        return True
-    if before.io_bytes is None or now.io_bytes is None:
-        return False
-    return now.io_bytes - before.io_bytes - (now.output_bytes - before.output_bytes) >= MIN_PROGRESS_BYTES
-
-
-def measure_transfer(before: StallTimer, sample: RankSample, elapsed: float) -> float:
-    """Return the seconds that a rank took for the piece of state that it has just sent, saved or loaded, or else 0."""
-    last = before.sample.heartbeat
-    if last is not None and last.phase not in (*STORAGE_PHASES, Phase.LOADING, Phase.STATE_TRANSFER):
-        return 0.0  # The traffic may come from long steps, which would cause a report every second.
-    has_sent = last is not None and last.phase is Phase.STATE_TRANSFER and last != sample.heartbeat
-    if not has_sent and not has_moved_data(before.sample, sample):
-        return 0.0
-    return min(before.stalled_seconds + elapsed, MAX_CHUNK_SECONDS)
-
-
-def compute_connect_limit(policy: HangPolicy, heartbeat: HeartbeatRecord | None) -> float:
-    """Return the least limit in seconds. NCCL connects when a group is created, and in the first use of each link."""
-    return FIRST_STEP_SECONDS if policy.spinning and heartbeat is not None and heartbeat.is_new_group else 0.0
-
-
-def waits_for_gpu_collective(heartbeat: HeartbeatRecord | None) -> bool:
-    """Return whether an NCCL collective is pending, which blocks the host at its next wait, in whatever phase."""
-    return heartbeat is not None and (heartbeat.collective or "").startswith("nccl")
-
-
-def detect_stall(policy: HangPolicy, timer: StallTimer, fraction: float = 1.0) -> Stall | None:
-    """Return the stall of a rank that has made no progress within `fraction` of its limit, or else None."""
-    timer = replace(timer, stalled_seconds=timer.stalled_seconds - timer.volume_seconds)
-    connect_limit = compute_connect_limit(policy, timer.sample.heartbeat)
-    if timer.sample.state != "T" and timer.stalled_seconds < fraction * connect_limit:
-        return None
-    if timer.stalled_seconds + POLL_SECONDS <= fraction * FLOOR_SECONDS and policy.timeout is None:
-        return None  # This shortcut avoids computing the percentile.
-    if timer.stalled_seconds + POLL_SECONDS <= fraction * _compute_limit(policy, timer.sample):
-        return None
-    return build_stall(policy, timer)
-
-
-def are_all_waiting(policy: HangPolicy, ranks: Iterable[StallTimer]) -> bool | None:
-    """Return whether all local ranks have waited for peers for `WAITING_SECONDS`, or None if none has a heartbeat."""
-    timers = [timer for timer in ranks if timer.sample.heartbeat is not None]
-    if not timers:
-        return None
-    return all(timer.stalled_seconds >= WAITING_SECONDS and build_stall(policy, timer).is_waiting for timer in timers)
-
-
-def is_idle(timer: StallTimer) -> bool:
-    """Return whether a rank shows no sign of work. One that waits for a GPU polls, and so is never idle."""
-    return timer.idle_seconds >= IDLE_SECONDS
-
-
-def _get_heartbeat(timer: StallTimer) -> HeartbeatRecord:
-    return timer.sample.heartbeat or HeartbeatRecord(step=0, phase=Phase.STARTING, since=0.0)
 
 
 def build_stall(policy: HangPolicy, timer: StallTimer) -> Stall:
     """Describe a rank, whether or not it has reached a limit."""
-    busy = not policy.spinning and timer.sample.cpu_seconds - timer.cpu_before > timer.stalled_seconds / 2
-    heartbeat = _get_heartbeat(timer)
-    stopped = timer.sample.state == "T"
-    return Stall(
-        step=heartbeat.step,
-        phase=heartbeat.phase,
+    sample, heartbeat = timer.sample, timer.sample.heartbeat
+    stall = Stall(
+        step=heartbeat.step if heartbeat is not None else 0,
+        phase=heartbeat.phase if heartbeat is not None else Phase.STARTING,
         seconds=timer.stalled_seconds,
-        stopped=stopped,
-        busy=busy,
-        in_collective=waits_for_gpu_collective(heartbeat),
+        severity=Severity.WARNING,
     )
+    if sample.state == "T":
+        return replace(stall, seconds=timer.stopped_seconds, stopped=True)
+    stall = replace(stall, in_collective=_waits_for_peers(policy, timer))
+    if _is_script(policy, heartbeat):
+        return replace(stall, phase=Phase.BETWEEN_STEPS if timer.has_stepped else Phase.STARTING, observed=True)
+    return replace(stall, busy=not policy.spinning and _is_thread_computing(timer))
 
 
-def is_hung(policy: HangPolicy, stall: Stall, seconds_since_transfer: float = math.inf) -> bool:
-    """Return whether a stalled rank is hung, whatever the other ranks do.
-
-    That is the case if it is not waiting for a peer, or has waited too long.
-    `seconds_since_transfer` is the time since any rank of the group last made progress in moving state.
-    """
-    may_wait = stall.is_waiting or (stall.phase is Phase.SAVING and not stall.stopped)  # For another rank's shard.
-    if may_wait and seconds_since_transfer < PHASE_LIMITS[Phase.SAVING]:
+def is_waiting(policy: HangPolicy, timer: StallTimer) -> bool | None:
+    """Return whether the rank has waited for other ranks for `WAITING_SECONDS`, or None if that cannot be told."""
+    heartbeat = timer.sample.heartbeat
+    is_script = _is_script(policy, heartbeat)
+    if heartbeat is None or (is_script and not timer.has_stepped):
+        return None
+    if timer.still_seconds < WAITING_SECONDS:
         return False
-    if stall.is_waiting:
-        max_wait = (
-            RENDEZVOUS_WAIT_SECONDS if stall.phase in (Phase.RENDEZVOUS, Phase.EXCHANGING) else COLLECTIVE_WAIT_SECONDS
-        )
-        return stall.seconds > max(max_wait, 2 * (policy.timeout or 0.0))
-    is_loading = stall.phase is Phase.STATE_TRANSFER and not stall.stopped  # It is loading the received state.
-    return not is_loading or stall.seconds > FIRST_STEP_SECONDS
-
-
-def compute_step_limit(heartbeat: HeartbeatRecord) -> float:
-    """Return the limit in seconds for the phases of a training step."""
-    if not heartbeat.durations:
-        return FIRST_STEP_SECONDS
-    if heartbeat.timed < WARMUP_STEPS:
-        return max(WARMUP_SECONDS, WARMUP_FACTOR * max(heartbeat.durations))
-    ordered = sorted(heartbeat.durations)
-    return max(FLOOR_SECONDS, PERCENTILE_FACTOR * ordered[math.ceil(0.99 * len(ordered)) - 1])
-
-
-def compute_typical_step(heartbeat: HeartbeatRecord | None) -> float:
-    """Return the median duration of the recent steps in seconds, or 0 if none has been timed."""
-    return statistics.median(heartbeat.durations) if heartbeat is not None and heartbeat.durations else 0.0
+    if is_script:  # A wait may also look like an ordinary line of code.
+        return _waits_for_peers(policy, timer) or None
+    return build_stall(policy, timer).is_waiting
 
 
 def is_pause(heartbeat: HeartbeatRecord | None, seconds: float) -> bool:
     """Return whether a rank has stood still for long enough to be part of `Report.pause`."""
     return (
-        heartbeat is not None and seconds >= PAUSE_SECONDS and seconds >= PAUSE_STEPS * compute_typical_step(heartbeat)
+        heartbeat is not None and seconds >= PAUSE_SECONDS and seconds >= PAUSE_STEPS * _compute_typical_step(heartbeat)
     )
 
 
-def _has_progressed(before: StallTimer, sample: RankSample) -> bool:
-    """Return whether to reset the timers. Being stopped or continued resets them too."""
-    last = before.sample
-    stopped = sample.state == "T"
-    return (
-        last.heartbeat != sample.heartbeat
-        or (last.state == "T") != stopped
-        or (not stopped and has_moved_data(last, sample))
-        or _count_transfer_moves(last.heartbeat) != _count_transfer_moves(sample.heartbeat)
+def needs_collective(timer: StallTimer) -> bool:
+    """Return whether to keep asking a rank for its pending collective."""
+    return timer.still_seconds >= WAITING_SECONDS and is_pause(timer.sample.heartbeat, timer.still_seconds)
+
+
+def needs_early_dump(policy: HangPolicy, timers: Mapping[int, StallTimer]) -> bool:
+    """Return whether the operator may end the group before these ranks reach a limit. Their stacks would be lost."""
+    ages = [timer.collective_seconds for timer in timers.values() if _find_collective(timer) is not None]
+    if min(ages, default=0.0) >= WAITING_SECONDS:
+        return True
+    return bool(timers) and all(_is_step_held_up(policy, timer) for timer in timers.values())
+
+
+def _is_step_held_up(policy: HangPolicy, timer: StallTimer) -> bool:
+    """Return whether a task's rank waits for so long that a peer may be stopped, or may reach the user's timeout."""
+    heartbeat = timer.sample.heartbeat
+    if _is_script(policy, heartbeat) or not _is_in_timed_step(heartbeat):
+        return False
+    limit = policy.timeout or STOPPED_SECONDS
+    if timer.still_seconds < EARLY_DUMP_FRACTION * limit:
+        return False
+    is_unusual = policy.timeout is not None or timer.still_seconds >= PAUSE_STEPS * _compute_typical_step(heartbeat)
+    return is_unusual and build_stall(policy, timer).is_waiting
+
+
+def build_facts(
+    policy: HangPolicy,
+    timers: Mapping[int, StallTimer],
+    locations: Mapping[int, str],
+    failed_probes: tuple[FailedProbe, ...],
+) -> PauseFacts | None:
+    """Return the facts of a pod whose ranks all pause, or None if they show nothing.
+
+    Args:
+        policy: The settings.
+        timers: The timers by rank.
+        locations: The program's current line by rank, where it is known.
+        failed_probes: The peers that do not answer.
+    """
+    found = {rank: collective for rank, timer in timers.items() if (collective := _find_collective(timer)) is not None}
+    if not found and not failed_probes:
+        return None
+    distinct: dict[PendingCollective, PendingCollective] = {}
+    for rank, collective in sorted(found.items()):
+        distinct.setdefault(collective, replace(collective, rank=rank, location=locations.get(rank, "")))
+    heartbeats = [timer.sample.heartbeat for timer in timers.values()]
+    may_be_connecting = any(_compute_connect_limit(policy, heartbeat) for heartbeat in heartbeats)
+    # The first answer comes after WAITING_SECONDS, so the collective is at least that much older.
+    ages = (min(timers[rank].still_seconds, timers[rank].collective_seconds + WAITING_SECONDS) for rank in found)
+    return PauseFacts(
+        seconds=min(ages, default=0.0),
+        step_seconds=max(map(_compute_typical_step, heartbeats)),
+        collectives=tuple(distinct.values()),
+        is_blocked=len(found) == len(timers) and not may_be_connecting,
+        failed_probes=failed_probes,
     )
 
 
-def _count_transfer_moves(heartbeat: HeartbeatRecord | None) -> int:
-    """Return a counter that rises while any thread of a script moves state, even if the heartbeat stands still."""
-    is_transferring = heartbeat is not None and heartbeat.is_observed and heartbeat.phase is Phase.STATE_TRANSFER
-    return heartbeat.moves if heartbeat is not None and is_transferring else 0
+def _find_collective(timer: StallTimer) -> PendingCollective | None:
+    """Return the rank's pending collective if the answer is current. A send or a receive may wait for any time."""
+    heartbeat = timer.sample.heartbeat
+    if heartbeat is None or heartbeat.collective is None or heartbeat.collective.is_p2p:
+        return None
+    return heartbeat.collective if needs_collective(timer) and not timer.sample.is_unresponsive else None
 
 
-def _compute_limit(policy: HangPolicy, sample: RankSample) -> float:
-    heartbeat = sample.heartbeat
-    if sample.state == "T":
-        return policy.timeout or FLOOR_SECONDS  # A stopped process makes no progress in any phase.
-    if heartbeat is None or is_script(policy, heartbeat):
-        return math.inf
-    phase_limit = PHASE_LIMITS.get(heartbeat.phase, 0.0)
-    if heartbeat.phase in (Phase.RENDEZVOUS, Phase.STATE_TRANSFER, Phase.EXCHANGING):
-        return max(phase_limit, policy.timeout or 0.0)  # Step durations do not predict these phases.
-    if policy.timeout is None:
-        return max(phase_limit, compute_step_limit(heartbeat))
-    if heartbeat.phase in (Phase.STARTING, Phase.SAVING, Phase.EVALUATING, Phase.BETWEEN_STEPS):
-        return max(phase_limit, policy.timeout)
-    return policy.timeout if heartbeat.timed else max(policy.timeout, FIRST_STEP_SECONDS)
+def _compute_limits(policy: HangPolicy, timer: StallTimer, least: float) -> _Limits:
+    heartbeat = timer.sample.heartbeat
+    if policy.timeout is not None:
+        limit = max(least, policy.timeout)
+        return _Limits(limit, limit, BUSY_FACTOR * limit)
+    # Until a step has been timed, any earlier pause may have been a step.
+    step = _compute_typical_step(heartbeat) or max(timer.longest_pause, timer.longest_idle.starting)
+    idle = max(least, HANG_SECONDS, PAUSE_FACTOR * max(step, timer.longest_idle.training))
+    usual = PAUSE_FACTOR * max(timer.longest_pause, _compute_typical_step(heartbeat))
+    busy = max(BUSY_SECONDS, idle, usual)
+    if heartbeat is not None and not heartbeat.is_observed and heartbeat.phase is Phase.BETWEEN_STEPS:
+        busy = max(busy, CALLBACK_SECONDS)
+    return _Limits(min(idle, max(least, WARNING_SECONDS, usual)), idle, busy)
+
+
+def _count_idle_seconds(policy: HangPolicy, timer: StallTimer) -> float:
+    """Correct the idle time for waits that use the CPU, and for saves that do not."""
+    if (heartbeat := timer.sample.heartbeat) is None:
+        return timer.idle_seconds
+    if policy.spinning and _waits_for_peers(policy, timer):
+        return timer.still_seconds
+    may_flush = heartbeat.phase is Phase.SAVING and not _waits_for_peers(policy, timer) and policy.timeout is None
+    return 0.0 if may_flush else timer.idle_seconds
+
+
+def _waits_for_peers(policy: HangPolicy, timer: StallTimer) -> bool:
+    """Return whether a rank waits for other ranks, or may do so and therefore must not be blamed."""
+    if (heartbeat := timer.sample.heartbeat) is None:
+        return False
+    if is_in_collective(timer.sample) or _is_wait_unknown(policy, timer):
+        return True
+    if (collective := heartbeat.collective) is None:
+        return False
+    if not heartbeat.is_observed:  # NCCL blocks the host at its next wait for the GPU, in whatever phase.
+        return collective.is_on_gpu or heartbeat.phase in _OCCASIONAL_PHASES
+    # The stack does not show a wait such as `if torch.isnan(loss)`.
+    return collective.is_on_gpu and _is_spinning(policy, timer)
+
+
+def _is_wait_unknown(policy: HangPolicy, timer: StallTimer) -> bool:
+    """Return whether a rank spins on its GPU, and nothing shows whether for a collective or for its own kernels."""
+    heartbeat = timer.sample.heartbeat
+    if heartbeat is None or not _is_spinning(policy, timer):
+        return False
+    if timer.sample.is_unresponsive:  # Compiled code launches its kernels with the GIL held, and the queue is full.
+        return timer.has_stepped
+    # The flight recorder does not see the collectives of a CUDA graph.
+    has_no_record = heartbeat.is_recorder_read and heartbeat.collective is None
+    return has_no_record and is_in_collective(timer.sample) and policy.timeout is None
+
+
+def _is_spinning(policy: HangPolicy, timer: StallTimer) -> bool:
+    return policy.spinning and timer.idle_seconds < min(WAITING_SECONDS, timer.still_seconds / 2)
+
+
+def _is_thread_computing(timer: StallTimer) -> bool:
+    has_computed = timer.sample.cpu_seconds - timer.cpu_before > timer.still_seconds / 2
+    return has_computed and timer.thread_idle_seconds < WAITING_SECONDS
+
+
+def _is_script(policy: HangPolicy, heartbeat: HeartbeatRecord | None) -> bool:
+    """Return whether the rank runs a script's own code, whose phases say little."""
+    if heartbeat is None:
+        return policy.scripts
+    return heartbeat.is_observed and heartbeat.phase not in RECOVERY_PHASES
+
+
+def _is_in_timed_step(heartbeat: HeartbeatRecord | None) -> bool:
+    """Return whether a task is inside a step, and past the first ones, which compile and warm caches up."""
+    return heartbeat is not None and heartbeat.timed > 0 and heartbeat.phase not in _OCCASIONAL_PHASES
+
+
+def _compute_connect_limit(policy: HangPolicy, heartbeat: HeartbeatRecord | None) -> float:
+    """Return the least limit in seconds. NCCL connects when a group is created, and in the first use of each link."""
+    may_connect = heartbeat is not None and heartbeat.is_new_group and not heartbeat.is_at_store
+    return CONNECT_SECONDS if policy.spinning and may_connect else 0.0
+
+
+def _compute_typical_step(heartbeat: HeartbeatRecord | None) -> float:
+    """Return the median duration of the recent steps in seconds, or 0 if none has been timed."""
+    return statistics.median(heartbeat.durations) if heartbeat is not None and heartbeat.durations else 0.0

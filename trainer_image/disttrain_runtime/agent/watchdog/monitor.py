@@ -4,25 +4,28 @@ If all local ranks are waiting, the cause may be a slow or hung rank in another 
 operator can tell which. The watchdog then dumps their stacks once, and publishes the dump only if the group ends before
 any rank has made progress.
 
-The limits are in `detection` for tasks and in `scripts` for unchanged scripts. Only the operator ends a hang.
+During a pause, it also gathers the `PauseFacts` with which the operator can decide before any limit in `detection` is
+reached. Only the operator ends a hang.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from disttrain_contract.stall import Phase, Severity, Stall, blame_key
+from disttrain_contract.stall import PauseFacts, Phase, Severity, Stall, blame_key
 from disttrain_runtime.agent.ranks.rank_process import RankProcess
 from disttrain_runtime.agent.volume_monitor import VolumeMonitor
-from disttrain_runtime.agent.watchdog import detection, report, scripts, stacks, traffic
-from disttrain_runtime.agent.watchdog.detection import POLL_SECONDS, HangPolicy, RankSample, StallTimer, TreeUsage
+from disttrain_runtime.agent.watchdog import detection, report, stacks, timers, traffic
+from disttrain_runtime.agent.watchdog.detection import WAITING_SECONDS, HangPolicy
+from disttrain_runtime.agent.watchdog.probes import PeerProber
+from disttrain_runtime.agent.watchdog.timers import POLL_SECONDS, IdleRecord, RankSample, StallTimer, TreeUsage
 from disttrain_runtime.system import procfs, sockets
 
 TREE_CPU_SECONDS = 1.0
-"""The interval at which the CPU time of a pausing script is measured, which reads all of /proc."""
+"""The interval at which the CPU time of a pausing rank is measured, which reads all of /proc."""
 INJECTED_HANG_SECONDS = 3.0
 """The limit for a hang that `disttrain verify` has injected."""
 EXIT_SECONDS = 90.0
@@ -38,7 +41,7 @@ class WatchdogCallbacks:
     on_killed: Callable[[RankProcess], None]
     """Receives a rank that is dying of SIGKILL but cannot be reaped yet."""
     on_stall: Callable[[], None]
-    """Called when `Watchdog.stall`, `pause`, `waiting`, `is_idle` or the whole `transfer_seconds` have changed."""
+    """Called when `stall`, `pause`, `facts`, `waiting`, `is_idle` or `int(transfer_seconds)` has changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,13 +70,15 @@ class Watchdog:
         self._callbacks = callbacks
         self._loop = asyncio.get_running_loop()
         self._timers: dict[int, StallTimer] = {}
-        self._script_timers: dict[int, scripts.ScriptTimer] = {}
-        self._longest_idle = self._unconfirmed_idle = scripts.IdleRecord()
+        self._longest_idle = self._unconfirmed_idle = IdleRecord()
         """A pause outlives a restart only if a step has followed it, because an error may have ended it."""
         self._longest_pause: _Pause | None = None
         """Since the last step."""
         self._meters: dict[int, traffic.TrafficMeter] = {}
         """By PID, for the ranks that may be in a transfer. Each lasts until the rank's next heartbeat."""
+        self._asked_at: dict[int, float] = {}
+        """By PID, when each rank was last asked for its pending collective."""
+        self._prober = PeerProber()
         self._sampled_at = self._measured_at = self._metered_at = self._loop.time()
         self._dump_task: asyncio.Task[None] | None = None
         """The task that is dumping stacks."""
@@ -85,6 +90,8 @@ class Watchdog:
         """See `Report.stall`."""
         self.pause: Stall | None = None
         """See `Report.pause`."""
+        self.facts: PauseFacts | None = None
+        """See `Report.pause_facts`."""
         self.waiting: bool | None = None
         """Whether all ranks are waiting for other pods, or None if no rank has a heartbeat."""
         self.is_idle = False
@@ -93,21 +100,16 @@ class Watchdog:
         """See `Report.transfer_seconds`."""
         self.stepped_at: float | None = None
         """When the step of a rank was last seen to change."""
-        self._group_transfer_minutes = 0
         self._transferred_at = -math.inf
-        self.is_whole_group = False
-        """Whether this pod's ranks are the whole group."""
         self._poll_timer = self._loop.call_later(POLL_SECONDS, self._poll)
 
     def close(self) -> None:
         """Stop sampling."""
         self._poll_timer.cancel()
 
-    def record_group_transfer(self, minutes: int) -> None:
-        """Take note of `Assignment.transfer_minutes`."""
-        if minutes and minutes != self._group_transfer_minutes:
-            self._transferred_at = self._loop.time()
-        self._group_transfer_minutes = minutes
+    def set_peers(self, addresses: Sequence[str]) -> None:
+        """Take note of `Assignment.peers` for the ranks that are about to start."""
+        self._prober = PeerProber(addresses)
 
     def expect_snapshot(self) -> None:
         """Note that the next ranks continue from a snapshot, so that their set-up is known to end."""
@@ -141,12 +143,11 @@ class Watchdog:
         """Reset the timers for a new incarnation, without calling `on_stall`."""
         self.end_group()
         self.transfer_seconds = 0.0
-        self._timers = {}
-        self.stall = self.pause = self._longest_pause = None
+        self._timers, self._asked_at = {}, {}
+        self.stall = self.pause = self.facts = self._longest_pause = None
         self._policy = self._job_policy
         self._unconfirmed_idle = self._longest_idle
         self._dump_stored = False
-        self._script_timers = {}
         self.is_idle = False
         self.waiting = None if self.waiting is None else False
 
@@ -160,32 +161,63 @@ class Watchdog:
             rank.watch_for_kill(self._callbacks.on_killed)
         self._update_timers(ranks, elapsed)
         self._probe_before_limit()
+        self._ask_for_collectives(ranks)
         stall = self._find_stall(ranks)
-        self._publish(stall, self._find_pause(ranks, stall), self._are_all_waiting())
+        pause = self._find_pause(ranks, stall)
+        self._publish(stall, pause, self._gather_facts(ranks, pause), self._are_all_waiting())
 
     def _probe_before_limit(self) -> None:
-        """Ask whether the volume responds, because the limit of a step may end before the next periodic probe."""
-        stalls = (detection.detect_stall(self._policy, t, detection.PROBE_FRACTION) for t in self._timers.values())
-        was_near_limit, self._is_near_limit = self._is_near_limit, any(stalls)
+        """Ask whether the volume responds, because the user's timeout may end before the next periodic probe."""
+        half = (self._policy.timeout or math.inf) / 2
+        was_near_limit = self._is_near_limit
+        self._is_near_limit = any(timer.still_seconds >= half for timer in self._timers.values())
         if self._volume is not None and self._is_near_limit and not was_near_limit:
             self._volume.request_probe()
+
+    def _ask_for_collectives(self, ranks: Mapping[int, RankProcess]) -> None:
+        """Refresh the pending collective of each rank that stands still. The answers arrive with later samples."""
+        for pid, timer in self._timers.items():
+            is_due = self._sampled_at - self._asked_at.get(pid, -math.inf) >= WAITING_SECONDS
+            if is_due and detection.needs_collective(timer):
+                self._ask_for_collective(ranks[pid])
+
+    def _ask_for_collective(self, rank: RankProcess) -> None:
+        if not rank.heartbeat_page.is_answer_pending:
+            rank.heartbeat_page.request_collective()
+            self._asked_at[rank.pid] = self._loop.time()
+
+    def _is_unresponsive(self, rank: RankProcess) -> bool:
+        waited = self._sampled_at - self._asked_at.get(rank.pid, math.inf)
+        return waited >= stacks.ANSWER_TIMEOUT_SECONDS and rank.heartbeat_page.is_answer_pending
+
+    def _gather_facts(self, ranks: Mapping[int, RankProcess], pause: Stall | None) -> PauseFacts | None:
+        is_pausing = pause is not None and all(t.settled_seconds >= WAITING_SECONDS for t in self._timers.values())
+        if ranks:
+            self._prober.update(self._sampled_at, is_pausing=is_pausing)
+        if not is_pausing:
+            return None
+        by_rank = {ranks[pid].spec.rank: timer for pid, timer in self._timers.items()}
+        locations = self._dump.locations if self._dump is not None else {}
+        return detection.build_facts(self._policy, by_rank, locations, self._prober.failed_probes)
 
     def _update_timers(self, ranks: Mapping[int, RankProcess], elapsed: float) -> None:
         work = {}
         is_due = self._sampled_at - self._measured_at >= TREE_CPU_SECONDS and self._dump_task is None
-        if is_due and any(self._needs_tree_cpu(timer) for timer in self._script_timers.values()):
+        if is_due and any(self._needs_tree_cpu(timer) for timer in self._timers.values()):
             work = procfs.read_tree_cpu_seconds(ranks)
             self._measured_at = self._sampled_at
         samples = {pid: _read_sample(rank, work.get(pid)) for pid, rank in ranks.items()}
         samples |= {pid: replace(samples[pid], has_traffic=True) for pid in self._measure_traffic(samples)}
+        samples |= {p: replace(samples[p], is_unresponsive=True) for p in ranks if self._is_unresponsive(ranks[p])}
         if self._volume is not None and self._volume.may_be_blocking():
             samples = {pid: replace(sample, is_volume_blocking=True) for pid, sample in samples.items()}
         self._count_transfer(samples, elapsed)
         has_stepped = any(_has_stepped(self._timers.get(pid), sample) for pid, sample in samples.items())
-        self._timers = {
-            pid: detection.update_timer(self._timers.get(pid), sample, elapsed) for pid, sample in samples.items()
-        }
-        self._update_script_timers(samples, elapsed)
+        before, self._timers = self._timers, {}
+        for pid, sample in samples.items():
+            timer = timers.update_timer(before.get(pid), sample, elapsed)
+            self._unconfirmed_idle = self._unconfirmed_idle.merge(timer.longest_idle)
+            self._timers[pid] = replace(timer, longest_idle=self._unconfirmed_idle)
         if has_stepped:
             self.stepped_at = self._sampled_at
             self._longest_idle = self._unconfirmed_idle
@@ -193,16 +225,6 @@ class Watchdog:
             self._policy = self._job_policy
         if any(sample.heartbeat is not None and sample.heartbeat.has_injected_hang for sample in samples.values()):
             self._policy = replace(self._policy, timeout=INJECTED_HANG_SECONDS)
-
-    def _update_script_timers(self, samples: Mapping[int, RankSample], elapsed: float) -> None:
-        before, self._script_timers = self._script_timers, {}
-        for pid, sample in samples.items():
-            is_script = detection.is_script(self._policy, sample.heartbeat)
-            if is_script or pid in before:
-                timer = scripts.update_timer(before.get(pid), sample, elapsed)
-                self._unconfirmed_idle = self._unconfirmed_idle.merge(timer.longest_idle)
-                if is_script:
-                    self._script_timers[pid] = replace(timer, longest_idle=self._unconfirmed_idle)
 
     def _measure_traffic(self, samples: Mapping[int, RankSample]) -> list[int]:
         """Return the PIDs of the ranks whose downloads or uploads have made progress."""
@@ -225,7 +247,7 @@ class Watchdog:
 
     def _count_transfer(self, samples: Mapping[int, RankSample], elapsed: float) -> None:
         pids = samples.keys() & self._timers.keys()
-        seconds = max((detection.measure_transfer(self._timers[pid], samples[pid], elapsed) for pid in pids), default=0)
+        seconds = max((timers.measure_transfer(self._timers[pid], samples[pid], elapsed) for pid in pids), default=0)
         if not seconds:
             return
         before = self.transfer_seconds
@@ -234,50 +256,34 @@ class Watchdog:
         if int(self.transfer_seconds) != int(before):
             self._callbacks.on_stall()
 
-    def _needs_tree_cpu(self, timer: scripts.ScriptTimer) -> bool:
+    def _needs_tree_cpu(self, timer: StallTimer) -> bool:
         can_stall = timer.sample.heartbeat is not None or self._policy.timeout is not None or self._policy.is_resuming
         return can_stall and timer.stalled_seconds >= TREE_CPU_SECONDS
 
     def _are_all_waiting(self) -> bool | None:
-        others = [timer for pid, timer in self._timers.items() if pid not in self._script_timers]
-        answers = {scripts.is_waiting(timer) for timer in self._script_timers.values()}
-        answers |= {detection.are_all_waiting(self._policy, others)} if others or not answers else set()
-        return False if False in answers else None if None in answers else True
-
-    def _find_hung_rank(self, stalls: Mapping[int, Stall]) -> dict[int, Stall]:
-        """Return the stall of at most one rank, by PID."""
-        since_transfer = self._sampled_at - self._transferred_at
-        hung = [pid for pid, stall in stalls.items() if detection.is_hung(self._policy, stall, since_transfer)]
-        if self.is_whole_group and len(hung) == len(self._timers):  # No peer waits for them, so allow more time.
-            hung = [pid for pid in hung if stalls[pid].stopped or stalls[pid].seconds > detection.WARMUP_SECONDS]
-        hung.sort(key=lambda pid: blame_key(stalls[pid]))
-        return {pid: replace(stalls[pid], severity=Severity.HUNG) for pid in hung[:1]}
+        answers = {detection.is_waiting(self._policy, timer) for timer in self._timers.values()}
+        if False in answers:
+            return False
+        return True if answers == {True} else None
 
     def _detect_stalls(self) -> dict[int, Stall]:
-        """Return the stall of a hung rank, or else the stalls of all ranks if all are stalled, by PID."""
+        """Return the stall of one hung rank, or else the stalls of all ranks if all are stalled, by PID."""
         policy = self._policy
         stalls = {pid: stall for pid, timer in self._timers.items() if (stall := detection.detect_stall(policy, timer))}
-        if hung := self._find_hung_rank(stalls):
-            return hung
-        if self._script_timers:  # The other ranks are in the runtime's own code, such as a transfer of state.
-            stalls = {pid: replace(s, observed=True, in_collective=True) for pid, s in stalls.items() if s.is_waiting}
-            stalls |= {pid: s for pid, t in self._script_timers.items() if (s := scripts.detect_stall(policy, t))}
+        if hung := [pid for pid, stall in stalls.items() if stall.severity is Severity.HUNG]:
+            pid = min(hung, key=lambda pid: blame_key(stalls[pid]))
+            return {pid: stalls[pid]}
         return stalls if len(stalls) == len(self._timers) else {}
 
     def _find_stall(self, ranks: Mapping[int, RankProcess]) -> Stall | None:
-        """Return the pod's stall. One that can end the group is returned only once the stacks are dumped."""
+        """Return the pod's stall, once the stacks are dumped."""
         self._discard_stale_dump(ranks.values())
         if not (stalls := self._detect_stalls()):
-            if self._script_timers or (self._dump is not None and not self._dump.cause.is_waiting):
-                self._dump = None
-            elif self._dump is None and self._dump_task is None:
-                self._dump_early(ranks)
+            self._dump_early(ranks)
             self._dump_stored = self._dump_stored and self._dump is not None
             return None
         stall = _select_stall(ranks, stalls)
-        if not (stall.observed or stall.is_waiting or stall.severity is Severity.HUNG):
-            return stall
-        if (dump := self._dump) is None or _get_verdict(dump.cause) != _get_verdict(stall):
+        if (dump := self._dump) is None or dump.is_early or _get_verdict(dump.cause) != _get_verdict(stall):
             if self._dump_task is None:
                 self._start_dump(self._dump_stalled_ranks(ranks, stalls))
             return self.stall if dump is not None else None
@@ -291,43 +297,50 @@ class Watchdog:
         """Return the pod's pause, and remember the longest, because a rank may pause again between error and exit."""
         if self._longest_pause is not None and self._sampled_at - self._longest_pause.seen_at > EXIT_SECONDS:
             self._longest_pause = None
-        seconds = {pid: timer.stalled_seconds for pid, timer in self._timers.items()}
-        seconds |= {pid: timer.settled_seconds for pid, timer in self._script_timers.items()}
+        seconds = {pid: timer.settled_seconds for pid, timer in self._timers.items()}
         if not ranks or not all(detection.is_pause(self._timers[pid].sample.heartbeat, seconds[pid]) for pid in ranks):
             return None
-        stalls = {pid: detection.build_stall(self._policy, timer) for pid, timer in self._timers.items()}
-        stalls |= {pid: scripts.build_stall(self._policy, timer) for pid, timer in self._script_timers.items()}
-        pause = _select_stall(ranks, stalls)
+        pause = _select_stall(ranks, self._build_stalls())
         if self._longest_pause is None or min(seconds.values()) >= self._longest_pause.seconds:
             self._longest_pause = _Pause(stall or pause, min(seconds.values()), self._sampled_at)
         return pause
 
+    def _build_stalls(self) -> dict[int, Stall]:
+        return {pid: detection.build_stall(self._policy, timer) for pid, timer in self._timers.items()}
+
     def _dump_early(self, ranks: Mapping[int, RankProcess]) -> None:
-        """Dump the stacks if all ranks are waiting. Once their group has ended, it is too late."""
-        candidates = {
-            pid: detection.detect_stall(self._policy, timer, detection.EARLY_DUMP_FRACTION)
-            for pid, timer in self._timers.items()
-        }
-        waiting = {pid: stall for pid, stall in candidates.items() if stall is not None and stall.is_waiting}
-        if waiting and len(waiting) == len(ranks):
-            self._start_dump(self._dump_stalled_ranks(ranks, waiting))
+        """Keep a dump for as long as the ranks wait. Once their group has ended, it is too late to take one."""
+        is_needed = detection.needs_early_dump(self._policy, self._timers)
+        if (dump := self._dump) is not None:
+            has_group_failed = not ranks and dump.cause.is_waiting
+            self._dump = dump if has_group_failed or (is_needed and dump.is_early) else None
+        elif is_needed and self._dump_task is None:
+            self._start_dump(self._dump_stalled_ranks(ranks, self._build_stalls(), is_early=True))
 
     def _discard_stale_dump(self, ranks: Iterable[RankProcess]) -> None:
         before = self._dump.heartbeats if self._dump is not None else {}
         if any(rank.pid in before and before[rank.pid] != rank.heartbeat_page.read() for rank in ranks):
             self._dump = None
 
-    def _publish(self, stall: Stall | None, pause: Stall | None, waiting: bool | None) -> None:
-        is_idle = bool(self._timers) and all(map(detection.is_idle, self._timers.values()))
+    def _publish(
+        self, stall: Stall | None, pause: Stall | None, facts: PauseFacts | None, waiting: bool | None
+    ) -> None:
+        is_idle = bool(self._timers) and all(
+            timer.thread_idle_seconds >= detection.IDLE_SECONDS for timer in self._timers.values()
+        )
+        old_facts, self.facts = self.facts, facts
+        has_new_facts = (facts and replace(facts, seconds=0.0)) != (old_facts and replace(old_facts, seconds=0.0))
         before = (_get_verdict(self.stall), _get_verdict(self.pause), self.waiting, self.is_idle)
-        if (_get_verdict(stall), _get_verdict(pause), waiting, is_idle) != before:
+        if has_new_facts or (_get_verdict(stall), _get_verdict(pause), waiting, is_idle) != before:
             self.is_idle = is_idle
             self.stall = stall
             self.pause = pause
             self.waiting = waiting
             self._callbacks.on_stall()
 
-    async def _dump_stalled_ranks(self, ranks: Mapping[int, RankProcess], stalls: Mapping[int, Stall]) -> None:
+    async def _dump_stalled_ranks(
+        self, ranks: Mapping[int, RankProcess], stalls: Mapping[int, Stall], *, is_early: bool = False
+    ) -> None:
         """Dump the stacks and read the flight recorders. Unless a rank is hung, none is paused for that.
 
         If a rank makes progress meanwhile or turns out to wait for its GPU, the next sample discards the dump.
@@ -336,9 +349,11 @@ class Watchdog:
         cause = _select_stall(ranks, stalls)
         is_hung = cause.severity is Severity.HUNG
         may_wait = not is_hung or (self._policy.spinning and not cause.stopped)
+        asked = list(ranks.values()) if may_wait else []
+        for rank in asked:  # If the hung rank turns out to wait, the next one is judged by its own answer.
+            self._ask_for_collective(rank)
         dumps, _ = await asyncio.gather(
-            stacks.dump_stacks(ranks.values(), pause=is_hung),
-            stacks.query_collectives(ranks[pid] for pid in stalls if may_wait),
+            stacks.dump_stacks(ranks.values(), pause=is_hung), stacks.wait_for_answers(asked)
         )
         if not stalls.keys() <= self._timers.keys():
             return
@@ -346,7 +361,7 @@ class Watchdog:
         by_rank = {r.spec.rank: dumps[r.pid] for r in ranks.values()}
         blocked = {ranks[pid].spec.rank for pid in stalls if self._timers[pid].sample.state == "D"}
         stall = report.add_stack(stall, by_rank, is_blocked=stall.rank in blocked)
-        self._dump = report.StackDump(heartbeats, cause, stall, by_rank)
+        self._dump = report.StackDump(heartbeats, cause, stall, by_rank, is_early)
 
     def _start_dump(self, work: Coroutine[None, None, None]) -> None:
         """Start a task that dumps stacks. Only one may run at a time, because each rank has one dump buffer."""
@@ -355,8 +370,8 @@ class Watchdog:
 
     def _on_dump_done(self, task: asyncio.Task[None]) -> None:
         self._dump_task = None
-        # A rank may read megabytes of torch's code from the disk to answer, which is no work of the script.
-        self._script_timers = {pid: replace(timer, window_usage=None) for pid, timer in self._script_timers.items()}
+        # A rank may read megabytes of torch's code from the disk to answer, which is no work of the program.
+        self._timers = {pid: replace(timer, window_usage=None) for pid, timer in self._timers.items()}
         task.result()  # Pass an exception on to the event loop's handler.
 
 
@@ -364,9 +379,11 @@ def _add_collective(stall: Stall, rank: RankProcess, stack: str) -> Stall:
     if stall.phase is Phase.RENDEZVOUS:
         return replace(stall, is_absent=report.is_connecting(stack))
     heartbeat = rank.heartbeat_page.read()
-    collective = heartbeat.collective if heartbeat is not None else None
-    is_absent = collective == "" and not report.is_in_send_or_receive(stack)
-    return replace(stall, collective=collective or "", is_absent=is_absent)
+    if heartbeat is None or not heartbeat.is_recorder_read or rank.heartbeat_page.is_answer_pending:
+        return stall
+    if heartbeat.collective is not None:
+        return replace(stall, collective=heartbeat.collective.describe())
+    return replace(stall, is_absent=not (stall.needs_idle_peer or report.is_in_send_or_receive(stack)))
 
 
 def _select_stall(ranks: Mapping[int, RankProcess], stalls: Mapping[int, Stall]) -> Stall:
@@ -378,6 +395,7 @@ def _select_stall(ranks: Mapping[int, RankProcess], stalls: Mapping[int, Stall])
         severity=min(stall.severity for stall in stalls.values()),
         busy=any(stall.busy for stall in stalls.values()),
         needs_waiting_peer=all(stall.needs_waiting_peer for stall in stalls.values()),
+        needs_idle_peer=any(stall.needs_idle_peer for stall in stalls.values()),
         collective=next((stall.collective for stall in stalls.values() if stall.collective), ""),
     )
 
@@ -401,7 +419,7 @@ def _read_sample(rank: RankProcess, tree_cpu_seconds: float | None) -> RankSampl
     heartbeat = page.read() if page.pid in (None, pid) else None
     return RankSample(
         heartbeat=heartbeat,
-        io_bytes=procfs.read_io_bytes(pid) if detection.uses_storage(heartbeat) else None,
+        io_bytes=procfs.read_io_bytes(pid) if timers.uses_storage(heartbeat) else None,
         state=thread.state if thread else "Z",
         cpu_seconds=thread.cpu_seconds if thread else 0.0,
         starved_seconds=thread.starved_seconds if thread else 0.0,
@@ -420,4 +438,7 @@ def _get_verdict(stall: Stall | None) -> tuple[object, ...] | None:
     """Return the parts of a stall whose change the operator must learn of."""
     if stall is None:
         return None
-    return (stall.severity, stall.observed and stall.busy, stall.is_waiting, stall.stopped, stall.needs_waiting_peer)
+    hung_rank = stall.rank if stall.severity is Severity.HUNG else None
+    is_busy = stall.busy and stall.severity is Severity.WARNING
+    needs_peer = stall.needs_waiting_peer, stall.needs_idle_peer
+    return stall.severity, hung_rank, is_busy, stall.is_waiting, stall.stopped, needs_peer

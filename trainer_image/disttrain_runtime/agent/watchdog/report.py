@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import PurePath
 
 from disttrain_contract.messages import MAX_TRACEBACK
@@ -29,7 +30,7 @@ _DEBUGGER = re.compile(r"\b(?:[bp]db|pydevd)\.py\b|/debugpy/")
 _SYSTEM_FILES = re.compile(r"^<frozen |/disttrain_runtime/|/lib(?:64)?/python3[^/]*/(?!(?:site|dist)-packages/)")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class StackDump:
     """The stacks of a pod's ranks at a moment when one of them was hung or all were stalled."""
 
@@ -41,6 +42,14 @@ class StackDump:
     """The stall to report to the operator, with the evidence from the stacks."""
     stacks: Mapping[int, str]
     """The stack text by rank."""
+    is_early: bool = False
+    """Whether it was taken before the ranks had reached a limit."""
+
+    @cached_property
+    def locations(self) -> dict[int, str]:
+        """The program's innermost line by rank."""
+        frames = {rank: extract_main_frames(stack) for rank, stack in self.stacks.items()}
+        return {rank: find_pause_location(lines, is_busy=True) for rank, lines in frames.items()}
 
     @property
     def text(self) -> str:
@@ -68,9 +77,10 @@ def add_stack(stall: Stall, stacks: Mapping[int, str], *, is_blocked: bool = Fal
     is_blocked = is_blocked and not frames
     if any(map(_DEBUGGER.search, stacks.values())):
         stall = replace(stall, severity=Severity.WARNING, message=f"waits for a debugger after step {stall.step}")
-    elif stall.observed or stall.severity is Severity.HUNG:
+    elif stall.observed or stall.severity is Severity.HUNG or not stall.is_waiting:
         place = ", blocked in the kernel (state D), as by a dead mount" if is_blocked else _format_location(frames)
-        stall = replace(stall, message=(_describe_script_stall if stall.observed else _describe_hang)(stall, place))
+        describe = _describe_hang if stall.severity is Severity.HUNG else _describe_pause
+        stall = replace(stall, message=describe(stall, place))
     location = "" if stall.stopped or is_blocked else find_pause_location(frames, is_busy=stall.busy)
     return replace(stall, traceback="\n".join(frames)[-MAX_TRACEBACK:], location=location)
 
@@ -108,8 +118,10 @@ def extract_main_frames(stack: str) -> list[str]:
     return frames[::-1]
 
 
-def _describe_script_stall(stall: Stall, location: str) -> str:
+def _describe_pause(stall: Stall, location: str) -> str:
     position = f"after step {stall.step}" if stall.step else "before its first step"
+    if not stall.observed:
+        position += f" in its {stall.phase.label} phase"
     symptom = "has waited for other ranks" if stall.is_waiting and not stall.is_absent else "has made no progress"
     busy = "; it is still computing, printing or waiting for a disk" if stall.busy else ""
     return f"{symptom} for {stall.seconds:.0f} s {position}{location}{busy}"
@@ -119,11 +131,8 @@ def _describe_hang(stall: Stall, location: str) -> str:
     prefix = f"hung after step {stall.step}"
     if stall.stopped:
         return f"{prefix}: stopped (state T) for {stall.seconds:.1f} s{location}; the process received SIGSTOP"
-    if stall.is_waiting:
-        symptom = f"it waited {stall.seconds:.0f} s for other ranks"
-    else:
-        symptom = f"no progress for {stall.seconds:.1f} s"
-    return f"{prefix}: {symptom} in its {stall.phase.label} phase{location}{HANG_TIMEOUT_HINT}"
+    symptom = f"no progress for {stall.seconds:.1f} s in its {stall.phase.label} phase"
+    return f"{prefix}: {symptom}{location}{HANG_TIMEOUT_HINT}"
 
 
 def _format_location(frames: list[str]) -> str:

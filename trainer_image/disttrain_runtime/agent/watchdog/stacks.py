@@ -54,11 +54,9 @@ async def dump_stacks(ranks: Iterable[DumpTarget], *, pause: bool = True) -> dic
     return dict(zip([r.pid for r in ranks], await asyncio.gather(*(_dump_stack(r, pause) for r in ranks)), strict=True))
 
 
-async def query_collectives(ranks: Iterable[DumpTarget]) -> None:
-    """Have the ranks add their pending collectives to their heartbeats."""
+async def wait_for_answers(ranks: Iterable[DumpTarget]) -> None:
+    """Wait, for a limited time, until the ranks have added their pending collectives to their heartbeats."""
     pages = [rank.heartbeat_page for rank in ranks]
-    for page in pages:
-        page.request_collective()
     deadline = time.monotonic() + ANSWER_TIMEOUT_SECONDS
     while any(page.is_answer_pending for page in pages) and time.monotonic() < deadline:
         await asyncio.sleep(_POLL_SECONDS)

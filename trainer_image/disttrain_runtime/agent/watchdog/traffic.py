@@ -8,21 +8,21 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from disttrain_contract.stall import Phase
-from disttrain_runtime.agent.watchdog.detection import MAX_CHUNK_SECONDS, WAITING_SECONDS, StallTimer, uses_storage
+from disttrain_runtime.agent.watchdog.detection import WAITING_SECONDS
+from disttrain_runtime.agent.watchdog.timers import MAX_CHUNK_SECONDS, StallTimer, uses_storage
 from disttrain_runtime.system.procfs import MIN_PROGRESS_BYTES
 
 SAMPLE_SECONDS = 1.0
 
 
 def may_be_transferring(timer: StallTimer) -> bool:
-    """Return whether to begin measuring a rank. Ordinary steps are not measured."""
+    """Return whether to begin measuring a rank. Short steps are not measured."""
     heartbeat = timer.sample.heartbeat
     if heartbeat is None or uses_storage(heartbeat) or heartbeat.phase is Phase.LOADING:
         return timer.stalled_seconds >= SAMPLE_SECONDS
     if heartbeat.phase is Phase.RENDEZVOUS:
         return False  # Polling the store carries as many bytes as a slow download.
-    is_outside_step = heartbeat.phase in (Phase.BETWEEN_STEPS, Phase.EVALUATING, Phase.STATE_TRANSFER)
-    return (is_outside_step or heartbeat.is_observed) and timer.stalled_seconds >= WAITING_SECONDS
+    return timer.stalled_seconds >= WAITING_SECONDS
 
 
 class TrafficMeter:

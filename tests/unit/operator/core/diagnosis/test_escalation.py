@@ -18,10 +18,9 @@ def build(symptom: Symptom, **defaults: Any) -> Any:
     def occur(suspects: str = "", **fields: Any) -> Occurrence:
         return Occurrence(
             incarnation=1,
-            failure_class=FailureClass.CODE,
             symptom=symptom,
             suspects=tuple(Suspect(int(text[0]), text, text[1]) for text in suspects.split()),
-            **{"signature": "same", "step": 30, **defaults, **fields},
+            **{"failure_class": FailureClass.CODE, "signature": "same", "step": 30, **defaults, **fields},
         )
 
     return occur
@@ -32,6 +31,8 @@ mount, link = build(Symptom.ERROR, may_be_mount=True), build(Symptom.ERROR, is_a
 pause, long_pause = build(Symptom.PAUSE, may_be_mount=True), build(Symptom.LONG_PAUSE, may_be_mount=True)
 damage, tie, slow = build(Symptom.WRONG_STATE), build(Symptom.WRONG_STATE, is_ambiguous=True), build(Symptom.SLOWNESS)
 hung_mount = build(Symptom.HUNG_MOUNT, may_be_mount=True)
+cut, mismatch = build(Symptom.CUT_LINK, failure_class=FailureClass.HANG), build(Symptom.MISMATCH)
+unlocated = build(Symptom.ERROR, failure_class=FailureClass.NETWORK, is_ambiguous=True)
 
 # fmt: off
 TABLE = {
@@ -61,6 +62,12 @@ TABLE = {
     "broken link": (
         [link("1b 0a"), link("1b 0a"), link("1b+ 0a"), link("1b+ 0c"), link("1d 0c")],
         "restart, replace 1, leave a, leave b, retry"),
+    "cut link of one pod": ([cut("1b"), cut("1b+"), cut("1c")], "replace 1, leave b, retry"),
+    "cut link between two pods": (
+        [cut("1b 0a", is_ambiguous=True), cut("1b+ 0a", is_ambiguous=True)], "replace 1, leave a"),
+    "no rank stands out": (
+        [unlocated(), unlocated(signature="hang"), unlocated(), unlocated()], "restart, restart, replace all, retry"),
+    "different collectives": ([mismatch(), mismatch(step=25)], "restart, fail"),
     "pause at the same step": ([pause("0a"), pause("1b")], "restart, tolerate"),
     "pause at an earlier step": ([pause("1b"), pause("1b", step=25)], "restart, tolerate"),
     "read hangs on one node": (
@@ -71,6 +78,9 @@ TABLE = {
     "damage follows the rank": (
         [damage(), damage("1b", step=35), damage("1b+"), damage("1c")], "restart, replace 1, leave b, tolerate"),
     "damage on another node": ([damage("1b"), damage("0a")], "restart, tolerate"),
+    "damage at ever later steps": (
+        [damage(name, step=30 + 5 * n, verified_step=28 + 5 * n) for n, name in enumerate(["1b", "0a"] * 2)],
+        "restart, restart, restart, tolerate"),
     "all replicas differ": ([damage(), damage()], "restart, tolerate"),
     "two replicas differ": (
         [tie("0a 1b"), tie("0a 1b"), tie("0a+ 1b"), tie("0a+ 1c"), tie("0d 1c")],

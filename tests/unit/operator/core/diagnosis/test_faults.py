@@ -72,9 +72,19 @@ class LoopJob(CommandJob):
                 self.pods[pod.index] = replace(pod, uid=f"{pod.uid}+", node="c" if request.excluded_nodes else pod.node)
         self.job = replace(self.job, status=replace(self.status, replacement=None, last_recovery=last))
 
-    def crash(self, step: int, kind: FailureClass, message: str = "error", *, on_both: bool = False) -> Plan:
+    def crash(
+        self,
+        step: int,
+        kind: FailureClass,
+        message: str = "error",
+        *,
+        on_both: bool = False,
+        has_peer_waited: bool = False,
+    ) -> Plan:
         error = {"state": AgentState.FAILED, "failure": replace(failed(message, kind, rank=1, ago=1.0), step=step)}
-        return self.report(step if step > 25 else None, error if on_both else None, error)
+        lost = replace(failed("closed by peer", FailureClass.NETWORK, ago=0.9), step=step)
+        first = error if on_both else {"state": AgentState.FAILED, "failure": lost} if has_peer_waited else None
+        return self.report(step if step > 25 else None, first, error)
 
     def find(self, finding: Finding) -> Plan:
         return self.report(finding.step, {"finding": finding}, verified_step=finding.verified_step)
@@ -106,9 +116,9 @@ def test_nan_is_located(times: int, verdict: str, evidence: list[Any]) -> None:
     for n in range(times):
         job.report(29 + 3 * n)
         job.find(replace(NAN, step=30 + 3 * n))  # The same damage is noticed later each time.
-    job.report(40, verified_step=28)
+    job.report(40, verified_step=40)  # The history is kept for three times the repeated steps.
     assert (job.list_responses(), job.recovery.verdict) == (STAGES[:times], None)
-    job.report(41, verified_step=41)
+    job.report(70, verified_step=70)
     assert (job.recovery.rank, job.recovery.node, job.recovery.verdict) == (1, "b", verdict)
     assert (job.list_evidence(), job.status.occurrences, job.status.warnings) == (evidence, (), ())
 
@@ -118,7 +128,7 @@ def test_nan_is_located(times: int, verdict: str, evidence: list[Any]) -> None:
 def test_error_is_located(kind: FailureClass, times: int, verdict: str, evidence: list[Any]) -> None:
     job = LoopJob()
     for step in (30, 25, 25)[:times]:
-        job.crash(step, kind)
+        job.crash(step, kind, has_peer_waited=True)
     job.report(31)
     assert (job.list_responses(), job.recovery.verdict, job.list_evidence()) == (STAGES[:times], verdict, evidence)
     assert [each.lost_steps for each in (*job.status.earlier_recoveries, job.recovery)] == [None] * (times - 1) + [5]
@@ -130,7 +140,7 @@ def test_verdict_has_an_event(times: int, ends: list[str]) -> None:
     job = LoopJob()
     for _ in range(times):
         job.find(NAN)
-    for step in (41, 42):
+    for step in (51, 52):
         job.report(step, verified_step=step)
     messages = [event.message for event in job.events if event.reason == "FaultEnded"]
     assert messages == [f"the fault (NonFinite) has ended {end}" for end in ends]
@@ -208,9 +218,9 @@ def test_intended_difference_costs_at_most_one_restart(lost: tuple[str, ...], re
 
 def test_third_nan_on_one_node_moves_only_this_job() -> None:
     job = LoopJob()
-    for step in (30, 60, 90):
+    for step in (30, 60, 200):
         job.find(replace(NAN, step=step, verified_step=step - 1))
-    job.report(99, verified_step=99)
+    job.report(999, verified_step=999)
     assert job.list_responses() == ["RestartRanks", "RestartRanks", "LeaveNode"]
     assert job.list_evidence() == [("b", "Suspected"), ("b", "Suspected"), ("b", "Left")]
 
@@ -240,12 +250,50 @@ def test_end_of_outage_blames_no_node() -> None:
     assert (job.recovery.verdict, job.list_evidence()) == ("Transient", [])
 
 
+def test_outage_is_retried_for_an_hour_outside_the_budget() -> None:
+    job = LoopJob(max_failures=0)
+    for _ in range(30):
+        job.crash(30, FailureClass.OUTAGE, on_both=True)
+        job.seconds += 60
+    assert (job.status.state, job.status.attempts) == ("Running", 0)
+    job.seconds += 1800
+    assert condition(job.crash(30, FailureClass.OUTAGE), ConditionType.FAILED).reason == "BudgetExhausted"
+
+
+@pytest.mark.parametrize(("has_peer_waited", "evidence"), [(True, "Confirmed"), (False, "Left")])
+def test_error_confirms_node_only_if_a_peer_got_further(has_peer_waited: bool, evidence: str) -> None:
+    job = LoopJob()
+    for step in (30, 25, 25):
+        job.crash(step, FailureClass.CODE, has_peer_waited=has_peer_waited)
+    job.report(31)
+    assert job.list_evidence() == [("b", evidence)]
+
+
+def test_verdict_is_withdrawn_if_the_fault_follows_the_job() -> None:
+    job = LoopJob()
+    for _ in range(3):
+        job.find(NAN)
+    job.report(60, verified_step=60)
+    assert job.list_evidence() == [("b", "Confirmed")]
+    job.find(replace(NAN, step=70, verified_step=65))
+    assert job.list_evidence() == [("b", "Withdrawn")] and "NodeCleared" in [event.reason for event in job.events]
+    assert "Node" not in [each.verdict for each in job.status.earlier_recoveries]
+
+
+def test_run_that_diverges_at_varying_steps_blames_no_node() -> None:
+    job = LoopJob()
+    for step in (100, 96, 98, *range(103, 400, 10)):
+        job.report(step - 1, verified_step=step - 1)
+        job.find(replace(NAN, step=step, verified_step=step - 1))
+    assert (job.list_responses(), job.recovery.verdict, job.list_evidence()) == (STAGES, "Program", [])
+
+
 def test_node_without_room_for_the_new_pod_is_recorded() -> None:
     job = LoopJob()
     job.find(NAN)
     job.find(NAN)
     job.pods[1] = replace(job.pods[1], node="c")
-    job.report(41, verified_step=41)
+    job.report(51, verified_step=51)
     assert (job.recovery.verdict, job.list_evidence()) == ("Node", [("b", "Confirmed")])
 
 

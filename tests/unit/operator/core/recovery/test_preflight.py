@@ -13,7 +13,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState
 from disttrain_contract.preflight import PreflightOutcome, PreflightReport, PreflightResult
 from disttrain_operator.core.conditions import Condition, ConditionType, JobWarning, WarningType
-from disttrain_operator.core.model import Pod, PreflightSpec
+from disttrain_operator.core.model import Pod, PreflightSpec, PreflightState
 from disttrain_operator.core.warnings import find_warning
 from support.snapshots import (
     CommandJob,
@@ -161,3 +161,17 @@ def test_resume_repeats_check() -> None:
     assert not job.is_started()
     assert job.check(lambda *_: FAST).reason == "PreflightPassed"
     assert job.is_started()
+
+
+@pytest.mark.parametrize(
+    ("nodes", "faulty", "left"),
+    [("abcd", {2}, ["c"]), ("abcd", {2, 3}, []), ("a", {0}, [])],
+    ids=["one node", "several nodes", "only node"],
+)
+def test_check_without_spec_names_one_node_or_none(nodes: str, faulty: set[int], left: list[str]) -> None:
+    job = CheckedJob(len(nodes), nodes)
+    status = replace(job.status, preflight=PreflightState.REQUESTED)
+    job.job = replace(job.job, spec=replace(job.job.spec, preflight=None), status=status)
+    job.check(lambda pods, _: FAILED if pods & faulty else FAST)
+    assert [each.node for each in job.status.node_failures] == left
+    assert job.is_started() != bool(left)

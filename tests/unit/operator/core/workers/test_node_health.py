@@ -60,16 +60,23 @@ def test_confirmed_failures_are_avoided_for_hours(count: int, hours: int) -> Non
     assert find_avoided(history, NOW + (hours + 0.01) * HOUR) == ()
 
 
-def test_two_recent_suspicious_failures_reach_threshold() -> None:
-    assert not find_avoided(record(CRASH))
-    assert find_avoided(record(CRASH, CRASH))
-    assert not find_avoided(record(CRASH, replace(CRASH, at=NOW - 3 * HOUR)))
+def test_suspicions_do_not_count_for_other_jobs() -> None:
+    assert not node_health.list_records(OWN, running(node_failures=(CRASH, CRASH)))
+    assert not find_avoided(record(*[CRASH] * 9))
 
 
-def test_program_that_fails_everywhere_scores_no_node() -> None:
-    everywhere = [replace(CRASH, node=node) for node in ("bad", "worse", "good") * 3]
-    assert node_health.score_nodes(record(*everywhere), NOW) == []
-    assert find_avoided(record(*everywhere, CRASH, CRASH)) == find_avoided(record(*everywhere, LOST)) == ("bad",)
+def test_silent_pod_counts_once_its_node_is_not_ready() -> None:
+    status = running(node_failures=(replace(LOST, evidence=Evidence.LEFT),))
+    history = node_health.add_records(NodeHistory(), node_health.list_records(OWN, status), NOW)
+    assert not find_avoided(history)
+    assert find_avoided(node_health.corroborate_losses(history, {"bad"}, later(50))) == ("bad",)
+
+
+def test_withdrawal_cancels_the_stored_record() -> None:
+    status = running(node_failures=(replace(FAULT, evidence=Evidence.WITHDRAWN),))
+    withdrawn = node_health.add_records(record(FAULT), node_health.list_records(OWN, status), NOW)
+    assert not find_avoided(withdrawn)
+    assert not find_avoided(node_health.add_records(record(FAULT), withdrawn.records, NOW))
 
 
 def test_left_node_affects_only_its_own_job() -> None:
@@ -98,7 +105,7 @@ def test_loss_that_kubernetes_reports_counts_for_all() -> None:
 
 def test_one_tenant_displaces_no_records_of_others() -> None:
     flood = [NodeRecord("liar", replace(FAULT, at=later(n))) for n in range(1000)]
-    history = node_health.add_records(record(CRASH, CRASH), flood, NOW)
+    history = node_health.add_records(record(FAULT), flood, NOW)
     assert len(history.records) == node_health.MAX_RECORDS and find_avoided(history) == ("bad",)
     assert node_health.add_records(history, flood, NOW) == history
 
@@ -215,16 +222,16 @@ def test_job_and_administrator_can_disable_avoidance() -> None:
     ) == {()}
 
 
-def test_event_is_recorded_once_at_threshold() -> None:
-    def list_messages(*earlier: NodeFailure) -> list[str]:
-        observed = ObservedJob(job=make_job(status=running()), node_history=record(*earlier))
-        status = running(node_failures=(replace(CRASH, at=later(1)),))
-        return [event.message for event in node_health.list_events(observed, status, NOW)]
-
-    assert list_messages() == list_messages(CRASH, CRASH) == []
-    assert list_messages(CRASH) == [
-        f"node bad has had failures (Signal): for the next 41 min, new worker pods in namespace {OWN} use other nodes "
+@pytest.mark.parametrize(
+    ("earlier", "jobs"), [((), [f"namespace {OWN}"]), ((OWN,), []), (("other",), ["all namespaces"])]
+)
+def test_event_says_who_avoids_the_node(earlier: tuple[str, ...], jobs: list[str]) -> None:
+    observed = ObservedJob(job=make_job(status=running()), node_history=record(FAULT, namespaces=earlier))
+    events = node_health.list_events(observed, running(node_failures=(replace(FAULT, at=later(1)),)), NOW)
+    assert [event.message for event in events] == [
+        f"node bad has had failures (Hardware): for the next 60 min, new worker pods in {each} use other nodes "
         "if they can"
+        for each in jobs
     ]
 
 

@@ -1,319 +1,204 @@
-"""Tests the rules of hang detection on simulated samples."""
+"""Tests the limits of a task's ranks and the facts of a pause, on simulated samples."""
 
 from __future__ import annotations
 
-import math
-import random
-from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import replace
 
 import pytest
 
-from disttrain_contract.stall import Phase, Stall
+from disttrain_contract.stall import PendingCollective, Phase, Severity, Stall
 from disttrain_runtime.agent.watchdog.detection import (
-    COLLECTIVE_WAIT_SECONDS,
-    EARLY_DUMP_FRACTION,
-    FIRST_STEP_SECONDS,
-    FLOOR_SECONDS,
+    HangPolicy,
+    build_facts,
+    detect_stall,
+    is_waiting,
+    needs_early_dump,
+)
+from disttrain_runtime.agent.watchdog.timers import (
     PAUSED_OUTPUT_SECONDS,
     POLL_SECONDS,
-    HangPolicy,
     RankSample,
     StallTimer,
-    are_all_waiting,
-    compute_step_limit,
-    detect_stall,
-    is_hung,
+    TreeUsage,
     measure_transfer,
     update_timer,
 )
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
-from support.cases import keep_first_in_ci
 
-DEFAULT = HangPolicy()
-FAST = tuple(0.01 for _ in range(100))
+DEFAULT, TIMEOUT, GPU = HangPolicy(), HangPolicy(timeout=2.0), HangPolicy(spinning=True)
+FAST = (0.01,) * 100
 """Step durations of 10 ms."""
+ALL_REDUCE = PendingCollective(operation="nccl:all_reduce", number=3, group="a")
 
 
-def heartbeat(phase: Phase = Phase.FORWARD, step: int = 41, durations: tuple[float, ...] = FAST) -> HeartbeatRecord:
-    return HeartbeatRecord(step=step, phase=phase, since=1.0, timed=len(durations), durations=durations)
+def heartbeat(phase: Phase = Phase.FORWARD, durations: tuple[float, ...] = FAST, **fields: object) -> HeartbeatRecord:
+    return replace(
+        HeartbeatRecord(step=41, phase=phase, since=1.0, timed=len(durations), durations=durations), **fields
+    )
 
 
-def stall_after(
-    seconds: float, *, sample: RankSample, policy: HangPolicy = DEFAULT, cpu: float = 0.0, starved: float = 0.0
-) -> Stall | None:
-    """Return the stall of a rank after `seconds` without progress, with the given total CPU and starvation time."""
-    polls = round(seconds / POLL_SECONDS)
-    timer = update_timer(None, sample, 0.0)
-    for i in range(1, polls + 1):
-        share = i / polls
-        later = RankSample(
-            heartbeat=sample.heartbeat, state=sample.state, cpu_seconds=cpu * share, starved_seconds=starved * share
+def wait(
+    seconds: float,
+    record: HeartbeatRecord | None,
+    *,
+    cpu: float = 0.0,
+    starved: float = 0.0,
+    timer: StallTimer | None = None,
+    **fields: object,
+) -> StallTimer:
+    """Return the timer of a rank without progress that uses, and is starved for, these fractions of a core."""
+    timer = timer or update_timer(None, replace(RankSample(heartbeat=record), **fields), 0.0)
+    for _ in range(round(seconds / POLL_SECONDS)):
+        used = timer.sample.cpu_seconds + cpu * POLL_SECONDS
+        waited = timer.sample.starved_seconds + starved * POLL_SECONDS
+        sample = RankSample(
+            heartbeat=record, cpu_seconds=used, starved_seconds=waited, usage=TreeUsage(cpu_seconds=used)
         )
-        timer = update_timer(timer, later, POLL_SECONDS)
-    return detect_stall(policy, timer)
+        timer = update_timer(timer, replace(sample, **fields), POLL_SECONDS)
+    return timer
 
 
-def is_hang(stall: Stall, policy: HangPolicy = DEFAULT) -> bool:
-    return is_hung(policy, stall)
+def find_stall(policy: HangPolicy, timer: StallTimer) -> Stall:
+    stall = detect_stall(policy, timer)
+    assert stall is not None
+    return stall
 
 
-def test_stall_in_forward_is_hang_after_two_seconds() -> None:
-    assert stall_after(1.6, sample=RankSample(heartbeat=heartbeat())) is None
-    stall = stall_after(2.0, sample=RankSample(heartbeat=heartbeat()))
-    assert stall is not None and is_hang(stall) and (stall.step, stall.phase) == (41, Phase.FORWARD)
+def is_overdue(policy: HangPolicy, timer: StallTimer) -> bool:
+    stall = detect_stall(policy, timer)
+    return stall is not None and stall.severity is not Severity.WARNING
 
 
-def test_limit_is_five_times_p99() -> None:
-    slow = tuple(1.0 + i / 100 for i in range(100))
-    assert compute_step_limit(heartbeat(durations=slow)) == pytest.approx(5 * 1.98)
-    assert stall_after(9.0, sample=RankSample(heartbeat=heartbeat(durations=slow))) is None
-    assert stall_after(9.9, sample=RankSample(heartbeat=heartbeat(durations=slow))) is not None
+NEW_GROUP = {"is_new_group": True}
+LIMITS = {
+    "idle": (DEFAULT, heartbeat(), 0.0, 120),
+    "late loader": (DEFAULT, heartbeat(Phase.LOADING), 0.0, 120),
+    "waiting": (DEFAULT, heartbeat(Phase.BACKWARD), 0.0, 120),
+    "spinning in a wait": (GPU, heartbeat(Phase.UPDATING, collective=ALL_REDUCE), 1.0, 120),
+    "first step": (DEFAULT, heartbeat(durations=(), step=0), 0.0, 120),
+    "slow steps": (DEFAULT, heartbeat(durations=(100.0,)), 0.0, 300),
+    "busy": (DEFAULT, heartbeat(), 1.0, 600),
+    "busy in backward": (DEFAULT, heartbeat(Phase.BACKWARD), 1.0, 600),
+    "saving": (DEFAULT, heartbeat(Phase.SAVING), 0.0, 600),
+    "busy callback": (DEFAULT, heartbeat(Phase.BETWEEN_STEPS), 1.0, 3600),
+    "rendezvous": (DEFAULT, heartbeat(Phase.RENDEZVOUS), 0.0, 30),
+    "transfer": (DEFAULT, heartbeat(Phase.STATE_TRANSFER), 0.0, 30),
+    "loading received state": (DEFAULT, heartbeat(Phase.STATE_TRANSFER), 1.0, 600),
+    "NCCL connects": (GPU, heartbeat(Phase.RENDEZVOUS, **NEW_GROUP), 0.0, 300),
+    "NCCL connects in a step": (GPU, heartbeat(Phase.BACKWARD, **NEW_GROUP), 0.0, 300),
+    "store is unreachable": (GPU, heartbeat(Phase.RENDEZVOUS, is_at_store=True, **NEW_GROUP), 0.0, 30),
+    "timeout": (TIMEOUT, heartbeat(), 1.0, 2),
+    "timeout below a step": (TIMEOUT, heartbeat(durations=(60.0,)), 0.0, 2),
+    "timeout in the first steps": (TIMEOUT, heartbeat(durations=()), 0.0, 120),
+    "timeout in an evaluation": (TIMEOUT, heartbeat(Phase.EVALUATING), 0.0, 120),
+    "timeout at a sync point": (TIMEOUT, heartbeat(Phase.EXCHANGING), 0.0, 120),
+    "long timeout in a save": (HangPolicy(timeout=900.0), heartbeat(Phase.SAVING), 0.0, 900),
+}
+
+
+@pytest.mark.parametrize("name", LIMITS)
+def test_limit_for_hang(name: str) -> None:
+    policy, record, cpu, limit = LIMITS[name]
+    before = wait(limit - 1, record, cpu=cpu)
+    assert not is_overdue(policy, before) and is_overdue(policy, wait(2, record, cpu=cpu, timer=before))
+
+
+@pytest.mark.parametrize("phase", [Phase.LOADING, Phase.FORWARD, Phase.BACKWARD, Phase.UPDATING])
+def test_short_stall_is_not_reported(phase: Phase) -> None:
+    """A retry of InfiniBand takes 4 s."""
+    assert detect_stall(GPU, wait(29, heartbeat(phase), cpu=1.0)) is None
+    assert find_stall(GPU, wait(31, heartbeat(phase), cpu=1.0)).severity is Severity.WARNING
+
+
+@pytest.mark.parametrize(
+    "record", [heartbeat(Phase.BETWEEN_STEPS), heartbeat(Phase.EVALUATING), heartbeat(durations=(60.0,))]
+)
+def test_long_computation_causes_no_warning(record: HeartbeatRecord) -> None:
+    assert detect_stall(DEFAULT, wait(100, record, cpu=1.0)) is None
+
+
+@pytest.mark.parametrize("cpu", [0.0, 1.0])
+def test_set_up_has_no_limit(cpu: float) -> None:
+    assert detect_stall(TIMEOUT, wait(700, heartbeat(Phase.STARTING, (), step=0), cpu=cpu)) is None
 
 
 def test_progress_resets_timer() -> None:
-    timer = update_timer(None, RankSample(heartbeat=heartbeat()), 0.0)
-    for i in range(200):
-        phase = Phase.BACKWARD if i // 8 % 2 else Phase.FORWARD  # every 1.6 s
-        timer = update_timer(timer, RankSample(heartbeat=heartbeat(phase)), POLL_SECONDS)
-        assert detect_stall(DEFAULT, timer) is None
+    timer = None
+    for phase in (Phase.FORWARD, Phase.BACKWARD) * 10:
+        timer = wait(1.6, heartbeat(phase), timer=timer)
+        assert detect_stall(TIMEOUT, timer) is None
 
 
-def test_first_steps_have_longer_limits() -> None:
-    assert stall_after(FIRST_STEP_SECONDS - 1, sample=RankSample(heartbeat=heartbeat(durations=()))) is None
-    assert stall_after(FIRST_STEP_SECONDS, sample=RankSample(heartbeat=heartbeat(durations=()))) is not None
-    assert stall_after(29.0, sample=RankSample(heartbeat=heartbeat(durations=FAST[:5]))) is None
-    assert stall_after(30.0, sample=RankSample(heartbeat=heartbeat(durations=FAST[:5]))) is not None
+@pytest.mark.parametrize(
+    ("policy", "record", "cpu", "severity"),
+    [
+        (TIMEOUT, heartbeat(), 0.0, Severity.HUNG),
+        (TIMEOUT, heartbeat(Phase.BACKWARD), 0.0, Severity.OVERDUE),
+        (TIMEOUT, heartbeat(Phase.BACKWARD), 1.0, Severity.HUNG),
+        (replace(TIMEOUT, spinning=True), heartbeat(Phase.BACKWARD), 1.0, Severity.OVERDUE),
+        (replace(TIMEOUT, spinning=True), heartbeat(collective=ALL_REDUCE), 1.0, Severity.OVERDUE),
+    ],
+    ids=["idle", "waiting", "busy in backward", "spinning in backward", "behind a collective"],
+)
+def test_timeout_blames_only_rank_that_does_not_wait(
+    policy: HangPolicy, record: HeartbeatRecord, cpu: float, severity: Severity
+) -> None:
+    assert find_stall(policy, wait(3, record, cpu=cpu)).severity is severity
 
 
-@pytest.mark.parametrize("phase", [Phase.STARTING, Phase.SAVING, Phase.EVALUATING, Phase.LOADING])
-def test_occasional_phases_have_longer_limits(phase: Phase) -> None:
-    assert stall_after(55.0, sample=RankSample(heartbeat=heartbeat(phase))) is None
-
-
-@pytest.mark.parametrize("phase", [Phase.RENDEZVOUS, Phase.STATE_TRANSFER])
-@pytest.mark.parametrize("durations", [(), FAST], ids=["new", "trained"])
-def test_rendezvous_stall_is_not_hang(phase: Phase, durations: tuple[float, ...]) -> None:
-    """A peer may still be starting, so the operator acts only if all pods report the stall."""
-    sample = RankSample(heartbeat=heartbeat(phase, durations=durations))
-    assert stall_after(29.0, sample=sample) is None
-    stall = stall_after(30.0, sample=sample)
-    assert stall is not None and stall.is_waiting and not is_hang(stall)
-
-
-def test_long_rendezvous_is_not_hang() -> None:
-    stall = stall_after(3500.0, sample=RankSample(heartbeat=heartbeat(Phase.RENDEZVOUS)))
-    assert stall is not None and not is_hang(stall)
-
-
-def test_loading_received_state_is_not_hang() -> None:
-    sample = RankSample(heartbeat=heartbeat(Phase.STATE_TRANSFER))
-    busy = stall_after(60.0, sample=sample, cpu=59.0)
-    assert busy is not None and busy.busy and not is_hang(busy)
-    endless = stall_after(FIRST_STEP_SECONDS + 1, sample=sample, cpu=FIRST_STEP_SECONDS)
-    assert endless is not None and is_hang(endless)
-
-
-@pytest.mark.parametrize("phase", [Phase.BACKWARD, Phase.COORDINATING, Phase.SYNCHRONIZING])
-def test_wait_in_collective_is_not_hang(phase: Phase) -> None:
-    stall = stall_after(2.0, sample=RankSample(heartbeat=heartbeat(phase)))
-    assert stall is not None and stall.is_waiting and not is_hang(stall)
-
-
-@pytest.mark.parametrize("step", [0.01, 0.36, 0.5, 2.0, 60.0])
-def test_early_dump_precedes_report_of_hung_peer(step: float) -> None:
-    """Both have the same limit, and the hung rank may have stalled a whole step before its peer began to wait."""
-    steps = tuple(step for _ in range(100))
-    hang_time = compute_step_limit(heartbeat(durations=steps)) - POLL_SECONDS
-    waiter = StallTimer(
-        sample=RankSample(heartbeat=heartbeat(Phase.BACKWARD, durations=steps)),
-        stalled_seconds=hang_time - step - POLL_SECONDS,
-    )
-    assert detect_stall(DEFAULT, waiter) is None
-    assert detect_stall(DEFAULT, waiter, EARLY_DUMP_FRACTION) is not None
-
-
-def test_busy_rank_in_collective_phase_is_hung() -> None:
-    """This is, for example, an infinite loop in a custom backward function."""
-    stall = stall_after(2.0, sample=RankSample(heartbeat=heartbeat(Phase.BACKWARD)), cpu=1.9)
-    assert stall is not None and stall.busy and is_hang(stall)
-
-
-def test_cpu_use_is_ignored_with_gpu() -> None:
-    policy = HangPolicy(spinning=True)
-    stall = stall_after(2.0, sample=RankSample(heartbeat=heartbeat(Phase.BACKWARD)), cpu=1.9, policy=policy)
-    assert stall is not None and stall.is_waiting and not is_hang(stall, policy)
+@pytest.mark.parametrize(("timeout", "step", "seconds"), [(None, 0.01, 1.2), (None, 60.0, 121), (10.0, 2.0, 6.2)])
+def test_early_dump_precedes_report_of_hung_peer(timeout: float | None, step: float, seconds: float) -> None:
+    record, policy = heartbeat(Phase.BACKWARD, (step,) * 9), HangPolicy(timeout=timeout)
+    assert [needs_early_dump(policy, {0: wait(share * seconds, record)}) for share in (0.8, 1)] == [False, True]
 
 
 def test_paused_output_is_excused_for_limited_time() -> None:
-    sample, timer, stalls = RankSample(heartbeat=heartbeat(Phase.FORWARD), paused=True), None, []
-    for _ in range(round((PAUSED_OUTPUT_SECONDS + 5) / POLL_SECONDS)):
-        timer = update_timer(timer, sample, POLL_SECONDS)
-        stalls.append(detect_stall(DEFAULT, timer) is not None)
-    assert stalls.index(True) * POLL_SECONDS > PAUSED_OUTPUT_SECONDS
+    timer = wait(PAUSED_OUTPUT_SECONDS - 1, heartbeat(), paused=True)
+    assert detect_stall(TIMEOUT, timer) is None
+    assert is_overdue(TIMEOUT, wait(4, heartbeat(), paused=True, timer=timer))
+    assert is_overdue(TIMEOUT, wait(2.2, heartbeat(), timer=timer)), "the output is read again"
 
 
-def is_pod_waiting(*ranks: tuple[Phase, float, float]) -> bool | None:
-    """Evaluate a pod whose ranks are given as (phase, stalled seconds, CPU seconds)."""
-    result = (
-        StallTimer(sample=RankSample(heartbeat=heartbeat(at), cpu_seconds=cpu), stalled_seconds=seconds)
-        for at, seconds, cpu in ranks
-    )
-    return are_all_waiting(DEFAULT, result)
+def test_rank_is_waiting_after_five_seconds() -> None:
+    assert is_waiting(DEFAULT, wait(5.2, heartbeat(Phase.RENDEZVOUS)))
+    assert is_waiting(DEFAULT, wait(4, heartbeat(Phase.RENDEZVOUS))) is False, "the wait is too short"
+    assert is_waiting(DEFAULT, wait(6, heartbeat(Phase.FORWARD))) is False
+    assert is_waiting(DEFAULT, wait(6, heartbeat(Phase.BACKWARD), cpu=1.0)) is False, "a long backward pass"
+    assert is_waiting(DEFAULT, wait(60, None)) is None
 
 
-def test_pod_is_waiting_after_five_seconds() -> None:
-    in_rendezvous, in_a_collective = (Phase.RENDEZVOUS, 5.0, 0.1), (Phase.BACKWARD, 6.0, 0.1)
-    assert is_pod_waiting(in_rendezvous) and is_pod_waiting(in_rendezvous, in_a_collective)
-    assert not is_pod_waiting((Phase.RENDEZVOUS, 4.0, 0.1)), "the wait is too short"
-    assert not is_pod_waiting(in_a_collective, (Phase.FORWARD, 6.0, 0.1)), "one rank is not waiting"
-    assert not is_pod_waiting((Phase.BACKWARD, 6.0, 5.9)), "a long backward pass"
-
-
-def test_waiting_is_unknown_without_heartbeats() -> None:
-    assert are_all_waiting(DEFAULT, []) is None
-    assert are_all_waiting(DEFAULT, [StallTimer(sample=RankSample(heartbeat=None), stalled_seconds=60.0)]) is None
-
-
-def test_endless_collective_becomes_hang() -> None:
-    stall = stall_after(COLLECTIVE_WAIT_SECONDS + 1, sample=RankSample(heartbeat=heartbeat(Phase.COORDINATING)))
-    assert stall is not None and is_hang(stall)
-
-
-def test_stopped_rank_is_hung_in_any_phase() -> None:
-    for phase in Phase:
-        stall = stall_after(2.0, sample=RankSample(heartbeat=heartbeat(phase), state="T"))
-        assert stall is not None and stall.stopped and is_hang(stall)
-
-
-def test_script_without_timeout_stalls_only_if_stopped() -> None:
-    assert stall_after(3600.0, sample=RankSample(heartbeat=None)) is None
-    stall = stall_after(2.0, sample=RankSample(heartbeat=None, state="T"))
-    assert stall is not None and is_hang(stall)
+@pytest.mark.parametrize("record", [None, *map(heartbeat, Phase)])
+def test_stopped_rank_is_hung_in_any_phase(record: HeartbeatRecord | None) -> None:
+    assert detect_stall(DEFAULT, wait(1.4, record, state="T")) is None
+    stall = find_stall(DEFAULT, wait(1.8, record, state="T"))
+    assert stall.stopped and stall.severity is Severity.HUNG
 
 
 def test_brief_stop_is_not_stall() -> None:
-    """The rank stalls for 1.6 s, is stopped for 0.4 s and stalls again. Each period is counted separately."""
-    timer = update_timer(None, RankSample(heartbeat=heartbeat()), 0.0)
-    for state in "S" * 8 + "TT" + "S" * 8:
-        timer = update_timer(timer, RankSample(heartbeat=heartbeat(), state=state), POLL_SECONDS)
-        assert detect_stall(DEFAULT, timer) is None
+    assert detect_stall(DEFAULT, wait(0.4, heartbeat(), state="T", timer=wait(20, heartbeat()))) is None
 
 
 def test_traced_rank_does_not_stall() -> None:
-    assert stall_after(3600.0, sample=RankSample(heartbeat=heartbeat(), state="t")) is None
-
-
-def test_paused_output_pauses_timer() -> None:
-    """The rank may be blocked on a write. Its timer resumes when the output is read again."""
-    timer = None
-    for paused in [True] * 100 + [False] * 9:
-        assert timer is None or detect_stall(DEFAULT, timer) is None
-        timer = update_timer(timer, RankSample(heartbeat=heartbeat(), paused=paused), POLL_SECONDS)
-    assert timer is not None and detect_stall(DEFAULT, timer) is not None
+    assert detect_stall(TIMEOUT, wait(60, heartbeat(), state="t")) is None
 
 
 def test_starved_time_does_not_count() -> None:
-    assert stall_after(3.0, sample=RankSample(heartbeat=heartbeat()), starved=1.5) is None
-    assert stall_after(4.0, sample=RankSample(heartbeat=heartbeat()), starved=1.5) is not None
+    assert [is_overdue(TIMEOUT, wait(seconds, heartbeat(), starved=0.5)) for seconds in (3, 5)] == [False, True]
 
 
 def test_agent_suspension_does_not_count() -> None:
     """The machine was suspended for an hour."""
-    timer = update_timer(
-        update_timer(None, RankSample(heartbeat=heartbeat()), 0.0), RankSample(heartbeat=heartbeat()), 3600.0
-    )
-    assert detect_stall(DEFAULT, timer) is None
-
-
-def test_configured_timeout_applies_to_step_phases() -> None:
-    policy = HangPolicy(timeout=5.0)
-    for phase in (Phase.FORWARD, Phase.LOADING, Phase.UPDATING):
-        assert stall_after(4.6, sample=RankSample(heartbeat=heartbeat(phase)), policy=policy) is None
-        assert stall_after(5.0, sample=RankSample(heartbeat=heartbeat(phase)), policy=policy) is not None
-    assert stall_after(60.0, sample=RankSample(heartbeat=heartbeat(durations=())), policy=policy) is None
-    assert stall_after(60.0, sample=RankSample(heartbeat=heartbeat(Phase.SAVING)), policy=policy) is None
-    slow = tuple(60.0 for _ in range(100))
-    assert stall_after(5.0, sample=RankSample(heartbeat=heartbeat(durations=slow)), policy=policy) is not None, (
-        "even if a step is longer"
-    )
-
-
-def log_normal(median: float, sigma: float) -> Callable[[random.Random], float]:
-    return lambda rng: median * math.exp(sigma * rng.gauss(0.0, 1.0))
-
-
-def with_outliers(median: float) -> Callable[[random.Random], float]:
-    """Return a distribution in which one step in 200 takes four times as long, and one in 2,000 ten times."""
-
-    def draw(rng: random.Random) -> float:
-        factor = 10.0 if rng.random() < 1 / 2000 else 4.0 if rng.random() < 1 / 200 else 1.0
-        return median * factor * math.exp(0.2 * rng.gauss(0.0, 1.0))
-
-    return draw
-
-
-STEPS = {
-    "10 ms, log-normal": log_normal(0.01, 1.0),
-    "0.5 s, log-normal": log_normal(0.5, 0.6),
-    "1 s, log-normal": log_normal(1.0, 0.6),
-    "0.1 s with hiccups": with_outliers(0.1),
-    "10 ms, Pareto": lambda rng: 0.01 * rng.paretovariate(2.5),
-}
-
-
-@pytest.mark.parametrize("name", keep_first_in_ci(STEPS))
-def test_heavy_tailed_steps_cause_no_false_alarm(name: str) -> None:
-    rng, draw = random.Random(name), STEPS[name]
-    ring: deque[float] = deque(maxlen=500)
-    alarms = 0
-    for step in range(100_000):
-        seconds = draw(rng)
-        if seconds > FLOOR_SECONDS - 2 * POLL_SECONDS:  # A shorter step cannot cause an alarm.
-            sample = RankSample(heartbeat=heartbeat(step=step, durations=tuple(ring)))
-            timer: StallTimer = update_timer(None, sample, 0.0)
-            for _ in range(int(seconds / POLL_SECONDS)):
-                timer = update_timer(timer, sample, POLL_SECONDS)
-            alarms += detect_stall(DEFAULT, timer) is not None
-        ring.append(seconds)
-    assert alarms == 0
-
-
-def test_slow_sync_point_is_not_hang() -> None:
-    """With DiLoCo on a slow link, the preceding steps do not predict the duration of a sync point."""
-    waiter = HeartbeatRecord(step=50, phase=Phase.EXCHANGING, since=1.0, timed=48, durations=(0.2,) * 48)
-    sample = StallTimer(sample=RankSample(heartbeat=waiter), stalled_seconds=300.0)
-    assert detect_stall(HangPolicy(), sample) is None
-    late = replace(sample, stalled_seconds=1000.0)
-    result = detect_stall(HangPolicy(), late)
-    assert result is not None and result.is_waiting and not is_hung(HangPolicy(), result), (
-        "others may be a thousand seconds behind"
-    )
-
-
-GPU = HangPolicy(spinning=True)
+    assert detect_stall(TIMEOUT, update_timer(wait(0, heartbeat()), RankSample(heartbeat=heartbeat()), 3600.0)) is None
 
 
 def find_hang_time(policy: HangPolicy, samples: Iterable[RankSample]) -> int | None:
     timer = None
     for index, sample in enumerate(samples):
         timer = update_timer(timer, sample, POLL_SECONDS)
-        if (stall := detect_stall(policy, timer)) is not None and is_hung(policy, stall):
+        if is_overdue(policy, timer):
             return round(index * POLL_SECONDS)
     return None
-
-
-@pytest.mark.parametrize("phase", [Phase.RENDEZVOUS, Phase.STATE_TRANSFER, Phase.BACKWARD])
-def test_new_gpu_group_has_time_to_connect(phase: Phase) -> None:
-    sample = RankSample(heartbeat=replace(heartbeat(phase), is_new_group=True))
-    assert stall_after(299.0, sample=sample, policy=GPU) is None
-    assert stall_after(301.0, sample=sample, policy=GPU) is not None
-
-
-def test_forward_pass_behind_nccl_collective_is_not_hang() -> None:
-    sample = RankSample(heartbeat=replace(heartbeat(), collective="nccl:broadcast (sequence number 3)"))
-    assert find_hang_time(GPU, [sample] * 200) is None
 
 
 @pytest.mark.parametrize(("bytes_per_sample", "hang_time"), [(2**20, None), (1000, 600)])
@@ -322,11 +207,39 @@ def test_save_is_hung_only_without_progress(bytes_per_sample: int, hang_time: in
     assert find_hang_time(DEFAULT, samples) == hang_time
 
 
-@pytest.mark.parametrize("phase", [Phase.SAVING, Phase.REPORTING])
-def test_rank_waits_while_peer_saves(phase: Phase) -> None:
-    stall = Stall(step=1, phase=phase, seconds=5000.0)
-    assert not is_hung(DEFAULT, stall, seconds_since_transfer=60.0)
-    assert is_hung(DEFAULT, stall, seconds_since_transfer=700.0)
+def test_slow_sync_point_is_not_hang() -> None:
+    """With DiLoCo on a slow link, the preceding steps do not predict the duration of a sync point."""
+    samples = (RankSample(heartbeat=heartbeat(Phase.EXCHANGING), has_traffic=i % 40 == 0) for i in range(5000))
+    assert find_hang_time(TIMEOUT, samples) is None
+
+
+@pytest.mark.parametrize(
+    ("policy", "second", "is_blocked"),
+    [
+        (DEFAULT, {"collective": ALL_REDUCE}, True),
+        (DEFAULT, {}, False),
+        (DEFAULT, {"collective": replace(ALL_REDUCE, is_p2p=True)}, False),
+        (GPU, {"collective": ALL_REDUCE, **NEW_GROUP}, False),
+    ],
+    ids=["both wait", "one is absent", "one receives", "NCCL may connect"],
+)
+def test_pod_is_blocked_if_all_ranks_are(policy: HangPolicy, second: dict[str, object], is_blocked: bool) -> None:
+    timers = {4: wait(20, heartbeat(collective=ALL_REDUCE)), 5: wait(20, heartbeat(**second))}
+    facts = build_facts(policy, timers, {4: "train.py:9"}, ())
+    assert facts is not None and facts.is_blocked == is_blocked
+    assert facts.collectives == (replace(ALL_REDUCE, rank=4, location="train.py:9"),)
+
+
+def test_next_collective_restarts_the_time() -> None:
+    timer = wait(
+        1, heartbeat(collective=replace(ALL_REDUCE, number=4)), timer=wait(40, heartbeat(collective=ALL_REDUCE))
+    )
+    facts = build_facts(DEFAULT, {0: timer}, {}, ())
+    assert facts is not None and facts.seconds < 6
+
+
+def test_old_answer_is_no_fact() -> None:
+    assert build_facts(DEFAULT, {0: wait(40, heartbeat(collective=ALL_REDUCE), is_unresponsive=True)}, {}, ()) is None
 
 
 def test_transfer_time_counts_with_each_chunk() -> None:

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from disttrain_contract.stall import Phase, Severity
+from disttrain_contract.stall import PendingCollective, Phase, Severity
 from disttrain_runtime.agent.watchdog import monitor
 from disttrain_runtime.agent.watchdog.detection import HangPolicy
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
@@ -29,13 +29,16 @@ class FakeRank:
         self.pid, self.spec = -1 - number, SimpleNamespace(rank=number, local_rank=number)
         self.heartbeat_page = self
         self.step, self.phase = 7, Phase.BACKWARD
+        self.pending: PendingCollective | None = None
+        self.answer: PendingCollective | None = None
 
     def watch_for_kill(self, _: object) -> None: ...
 
     def read(self) -> HeartbeatRecord:
-        return HeartbeatRecord(step=self.step, phase=self.phase, since=1.0, timed=50)
+        return HeartbeatRecord(step=self.step, phase=self.phase, since=1.0, timed=50, collective=self.answer)
 
-    def request_collective(self) -> None: ...
+    def request_collective(self) -> None:
+        self.answer = self.pending
 
     def kill(self) -> None:
         self.is_killed = True
@@ -75,12 +78,13 @@ async def watchdog(pod: Pod) -> AsyncIterator[monitor.Watchdog]:
     watchdog.close()
 
 
-async def test_stacks_are_dumped_once_and_reported_with_stall(pod: Pod, watchdog: monitor.Watchdog) -> None:
+async def test_stacks_are_reported_with_stall(pod: Pod, watchdog: monitor.Watchdog) -> None:
     await until(lambda: watchdog.stall)
     assert watchdog.stall is not None and (watchdog.stall.rank, watchdog.stall.step) == (0, 7)
     assert [line.split()[-1] for line in watchdog.stall.traceback.splitlines()] == ["outer", "inner"]
     await asyncio.sleep(0.2)  # Allow several more polls.
-    assert pod.dump_count == 1 and pod.files == [], "the wait may be harmless"
+    assert pod.dump_count == 2, "once before the limit, and once at it"
+    assert pod.files == [], "the wait may be harmless"
 
 
 async def test_dump_is_stored_when_group_ends(pod: Pod, watchdog: monitor.Watchdog) -> None:
@@ -113,7 +117,7 @@ async def test_dump_is_discarded_after_progress(pod: Pod, watchdog: monitor.Watc
     watchdog.begin_incarnation()
     assert pod.files == []
     await until(lambda: watchdog.stall)
-    assert pod.dump_count == 3, "each stall gets a new dump"
+    assert pod.dump_count == 6, "each stall gets a new dump"
 
 
 async def test_hung_rank_lives_until_group_is_abandoned(
@@ -140,21 +144,21 @@ async def test_pause_outlives_restart_if_step_followed(
     pod.ranks[0].step, pod.ranks[0].phase = 7 + has_stepped, Phase.BETWEEN_STEPS
     await until(lambda: watchdog.stall is None)
     watchdog.begin_incarnation()
-    await until(lambda: watchdog._script_timers)
-    assert {timer.longest_idle.training >= 1.0 for timer in watchdog._script_timers.values()} == {has_stepped}
+    await until(lambda: watchdog._timers)
+    assert {timer.longest_idle.training >= 1.0 for timer in watchdog._timers.values()} == {has_stepped}
 
 
 async def test_script_and_runtime_wait_for_each_other(
     pod: Pod, watchdog: monitor.Watchdog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setitem(monitor.detection.PHASE_LIMITS, Phase.STATE_TRANSFER, 1.0)
+    monkeypatch.setattr(monitor.detection, "RECOVERY_SECONDS", 1.0)
     for rank, phase in zip(pod.ranks, (Phase.STATE_TRANSFER, Phase.STARTING), strict=True):
         record = HeartbeatRecord(
             step=0, phase=phase, since=1.0, is_observed=True, in_collective=phase is Phase.STARTING
         )
         monkeypatch.setattr(rank, "read", lambda record=record: record)
     await until(lambda: watchdog.stall)
-    assert watchdog.stall is not None and watchdog.stall.observed and watchdog.stall.is_waiting
+    assert watchdog.stall is not None and watchdog.stall.severity is Severity.OVERDUE and watchdog.stall.is_waiting
 
 
 async def test_reads_for_stack_dump_are_no_work(
@@ -165,3 +169,16 @@ async def test_reads_for_stack_dump_are_no_work(
     monkeypatch.setattr(monitor.procfs, "read_io_bytes", lambda _: pod.dump_count * 2**20)
     await until(lambda: watchdog.stall)
     assert pod.dump_count == 1
+
+
+async def test_all_ranks_are_asked_before_one_is_blamed(pod: Pod, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both wait for their GPUs in the update, because the loader of another pod is late."""
+    monkeypatch.setattr(monitor.stacks, "dump_stacks", lambda ranks, pause: pod.dump_stacks(ranks, pause=False))
+    for rank in pod.ranks:
+        rank.phase, rank.pending = Phase.UPDATING, PendingCollective(operation="nccl:all_reduce", number=3)
+    stalls = []
+    callbacks = monitor.WatchdogCallbacks(pod.store, lambda _: None, lambda: stalls.append(watchdog.stall))
+    watchdog = monitor.Watchdog(HangPolicy(timeout=0.5, spinning=True), lambda: pod.ranks, callbacks)  # type: ignore[arg-type,return-value]
+    await until(lambda: watchdog.stall)
+    watchdog.close()
+    assert {stall.severity for stall in stalls if stall} == {Severity.OVERDUE}

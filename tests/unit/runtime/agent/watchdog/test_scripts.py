@@ -7,10 +7,9 @@ from typing import Any
 
 import pytest
 
-from disttrain_contract.stall import Phase, Severity, Stall, blame_key, is_deadlocked
-from disttrain_runtime.agent.watchdog import detection
-from disttrain_runtime.agent.watchdog.detection import POLL_SECONDS, HangPolicy, RankSample, TreeUsage
-from disttrain_runtime.agent.watchdog.scripts import ScriptTimer, detect_stall, is_waiting, update_timer
+from disttrain_contract.stall import PendingCollective, Phase, Severity, Stall, blame_key
+from disttrain_runtime.agent.watchdog.detection import HangPolicy, detect_stall, is_waiting
+from disttrain_runtime.agent.watchdog.timers import POLL_SECONDS, RankSample, StallTimer, TreeUsage, update_timer
 from disttrain_runtime.instrumentation.activity import is_collective_wait, is_moving, is_runtime_wait
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 
@@ -32,8 +31,9 @@ def pause(
     child_cpu: float = 0.0,
     io: int = 0,
     state: str = "S",
-    timer: ScriptTimer | None = None,
-) -> ScriptTimer:
+    is_unresponsive: bool = False,
+    timer: StallTimer | None = None,
+) -> StallTimer:
     """Return the timer of a rank that takes no step for `seconds`, and uses the fraction `cpu` of a core."""
     for i in range(round(seconds / POLL_SECONDS) + 1):
         printed = i // 20 if prints else 0
@@ -48,13 +48,14 @@ def pause(
             heartbeat=replace(heartbeat, moves=i // 10) if heartbeat and moves else heartbeat,
             usage=usage if i % 5 == 0 else None,
             state=state,
+            is_unresponsive=is_unresponsive,
         )
         timer = update_timer(timer, sample, POLL_SECONDS)
     assert timer is not None
     return timer
 
 
-def stall_of(policy: HangPolicy, timer: ScriptTimer) -> Stall:
+def stall_of(policy: HangPolicy, timer: StallTimer) -> Stall:
     stall = detect_stall(policy, timer)
     assert stall is not None
     return stall
@@ -113,20 +114,19 @@ def test_transfer_stalls_only_without_traffic() -> None:
         timer = None
         for i in range(200):
             heartbeat = replace(STARTING, phase=Phase.STATE_TRANSFER, moves=moves * i // 25)
-            timer = detection.update_timer(timer, RankSample(heartbeat=heartbeat), POLL_SECONDS)
-        assert timer is not None and (detection.detect_stall(DEFAULT, timer) is not None) == is_stalled
+            timer = update_timer(timer, RankSample(heartbeat=heartbeat), POLL_SECONDS)
+        assert timer is not None and (detect_stall(DEFAULT, timer) is not None) == is_stalled
 
 
 def test_rank_that_does_not_wait_is_blamed() -> None:
     waiting, stuck = stall_of(TIMEOUT, pause(12, WAITING)), stall_of(TIMEOUT, pause(11))
-    assert min([waiting, stuck], key=blame_key) is stuck and not is_deadlocked([waiting, waiting])
-    assert [is_waiting(timer) for timer in (pause(1), pause(6), pause(6, WAITING))] == [False, None, True]
+    assert min([waiting, stuck], key=blame_key) is stuck
+    assert [is_waiting(DEFAULT, timer) for timer in (pause(1), pause(6), pause(6, WAITING))] == [False, None, True]
 
 
-def test_phase_limits_apply_only_to_stopped_script() -> None:
-    for state, is_hung in (("S", False), ("T", True)):
-        timer = detection.StallTimer(sample=RankSample(heartbeat=STEPPED, state=state), stalled_seconds=1e6)
-        assert (detection.detect_stall(TIMEOUT, timer) is not None) == is_hung
+def test_only_stopped_script_is_hung_by_itself() -> None:
+    severities = [stall_of(TIMEOUT, pause(11, state=state)).severity for state in "ST"]
+    assert severities == [Severity.OVERDUE, Severity.HUNG]
 
 
 def test_stack_classification() -> None:
@@ -139,12 +139,13 @@ def test_stack_classification() -> None:
     assert not is_runtime_wait((lock, *a))
 
 
-def is_overdue(policy: HangPolicy, timer: ScriptTimer) -> bool:
+def is_overdue(policy: HangPolicy, timer: StallTimer) -> bool:
     stall = detect_stall(policy, timer)
     return stall is not None and stall.severity is Severity.OVERDUE
 
 
 GPU = replace(DEFAULT, spinning=True)
+ALL_REDUCE = PendingCollective(operation="nccl:all_reduce", number=3)
 LIMITS = {
     "idle": (DEFAULT, STEPPED, {}, 120),
     "waiting": (DEFAULT, WAITING, {}, 120),
@@ -157,9 +158,8 @@ LIMITS = {
     "slow steps": (DEFAULT, replace(WAITING, durations=(100.0,)), {}, 300),
     "set-up of a restart": (replace(DEFAULT, is_resuming=True), None, {}, 120),
     "restored": (DEFAULT, replace(STARTING, step=20), {}, 120),
-    "implicit GPU wait": (GPU, replace(STEPPED, collective="nccl:all_reduce"), {"cpu": 1.0}, 120),
+    "implicit GPU wait": (GPU, replace(STEPPED, collective=ALL_REDUCE), {"cpu": 1.0}, 120),
     "spawned GPU ranks": (GPU, WAITING, {"cpu": 1.0, "child_cpu": 1.0}, 120),
-    "GPU computes": (GPU, replace(WAITING, collective=""), {"cpu": 1.0}, 600),
 }
 
 
@@ -188,3 +188,14 @@ def test_idle_rank_needs_waiting_peer_for_ten_minutes() -> None:
     assert [stall_of(DEFAULT, pause(seconds)).needs_waiting_peer for seconds in (121, 599, 601)] == [True, True, False]
     assert not stall_of(DEFAULT, pause(121, WAITING)).needs_waiting_peer
     assert not stall_of(TIMEOUT, pause(11)).needs_waiting_peer
+
+
+@pytest.mark.parametrize(
+    ("heartbeat", "is_unresponsive"),
+    [(STEPPED, True), (replace(WAITING, is_recorder_read=True), False)],
+    ids=["holds the GIL", "no recorded collective"],
+)
+def test_spinning_rank_needs_idle_peer_for_ten_minutes(heartbeat: HeartbeatRecord, is_unresponsive: bool) -> None:
+    early, late = (stall_of(GPU, pause(s, heartbeat, cpu=1.0, is_unresponsive=is_unresponsive)) for s in (121, 601))
+    assert (early.severity, early.is_waiting, early.needs_idle_peer) == (Severity.OVERDUE, True, True)
+    assert not late.needs_idle_peer

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from disttrain_contract.stall import Phase
-from disttrain_runtime.agent.watchdog.detection import RankSample, StallTimer
+from disttrain_runtime.agent.watchdog.timers import RankSample, StallTimer
 from disttrain_runtime.agent.watchdog.traffic import TrafficMeter, may_be_transferring
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 

@@ -1,0 +1,102 @@
+"""`cut_link_vs_jobset` and `dead_node_vs_jobset`: the seconds that a loop loses, on disttrain and on JobSet."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict, replace
+from statistics import median
+
+from benchmarks.faults import injection, jobs
+from benchmarks.faults.cases import FAULTS, Case
+from benchmarks.faults.comparison import judge_outcome
+from benchmarks.faults.outcomes import Outcome
+from benchmarks.faults.rivals import JobSet, install_jobset
+from benchmarks.faults.runner import NODES, OUTPUT, CaseRunner, run_cases, run_controls
+from benchmarks.report import RESULTS
+from benchmarks.scripts.cluster import create_namespace
+from benchmarks.scripts.results import read_commit
+from benchmarks.targets import record_target
+
+TRIALS = 3
+SHORT_TOLERATION_SECONDS = 10
+SYSTEMS: dict[str, jobs.System] = {
+    "disttrain": jobs.Disttrain(),
+    "torchrun": JobSet(),
+    "short-tolerations": JobSet(toleration_seconds=SHORT_TOLERATION_SECONDS),
+}
+Trials = Mapping[str, Sequence[Outcome]]
+"""The outcomes by system."""
+
+
+def run_cut_links(trials: int) -> Trials:
+    """Run the jobs of both systems in turns. Their long waits overlap, but not their recoveries."""
+    names = "torchrun", "disttrain"
+    runs = {f"{name}/cut-link-{n}": (SYSTEMS[name], FAULTS["cut-link"]) for n in range(trials) for name in names}
+    finished = run_cases(runs, concurrency=len(runs), stagger_seconds=55)
+    return {name: [finished[f"{name}/cut-link-{n}"] for n in range(trials)] for name in names}
+
+
+def run_dead_nodes(trials: int) -> Trials:
+    """In each trial, start one job of each system on the same node, and then cut its power."""
+    case = Case(workers=1, steps=200)
+    controls = run_controls({name: (system, case) for name, system in SYSTEMS.items()})
+    outcomes: dict[str, list[Outcome]] = {name: [] for name in SYSTEMS}
+    for trial in range(trials):
+        jobs.clear_node_records()
+        with create_namespace("bench-nodes") as cluster, injection.PowerCut(cluster, len(SYSTEMS)) as power_cut:
+            nodes = [power_cut.node, *(node for node in NODES if node != power_cut.node)]
+            runner = CaseRunner({f"{name}/dead-node-{trial}": controls[name] for name in SYSTEMS}, stagger_seconds=0)
+            runs = [(f"{name}/dead-node-{trial}", SYSTEMS[name]) for name in SYSTEMS]
+            with ThreadPoolExecutor(len(runs)) as pool:
+                futures = [pool.submit(runner.run, *run, replace(case, inject=power_cut.inject), nodes) for run in runs]
+        for name, future in zip(SYSTEMS, futures, strict=True):
+            outcomes[name].append(future.result())
+    jobs.clear_node_records()
+    return outcomes
+
+
+def record_ratio(name: str, trials: Trials, commit: str, *, is_full_run: bool) -> None:
+    """Print the lost seconds of each system, and record the ratio of the medians."""
+    results = {system: list(map(judge_outcome, outcomes)) for system, outcomes in trials.items()}
+    print(f"{name}: seconds lost: {results}")
+    seconds = {system: [each for each in values if not isinstance(each, str)] for system, values in results.items()}
+    if not is_full_run or seconds != results:
+        print("Nothing was recorded, because this was not a full run or a job has not survived.")
+        return
+    texts = {system: f"{median(each):.0f} s ({min(each):.0f} to {max(each):.0f})" for system, each in seconds.items()}
+    note = ""
+    if short := texts.get("short-tolerations"):
+        note = f"With tolerations of {SHORT_TOLERATION_SECONDS} s instead of Kubernetes' 300 s, JobSet loses {short}."
+    (RESULTS / f"{name}.json").write_text(json.dumps(trials, default=asdict, indent=1) + "\n")
+    record_target(
+        name,
+        median(seconds["disttrain"]) / median(seconds["torchrun"]),
+        "<= 0.3",
+        ours=texts["disttrain"],
+        baseline=f"{texts['torchrun']}, JobSet with torchrun",
+        note=note,
+        n=TRIALS,
+        commit=commit,
+        command="make bench NAME=evidence",
+    )
+
+
+def main() -> None:
+    """Measure both targets, or one of them."""
+    measurements = {"cut_link_vs_jobset": run_cut_links, "dead_node_vs_jobset": run_dead_nodes}
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--targets", nargs="+", choices=measurements, default=list(measurements))
+    parser.add_argument("--trials", type=int, default=TRIALS, help="only the default number is recorded")
+    options = parser.parse_args()
+    commit = read_commit()
+    OUTPUT.mkdir(parents=True, exist_ok=True)
+    with install_jobset(OUTPUT / "jobset.log"):
+        for name in options.targets:
+            record_ratio(name, measurements[name](options.trials), commit, is_full_run=options.trials == TRIALS)
+
+
+if __name__ == "__main__":
+    main()

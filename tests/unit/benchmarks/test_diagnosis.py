@@ -1,0 +1,45 @@
+"""Runs the planner against simulated faults with a hidden cause. `make bench NAME=diagnosis` uses fresh seeds."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from benchmarks.diagnosis.causes import EFFECTS, Duration, Place, Scenario, draw_scenario
+from benchmarks.diagnosis.cluster import History
+from benchmarks.diagnosis.scores import is_unhealed, is_wrong_blame
+
+CAUSES = [(place, effect) for place, effects in EFFECTS.items() for effect in effects]
+NAMED = {"power", "ecc", "nan", "segfault", "stuck-device", "node-drops", "infiniband"}
+"""The faults of a node that a job on three nodes has the evidence to name."""
+
+
+def build_scenario(place: Place, effect: str, duration: Duration) -> Scenario:
+    """Return a job on three nodes, and a cause that strikes the last worker in every step. Its node has room."""
+    drawn = next(each for each in map(draw_scenario, itertools.count()) if (each.place, each.effect) == (place, effect))
+    fixed = {"workers": 5, "pods_per_node": 2, "free_nodes": 1, "victim": 4, "probability": 1.0, "duration": duration}
+    end = drawn.start + 900 if duration is Duration.PASSING else float("inf")
+    return Scenario(**vars(drawn) | fixed | {"end": end})
+
+
+@pytest.mark.parametrize(("place", "effect"), CAUSES)
+def test_lasting_cause_is_healed_and_located(place: Place, effect: str) -> None:
+    history = History(scenario := build_scenario(place, effect, Duration.LASTING))
+    outcome, log = history.run(), "\n".join(history.log)
+    assert outcome.has_struck == (place is not Place.NONE)
+    assert not is_wrong_blame(outcome) and not is_unhealed(scenario, outcome), log
+    assert outcome.avoided or not (scenario.is_node_faulty and effect in NAMED), log
+
+
+@pytest.mark.parametrize(("place", "effect"), [(Place.SERVICE, "refused"), (Place.LINK, "fabric-drops")])
+def test_outage_of_a_quarter_of_an_hour_is_survived(place: Place, effect: str) -> None:
+    history = History(build_scenario(place, effect, Duration.PASSING))
+    outcome = history.run()
+    assert (outcome.state, outcome.avoided) == ("Succeeded", ()), "\n".join(history.log)
+
+
+def test_outage_that_stays_fails_the_job_after_an_hour() -> None:
+    history = History(build_scenario(Place.SERVICE, "refused", Duration.LASTING))
+    outcome = history.run(wait_limit=7200, max_futile_restarts=float("inf"))
+    assert outcome.state == "Failed" and 3600 < outcome.seconds < 5000
