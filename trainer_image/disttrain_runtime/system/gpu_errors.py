@@ -39,6 +39,7 @@ class GpuError:
 
 _MAX_LINE = 600
 _CUDA = r"(?i:\bcuda (?:\w+ )?(?:error|failure)\b|Error \[CUDA\]|CUDA_ERROR_).{0,80}"
+_NCCL = r"(?:NCCL|nccl hit async error).*"
 _XID = r"\bXid \([\w:.]+\): "
 _KINDS = (
     GpuErrorKind(
@@ -78,20 +79,27 @@ _KINDS = (
         r"Error while creating shared memory segment|failed to extend /dev/shm/nccl",
         "/dev/shm is too small for NCCL. Raise spec.sharedMemory",
     ),
-    GpuErrorKind(FailureClass.CODE, r"Duplicate GPU detected", "give each rank the GPU of its LOCAL_RANK"),
+    GpuErrorKind(
+        FailureClass.CODE,
+        r"Duplicate GPU detected|Multiple Ranks are using the same GPU",
+        "give each rank the GPU of its LOCAL_RANK",
+    ),
     GpuErrorKind(
         FailureClass.NETWORK,  # NCCL also reports the loss of a peer as a system error or an internal error.
         r"ncclRemoteError|remote process exited|NCCL communicator was aborted|Watchdog caught collective operation"
-        r"|Connection closed by remote peer \S+<\d+>|NET/IB ?: Got completion|Socket recv failed while polling"
+        r"|NCCL operation timed out|Work timed out during finalize|collective timeout or exception"
+        r"|Aborting process on rank \d+ due to timeout|(?:nccl hit async error|NCCL Async Error): timeout"
+        r"|Connection closed by remote peer \S+<\d+>|NET/IB.*: Got (?:completion|CQE)|Socket recv failed while polling"
         r"|(?:\bsocket[A-Z]\w+|\bNet ?:|NET/Socket|Call to (?:recv|connect)).*"
         r"(?:Connection (?:refused|reset|timed out)|connection abort|Broken pipe|No route to host)",
     ),
-    GpuErrorKind(FailureClass.CODE, r"NCCL.*invalid (?:usage|argument)|ncclInvalid(?:Usage|Argument)"),
+    GpuErrorKind(FailureClass.CODE, rf"{_NCCL}invalid (?:usage|argument)|ncclInvalid(?:Usage|Argument)"),
     GpuErrorKind(
         FailureClass.DEVICE,
-        r"NCCL.*(?:unhandled (?:cuda|system)|internal) error|nccl(?:UnhandledCuda|System|Internal)Error",
+        rf"{_NCCL}(?:unhandled (?:cuda|system)|internal) error|nccl(?:UnhandledCuda|System|Internal)Error",
     ),
     GpuErrorKind(FailureClass.CODE, r"\bCUDA error: "),  # torch ends these messages with lines of general hints.
+    GpuErrorKind(FailureClass.DEVICE, r"Aborting process on rank \d+ due to "),
 )
 """The first kind that matches any line applies, so causes come before the errors that wrap or follow them."""
 _HARMLESS = re.compile(r"NCCL INFO|^\s+raise ")

@@ -28,6 +28,9 @@ SYSTEM = NCCL.format(
 )
 UNHANDLED = NCCL.format("unhandled cuda error", "ncclUnhandledCudaError: Call to CUDA function failed.")
 INTERNAL = NCCL.format("internal error", "ncclInternalError: Internal check failed.")
+DEFAULT_BACKEND = (
+    "NCCL AllReduce failed: unhandled system error (run with NCCL_DEBUG=INFO for details) \nNCCL Last Error: "
+)
 MESSAGES = {
     "Hardware": [
         ECC + HINTS,  # jade-hpc-gpu/jade-hpc-gpu.github.io#194
@@ -54,6 +57,7 @@ MESSAGES = {
         # ultralytics/ultralytics#24536
         "CUDA error: Invalid access of peer GPU memory over nvlink or a hardware error" + HINTS,
         "CUDA error: unspecified launch failure" + HINTS,
+        DEFAULT_BACKEND,
         SYSTEM + "Call to ibv_create_cq failed with error Cannot allocate memory",  # deepseek-ai/DeepEP#143
     ],
     "Network": [
@@ -63,6 +67,10 @@ MESSAGES = {
         # NVIDIA/nccl#1515
         SYSTEM + "socketStartConnect: Connect to 10.45.234.83<47527> failed : Software caused connection abort",
         SYSTEM + "NET/IB : Got completion from peer 10.0.35.1<49189> with error 4",  # NVIDIA/nccl-tests#252
+        DEFAULT_BACKEND + "socketProgress: Connection closed by remote peer node2<42830>",
+        DEFAULT_BACKEND + "NET/IB: Got CQE with error (devIndex=0, wr_id=1, qp_num=7)",
+        "NCCL operation timed out",
+        "Work timed out during finalize",
     ],
     "OutOfMemory": [OOM, "CUDA error: out of memory" + HINTS, UNHANDLED + "Cuda failure 2 'out of memory'"],
 }
@@ -114,6 +122,14 @@ def test_hardware_fault_explains_later_errors() -> None:
     error = TaskError("the trial pass failed")
     error.__cause__ = RuntimeError(ECC)
     assert classify_failure(error).failure_class == "Hardware" and is_device_lost(error)
+
+
+@pytest.mark.parametrize(
+    "cause", ["Duplicate GPU detected : rank 0 and rank 1", "Multiple Ranks are using the same GPU/Partition."]
+)
+def test_shared_gpu_gets_advice(cause: str) -> None:
+    message = f"Failed to initialize NCCL communicator: invalid usage \nNCCL Last Error: {cause}"
+    assert "the GPU of its LOCAL_RANK" in classify(format_traceback(message)).message
 
 
 def test_out_of_memory_gets_advice() -> None:

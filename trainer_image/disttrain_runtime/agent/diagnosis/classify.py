@@ -14,6 +14,7 @@ from disttrain_contract.exits import ExitCode, describe, from_signal
 from disttrain_contract.failures import FailureClass, is_uninformative
 from disttrain_contract.messages import Failure
 from disttrain_contract.sizes import format_size
+from disttrain_runtime.agent.diagnosis.aborts import Abort, find_abort
 from disttrain_runtime.agent.diagnosis.environment import explain_failure
 from disttrain_runtime.agent.diagnosis.torchrun import PEER_FAILURE, find_first_failure
 from disttrain_runtime.agent.diagnosis.tracebacks import ParsedTraceback, find_last_traceback, strip_progress_bars
@@ -45,6 +46,7 @@ _TRACKER_WARNING = re.compile(r"^.*UserWarning: resource_tracker: .*(\n +warning
 """The warning that Python's resource tracker writes to a rank's stderr after the rank has exited."""
 _SILENT_STATUSES = (-signal.SIGKILL, -signal.SIGTERM, -LAST_STACK_SIGNAL)
 """A process prints nothing when these signals end it, so its stderr is unrelated to the exit."""
+_ABORTED = from_signal(signal.SIGABRT)
 _RESOURCE_ERRNOS = frozenset({errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 """Resource limits that may be temporary, so they must not fail the job for good."""
 _SHELL_NOT_EXECUTABLE = 126
@@ -123,7 +125,8 @@ def _build_hidden_failure(rank_exit: RankExit) -> Failure:
     was_killed = rank_exit.program_state == ExitState.RUNNING
     if was_killed and rank_exit.oom_kills:
         return _build_oom_failure(rank_exit, FAILED, "")
-    if not was_killed and (trace := find_last_traceback(strip_progress_bars(rank_exit.stderr))):
+    trace = find_last_traceback(strip_progress_bars(rank_exit.stderr))
+    if find_abort(rank_exit.stderr) if was_killed else trace:
         return explain_failure(_infer_failure(replace(rank_exit, status=FAILED), trace))
     kind, event = (FailureClass.SIGNAL, "was killed") if was_killed else (FailureClass.CODE, "failed")
     return _build_failure(rank_exit, FAILED, kind, f"the training process {event}, although its shell exited with 0")
@@ -152,8 +155,10 @@ def _infer_failure(rank_exit: RankExit, trace: ParsedTraceback | None) -> Failur
     if trace is not None and _LIGHTNING_SIZE.search(trace.message):
         return _build_failure(rank_exit, int(ExitCode.USER_ERROR), FailureClass.LAUNCH, trace.message + _SIZE_FIX, text)
     last_line = trace.message if trace else "" if rank_exit.status in _SILENT_STATUSES else _last_line(rank_exit.stderr)
+    if (abort := _find_own_abort(rank_exit, trace)) is not None:
+        last_line = abort.reason
     kind = _infer_class(rank_exit, code, last_line)
-    if (gpu := _find_gpu_error(rank_exit, trace, last_line)) is not None:
+    if (gpu := _find_gpu_error(rank_exit, trace, abort, last_line)) is not None:
         return _build_failure(rank_exit, code, gpu.kind.failure_class, gpu.message, text)
     message = f"{describe(code)}: {last_line}" if last_line and (trace is None or rank_exit.status < 0) else last_line
     cause = find_external_cause(trace.chain) if trace is not None and kind is FailureClass.CODE else ""
@@ -163,14 +168,21 @@ def _infer_failure(rank_exit: RankExit, trace: ParsedTraceback | None) -> Failur
     return replace(failure, is_inconclusive=is_uninformative(last_line))
 
 
-def _find_gpu_error(rank_exit: RankExit, trace: ParsedTraceback | None, last_line: str) -> GpuError | None:
+def _find_own_abort(rank_exit: RankExit, trace: ParsedTraceback | None) -> Abort | None:
+    """Return the abort that ended the program, whose exit code a shell may have replaced, but not one of a helper."""
+    has_raised = trace is not None and trace.message != "Aborted" and rank_exit.program_state != ExitState.RUNNING
+    is_possible = _exit_code(rank_exit.status) == _ABORTED or (rank_exit.status > 0 and not has_raised)
+    return find_abort(rank_exit.stderr) if is_possible else None
+
+
+def _find_gpu_error(
+    rank_exit: RankExit, trace: ParsedTraceback | None, abort: Abort | None, last_line: str
+) -> GpuError | None:
     """Return the GPU error that ended the program, but none that it has logged and survived."""
     if rank_exit.status in _SILENT_STATUSES:
         return None
-    last = find_gpu_error(trace.full_message if trace else last_line)
-    is_aborted = _exit_code(rank_exit.status) == from_signal(signal.SIGABRT)
-    if is_aborted:  # torch's NCCL watchdog ends the process with an uncaught C++ exception.
-        last = find_gpu_error(rank_exit.stderr.partition("terminate called")[2]) or last
+    last = find_gpu_error(abort.text if abort else "") or find_gpu_error(trace.full_message if trace else last_line)
+    is_aborted = abort is not None or _exit_code(rank_exit.status) == _ABORTED
     if last is not None and last.kind.is_sticky:
         return last
     if last is None and trace is not None and not is_aborted and not PEER_FAILURE.search(last_line):

@@ -11,7 +11,8 @@ import signal
 from dataclasses import dataclass
 
 from disttrain_contract.failures import FailureClass
-from disttrain_runtime.agent.diagnosis.tracebacks import ParsedTraceback, parse_tracebacks
+from disttrain_runtime.agent.diagnosis.aborts import find_abort
+from disttrain_runtime.agent.diagnosis.tracebacks import parse_tracebacks
 from disttrain_runtime.errors import GLOO_CLOSED_AFTER_TIMEOUT, NCCL_PEER_FAILURE_TEXTS
 from disttrain_runtime.system.exception_chain import HEADER
 from disttrain_runtime.system.gpu_errors import find_gpu_error
@@ -64,16 +65,24 @@ def find_first_failure(stderr: str) -> FirstFailure | None:
         for source, part in _group_by_rank(lines, rank)
         if (traces := parse_tracebacks("\n".join(part)))
     ]
+    causes = [(source, trace) for source, trace in matches if not _is_peer_failure(trace.full_message, trace.message)]
+    output = "\n".join(lines)
+    if (abort := find_abort(output)) is not None:
+        # A traceback without a prefix has been handled, unless a rank has exited as it does after an exception.
+        has_raised = status == _EXCEPTION or any(map(_RANK_PREFIX.match, lines))
+        is_secondary = status == _EXCEPTION and _is_peer_failure(abort.text, abort.reason)
+        if not (causes and has_raised) and not is_secondary:
+            return FirstFailure(-signal.SIGABRT, output, rank if abort.rank is None else abort.rank)
     if not matches:
-        return FirstFailure(status, "\n".join(lines), rank)
-    source, trace = next(((source, t) for source, t in reversed(matches) if not _is_peer_failure(t)), matches[-1])
+        return FirstFailure(status, output, rank)
+    source, trace = (causes or matches)[-1]
     return FirstFailure(_EXCEPTION, trace.chain, source)
 
 
-def _is_peer_failure(trace: ParsedTraceback) -> bool:
-    if (gpu := find_gpu_error(trace.full_message)) is not None:
+def _is_peer_failure(message: str, first_line: str) -> bool:
+    if (gpu := find_gpu_error(message)) is not None:
         return gpu.kind.failure_class in (FailureClass.NETWORK, FailureClass.DEVICE)
-    return PEER_FAILURE.search(trace.message) is not None
+    return PEER_FAILURE.search(first_line) is not None
 
 
 def _group_by_rank(lines: list[str], first: int) -> list[tuple[int, list[str]]]:

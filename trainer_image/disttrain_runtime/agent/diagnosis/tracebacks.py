@@ -15,7 +15,7 @@ _OPEN_LINE = re.compile(
     r".*?((?:\[(?:default|rank)?\d+\]: ?)*(?:  \+ Exception Group )?Traceback \(most recent call last\):)$",
     re.MULTILINE,
 )
-_NCCL_DETAILS = re.compile(r"(?:\nnccl[A-Z]\w+: .*)?(?:\nLast error:\n.*)?")
+_NCCL_DETAILS = re.compile(r"(?:\nnccl[A-Z]\w+: .*)?(?:\nLast error:\n.*|\nNCCL Last Error:.*)?")
 """The further lines of an NCCL error's message, which have its cause."""
 _CHECKPOINT_ERROR = "CheckpointException ranks:"
 """torch's distributed checkpoint follows this line with the tracebacks of the ranks that have failed."""

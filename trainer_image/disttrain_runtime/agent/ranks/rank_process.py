@@ -31,7 +31,8 @@ _MAX_DRAIN_BYTES = 1024 * 1024
 The rank's own output fits in the 64 KiB pipe buffer. The limit keeps an orphan that still writes from blocking the
 agent.
 """
-STDERR_TAIL_BYTES = 32 * 1024
+STDERR_TAIL_BYTES = 64 * 1024
+"""The reason for an abort comes before faulthandler's output, which has up to 100 frames for each thread."""
 
 
 @dataclass(frozen=True, slots=True)
