@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from tests.support.gpu.jobs import PROGRAMS, USES_REAL_GPUS, build_gpu_environment, simulator_only
-from tests.support.harness.local_run import OUT, SCRIPTS, LocalRun, build_environment, reference_digests
+from tests.support.harness.local_run import ONE_POD, OUT, SCRIPTS, LocalRun, build_environment, reference_digests
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 real_only = pytest.mark.skipif(not USES_REAL_GPUS, reason="the simulated GPU has no graphs and no speed")
@@ -29,6 +29,7 @@ def run_check(case, folder):
         "early_writers",
         "missing_guard",
         "full_device",
+        "offloaded_memory",
         pytest.param("missing_wait", marks=simulator_only),
         pytest.param("waits_in_the_pause", marks=simulator_only),
         pytest.param("graph_capture", marks=real_only),
@@ -43,6 +44,12 @@ def test_pause_is_reported(tmp_path, record_testsuite_property):
     record_testsuite_property(
         "pause of a snapshot of 1 GB", run_check("pause", tmp_path).partition("PAUSE ")[2].strip()
     )
+
+
+def test_empty_cache_does_not_wait_for_peer(gpus):
+    run = gpus.run("held_copier", snapshot_steps=1, timeout=90, **ONE_POD)
+    assert set(re.findall(r"HELD (\w+)", run.log)) == {"fetch", "write"}
+    assert "recovery" not in run.status or not run.status["recovery"].get("count")
 
 
 def test_job_recovers_from_a_background_copy(tmp_path):

@@ -178,7 +178,7 @@ def open_rank(device: torch.device, *, fetch_bytes: int = 64 * 1024) -> Iterator
         ),
         (BackgroundCopy, "note_chunk", lambda copy: (gate.pass_point(), note_chunk(copy))),
         (BackgroundCopy, "release", lambda copy: (release(copy), gate.end())),
-        (BackgroundCopy, "_wait", lambda *args: (gate.open(), wait(*args))),
+        (BackgroundCopy, "_wait", lambda *args, **options: (gate.open(), wait(*args, **options))),
     ]
     with ExitStack() as stack:
         stack.callback(lambda: list(map(os.close, files)))

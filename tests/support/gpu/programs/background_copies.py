@@ -3,6 +3,7 @@
 import statistics
 import sys
 import time
+import weakref
 from unittest.mock import patch
 
 import torch
@@ -57,6 +58,24 @@ def check_full_device():
             rank.train()
             rank.sync()
         assert rank.snapshots.latest.step == 4 and "free memory" in rank.snapshots.describe().blocking_reason
+
+
+def check_offloaded_memory():
+    """The copy takes several times as long as `empty_cache` waits for a thread that stands still."""
+    with open_rank(DEVICE) as rank:
+        rank.train()
+        rank.sync()
+        rank.train()
+        rank.snapshots.finish_copy()
+        with patch.object(rank.gate, "pass_point", lambda: time.sleep(0.3)):
+            rank.sync()
+            state = rank.optimizer.state[rank.model.embedding.weight]
+            storage = weakref.ref(state["momentum_buffer"].untyped_storage())
+            state["momentum_buffer"] = state["momentum_buffer"].cpu()
+            assert storage() is not None
+            torch.get_device_module().empty_cache()
+            del rank.gate.state
+            assert storage() is None
 
 
 def check_graph_capture():

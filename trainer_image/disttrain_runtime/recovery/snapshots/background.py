@@ -90,8 +90,8 @@ class BackgroundCopy:
             stack.callback(add_update_listener(AfterUpdate.SNAPSHOT, lambda _: self._may_check.set()))
             stack.enter_context(_FREE.apply(self._resize_storage))
             if device.type == "cuda":
-                stack.enter_context(_RELEASE.apply(self._call_after_end))
-                stack.enter_context(_CAPTURE.apply(self._call_after_end))
+                stack.enter_context(_RELEASE.apply(self._empty_cache))
+                stack.enter_context(_CAPTURE.apply(self._begin_capture))
             self._thread = BackgroundTransfer([lambda: self._run(write)])
             self._exit = stack.pop_all()
 
@@ -131,11 +131,22 @@ class BackgroundCopy:
             self.wait_for_release()
         return resize(storage, *args, **kwargs)
 
-    def _call_after_end(self, function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Wait, because the thread holds the old memory of offloaded state, and its calls would break a capture."""
+    def _empty_cache(self, empty_cache: Callable[[], None]) -> None:
+        """Wait while this rank's copy advances, because the thread holds the old memory of offloaded state.
+
+        A thread that stands still waits for that of a peer, which CUDA may hold behind a collective that needs this
+        rank. Any rank may call `empty_cache` alone, so the call then goes on without that memory.
+        """
+        self._wait(self._ended, needs_progress=True)
+        if self._ended.is_set():
+            self._thread.join()  # Its references last until then.
+        empty_cache()
+
+    def _begin_capture(self, begin: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Wait for the end of the thread, because its calls would break the capture."""
         self._wait(self._ended)
-        self._thread.join()  # Its references last until then.
-        return function(*args, **kwargs)
+        self._thread.join()
+        return begin(*args, **kwargs)
 
     def wait_for_release(self) -> None:
         """Wait until the live tensors may change. Raises the error with which the thread has ended, if any."""
@@ -143,19 +154,21 @@ class BackgroundCopy:
         if self._ended.is_set() and os.getpid() == self._pid:
             self._thread.finish()
 
-    def _wait(self, event: threading.Event, timeout: float = math.inf) -> None:
+    def _wait(self, event: threading.Event, timeout: float = math.inf, *, needs_progress: bool = False) -> None:
         if not event.is_set() and os.getpid() == self._pid:  # A forked process does not have the thread.
             self._may_check.set()
             began = time.monotonic()
-            TIMER.run(Part.WAIT, self._signal_until, event, began + timeout)
+            TIMER.run(Part.WAIT, self._signal_until, event, began + timeout, needs_progress)
             self.waited_seconds += time.monotonic() - began
 
-    def _signal_until(self, event: threading.Event, deadline: float) -> None:
+    def _signal_until(self, event: threading.Event, deadline: float, needs_progress: bool) -> None:
         phase, signaled, has_signaled = self._heartbeat.phase, self._num_chunks, False
         while not event.wait(_SIGNAL_SECONDS) and time.monotonic() < deadline:
             if signaled != self._num_chunks:
                 signaled, has_signaled = self._num_chunks, True
                 self._heartbeat.enter(Phase.STATE_TRANSFER)
+            elif needs_progress:
+                break
         if has_signaled:
             self._heartbeat.enter(phase)
 
