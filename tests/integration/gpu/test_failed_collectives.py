@@ -28,7 +28,8 @@ def test_no_snapshot_follows_a_failed_collective(gpus, program):
 @pytest.mark.more
 def test_ranks_that_the_watchdog_ends_recover_from_memory(gpus):
     run = gpus.run("own_loop", "deadlock:1:27 short-timeout", snapshot_steps=5, **ONE_POD)
-    assert "Watchdog caught collective operation timeout" in run.log
+    assert "due to timeout - timeout watchdog detected operation timeout" in run.log
+    assert run.status["recovery"]["last"]["class"] in ("Network", "Hang")
     assert list_restored_snapshots(run.log) == [25]
     assert parse_results(run.log) == parse_results(gpus.run_undisturbed("own_loop"))
 

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 import copy
 import io
+import itertools
 import os
 import signal
+import subprocess
+import sys
 import threading
+import time
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -16,13 +21,16 @@ from torch import nn
 from torch.distributed import checkpoint
 from torch.distributed.fsdp import fully_shard
 
+from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
 from disttrain_runtime.distributed.group import find_backend_error
 from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT
-from tests.support.gpu.jobs import simulator_only
+from tests.support.gpu.jobs import build_gpu_environment, simulator_only
+from tests.support.harness.local_run import build_environment
 
 pytestmark = [pytest.mark.torch, pytest.mark.more, simulator_only]
 
 GPU = "simgpu"
+WAITS = itertools.count()
 
 
 def train(device, wrap=None):
@@ -171,6 +179,66 @@ def check_failed_collective_blocks_events_and_is_recorded():
     os._exit(0)
 
 
+def observe_wait(operation):
+    """Let rank 1 join an operation late, and return whether rank 0 spins and its other threads answer meanwhile."""
+    pids = [None, None]
+    dist.all_gather_object(pids, os.getpid())
+    request, answer, state = (Path(f"{name}-{next(WAITS)}") for name in ("request", "answer", "state"))
+    if dist.get_rank() == 1:
+        time.sleep(1)
+        request.touch()
+        time.sleep(1)
+        states = set()
+        for _ in range(20):  # The thread may be waiting for the GIL at any one moment.
+            states.add(Path(f"/proc/{pids[0]}/stat").read_text().rpartition(") ")[2][0])
+            time.sleep(0.003)
+        state.write_text(f"{'spins' if 'R' in states else 'sleeps'}, {'answers' if answer.exists() else 'is silent'}")
+        operation()
+    else:
+        threading.Thread(target=answer_request, args=(request, answer), daemon=True).start()
+        operation()
+    return state.read_text()
+
+
+def answer_request(request, answer):
+    while not request.exists():
+        time.sleep(0.01)
+    answer.touch()
+
+
+def reduce_one():
+    dist.all_reduce(value := torch.ones(1, device=GPU))
+    assert value.item() == 2
+
+
+def receive_from_rank_one():
+    (dist.send if dist.get_rank() == 1 else dist.recv)(torch.ones(1, device=GPU), 1 - dist.get_rank())
+
+
+def wait_behind_failed_collective():
+    """Block rank 0 until its watchdog aborts the communicator, which rank 1 does not affect."""
+    if dist.get_rank() == 0:
+        os.environ.update(
+            TORCH_NCCL_ASYNC_ERROR_HANDLING="1", SIMGPU_WATCHDOG_SECONDS="4", SIMGPU_TEARDOWN_SECONDS="99"
+        )
+        device = torch.device(GPU, 0)
+        backend = torch.simgpu.nccl.StrictBackend(dist.HashStore(), 0, 1, dist.default_pg_timeout, device)
+        backend.fail("the link is down")
+        torch.simgpu.synchronize()
+        backend.shutdown()
+
+
+def check_waits_spin():
+    for operation in (reduce_one, wait_behind_failed_collective):
+        assert observe_wait(operation) == "spins, answers"
+
+
+def check_waits_can_hold_the_gil():
+    os.environ["SIMGPU_HOLD_GIL"] = "1"
+    for operation in (reduce_one, receive_from_rank_one, wait_behind_failed_collective):
+        assert observe_wait(operation) == "spins, is silent"
+
+
 def check_connect_takes_configured_time():
     os.environ["SIMGPU_CONNECT_SECONDS"] = "35"
     with mock.patch("time.sleep") as sleep:
@@ -196,3 +264,28 @@ def run_check(check, folder):
 @pytest.mark.parametrize("check", [value for name, value in globals().items() if name.startswith("check_")])
 def test_simulator(call_on_gpus, check, tmp_path):
     call_on_gpus(run_check, check, tmp_path)
+
+
+LOSE_PEER = """
+import os, torch, torch.distributed as dist
+rank = int(os.environ["LOCAL_RANK"])
+torch.accelerator.set_device_index(rank)
+dist.init_process_group("nccl", store=dist.FileStore("store"), rank=rank, world_size=2)
+dist.barrier()
+if rank == 1:
+    os._exit(0)
+dist.barrier()
+"""
+
+
+@pytest.mark.parametrize("holds_gil", ["0", "1"])
+def test_watchdog_aborts_rank_that_has_lost_its_peer(tmp_path, holds_gil):
+    env = build_environment(build_gpu_environment()) | {"PYTHONFAULTHANDLER": "1", "SIMGPU_HOLD_GIL": holds_gil}
+    command = [sys.executable, "-c", LOSE_PEER]
+    with subprocess.Popen(command, env=env | {"LOCAL_RANK": "1"}, cwd=tmp_path):
+        rank = subprocess.run(
+            command, env=env | {"LOCAL_RANK": "0"}, cwd=tmp_path, capture_output=True, text=True, timeout=DEADLINE
+        )
+    assert rank.returncode == -signal.SIGABRT and "Fatal Python error: Aborted" in rank.stderr
+    failure = classify_exit(RankExit(rank=0, local_rank=0, status=rank.returncode, stderr=rank.stderr))
+    assert failure.failure_class == "Network" and failure.message.startswith("Aborting process on rank 0 due to error")

@@ -1,8 +1,13 @@
-"""`torch.simgpu`: the part of `torch.cuda` that torch, disttrain and the frameworks call."""
+"""`torch.simgpu`: the part of `torch.cuda` that torch, disttrain and the frameworks call.
+
+A wait for the device spins, as CUDA's does. With SIMGPU_HOLD_GIL=1 it also holds the GIL, as the launch of a compiled
+kernel does when the queue is full. Neither other Python threads nor Python's signal handlers run until it ends.
+"""
 
 import collections
 import contextlib
 import ctypes
+import math
 import os
 import sys
 import time
@@ -10,8 +15,12 @@ import time
 import torch
 
 NAME = "simgpu"
-_stuck = set()
-"""The communicators with a collective that will never end. Waits for the device block until they are aborted."""
+_SPIN_SECONDS = 0.002
+_stuck = {}
+"""The communicators with a collective that will never end, each with the time at which its watchdog acts.
+
+Waits for the device block until they are aborted.
+"""
 host_waits = collections.Counter()
 """How often each line outside torch has made the host wait for the device."""
 _initialized_pid = None
@@ -32,11 +41,31 @@ def _wait_for_device():
     if frame:
         host_waits[f"{frame.f_globals.get('__name__')}:{frame.f_lineno}"] += 1
     while _stuck:
-        time.sleep(0.01)
+        if holds_gil():  # The simulated watchdog is a Python thread, so it gets the GIL when its time has come.
+            _library_with_gil.simgpu_spin(min(_stuck.values(), default=0) - time.monotonic())
+        spin()
 
 
-def set_stuck(communicator, is_stuck):
-    (_stuck.add if is_stuck else _stuck.discard)(communicator)
+def holds_gil():
+    return os.environ.get("SIMGPU_HOLD_GIL") == "1"
+
+
+def spin():
+    """Use the CPU for a moment, without the GIL."""
+    _library.simgpu_spin(_SPIN_SECONDS)
+
+
+def spin_with_gil(is_done):
+    """Hold the GIL until a native function returns True. The loop has no bytecode, between which Python switches."""
+    collections.deque(map(_library_with_gil.simgpu_spin, iter(is_done, True)), maxlen=0)  # False means 0 seconds.
+
+
+def set_stuck(communicator, is_stuck, watchdog_at=math.inf):
+    """Block or release the waits for the device. `watchdog_at` is a reading of `time.monotonic`."""
+    if is_stuck:
+        _stuck.setdefault(communicator, watchdog_at)
+    else:
+        _stuck.pop(communicator, None)
     _library.simgpu_set_blocked(bool(_stuck))
 
 
@@ -176,6 +205,8 @@ get_amp_supported_dtype = _constant([torch.float16, torch.bfloat16])
 
 torch.utils.rename_privateuse1_backend(NAME)
 _library = ctypes.CDLL(os.environ["SIMGPU_HOME"] + "/device.so")
+_library_with_gil = ctypes.PyDLL(_library._name)
+_library.simgpu_spin.argtypes = _library_with_gil.simgpu_spin.argtypes = [ctypes.c_double]
 _library.simgpu_start(device_count(), _wait_for_device)
 torch._register_device_module(NAME, sys.modules[__name__])
 torch.utils.generate_methods_for_privateuse1_backend(for_storage=True)

@@ -3,17 +3,19 @@
 - Its constructor connects and binds the device of LOCAL_RANK, as in torch 2.15. Tensors must be dense and on it.
 - Operations run in order. Tags are ignored, and a send waits for its receive unless they are batched.
 - A failed operation raises nothing and leaves arbitrary data. The next wait for the device blocks until `abort`.
-- Unless TORCH_NCCL_ASYNC_ERROR_HANDLING is 0, a watchdog then aborts the communicator, and later ends the process.
-  In between, the program can read that data, and new operations raise.
+- Unless TORCH_NCCL_ASYNC_ERROR_HANDLING is 0, a watchdog then aborts the communicator, and later the process, with the
+  message of torch 2.15. In between, the program can read that data, and new operations raise.
 
 SIMGPU_CONNECT_SECONDS makes connecting slow. SIMGPU_WATCHDOG_SECONDS is the time from a failure to the abort, and
 SIMGPU_TEARDOWN_SECONDS the time from there to the end of the process.
 """
 
 import atexit
+import math
 import os
 import queue
 import random
+import resource
 import threading
 import time
 from pathlib import Path
@@ -25,12 +27,10 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 import simgpu
 
-_TERMINATION = (
-    "terminate called after throwing an instance of 'c10::DistBackendError'\n"
-    "  what():  Process group watchdog thread terminated with exception: "
-)
-_TIMEOUT_ERROR = "Watchdog caught collective operation timeout"
-_REMOTE_ERROR = "NCCL error: remote process exited or there was a network error"
+_TIMEOUT_ERROR = "timeout - timeout watchdog detected operation timeout"
+_REMOTE_ERROR = "error - nccl hit async error: remote process exited or there was a network error"
+_SLEEP_SECONDS = 0.05
+"""A wait for a peer sleeps for this long before it spins, because the ranks of a test share few cores."""
 operation_hooks = []
 """Functions that are called while each operation is under way, so that a test can inject a fault there."""
 
@@ -57,8 +57,11 @@ class Work(c10d.Work):
 
     def wait(self, timeout=None):
         """Deliver the result, so that code which forgets to wait reads old values."""
-        while not self.done.wait(0.01) and not self.backend.aborted:
-            pass
+        self.done.wait(0 if self.backend.aborted else _SLEEP_SECONDS)
+        while not self.done.is_set() and not self.backend.aborted:
+            if simgpu.holds_gil() and (pending := self.backend.pending) is not None:
+                simgpu.spin_with_gil(pending.is_completed)
+            simgpu.spin()
         staged = self.staged
         self.staged = []
         for output, value in zip(self.outputs, staged, strict=False):
@@ -105,6 +108,8 @@ class StrictBackend(c10d.Backend):
         self._timeout = timeout
         self._has_failed = False
         self.aborted = False
+        self.pending = None
+        """The operation of gloo for which the thread waits. It completes without the GIL."""
         self._count = 0
         self._batch = None
         self._queue = queue.SimpleQueue()
@@ -179,18 +184,22 @@ class StrictBackend(c10d.Backend):
         with _lock:
             self._has_failed = True
             if not self.aborted:
-                simgpu.set_stuck(self, True)
+                delay = float(os.environ.get("SIMGPU_WATCHDOG_SECONDS", 0.1)) if self._has_watchdog else math.inf
+                watchdog_at = time.monotonic() + delay
+                simgpu.set_stuck(self, True, watchdog_at)
                 if self._has_watchdog:
-                    threading.Thread(target=self._tear_down, args=(reason,), daemon=True).start()
+                    threading.Thread(target=self._tear_down, args=(reason, watchdog_at), daemon=True).start()
 
-    def _tear_down(self, reason):
-        time.sleep(float(os.environ.get("SIMGPU_WATCHDOG_SECONDS", 0.1)))
+    def _tear_down(self, reason, begins_at):
+        time.sleep(max(0, begins_at - time.monotonic()))
         if seconds := float(os.environ.get("SIMGPU_TEARDOWN_SECONDS", 0)):
             self.abort()
             time.sleep(seconds)
         error = _TIMEOUT_ERROR if "Timed out" in reason else _REMOTE_ERROR
-        os.write(2, f"{_TERMINATION}{error}\n".encode())
-        os._exit(134)  # The code of SIGABRT, without a core dump.
+        prefix = f"[E{time.strftime('%m%d %H:%M:%S')} ProcessGroupNCCL.cpp:1] [TC][rank={self.rank()}][name=0]"
+        os.write(2, f"{prefix} Aborting process on rank {self.rank()} due to {error}\n".encode())
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        os.abort()
 
     def abort(self):
         with _lock:
@@ -226,7 +235,7 @@ class StrictBackend(c10d.Backend):
 
     def _submit(self, starts, outputs, staged, is_collective=True):
         if self.aborted:
-            raise dist.DistBackendError("NCCL communicator was aborted")
+            raise dist.DistBackendError("NCCL communicator was aborted after a previous error")
         if self._batch is not None:
             for collected, added in zip(self._batch, (starts, outputs, staged), strict=True):
                 collected.extend(added)
@@ -243,9 +252,12 @@ class StrictBackend(c10d.Backend):
                 for pending in [start(gloo) for start in starts if not self._has_failed]:
                     for hook in operation_hooks:
                         hook()
+                    self.pending = pending  # No call may follow before the wait, which alone completes a receive.
                     pending.wait()
+                    self.pending = None
                 work.succeeded = not self._has_failed
             except Exception as error:
+                self.pending = None
                 self.fail(str(error)[:200])
             work.done.set()
 
