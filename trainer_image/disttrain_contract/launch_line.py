@@ -163,7 +163,7 @@ def _find_call_problem(call: LauncherCall, run: RunConfig, workers: int) -> str 
             return f"with --{call.own_option}, {problem}. Write `{call.corrected}`, which takes its size from the spec"
         if run.instrumentation == InstrumentationLevel.NONE:
             return f"without instrumentation, {problem}. Remove spec.instrumentation, or start the script with torchrun"
-    if run.instrumentation != InstrumentationLevel.NONE or workers == 1:
+    if (run.instrumentation != InstrumentationLevel.NONE and not call.own_option) or workers == 1:
         return None
     # The launcher really runs, so its own options must be right.
     if call.name == "accelerate launch" and not call.has_nodes:
@@ -173,9 +173,11 @@ def _find_call_problem(call: LauncherCall, run: RunConfig, workers: int) -> str 
             "--main_process_ip=$MASTER_ADDR --main_process_port=$MASTER_PORT` and --num_processes"
         )
     if call.address and "$" not in call.address:
+        cause = f"with --{call.own_option}" if call.own_option else "without instrumentation"
+        setting = "that option" if call.own_option else "spec.instrumentation"
         return (
-            f"without instrumentation, {call.name} would wait for {call.address}, which is not the address of this "
-            "job's first worker. Use $MASTER_ADDR and $MASTER_PORT, or remove spec.instrumentation"
+            f"{cause}, {call.name} would wait for {call.address}, which is not the address of this job's first worker. "
+            f"Use $MASTER_ADDR and $MASTER_PORT, or remove {setting}"
         )
     return None
 

@@ -31,9 +31,11 @@ _GROUP_OPTIONS = frozenset(
 _VALUE_OPTIONS = _GROUP_OPTIONS | {
     "max_restarts", "monitor_interval", "start_method", "event_log_handler", "role", "log_dir", "redirects", "tee",
     "log_line_prefix_template", "local_ranks_filter", "duplicate_stdout_filters", "duplicate_stderr_filters",
-    "logs_specs", "numa_binding", "signals_to_handle", "shutdown_timeout",
+    "logs_specs", "numa_binding", "signals_to_handle", "shutdown_timeout", "exit_barrier_timeout", "print_completion",
 }  # fmt: skip
-_FLAGS = frozenset({"standalone", "module", "no_python", "run_path", "use_env"})
+_FLAGS = frozenset({"standalone", "module", "no_python", "run_path", "use_env", "virtual_local_rank"})
+_OWN_OPTIONS = frozenset({"print_completion", "virtual_local_rank"})
+"""The options that only torchrun itself can carry out."""
 _SHORT_OPTIONS = {
     "-m": "module",
     "-r": "redirects",
@@ -167,6 +169,7 @@ def _parse_torchrun(name: str, arguments: list[str], environment: Mapping[str, s
     written, kept, rest = _read_options(arguments, _VALUE_OPTIONS, _FLAGS, _GROUP_OPTIONS | {"standalone"})
     options |= written
     flags = {flag for flag in _FLAGS if options.get(flag, "0") != "0"}
+    own_option = min(_OWN_OPTIONS & (flags | (written.keys() - _FLAGS)), default="")
     nodes = _NODES.fullmatch("1" if "standalone" in flags else options.get("nnodes", ""))
     local_rank = ["--local-rank=$(LOCAL_RANK)"] if name == _LEGACY_MODULE and "use_env" not in flags else []
     program = (*(["-m"] if "module" in flags else []), *rest[:1], *local_rank, *rest[1:])
@@ -178,10 +181,11 @@ def _parse_torchrun(name: str, arguments: list[str], environment: Mapping[str, s
             processes=_parse_count(options.get("nproc_per_node", "")),
         ),
         corrected=format_line([*(["torchrun"] if name == "torchrun" else ["python", "-m", name]), *kept, *rest]),
-        program=program if _is_program(rest) else (),
+        program=program if _is_program(rest) and not own_option else (),
         uses_python="no_python" not in flags,
         address=options.get("rdzv_endpoint") or options.get("master_addr", ""),
         has_nodes="nnodes" in options,
+        own_option=own_option,
     )
 
 

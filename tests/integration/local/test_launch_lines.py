@@ -151,6 +151,16 @@ def test_carried_over_lines_form_one_group_each(tmp_path: Path) -> None:
 
 @pytest.mark.more
 @pytest.mark.torch
+def test_virtual_local_rank_is_carried_out(tmp_path: Path) -> None:
+    script = COUNT.replace("sys.argv[1:]", "os.environ[name] for name in ('LOCAL_RANK', 'CUDA_VISIBLE_DEVICES')")
+    command = shell("unset CUDA_VISIBLE_DEVICES; torchrun --virtual-local-rank train.py")
+    status, log = run_to_end(tmp_path, command, "import os" + script, processesPerWorker=2)
+    assert (status["state"], status["incarnation"]) == ("Succeeded", 1)
+    assert list_results(log) == sorted(f"0 {rank % 2} {rank} of 4" for rank in range(4))
+
+
+@pytest.mark.more
+@pytest.mark.torch
 def test_default_trainer_averages_gradients_on_cpu(tmp_path: Path) -> None:
     script = (SCRIPTS / "hf_trainer.py").read_text().replace("use_cpu=True", 'ddp_backend="gloo"')
     assert "ddp_backend" in script

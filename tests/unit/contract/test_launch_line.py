@@ -202,3 +202,10 @@ def test_line_that_reads_files_must_run_again(text: str, expected: bool) -> None
 def test_deepspeed_options(arguments: str, program: str, processes: int | None) -> None:
     (call,) = read_launch_line(["deepspeed", *arguments.split()]).launchers
     assert (" ".join(call.program), call.size.processes) == (program, processes)
+
+
+def test_torchrun_that_really_runs_needs_address_of_job() -> None:
+    command = ["torchrun", "--rdzv-endpoint=old-master:29400", "--virtual-local-rank", "a.py"]
+    problem = find_spec_problem({"command": command, "workers": 2})
+    assert problem and problem.startswith("with --virtual_local_rank, torchrun would wait for old-master:29400")
+    assert find_spec_problem({"command": command, "workers": 1}) is None

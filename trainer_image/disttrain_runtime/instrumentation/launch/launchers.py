@@ -108,6 +108,7 @@ def _describe_launch_config(config: Any, argv: Sequence[str]) -> LauncherCall:
         name="torchrun",
         size=LaunchSize(min_nodes=low, max_nodes=high, processes=config.nproc_per_node),
         corrected=format_line(["torchrun", *(argv[2:] if argv[1:2] == ["-u"] else ["--no-python", *argv])]),
+        own_option="virtual_local_rank" if getattr(config, "virtual_local_rank", False) else "",
     )
 
 
@@ -161,7 +162,7 @@ def _hand_over(call: LauncherCall, argv: Sequence[str], environment: Mapping[str
         outputs=(os.fstat(1).st_ino, os.fstat(2).st_ino),
     )
     code = None
-    if not is_helper():
+    if not is_helper() and not call.own_option:
         with protocol.send_to_agent(request) as connection:
             code = _wait_for_ranks(connection)
     if code is None:
