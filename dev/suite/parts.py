@@ -161,6 +161,7 @@ _CLIENTS = Selection(
         f"{_LOCAL[0]}/test_protect.py::test_kills_in_and_after_the_block",
     )
 )
+_INSTALLED_TORCH = Selection(("tests/integration/runtime/test_installed_torch.py",), options=_SERIAL)
 _TASKS = Selection((*_GLOO, "tests/unit/runtime/distributed"), _CI)
 
 _ALL_PARTS = {
@@ -169,8 +170,8 @@ _ALL_PARTS = {
     "gloo": Part([Selection(_GLOO, _ALL)]),
     "local": Part([Selection(_LOCAL, _ALL)]),
     "gpu": Part([Selection(_GPU, _ALL)]),
-    "oldest-torch": Part([_CLIENTS], stack=_use_torch("2.8")),
-    "newest-torch": Part([_CLIENTS, *_select_quick(_GLOO)], stack=_use_torch("2.16")),
+    "oldest-torch": Part([_INSTALLED_TORCH, _CLIENTS], stack=_use_torch("2.8")),
+    "newest-torch": Part([_INSTALLED_TORCH, _CLIENTS, *_select_quick(_GLOO)], stack=_use_torch("2.16")),
     "server": Part([Selection(_SERVER, _ALL, ("--dist=loadgroup",))], "server"),
     "cluster": Part(_select_cluster(_ALL), "cluster"),
 }
