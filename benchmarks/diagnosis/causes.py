@@ -25,8 +25,8 @@ class Place(StrEnum):
 class Duration(StrEnum):
     """How the cause behaves over time."""
 
-    LASTING = "lasting"
-    PASSING = "passing"
+    PERMANENT = "permanent"
+    TRANSIENT = "transient"
     """It ends by itself, after between 5 s and 20 minutes."""
     INTERMITTENT = "intermittent"
     """It stays, but strikes only every 10 to 100 steps on average."""
@@ -89,7 +89,7 @@ class Scenario:
         """Whether the program is healthy, and the cluster has or will have room for it away from the cause."""
         if self.place is Place.PROGRAM:
             return False
-        if self.duration is Duration.PASSING:
+        if self.duration is Duration.TRANSIENT:
             return True
         if self.place is Place.SERVICE or self.effect == "fabric-drops":
             return False
@@ -118,7 +118,7 @@ def draw_scenario(seed: int) -> Scenario:
         victim=rng.choice([0, rng.randrange(workers)]),
         affects_all=rng.random() < 0.5,
         start=start,
-        end=start + 5 * 240 ** rng.random() if duration is Duration.PASSING else math.inf,
+        end=start + 5 * 240 ** rng.random() if duration is Duration.TRANSIENT else math.inf,
         probability=1 / rng.uniform(10, 100) if duration is Duration.INTERMITTENT else probability,
         uses_nccl=rng.random() < 0.5,
     )

@@ -110,7 +110,7 @@ class _Pod:
     rank: int = 0
     peers: tuple[str, ...] = ()
     failed_at: float = 0.0
-    facts_at: float = 0.0
+    diagnostics_at: float = 0.0
     preflight: PreflightRequest | None = None
 
     @property
@@ -275,8 +275,11 @@ class History:
         report, agent = pod.report, None
         if report.failure is not None:
             report = replace(report, failure=replace(report.failure, seconds_ago=self._now - pod.failed_at))
-        if facts := getattr(report, "pause_facts", None):
-            report = replace(report, pause_facts=replace(facts, seconds=facts.seconds + self._now - pod.facts_at))
+        if diagnostics := getattr(report, "pause_diagnostics", None):
+            report = replace(
+                report,
+                pause_diagnostics=replace(diagnostics, seconds=diagnostics.seconds + self._now - pod.diagnostics_at),
+            )
         if pod.has_connected and pod.exit is None:
             silent = 0.0 if pod.silent_since is None else self._now - pod.silent_since
             is_connected = silent < LEASE_SECONDS
@@ -518,7 +521,7 @@ class History:
         by_address = {pod.ip: pod for pod in self._group}
         for pod in self._group:
             lost = [address for address in pod.peers if self._is_unreachable(pod, by_address[address])]
-            for entry in record_reports(find_wait(pod), is_cut_off=bool(lost)):
+            for entry in record_reports(find_wait(pod), is_partitioned=bool(lost)):
                 self._call_in_run(entry.seconds, partial(self._report_pause, pod, entry.fields, lost))
 
     def _report_pause(self, pod: _Pod, recorded: dict[str, Any], lost: Iterable[str]) -> None:
@@ -528,11 +531,11 @@ class History:
         for name in ("stall", "pause"):
             if (stall := recorded[name]) is not None:
                 changes[name] = replace(stall, rank=pod.rank, step=stall.step and self._step)
-        if (facts := recorded.get("pause_facts")) is not None:
-            probes = tuple(replace(probe, address=address) for probe in facts.failed_probes for address in lost)
-            collectives = tuple(replace(each, rank=pod.rank) for each in facts.collectives)
-            changes["pause_facts"] = replace(facts, failed_probes=probes, collectives=collectives)
-        pod.facts_at = self._now
+        if (diagnostics := recorded.get("pause_diagnostics")) is not None:
+            probes = tuple(replace(probe, address=address) for probe in diagnostics.failed_probes for address in lost)
+            collectives = tuple(replace(each, rank=pod.rank) for each in diagnostics.collectives)
+            changes["pause_diagnostics"] = replace(diagnostics, failed_probes=probes, collectives=collectives)
+        pod.diagnostics_at = self._now
         pod.update(**changes)
         self._notify()
 
@@ -541,7 +544,9 @@ class History:
             return
         self._run += 1
         self._resume = None
-        cleared = {name: None for name in ("stall", "pause", "pause_facts") if hasattr(self._group[0].report, name)}
+        cleared = {
+            name: None for name in ("stall", "pause", "pause_diagnostics") if hasattr(self._group[0].report, name)
+        }
         for pod in self._group:
             finding = pod.report.finding and replace(pod.report.finding, is_waiting=False)
             pod.update(**cleared, waiting=False, is_idle=False, finding=finding)

@@ -18,4 +18,4 @@ def is_unhealed(scenario: Scenario, outcome: Outcome) -> bool:
 
 def could_be_named(scenario: Scenario, outcome: Outcome) -> bool:
     """Return whether a node has stayed faulty, and the job has noticed that."""
-    return scenario.is_node_faulty and scenario.duration is not Duration.PASSING and outcome.has_struck
+    return scenario.is_node_faulty and scenario.duration is not Duration.TRANSIENT and outcome.has_struck

@@ -1,7 +1,7 @@
 """Runs the real watchdog on one imitated rank in simulated time, and records what it would report.
 
 Only the kernel's view of the rank, its stack and the network are replaced. The recording is reused for every pod that
-behaves in the same way. This module also runs on 0.5, whose watchdog gathers no facts.
+behaves in the same way. This module also runs on 0.5, whose watchdog gathers no diagnostics.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from disttrain_runtime.agent.watchdog import monitor
 from disttrain_runtime.agent.watchdog.detection import HangPolicy
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 
-HAS_FACTS = hasattr(stall, "PauseFacts")
+HAS_DIAGNOSTICS = hasattr(stall, "PauseDiagnostics")
 RECORDED_SECONDS = 700
 
 
@@ -76,7 +76,7 @@ class _Rank:
     def request_collective(self) -> None:
         operation = {Wait.ALL_REDUCE: "gloo:all_reduce", Wait.BARRIER: "gloo:barrier"}.get(self._wait, "")
         self._answer = {"collective": operation}
-        if HAS_FACTS:
+        if HAS_DIAGNOSTICS:
             pending = stall.PendingCollective(operation=operation, group="0", number=9) if operation else None
             self._answer = {"collective": pending, "is_recorder_read": True}
 
@@ -96,15 +96,15 @@ class _Rank:
 
 
 @cache
-def record_reports(wait: Wait, *, is_cut_off: bool) -> tuple[Entry, ...]:
-    """Return each change in the report of a pod whose rank stands still. If `is_cut_off`, one peer never answers."""
+def record_reports(wait: Wait, *, is_partitioned: bool) -> tuple[Entry, ...]:
+    """Return each change in the report of a pod whose rank is paused. If `is_partitioned`, one peer never answers."""
     loop = _SimulatedLoop()
 
     async def dump_stacks(*_: object, **__: object) -> dict[int, str]:
         return {_Rank.pid: f"Stack (most recent call first):\n  File {wait.value}\n"}
 
     async def probe(_: str) -> bool:
-        has_answered = not is_cut_off or (loop.time() < 1 and wait is not Wait.RENDEZVOUS)
+        has_answered = not is_partitioned or (loop.time() < 1 and wait is not Wait.RENDEZVOUS)
         await asyncio.sleep(0 if has_answered else 3.5)
         return has_answered
 
@@ -113,12 +113,14 @@ def record_reports(wait: Wait, *, is_cut_off: bool) -> tuple[Entry, ...]:
 
         def on_stall() -> None:
             fields = {name: getattr(watchdog, name) for name in ("stall", "pause", "waiting", "is_idle")}
-            entries.append(Entry(loop.time(), fields | ({"pause_facts": watchdog.facts} if HAS_FACTS else {})))
+            entries.append(
+                Entry(loop.time(), fields | ({"pause_diagnostics": watchdog.diagnostics} if HAS_DIAGNOSTICS else {}))
+            )
 
         ranks: list[Any] = [_Rank(wait)]
         callbacks = monitor.WatchdogCallbacks(lambda _: None, lambda _: None, on_stall)
         watchdog = monitor.Watchdog(HangPolicy(scripts=True), lambda: ranks, callbacks)
-        if HAS_FACTS:
+        if HAS_DIAGNOSTICS:
             watchdog.set_peers(["peer"])
         await asyncio.sleep(RECORDED_SECONDS)
         watchdog.close()
@@ -131,6 +133,6 @@ def record_reports(wait: Wait, *, is_cut_off: bool) -> tuple[Entry, ...]:
         stack.enter_context(mock.patch.object(monitor.sockets, "read_connection_bytes", dict))
         stack.enter_context(mock.patch.object(monitor.procfs, "list_descendants", lambda _: []))
         stack.enter_context(mock.patch.object(monitor.procfs, "read_tree_cpu_seconds", lambda _: {_Rank.pid: 0.0}))
-        if HAS_FACTS:
+        if HAS_DIAGNOSTICS:
             stack.enter_context(mock.patch.object(monitor, "PeerProber", partial(monitor.PeerProber, probe=probe)))
         return loop.run_until_complete(record())

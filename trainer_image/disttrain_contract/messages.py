@@ -20,7 +20,7 @@ from disttrain_contract.compat import StrEnum
 from disttrain_contract.decode import build, parse_object
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.preflight import MAX_ROUNDS, PreflightReport, PreflightRequest
-from disttrain_contract.stall import PauseFacts, Stall
+from disttrain_contract.stall import PauseDiagnostics, Stall
 from disttrain_contract.step_times import MAX_SHOWN_RANKS, RankTimes, StepTimes, Straggler
 
 VERSION = 2
@@ -564,7 +564,7 @@ class Report:
     """Set if one rank of the pod is hung or all have stalled. It describes the rank that is most likely the cause."""
     pause: Stall | None = None
     """Like `stall`, but set after a few seconds and kept after a failure. It causes no restart by itself."""
-    pause_facts: PauseFacts | None = None
+    pause_diagnostics: PauseDiagnostics | None = None
     """Set during a pause if a collective is pending or a peer does not answer."""
     waiting: bool | None = None
     """Whether all ranks of the pod have been waiting for other ranks for a while. None if they send no heartbeats."""
@@ -758,7 +758,7 @@ def strip_ages(report: Report) -> Report:
         report,
         activity=None,
         failure=report.failure and replace(report.failure, seconds_ago=0.0),
-        pause_facts=report.pause_facts and replace(report.pause_facts, seconds=0.0),
+        pause_diagnostics=report.pause_diagnostics and replace(report.pause_diagnostics, seconds=0.0),
     )
 
 
@@ -816,7 +816,7 @@ def truncate_report(report: Report) -> Report:
         failure=failure,
         stall=_truncate_stall(report.stall),
         pause=_truncate_stall(report.pause),
-        pause_facts=_truncate_facts(report.pause_facts),
+        pause_diagnostics=_truncate_diagnostics(report.pause_diagnostics),
         finding=_truncate_finding(report.finding),
     )
 
@@ -870,15 +870,17 @@ def _truncate_stall(stall: Stall | None) -> Stall | None:
     )
 
 
-def _truncate_facts(facts: PauseFacts | None) -> PauseFacts | None:
-    if facts is None:
+def _truncate_diagnostics(diagnostics: PauseDiagnostics | None) -> PauseDiagnostics | None:
+    if diagnostics is None:
         return None
     collectives = tuple(
         replace(c, operation=c.operation[:MAX_DIGEST], group=c.group[:MAX_DIGEST], location=c.location[:MAX_FINDING])
-        for c in facts.collectives[:MAX_SUSPECTS]
+        for c in diagnostics.collectives[:MAX_SUSPECTS]
     )
-    probes = tuple(replace(probe, address=probe.address[:MAX_DIGEST]) for probe in facts.failed_probes[:MAX_SUSPECTS])
-    return replace(facts, collectives=collectives, failed_probes=probes)
+    probes = tuple(
+        replace(probe, address=probe.address[:MAX_DIGEST]) for probe in diagnostics.failed_probes[:MAX_SUSPECTS]
+    )
+    return replace(diagnostics, collectives=collectives, failed_probes=probes)
 
 
 def encode_within(report: Report, limit: int) -> str:
@@ -900,7 +902,7 @@ def _shrink_report(report: Report) -> Iterator[Report]:
     report = replace(report, rank_times=(), progress=report.progress and replace(report.progress, step_times=()))
     yield report
     if report.pause is not None:
-        report = replace(report, pause=None, pause_facts=None)
+        report = replace(report, pause=None, pause_diagnostics=None)
         yield report
     if (attached := report.instrumentation) is not None and attached.not_recoverable:
         # The operator keeps the earlier report, whereas a part of the list would replace that.

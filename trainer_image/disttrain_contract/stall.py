@@ -168,7 +168,7 @@ class FailedProbe:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PauseFacts:
+class PauseDiagnostics:
     """The evidence that an agent gathers while all ranks of its pod pause."""
 
     seconds: float = 0.0

@@ -32,8 +32,10 @@ def build_agent_view(agent: AgentStatus) -> AgentView | None:
     if report.activity is not None:
         seconds = report.activity.seconds + (agent.report_age or 0.0)
         report = replace(report, activity=replace(report.activity, seconds=seconds))
-    if (facts := report.pause_facts) is not None:
-        report = replace(report, pause_facts=replace(facts, seconds=facts.seconds + (agent.report_age or 0.0)))
+    if (diagnostics := report.pause_diagnostics) is not None:
+        report = replace(
+            report, pause_diagnostics=replace(diagnostics, seconds=diagnostics.seconds + (agent.report_age or 0.0))
+        )
     silent = 0.0 if agent.connected else agent.last_seen_age or 0.0
     return AgentView(report=report, connected=agent.connected, silent_seconds=silent, known_seconds=agent.known_seconds)
 

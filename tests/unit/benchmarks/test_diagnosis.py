@@ -19,13 +19,13 @@ def build_scenario(place: Place, effect: str, duration: Duration) -> Scenario:
     """Return a job on three nodes, and a cause that strikes the last worker in every step. Its node has room."""
     drawn = next(each for each in map(draw_scenario, itertools.count()) if (each.place, each.effect) == (place, effect))
     fixed = {"workers": 5, "pods_per_node": 2, "free_nodes": 1, "victim": 4, "probability": 1.0, "duration": duration}
-    end = drawn.start + 900 if duration is Duration.PASSING else float("inf")
+    end = drawn.start + 900 if duration is Duration.TRANSIENT else float("inf")
     return Scenario(**vars(drawn) | fixed | {"end": end})
 
 
 @pytest.mark.parametrize(("place", "effect"), CAUSES)
-def test_lasting_cause_is_healed_and_located(place: Place, effect: str) -> None:
-    history = History(scenario := build_scenario(place, effect, Duration.LASTING))
+def test_permanent_cause_is_healed_and_located(place: Place, effect: str) -> None:
+    history = History(scenario := build_scenario(place, effect, Duration.PERMANENT))
     outcome, log = history.run(), "\n".join(history.log)
     assert outcome.has_struck == (place is not Place.NONE)
     assert not is_wrong_blame(outcome) and not is_unhealed(scenario, outcome), log
@@ -34,12 +34,12 @@ def test_lasting_cause_is_healed_and_located(place: Place, effect: str) -> None:
 
 @pytest.mark.parametrize(("place", "effect"), [(Place.SERVICE, "refused"), (Place.LINK, "fabric-drops")])
 def test_outage_of_a_quarter_of_an_hour_is_survived(place: Place, effect: str) -> None:
-    history = History(build_scenario(place, effect, Duration.PASSING))
+    history = History(build_scenario(place, effect, Duration.TRANSIENT))
     outcome = history.run()
     assert (outcome.state, outcome.avoided) == ("Succeeded", ()), "\n".join(history.log)
 
 
 def test_outage_that_stays_fails_the_job_after_an_hour() -> None:
-    history = History(build_scenario(Place.SERVICE, "refused", Duration.LASTING))
+    history = History(build_scenario(Place.SERVICE, "refused", Duration.PERMANENT))
     outcome = history.run(wait_limit=7200, max_futile_restarts=float("inf"))
     assert outcome.state == "Failed" and 3600 < outcome.seconds < 5000

@@ -209,7 +209,9 @@ class App:
         waiting = self._watchdog.waiting
         report = build_report(self._agent, self._rank_reports, self._processes, self._loop.time(), stall, waiting)
         report = replace(report, pause=self._pause_at_failure if self._agent.failure else self._watchdog.pause)
-        report = replace(report, pause_facts=self._watchdog.facts if report.state is AgentState.RUNNING else None)
+        report = replace(
+            report, pause_diagnostics=self._watchdog.diagnostics if report.state is AgentState.RUNNING else None
+        )
         fork_server_error = self._fork_server.error if self._fork_server is not None else None
         port_block = self._port_lock.getsockname()[1] if self._port_lock is not None else None
         report = replace(report, source=self._source, port_block=port_block, is_idle=self._watchdog.is_idle)

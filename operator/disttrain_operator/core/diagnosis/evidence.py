@@ -26,7 +26,7 @@ from math import inf
 
 from disttrain_contract.stall import (
     MAX_PROBE_FAILURES,
-    PauseFacts,
+    PauseDiagnostics,
     PendingCollective,
     Phase,
     Severity,
@@ -95,7 +95,7 @@ def _list_rows(observed: ObservedJob) -> Iterator[Diagnosis | None]:
     heard = [
         pod for pod in members if pod.agent is not None and pod.agent.connected and group.is_active(pod, incarnation)
     ]
-    if not any(pod.report and (pod.report.stall or pod.report.pause_facts) for pod in heard):
+    if not any(pod.report and (pod.report.stall or pod.report.pause_diagnostics) for pod in heard):
         return
     if any(report.finding is not None and report.finding.is_waiting for report in list_current_reports(observed)):
         return  # The ranks wait for the operator.
@@ -178,7 +178,7 @@ def _list_unanswered(observed: ObservedJob, pod: Pod, failures: int) -> Iterator
         return
     # New ranks have never had an answer across a link that is still cut, but their predecessors had.
     have_probes_worked = any(each.symptom is Symptom.CUT_LINK for each in status.occurrences)
-    for probe in _get_facts(pod).failed_probes:
+    for probe in _get_diagnostics(pod).failed_probes:
         if probe.failures >= failures and (probe.has_worked or have_probes_worked):
             yield probe.address
 
@@ -212,7 +212,7 @@ def _find_common_ends(links: Sequence[tuple[Pod, Pod]]) -> tuple[Pod, ...]:
 
 def _is_waiting(pod: Pod) -> bool:
     pause = pod.report.pause if pod.report is not None else None
-    return bool(_get_facts(pod).collectives) or (pause is not None and pause.is_waiting)
+    return bool(_get_diagnostics(pod).collectives) or (pause is not None and pause.is_waiting)
 
 
 # Collectives
@@ -221,11 +221,11 @@ def _is_waiting(pod: Pod) -> bool:
 def _find_mismatch(heard: Sequence[Pod]) -> Diagnosis | None:
     """Find two ranks that have entered the same collective of a group with different calls, which never completes."""
     calls: dict[tuple[str, bool, int], dict[tuple[str, int], tuple[float, PendingCollective]]] = defaultdict(dict)
-    for facts in map(_get_facts, heard):
-        for each in facts.collectives:
+    for diagnostics in map(_get_diagnostics, heard):
+        for each in diagnostics.collectives:
             if each.group:  # Its gloo and NCCL backends count separately.
                 calls[each.group, each.is_on_gpu, each.number].setdefault(
-                    (each.operation, each.numel), (facts.seconds, each)
+                    (each.operation, each.numel), (diagnostics.seconds, each)
                 )
     for variants in calls.values():
         if len(variants) > 1:
@@ -236,19 +236,19 @@ def _find_mismatch(heard: Sequence[Pod]) -> Diagnosis | None:
 
 
 def _find_deadlock(observed: ObservedJob, heard: Sequence[Pod]) -> Diagnosis | None:
-    facts = [_get_facts(pod) for pod in heard]
-    if not all(each.is_blocked for each in facts):
+    diagnostics = [_get_diagnostics(pod) for pod in heard]
+    if not all(each.is_blocked for each in diagnostics):
         return None
-    step_seconds = max(each.step_seconds for each in facts)
+    step_seconds = max(each.step_seconds for each in diagnostics)
     limit = max(DEADLOCK_SECONDS, DEADLOCK_STEPS * step_seconds, observed.job.run.hang_timeout_seconds or 0.0)
-    return Diagnosis(Indication.DEADLOCK, limit - min(each.seconds for each in facts))
+    return Diagnosis(Indication.DEADLOCK, limit - min(each.seconds for each in diagnostics))
 
 
-def _get_facts(pod: Pod) -> PauseFacts:
-    return (pod.report and pod.report.pause_facts) or _NO_FACTS
+def _get_diagnostics(pod: Pod) -> PauseDiagnostics:
+    return (pod.report and pod.report.pause_diagnostics) or _NO_DIAGNOSTICS
 
 
-_NO_FACTS = PauseFacts()
+_NO_DIAGNOSTICS = PauseDiagnostics()
 
 
 # The agents' limits

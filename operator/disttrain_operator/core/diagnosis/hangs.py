@@ -90,14 +90,16 @@ def find_stall(observed: ObservedJob) -> GroupStall | None:
     diagnosis = evidence.diagnose(observed)
     if diagnosis is not None and (not diagnosis.is_due or diagnosis.indication is Indication.LOST_PODS):
         diagnosis = None
-    # The facts of a pause can show a hang before any agent has reached its limit for a stall.
-    has_facts = diagnosis is not None and diagnosis.indication not in (Indication.HUNG_RANK, Indication.OVERDUE)
-    entries = [(pod, stall) for pod in pods if (stall := _get_stall(pod, incarnation, or_pause=has_facts)) is not None]
+    # The diagnostics of a pause can show a hang before any agent has reached its limit for a stall.
+    has_diagnostics = diagnosis is not None and diagnosis.indication not in (Indication.HUNG_RANK, Indication.OVERDUE)
+    entries = [
+        (pod, stall) for pod in pods if (stall := _get_stall(pod, incarnation, or_pause=has_diagnostics)) is not None
+    ]
     if not entries or any(r.finding is not None and r.finding.is_waiting for r in list_current_reports(observed)):
         return None
     stalls = [stall for _, stall in entries]
     pod, worst = select_cause(entries)
-    if has_facts:
+    if has_diagnostics:
         return GroupStall(pod, replace(worst, in_collective=True, is_absent=False, busy=False), diagnosis, True)
     is_complete = len(entries) == len(pods)
     if diagnosis is None and not any(stall.observed or stall.severity is Severity.WARNING for stall in stalls):
@@ -176,8 +178,8 @@ def _get_stall(pod: Pod, incarnation: int, *, or_pause: bool) -> Stall | None:
 
 def _measure_stall(pod: Pod, stall: Stall) -> float:
     """Return the seconds since the stall began. `Stall.seconds` stands still between two reports."""
-    if pod.report is not None and pod.report.pause_facts is not None:
-        stall = replace(stall, seconds=max(stall.seconds, pod.report.pause_facts.seconds))
+    if pod.report is not None and pod.report.pause_diagnostics is not None:
+        stall = replace(stall, seconds=max(stall.seconds, pod.report.pause_diagnostics.seconds))
     activity = pod.report.activity if pod.report is not None else None
     if activity is None or not activity.stalls or activity.stalls[-1].end is not None:
         return stall.seconds

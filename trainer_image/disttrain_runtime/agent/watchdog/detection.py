@@ -2,7 +2,7 @@
 
 A rank that works has no limit, a busy rank has a long one, and an idle rank a shorter one. `timers` defines the terms.
 A stall is a warning at first, and later overdue. The operator finds a hang once the stalls of all pods are overdue, or
-sooner if the pods' `PauseFacts` show the cause.
+sooner if the pods' `PauseDiagnostics` show the cause.
 """
 
 from __future__ import annotations
@@ -11,7 +11,15 @@ import statistics
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from disttrain_contract.stall import RECOVERY_PHASES, FailedProbe, PauseFacts, PendingCollective, Phase, Severity, Stall
+from disttrain_contract.stall import (
+    RECOVERY_PHASES,
+    FailedProbe,
+    PauseDiagnostics,
+    PendingCollective,
+    Phase,
+    Severity,
+    Stall,
+)
 from disttrain_runtime.agent.watchdog.timers import POLL_SECONDS, USER_PHASES, StallTimer, is_in_collective
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 
@@ -30,7 +38,7 @@ CONNECT_SECONDS = 300.0
 CALLBACK_SECONDS = 3600.0
 """The limit for a task that computes between two steps. Unlike a script's stack, its stack is not sampled."""
 WAITING_SECONDS = 5.0
-"""A wait for peers is reported after this long, and its facts are refreshed at this interval."""
+"""A wait for peers is reported after this long, and its diagnostics are refreshed at this interval."""
 PAUSE_SECONDS, PAUSE_STEPS = 3.0, 2.0
 """`Report.pause` is set after this long and this many typical steps, so that slow steps alone cause no reports."""
 IDLE_SECONDS = 10.0
@@ -199,13 +207,13 @@ def _is_step_held_up(policy: HangPolicy, timer: StallTimer) -> bool:
     return is_unusual and build_stall(policy, timer).is_waiting
 
 
-def build_facts(
+def build_diagnostics(
     policy: HangPolicy,
     timers: Mapping[int, StallTimer],
     locations: Mapping[int, str],
     failed_probes: tuple[FailedProbe, ...],
-) -> PauseFacts | None:
-    """Return the facts of a pod whose ranks all pause, or None if they show nothing.
+) -> PauseDiagnostics | None:
+    """Return the diagnostics of a pod whose ranks all pause, or None if they show nothing.
 
     Args:
         policy: The settings.
@@ -223,7 +231,7 @@ def build_facts(
     may_be_connecting = any(_compute_connect_limit(policy, heartbeat) for heartbeat in heartbeats)
     # The first answer comes after WAITING_SECONDS, so the collective is at least that much older.
     ages = (min(timers[rank].still_seconds, timers[rank].collective_seconds + WAITING_SECONDS) for rank in found)
-    return PauseFacts(
+    return PauseDiagnostics(
         seconds=min(ages, default=0.0),
         step_seconds=max(map(_compute_typical_step, heartbeats)),
         collectives=tuple(distinct.values()),

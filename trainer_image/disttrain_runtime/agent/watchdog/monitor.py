@@ -4,8 +4,8 @@ If all local ranks are waiting, the cause may be a slow or hung rank in another 
 operator can tell which. The watchdog then dumps their stacks once, and publishes the dump only if the group ends before
 any rank has made progress.
 
-During a pause, it also gathers the `PauseFacts` with which the operator can decide before any limit in `detection` is
-reached. Only the operator ends a hang.
+During a pause, it also gathers the `PauseDiagnostics` with which the operator can decide before any limit in
+`detection` is reached. Only the operator ends a hang.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import math
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from disttrain_contract.stall import PauseFacts, Phase, Severity, Stall, blame_key
+from disttrain_contract.stall import PauseDiagnostics, Phase, Severity, Stall, blame_key
 from disttrain_runtime.agent.ranks.rank_process import RankProcess
 from disttrain_runtime.agent.volume_monitor import VolumeMonitor
 from disttrain_runtime.agent.watchdog import detection, report, stacks, timers, traffic
@@ -41,7 +41,7 @@ class WatchdogCallbacks:
     on_killed: Callable[[RankProcess], None]
     """Receives a rank that is dying of SIGKILL but cannot be reaped yet."""
     on_stall: Callable[[], None]
-    """Called when `stall`, `pause`, `facts`, `waiting`, `is_idle` or `int(transfer_seconds)` has changed."""
+    """Called when `stall`, `pause`, `diagnostics`, `waiting`, `is_idle` or `int(transfer_seconds)` has changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,8 +90,8 @@ class Watchdog:
         """See `Report.stall`."""
         self.pause: Stall | None = None
         """See `Report.pause`."""
-        self.facts: PauseFacts | None = None
-        """See `Report.pause_facts`."""
+        self.diagnostics: PauseDiagnostics | None = None
+        """See `Report.pause_diagnostics`."""
         self.waiting: bool | None = None
         """Whether all ranks are waiting for other pods, or None if no rank has a heartbeat."""
         self.is_idle = False
@@ -144,7 +144,7 @@ class Watchdog:
         self.end_group()
         self.transfer_seconds = 0.0
         self._timers, self._asked_at = {}, {}
-        self.stall = self.pause = self.facts = self._longest_pause = None
+        self.stall = self.pause = self.diagnostics = self._longest_pause = None
         self._policy = self._job_policy
         self._unconfirmed_idle = self._longest_idle
         self._dump_stored = False
@@ -164,7 +164,7 @@ class Watchdog:
         self._ask_for_collectives(ranks)
         stall = self._find_stall(ranks)
         pause = self._find_pause(ranks, stall)
-        self._publish(stall, pause, self._gather_facts(ranks, pause), self._are_all_waiting())
+        self._publish(stall, pause, self._gather_diagnostics(ranks, pause), self._are_all_waiting())
 
     def _probe_before_limit(self) -> None:
         """Ask whether the volume responds, because the user's timeout may end before the next periodic probe."""
@@ -190,7 +190,7 @@ class Watchdog:
         waited = self._sampled_at - self._asked_at.get(rank.pid, math.inf)
         return waited >= stacks.ANSWER_TIMEOUT_SECONDS and rank.heartbeat_page.is_answer_pending
 
-    def _gather_facts(self, ranks: Mapping[int, RankProcess], pause: Stall | None) -> PauseFacts | None:
+    def _gather_diagnostics(self, ranks: Mapping[int, RankProcess], pause: Stall | None) -> PauseDiagnostics | None:
         is_pausing = pause is not None and all(t.settled_seconds >= WAITING_SECONDS for t in self._timers.values())
         if ranks:
             self._prober.update(self._sampled_at, is_pausing=is_pausing)
@@ -198,7 +198,7 @@ class Watchdog:
             return None
         by_rank = {ranks[pid].spec.rank: timer for pid, timer in self._timers.items()}
         locations = self._dump.locations if self._dump is not None else {}
-        return detection.build_facts(self._policy, by_rank, locations, self._prober.failed_probes)
+        return detection.build_diagnostics(self._policy, by_rank, locations, self._prober.failed_probes)
 
     def _update_timers(self, ranks: Mapping[int, RankProcess], elapsed: float) -> None:
         work = {}
@@ -323,15 +323,17 @@ class Watchdog:
             self._dump = None
 
     def _publish(
-        self, stall: Stall | None, pause: Stall | None, facts: PauseFacts | None, waiting: bool | None
+        self, stall: Stall | None, pause: Stall | None, diagnostics: PauseDiagnostics | None, waiting: bool | None
     ) -> None:
         is_idle = bool(self._timers) and all(
             timer.thread_idle_seconds >= detection.IDLE_SECONDS for timer in self._timers.values()
         )
-        old_facts, self.facts = self.facts, facts
-        has_new_facts = (facts and replace(facts, seconds=0.0)) != (old_facts and replace(old_facts, seconds=0.0))
+        old_diagnostics, self.diagnostics = self.diagnostics, diagnostics
+        has_new_diagnostics = (diagnostics and replace(diagnostics, seconds=0.0)) != (
+            old_diagnostics and replace(old_diagnostics, seconds=0.0)
+        )
         before = (_get_verdict(self.stall), _get_verdict(self.pause), self.waiting, self.is_idle)
-        if has_new_facts or (_get_verdict(stall), _get_verdict(pause), waiting, is_idle) != before:
+        if has_new_diagnostics or (_get_verdict(stall), _get_verdict(pause), waiting, is_idle) != before:
             self.is_idle = is_idle
             self.stall = stall
             self.pause = pause

@@ -9,7 +9,7 @@ import pytest
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Report
-from disttrain_contract.stall import FailedProbe, PauseFacts, PendingCollective, Phase, Severity, Stall
+from disttrain_contract.stall import FailedProbe, PauseDiagnostics, PendingCollective, Phase, Severity, Stall
 from disttrain_operator.core.actions import CreatePod, DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.model import ClaimSpec, Evidence, Job, Pod, RestartSafety
@@ -34,8 +34,8 @@ ALL_REDUCE = PendingCollective(operation="nccl:all_reduce", group="a", number=7,
 DOWN = {"not_ready_nodes": frozenset({"a"})}
 
 
-def pausing(index: int, node: str, report: Report | None = None, **facts: Any) -> Pod:
-    fields = {"pause": replace(PAUSE, rank=index), "pause_facts": PauseFacts(**facts)}
+def pausing(index: int, node: str, report: Report | None = None, **diagnostics: Any) -> Pod:
+    fields = {"pause": replace(PAUSE, rank=index), "pause_diagnostics": PauseDiagnostics(**diagnostics)}
     return make_pod(index, replace(report or make_report(), **fields), node=node)
 
 
@@ -84,7 +84,7 @@ def test_worker_is_kept_if_no_successor_can_start(spec: dict[str, Any], reason: 
 
 
 @pytest.mark.parametrize("status", [running(), starting()], ids=["running", "starting"])
-def test_operator_that_is_cut_off_replaces_nothing(status: Any) -> None:
+def test_partitioned_operator_replaces_nothing(status: Any) -> None:
     status = replace(status, checkpoint=make_checkpoint(5), restart_safety=RestartSafety(is_safe=True))
     pods = [active(n, connected=False, silent=900.0, node=node) for n, node in enumerate("abc")]
     decision = run_plan(make_job(status=status), *pods, reachable_seconds=0.0)
@@ -217,16 +217,17 @@ def test_other_group_or_number_is_no_mismatch(changes: dict[str, Any]) -> None:
     assert run_plan(make_job(workers=2, status=running()), *call_collectives(99, **changes)).status.incarnation == 1
 
 
-def block(count: int, incarnation: int = 1, **facts: Any) -> list[Pod]:
-    facts = {"seconds": 45.0, "is_blocked": True, "collectives": (ALL_REDUCE,), **facts}
-    return [pausing(n, f"node-{n}", make_report(incarnation), **facts) for n in range(count)]
+def block(count: int, incarnation: int = 1, **diagnostics: Any) -> list[Pod]:
+    diagnostics = {"seconds": 45.0, "is_blocked": True, "collectives": (ALL_REDUCE,), **diagnostics}
+    return [pausing(n, f"node-{n}", make_report(incarnation), **diagnostics) for n in range(count)]
 
 
 @pytest.mark.parametrize(
-    ("facts", "incarnation"), [({}, 2), ({"seconds": 44.0}, 1), ({"step_seconds": 16.0}, 1), ({"is_blocked": False}, 1)]
+    ("diagnostics", "incarnation"),
+    [({}, 2), ({"seconds": 44.0}, 1), ({"step_seconds": 16.0}, 1), ({"is_blocked": False}, 1)],
 )
-def test_deadlock_needs_all_ranks_and_three_steps(facts: dict[str, Any], incarnation: int) -> None:
-    pods = *block(2), block(3, **facts)[2]
+def test_deadlock_needs_all_ranks_and_three_steps(diagnostics: dict[str, Any], incarnation: int) -> None:
+    pods = *block(2), block(3, **diagnostics)[2]
     assert run_plan(make_job(status=running()), *pods).status.incarnation == incarnation
 
 

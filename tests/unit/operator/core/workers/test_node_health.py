@@ -225,7 +225,7 @@ def test_job_and_administrator_can_disable_avoidance() -> None:
 @pytest.mark.parametrize(
     ("earlier", "jobs"), [((), [f"namespace {OWN}"]), ((OWN,), []), (("other",), ["all namespaces"])]
 )
-def test_event_says_who_avoids_the_node(earlier: tuple[str, ...], jobs: list[str]) -> None:
+def test_event_names_the_scope_of_avoidance(earlier: tuple[str, ...], jobs: list[str]) -> None:
     observed = ObservedJob(job=make_job(status=running()), node_history=record(FAULT, namespaces=earlier))
     events = node_health.list_events(observed, running(node_failures=(replace(FAULT, at=later(1)),)), NOW)
     assert [event.message for event in events] == [

@@ -1,4 +1,4 @@
-"""Tests the limits of a task's ranks and the facts of a pause, on simulated samples."""
+"""Tests the limits of a task's ranks and the diagnostics of a pause, on simulated samples."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from disttrain_contract.stall import PendingCollective, Phase, Severity, Stall
 from disttrain_runtime.agent.watchdog.detection import (
     HangPolicy,
-    build_facts,
+    build_diagnostics,
     detect_stall,
     is_waiting,
     needs_early_dump,
@@ -225,21 +225,24 @@ def test_slow_sync_point_is_not_hang() -> None:
 )
 def test_pod_is_blocked_if_all_ranks_are(policy: HangPolicy, second: dict[str, object], is_blocked: bool) -> None:
     timers = {4: wait(20, heartbeat(collective=ALL_REDUCE)), 5: wait(20, heartbeat(**second))}
-    facts = build_facts(policy, timers, {4: "train.py:9"}, ())
-    assert facts is not None and facts.is_blocked == is_blocked
-    assert facts.collectives == (replace(ALL_REDUCE, rank=4, location="train.py:9"),)
+    diagnostics = build_diagnostics(policy, timers, {4: "train.py:9"}, ())
+    assert diagnostics is not None and diagnostics.is_blocked == is_blocked
+    assert diagnostics.collectives == (replace(ALL_REDUCE, rank=4, location="train.py:9"),)
 
 
 def test_next_collective_restarts_the_time() -> None:
     timer = wait(
         1, heartbeat(collective=replace(ALL_REDUCE, number=4)), timer=wait(40, heartbeat(collective=ALL_REDUCE))
     )
-    facts = build_facts(DEFAULT, {0: timer}, {}, ())
-    assert facts is not None and facts.seconds < 6
+    diagnostics = build_diagnostics(DEFAULT, {0: timer}, {}, ())
+    assert diagnostics is not None and diagnostics.seconds < 6
 
 
 def test_old_answer_is_no_fact() -> None:
-    assert build_facts(DEFAULT, {0: wait(40, heartbeat(collective=ALL_REDUCE), is_unresponsive=True)}, {}, ()) is None
+    assert (
+        build_diagnostics(DEFAULT, {0: wait(40, heartbeat(collective=ALL_REDUCE), is_unresponsive=True)}, {}, ())
+        is None
+    )
 
 
 def test_transfer_time_counts_with_each_chunk() -> None:
