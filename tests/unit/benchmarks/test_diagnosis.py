@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from dataclasses import replace
 
 import pytest
 
@@ -43,3 +44,18 @@ def test_outage_that_stays_fails_the_job_after_an_hour() -> None:
     history = History(build_scenario(Place.SERVICE, "refused", Duration.PERMANENT))
     outcome = history.run(wait_limit=7200, max_futile_restarts=float("inf"))
     assert outcome.state == "Failed" and 3600 < outcome.seconds < 5000
+
+
+@pytest.mark.parametrize("victim", [0, 3])
+def test_faulty_link_between_two_nodes_is_left(victim: int) -> None:
+    scenario = replace(build_scenario(Place.LINK, "infiniband", Duration.PERMANENT), workers=4, victim=victim)
+    outcome = (history := History(scenario)).run()
+    assert (outcome.state, outcome.avoided) == ("Succeeded", (outcome.faulty_node,)), "\n".join(history.log)
+
+
+def test_fault_that_has_followed_the_job_confirms_no_second_node() -> None:
+    """In this history, the program makes NaN twice on one node, and later twice on the next."""
+    scenario = draw_scenario(128)
+    assert (scenario.place, scenario.effect) == (Place.PROGRAM, "nan")
+    outcome = History(scenario).run()
+    assert (len(outcome.avoided), outcome.still_avoided) == (1, ())

@@ -108,6 +108,9 @@ def _has_control(observed: ObservedJob, cause: MemberFailure, suspects: Sequence
     others = [pod for pod in group.member_pods(observed).values() if (pod.node or pod.uid) not in nodes]
     if len(nodes) != 1 or not others or cause.failure_class is FailureClass.OUTAGE:
         return False
+    earlier = (each for each in observed.job.status.node_failures if each.failure_class is cause.failure_class)
+    if any(each.evidence is Evidence.WITHDRAWN for each in earlier):  # This fault is known to follow the job.
+        return False
     is_compared = cause.symptom in (Symptom.SLOWNESS, Symptom.CUT_LINK, Symptom.HUNG_MOUNT)
     if is_compared or cause.failure_class in _COMPUTE_CLASSES:
         return True
@@ -180,7 +183,11 @@ def _find_suspects(observed: ObservedJob, cause: MemberFailure) -> tuple[list[Po
     if cause.failure_class in escalation.LINK_CLASSES:
         # The pod that has reported a lost connection is only one of its ends. The other is known only in a pair.
         ends = [pods[uid] for uid in dict.fromkeys((cause.pod_uid, *pods))]
-        return ends if len(ends) <= 2 else [], len(ends) > 1
+        if len(ends) <= 2:
+            return ends, len(ends) > 1
+        # No preflight check can tell which of two nodes has the faulty link, so one pod stands for each of them.
+        first_by_node = {pod.node: pod for _, pod in sorted(group.member_pods(observed).items(), reverse=True)}
+        return list(first_by_node.values()) if len(first_by_node) == 2 and None not in first_by_node else [], True
     return [], False
 
 
