@@ -534,7 +534,8 @@ class Goodput(ApiModel):
         None, description="Time spent starting pods, pulling images and importing, up to the first step."
     )
     productive_seconds: float | None = Field(
-        None, description="Time spent on new steps. For a program that reports no steps, all time while it runs."
+        None,
+        description="Time spent on new steps. For a program that reports no steps, its attempts that did not fail.",
     )
     checkpoint_stall_seconds: float | None = Field(None, description="Time for which checkpoints blocked training.")
     stalled_seconds: float | None = Field(

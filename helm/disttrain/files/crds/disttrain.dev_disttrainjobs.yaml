@@ -2987,7 +2987,7 @@ spec:
                     description: Time spent starting pods, pulling images and importing, up to the first step.
                   productiveSeconds:
                     type: number
-                    description: Time spent on new steps. For a program that reports no steps, all time while it runs.
+                    description: Time spent on new steps. For a program that reports no steps, its attempts that did not fail.
                   checkpointStallSeconds:
                     type: number
                     description: Time for which checkpoints blocked training.

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
+from itertools import groupby
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Checkpoint
@@ -30,16 +31,23 @@ from disttrain_operator.core.warnings import find_warning
 from disttrain_operator.core.workers import program, progress, step_times
 
 _UNSCHEDULED_REASONS = frozenset({"Unschedulable", "SchedulingGated", "WaitingForScheduler"})
+_LOST_POD_CLASSES = (FailureClass.NODE, FailureClass.POD)
 
 
 def update_ledger(observed: ObservedJob, status: Status, now: datetime) -> GoodputLedger:
     """Return the ledger for the job's next status."""
     job = observed.job
     ledger = _move_detection(status.goodput, job.status.last_recovery, status.last_recovery)
+    is_restart = job.status.last_recovery is not None
     if program.reports_steps(job.spec, status) and not program.reports_steps(job.spec, job.status):
-        ledger = record_startup(ledger, is_restart=job.status.last_recovery is not None)
+        ledger = _withdraw_productive_time(record_startup(ledger, is_restart=is_restart))
     ledger = _catch_up(observed, status, ledger, now)
+    if _has_failed_without_step(observed, status):
+        ledger = record_startup(ledger, is_restart=is_restart)
     bucket = select_bucket(job.spec, replace(status, goodput=ledger))
+    is_starting = ledger.current is TimeBucket.STARTING and program.reports_steps(job.spec, status)
+    if bucket is TimeBucket.PRODUCTIVE and is_starting and not _has_made_step(observed):
+        bucket = TimeBucket.STARTING  # After a suspension, the status still has the step of the earlier ranks.
     if (interruption := _find_interruption(observed, status, ledger, bucket, now)) is not None and ledger.since:
         ledger = switch_bucket(ledger, interruption[0], min(max(interruption[1], ledger.since), now))
     ledger = switch_bucket(record_checkpoint_stall(ledger, job.status.checkpoint, status.checkpoint, now), bucket, now)
@@ -48,6 +56,35 @@ def update_ledger(observed: ObservedJob, status: Status, now: datetime) -> Goodp
         ledger = _record_straggler(ledger, status, status.progress.step - before.step if before else 0, now)
         ledger = replace(ledger, last_step_at=step_times.find_last_step(observed, now) or now)
     return ledger
+
+
+def _has_made_step(observed: ObservedJob) -> bool:
+    """Return whether the ranks of the current incarnation have completed a step."""
+    reported, restore = progress.find_progress(observed), progress.find_restore(observed)
+    return reported is not None and (restore is None or reported.step != restore.step)
+
+
+def _has_failed_without_step(observed: ObservedJob, status: Status) -> bool:
+    """Return whether a program that has reported no step has just failed, other than by the loss of a pod."""
+    last = _find_new_failure(observed, status)
+    if last is None or last.failure_class in _LOST_POD_CLASSES:
+        return False
+    return not program.reports_steps(observed.job.spec, status)
+
+
+def _find_new_failure(observed: ObservedJob, status: Status) -> Recovery | None:
+    before, last = observed.job.status.last_recovery, status.last_recovery
+    return last if last is not None and (before is None or before.incarnation != last.incarnation) else None
+
+
+def _withdraw_productive_time(ledger: GoodputLedger) -> GoodputLedger:
+    """Count the earlier attempts of a command as its start, now that it turns out to report steps."""
+    seconds = dict(ledger.seconds)
+    if not (withdrawn := seconds.pop(TimeBucket.PRODUCTIVE, 0.0)):
+        return ledger
+    entries = ((TimeBucket.STARTING if b is TimeBucket.PRODUCTIVE else b, start) for b, start in ledger.timeline)
+    timeline = tuple(next(equal) for _, equal in groupby(entries, lambda entry: entry[0]))
+    return replace(ledger, seconds=seconds, timeline=timeline).add(TimeBucket.STARTING, withdrawn)
 
 
 def _record_straggler(ledger: GoodputLedger, status: Status, steps: int, now: datetime) -> GoodputLedger:
@@ -104,13 +141,12 @@ def _find_interruption(
     """Return the bucket and the start of a standstill that ends the open bucket before `now`."""
     if bucket is TimeBucket.STALLED and (hang := hangs.find_stall(observed)) is not None:
         return bucket, step_times.find_stall_start(observed, now) or now - timedelta(seconds=hang.stall.seconds)
-    before, last = observed.job.status.last_recovery, status.last_recovery
-    is_new = last is not None and (before is None or before.incarnation != last.incarnation)
-    start = last.failed_at if last is not None and is_new else None
+    new = _find_new_failure(observed, status)
+    start = new.failed_at if new is not None else None
     if ledger.current in step_times.TRAINING_BUCKETS and bucket not in step_times.TRAINING_BUCKETS:
         if is_true(status.conditions, ConditionType.SUCCEEDED):
             start = step_times.find_exit(observed, now)
-        elif is_new or failure.find_failures(observed):  # A suspension or a deadline takes precedence over a failure.
+        elif new or failure.find_failures(observed):  # A suspension or a deadline takes precedence over a failure.
             start = timing.earliest(start, step_times.find_standstill(observed, now))
             if start is not None and (last_step := step_times.find_last_step(observed, now)) is not None:
                 # A pod may have been silent for long while its ranks trained.
@@ -136,7 +172,7 @@ def _move_detection(ledger: GoodputLedger, before: Recovery | None, after: Recov
 def select_bucket(spec: Spec, status: Status) -> TimeBucket | None:
     """Return the bucket that should be open for a status, or None if the job has finished.
 
-    A program that reports no steps counts as productive whenever it is running.
+    A program that reports no steps counts as productive while it is running. `update_ledger` may correct that later.
     """
     conditions = status.conditions
     if is_true(conditions, ConditionType.SUCCEEDED) or is_true(conditions, ConditionType.FAILED):
@@ -183,7 +219,7 @@ def _is_script_recomputing(spec: Spec, status: Status, last: Recovery) -> bool:
 
 
 def record_startup(ledger: GoodputLedger, *, is_restart: bool) -> GoodputLedger:
-    """Correct the open bucket when a command turns out to report steps: it was not training until now."""
+    """Correct the open bucket of a command that turns out not to have been training until now."""
     if ledger.current is not TimeBucket.PRODUCTIVE:
         return ledger
     bucket = TimeBucket.RECOVERING if is_restart else TimeBucket.STARTING

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from disttrain_contract.messages import AgentState, Checkpoint, Restore
-from disttrain_operator.core.model import GoodputLedger, TimeBucket
+from disttrain_operator.core.model import GoodputLedger, Pod, TimeBucket
 from disttrain_operator.core.reporting.goodput import record_checkpoint_stall, switch_bucket
 from disttrain_operator.manifests.status import from_wire, to_wire
 from support.snapshots import (
@@ -162,20 +162,40 @@ def test_stall_is_capped_at_elapsed_time() -> None:
     ).seconds.get(TimeBucket.CHECKPOINT_STALL)
 
 
-def test_command_is_productive_while_running() -> None:
-    """The command runs from 5 s, fails at 20 s, runs again from 24 s and ends at 100 s."""
-    job, pods = make_job(workers=2, runs_task=False), {
-        0: [], 0.1: [idle(0), idle(1)], 5: [active(0), active(1)], 20: [active(0), crashed(1)],
-        22: [active(0, 2), idle(1, 2)], 24: [active(0, 2), active(1, 2)], 100: [done(0, 2), done(1, 2)],
-    }  # fmt: skip
-    for second, observed in pods.items():
+@pytest.mark.parametrize(
+    ("at_failure", "step", "productive"),
+    [
+        pytest.param([active(0)], None, 15 + 76, id="lost pod"),
+        pytest.param([active(0), crashed(1)], None, 76, id="error"),
+        pytest.param([active(0)], 1, 70, id="steps after a lost pod"),
+    ],
+)
+def test_command_without_steps(at_failure: list[Pod], step: int | None, productive: float) -> None:
+    """The command runs from 5 s, fails at 20 s, runs again from 24 s, may report a step at 30 s and ends at 100 s."""
+    job, new = make_job(workers=2, runs_task=False), {"uid": "new"}
+    for second, observed in {
+        0: [], 0.1: [idle(0), idle(1)], 5: [active(0), active(1)], 20: at_failure,
+        22: [active(0, 2), idle(1, 2, **new)], 24: [active(0, 2), active(1, 2, **new)],
+        30: [active(0, 2, step), active(1, 2, **new)], 100: [done(0, 2), done(1, 2, **new)],
+    }.items():  # fmt: skip
         job = replace(job, status=run_plan(job, *observed, now=later(second)).status)
-    assert job.status.goodput.seconds == {
-        TimeBucket.STARTING: 5,
-        TimeBucket.PRODUCTIVE: 15 + 76,
-        TimeBucket.RECOVERING: 4,
-    }
-    assert job.status.last_recovery is not None and job.status.last_recovery.recover_seconds is None
+    ledger = job.status.goodput
+    assert (ledger.seconds[TimeBucket.PRODUCTIVE], sum(ledger.seconds.values())) == (productive, 100)
+    assert ((TimeBucket.PRODUCTIVE, later(5)) in ledger.timeline) is (productive > 76)
+    assert job.status.last_recovery is not None and (job.status.last_recovery.recover_seconds is None) is (step is None)
+
+
+def test_resumed_job_is_productive_from_its_first_step() -> None:
+    """The job is suspended at 10 s. Its new ranks start at 25 s, restore at 40 s and make a step at 50 s."""
+    job, saved_state = make_job(workers=1), Restore(step=9, source="volume")
+    for second, observed in {
+        0: [], 0.1: [active(0, step=9)], 10: [], 20: [], 25: [active(0, 2)],
+        40: [make_pod(0, make_report(2, step=9, restore=saved_state))],
+        50: [make_pod(0, make_report(2, step=10, restore=saved_state))], 60: [done(0, 2)],
+    }.items():  # fmt: skip
+        job = replace(job, spec=replace(job.spec, suspend=second == 10))
+        job = replace(job, status=run_plan(job, *observed, now=later(second)).status)
+    assert job.status.goodput.seconds[TimeBucket.PRODUCTIVE] == pytest.approx(9.9 + 10)
 
 
 def test_final_save_is_not_deducted_from_productive_time() -> None:
