@@ -28,7 +28,7 @@ PRINTER_COLUMNS = (
     ("Loss", "number", ".status.progress.loss", 0),
     ("Recoveries", "integer", ".status.recovery.count", 0),
     ("Age", "date", ".metadata.creationTimestamp", 0),
-    ("Problems", "string", ".status.resultProblems", 0),
+    ("Problems", "string", ".status.problems", 0),
     ("Checkpoint", "integer", ".status.checkpoint.lastCommitted.step", 1),
     ("ETA", "integer", ".status.progress.etaSeconds", 1),
     ("Steps/s", "number", ".status.progress.stepsPerSecond", 1),

@@ -577,10 +577,11 @@ class DistTrainJobStatus(ApiModel):
         description="A one-word summary. A finished job has Succeeded or Failed, which never changes again. All other "
         "values are for display.",
     )
-    result_problems: Annotated[str, Field(max_length=256)] | None = Field(
+    problems: Annotated[str, Field(max_length=256)] | None = Field(
         None,
-        description="Why the model may be wrong even if the job succeeds: NonFiniteWeights, InexactRecovery, or both "
-        "with a comma. The warning Learning and the condition RecoveryExact have the details.",
+        description="Reasons with commas between them. First, why the job has failed: the reason of the condition "
+        "Failed and the class of the failure. Then, why the model may be wrong even if the job succeeds: "
+        "NonFiniteWeights (see the warning Learning) and InexactRecovery (see the condition RecoveryExact).",
     )
     conditions: list[Condition] | None = Field(
         None,

@@ -82,7 +82,7 @@ def print_local_summary(
     detail = f": {outcome.message}" if job.finished and outcome is not None else ""
     state = "Stopped" if job.suspended and not job.finished else job.state
     console.print()
-    style = TONES["bad"] if job.status.result_problems else state_style(job.state)
+    style = TONES["bad"] if job.status.problems else state_style(job.state)
     console.print(Text.assemble((formatting.format_outcome(job, state), f"bold {style}"), detail), soft_wrap=True)
     rows = _build_overview(job, now, None)
     has_checkpoint = job.status.checkpoint is not None
@@ -169,7 +169,7 @@ def _build_overview(job: Job, now: datetime, claim: Mapping[str, Any] | None) ->
     standbys = formatting.pluralize(job.standby, "standby")
     standby = f"; {counts.standby or 0} of {standbys} ready" if counts is not None and job.standby else ""
     return {
-        "problems": job.status.result_problems or "",
+        "problems": job.status.problems or "",
         "image": escape_control_chars(job.image),
         "runtime": _format_runtime(job),
         "source": escape_control_chars(_format_source(job)),

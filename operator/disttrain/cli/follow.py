@@ -182,7 +182,7 @@ def summary(
     if job is None:
         return
     ended = job.condition("Failed" if job.failed else "Succeeded")
-    style = TONES["bad" if job.failed or job.status.result_problems else "good"] if job.finished else ""
+    style = TONES["bad" if job.failed or job.status.problems else "good"] if job.finished else ""
     detail = f": {ended.message}" if ended is not None else ""
     console.print(Text.assemble((formatting.format_outcome(job, job.state), f"bold {style}"), detail), soft_wrap=True)
     if pace := formatting.format_progress(job):

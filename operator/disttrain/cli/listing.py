@@ -183,7 +183,7 @@ def _cells(job: Job, now: datetime, wide: bool, namespaces: bool, note: str) -> 
     yield formatting.format_number(progress.loss if progress is not None else None)
     yield str(recovery.count if recovery is not None else 0)
     yield formatting.format_age(job.created, now)
-    yield Text(job.status.result_problems or "", style=TONES["bad"])
+    yield Text(job.status.problems or "", style=TONES["bad"])
     if wide:
         eta = progress.eta_seconds if progress is not None and not job.finished else None
         yield formatting.format_checkpoint(job)

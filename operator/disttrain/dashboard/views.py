@@ -66,7 +66,7 @@ def summarize_job(entry: JobEntry, now: datetime) -> Json:
         "name": job.name,
         "location": entry.location,
         "state": "Interrupted" if entry.abandoned_at is not None else job.state,
-        "problems": status.get("resultProblems"),
+        "problems": status.get("problems") if status.get("state") != "Failed" else None,
         "created": _to_seconds(job.created),
         "now": now.timestamp(),
         "progress": status.get("progress"),

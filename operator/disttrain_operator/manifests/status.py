@@ -30,7 +30,7 @@ from disttrain_operator.core.model import (
     Tolerance,
     WorkerCounts,
 )
-from disttrain_operator.core.reporting.status import list_result_problems
+from disttrain_operator.core.reporting.status import list_problems
 from disttrain_operator.manifests import raw, runtime
 from disttrain_operator.manifests.codec import MAX_TEXT, Field, Layouts, derive_codec, round_measurement
 from disttrain_operator.manifests.meta import rfc3339
@@ -48,8 +48,8 @@ def to_wire(status: Status, *, eta_seconds: int | None = None) -> Wire:
     if status.completion_time is not None:
         del workers["ready"], workers["active"]
     workers["summary"] = f"{workers.get('ready', 0) + len(status.finished)}/{status.workers.desired}"
-    if problems := list_result_problems(status):
-        wire["resultProblems"] = ",".join(problems)
+    if problems := list_problems(status):
+        wire["problems"] = ",".join(problems)
     if "progress" in wire:
         if eta_seconds is not None:
             wire["progress"]["etaSeconds"] = eta_seconds

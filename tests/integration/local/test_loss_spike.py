@@ -44,5 +44,5 @@ def test_return_to_checkpoint_before_spike(tmp_path: Path) -> None:
         job = resumed.wait()
     assert job["status"]["recovery"]["last"]["restoredStep"] == 40
     assert read_digest(resumed) == read_digest(healthy)
-    assert "resultProblems" not in job["status"]
+    assert "problems" not in job["status"]
     assert {path.name for path in resumed.job_dir.glob("previous/*/step-*")} == {"step-00000040", "step-00000048"}

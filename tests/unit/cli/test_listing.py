@@ -7,6 +7,8 @@ import json
 import os
 import signal
 import threading
+from datetime import timedelta
+from typing import Any
 
 import pytest
 import yaml
@@ -14,9 +16,11 @@ from rich.console import Console
 from rich.table import Table
 
 from disttrain.cli import session
+from disttrain_operator.manifests.status import to_wire
 from support.api_objects import condition, job
 from support.cli import Cli
 from support.fakes.api import JOBS, FakeApi, until
+from support.snapshots import CommandJob, active, crashed, idle
 
 
 @pytest.fixture
@@ -60,10 +64,25 @@ def test_table_is_flushed() -> None:
 
 def test_success_with_nan_weights_is_marked(two_jobs: FakeApi, cli: Cli) -> None:
     two_jobs.status(
-        "mnist", state="Succeeded", conditions=[condition("Succeeded", "True")], resultProblems="NonFiniteWeights"
+        "mnist", state="Succeeded", conditions=[condition("Succeeded", "True")], problems="NonFiniteWeights"
     )
     assert rows(cli("list").out)[1][-1] == "NonFiniteWeights"
     assert "mnist Succeeded (NonFiniteWeights)" in cli("follow", "mnist").out
+
+
+@pytest.mark.parametrize(
+    ("spec", "problems"),
+    [
+        ({"max_failures": 0}, "BudgetExhausted,CodeError"),
+        ({"active_deadline": timedelta(seconds=5)}, "DeadlineExceeded"),
+    ],
+)
+def test_failure_is_listed_under_problems(two_jobs: FakeApi, cli: Cli, spec: dict[str, Any], problems: str) -> None:
+    planned = CommandJob(**spec)
+    planned.plan(1, active(0), crashed(1))
+    planned.plan(10, idle(0, 2), idle(1, 2))
+    two_jobs.status("mnist", **to_wire(planned.status))
+    assert rows(cli("list").out)[1][-1] == problems
 
 
 def test_wide_and_all_namespaces(two_jobs: FakeApi, cli: Cli) -> None:

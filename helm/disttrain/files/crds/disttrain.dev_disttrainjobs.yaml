@@ -45,7 +45,7 @@ spec:
       jsonPath: .metadata.creationTimestamp
     - name: Problems
       type: string
-      jsonPath: .status.resultProblems
+      jsonPath: .status.problems
     - name: Checkpoint
       type: integer
       jsonPath: .status.checkpoint.lastCommitted.step
@@ -1939,11 +1939,12 @@ spec:
                 type: string
                 description: A one-word summary. A finished job has Succeeded or Failed, which never changes again. All other
                   values are for display.
-              resultProblems:
+              problems:
                 maxLength: 256
                 type: string
-                description: 'Why the model may be wrong even if the job succeeds: NonFiniteWeights, InexactRecovery, or both
-                  with a comma. The warning Learning and the condition RecoveryExact have the details.'
+                description: 'Reasons with commas between them. First, why the job has failed: the reason of the condition
+                  Failed and the class of the failure. Then, why the model may be wrong even if the job succeeds: NonFiniteWeights
+                  (see the warning Learning) and InexactRecovery (see the condition RecoveryExact).'
               conditions:
                 maxItems: 32
                 type: array

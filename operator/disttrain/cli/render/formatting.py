@@ -199,5 +199,5 @@ def format_checkpoint(job: Job) -> str:
 
 def format_outcome(job: Job, state: str) -> str:
     """Format a job's name and state with the problems of its result, as in `mnist Succeeded (InexactRecovery)`."""
-    problems = job.status.result_problems
+    problems = None if job.failed else job.status.problems  # The caller adds the message of a failure.
     return f"{job.name} {state}" + (f" ({problems})" if problems else "")

@@ -213,6 +213,17 @@ def has_non_finite_weights(status: Status) -> bool:
     return learning is not None and learning.reason == NON_FINITE_WEIGHTS
 
 
+def list_problems(status: Status) -> list[str]:
+    """Return why the job has failed, if it has, and then the problems of its result."""
+    reasons = []
+    if (failed := find(status.conditions, ConditionType.FAILED)) is not None and failed.status == "True":
+        reasons.append(failed.reason)
+        # A reason such as BudgetExhausted does not say what went wrong.
+        if (last := status.last_recovery) is not None and last.incarnation == status.incarnation:
+            reasons.append(last.failure_class)
+    return list(dict.fromkeys((*reasons, *list_result_problems(status))))
+
+
 def list_result_problems(status: Status) -> list[str]:
     """Return why the job's model may be wrong even if it succeeds. This needs no pod and no report."""
     exact = find(status.conditions, ConditionType.RECOVERY_EXACT)

@@ -144,7 +144,7 @@ def test_result_problems_outlast_pods_and_operator() -> None:
     )
     for _ in range(2):
         stored = to_wire(run_plan(job).status)
-        assert stored["resultProblems"] == "NonFiniteWeights,InexactRecovery"
+        assert stored["problems"] == "NonFiniteWeights,InexactRecovery"
         job = make_parsed_job("mnist", status=stored)
     assert scrape_job(job).keys() >= {"result_problem NonFiniteWeights", "result_problem InexactRecovery"}
-    assert "resultProblems" not in to_wire(make_job().status)
+    assert "problems" not in to_wire(make_job().status)
