@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from os.path import commonprefix
@@ -25,6 +26,8 @@ MAX_PROGRAM = 160
 """Longer command lines, such as a script passed to `python -c`, are truncated."""
 LONG_MESSAGE = 160
 """A message of at least this length is printed only once, even if several conditions and events contain it."""
+_FRAMES = re.compile(r"(?:Traceback \(most recent call last\):)?(?:\n  .*)+")
+"""The frames of a traceback or a stack, which are the indented lines of a message."""
 
 
 def describe(
@@ -109,17 +112,30 @@ def _if_allowed(fetch: Any) -> Any:
 
 
 def _abbreviate_repeat(message: str, printed: list[str]) -> str:
-    """Replace the part of `message` that repeats an earlier long message, or else add it to `printed` if it is long.
+    """Replace the part of `message` that repeats an earlier long message or traceback, and update `printed`.
 
     A repeat is recognized by its beginning, because conditions add a prefix to a cause and events truncate it.
     """
     for earlier in printed:
         if (start := message.find(earlier[:LONG_MESSAGE])) >= 0:
             end = start + len(commonprefix([message[start:], earlier]))
-            return f"{message[:start]}(see above){message[end:]}"
-    if len(message) >= LONG_MESSAGE:
+            return _abbreviate_frames(f"{message[:start]}(see above){message[end:]}", printed)
+    shortened = _abbreviate_frames(message, printed)
+    if len(message) >= LONG_MESSAGE or _FRAMES.search(shortened):
         printed.append(message)
-    return message
+    return shortened
+
+
+def _abbreviate_frames(message: str, printed: list[str]) -> str:
+    """Replace the frames that are part of a text in `printed`. An event may have only the first or the last ones."""
+
+    def abbreviate(match: re.Match[str]) -> str:
+        frames = match[0].strip().removesuffix("…")
+        if not any(frames in earlier for earlier in printed):
+            return match[0]
+        return "\n(see above)" if match[0].startswith("\n") else "(see above)"
+
+    return _FRAMES.sub(abbreviate, message)
 
 
 def _print_title(console: Console, text: str) -> None:
@@ -334,16 +350,19 @@ def _print_last_failure(
         console.print(Text(f"counted against {node_failures}"), soft_wrap=True)
     traceback = (last.traceback or "").rstrip()
     cause = last.cause or ""
-    if has_shown(traceback):
+    # The cause of an init container's failure ends with its output.
+    if has_shown(traceback) or traceback in cause:
         traceback = ""
     lines = traceback.splitlines()
     # The traceback of a hang contains only frames.
     if cause not in traceback and not (job.failed and has_shown(cause)):
         lines += cause.splitlines()
-    if lines:
+    if lines := _abbreviate_frames("\n".join(lines), printed).splitlines():
         console.print(Text("\n".join(f"  │ {line}" for line in lines), style="dim"), soft_wrap=True)
-    if len(cause) >= LONG_MESSAGE:
+    if len(cause) >= LONG_MESSAGE or _FRAMES.search(cause):
         printed.append(cause)
+    if traceback:
+        printed.append(traceback)
 
 
 def print_escalation(console: Console, job: Job, now: datetime) -> None:

@@ -10,10 +10,13 @@ import pytest
 
 from disttrain.cli.render import advice
 from disttrain.sdk import Job
+from disttrain_operator.core.model import ContainerExit
+from disttrain_operator.manifests.status import to_wire
 from support.api_objects import condition, event, job, pod
 from support.apiserver_errors import status_body
 from support.cli import Cli
 from support.fakes.api import JOBS, FakeApi
+from support.snapshots import CommandJob, idle, make_pod
 
 LAST = {
     "incarnation": 1, "cause": "ZeroDivisionError: division by zero", "class": "CodeError", "rank": 1, "pod": "mnist-1",
@@ -126,6 +129,35 @@ def test_hang_shows_stack_and_cause(recovered: FakeApi, cli: Cli) -> None:
     hang = {"class": "Hang", "cause": "all ranks wait for each other", "traceback": '  File "train.py", line 3 in main'}
     recovered.status("mnist", recovery={"count": 1, "last": LAST | hang})
     assert '  │   File "train.py", line 3 in main\n  │ all ranks wait for each other\n' in cli("describe", "mnist").out
+
+
+def describe_planned_job(api: FakeApi, cli: Cli, planned: CommandJob) -> str:
+    """Return the description of a job with the status and the events that the planner has produced."""
+    raw = api.put(JOBS, job())
+    for each in planned.events:
+        api.put("events", event(raw, each.reason, each.message))
+    api.status("mnist", **to_wire(planned.status))
+    return cli("describe", "mnist").out
+
+
+@pytest.mark.parametrize("max_failures", [0, 5])
+def test_traceback_of_init_container_appears_once(api: FakeApi, cli: Cli, max_failures: int) -> None:
+    exited = ContainerExit(exit_code=1, reason="Error", message=LAST["traceback"].strip(), init_container="download")
+    planned = CommandJob(max_failures=max_failures)
+    planned.plan(0, make_pod(0, exit=exited), idle(1))
+    planned.plan(60, idle(0, 2, uid="new"), make_pod(1, exit=exited, incarnation=2))
+    output = describe_planned_job(api, cli, planned)
+    assert output.count('"train.py"') == 1 and "init container download failed" in output, output
+
+
+def test_stack_of_hang_appears_once(recovered: FakeApi, cli: Cli) -> None:
+    stack = '  File "train.py", line 3 in main\n  File "data.py", line 7 in read'
+    raw = recovered.status("mnist", recovery={"count": 1, "last": LAST | {"class": "Hang", "traceback": stack}})
+    recovered.put("events", event(raw, "NoSteps", f"rank 1 on mnist-1: no step for 30 s\n{stack}"))
+    recovered.put("events", event(raw, "Hang", f"rank 1 on mnist-1: no step for 120 s\n{stack[:-5]}…"))
+    recovered.put("events", event(raw, "NoSteps", f"rank 0 on mnist-0: no step\n{stack.replace('data', 'other')}"))
+    output = cli("describe", "mnist").out
+    assert (output.count('"data.py"'), output.count('"other.py"'), output.count("(see above)")) == (1, 1, 2), output
 
 
 def test_command_recovery_omits_steps(recovered: FakeApi, cli: Cli) -> None:
