@@ -137,7 +137,10 @@ serviceAccount:
 
 networkPolicy:
   enabled: true  # Allow ingress only from workers to the stream and from metricsFrom to the metrics.
-  metricsFrom: []  # NetworkPolicy peers, such as the pods of Prometheus. Empty means anywhere.
+  metricsFrom:  # NetworkPolicy peers, such as the pods of Prometheus. Empty means none.
+    - namespaceSelector:
+        matchLabels:
+          disttrain.dev/metrics-reader: "true"
 
 # Each job gets a NetworkPolicy that admits only its own pods.
 jobNetworkPolicy:

@@ -38,12 +38,12 @@ spec:
     # Prometheus and the pod of `helm test`. A NetworkPolicy never blocks the kubelet's probes.
     - ports:
         - port: http
-      {{- with .Values.networkPolicy.metricsFrom }}
       from:
+        {{- with .Values.networkPolicy.metricsFrom }}
         {{- toYaml . | nindent 8 }}
+        {{- end }}
         - podSelector:
             matchLabels:
-              {{- include "disttrain.selectorLabels" $ | nindent 14 }}
+              {{- include "disttrain.selectorLabels" . | nindent 14 }}
               app.kubernetes.io/component: test
-      {{- end }}
 {{- end }}

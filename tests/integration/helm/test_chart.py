@@ -224,13 +224,12 @@ def test_monitoring_objects_are_optional(render: Render) -> None:
 
 
 def test_network_policy_admits_workers_of_any_namespace(render: Render) -> None:
-    (stream, http) = get_one(render(), "NetworkPolicy")["spec"]["ingress"]
+    stream, _ = get_one(render(), "NetworkPolicy")["spec"]["ingress"]
     assert stream["ports"] == [{"port": "stream"}, {"port": 15008}]
     assert {
         "namespaceSelector": {},
         "podSelector": {"matchExpressions": [{"key": "disttrain.dev/job", "operator": "Exists"}]},
     } in stream["from"]
-    assert http == {"ports": [{"port": "http"}]}
 
 
 def test_stream_is_open_to_nodes_if_host_networking_is_allowed(render: Render) -> None:

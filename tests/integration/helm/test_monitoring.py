@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import json
 import re
+from typing import Any
 
+import pytest
 import yaml
 from prometheus_client import Counter
 
+from dev.cluster.policies import Endpoint, render_rules
 from disttrain_operator.kube.job_metrics import JOB_METRICS, JOB_PREFIX
 from disttrain_operator.kube.metrics import METRIC_DEFINITIONS, PREFIX
 from support.helm import CHART, Render, get_one, of_kind
@@ -64,3 +67,20 @@ def test_dashboard_and_metrics_settings_are_rendered(render: Render) -> None:
     allowed, helm_test = get_one(objects, "NetworkPolicy")["spec"]["ingress"][1]["from"]
     assert allowed == peer
     assert helm_test["podSelector"]["matchLabels"].items() <= get_one(objects, "Pod")["metadata"]["labels"].items()
+
+
+@pytest.mark.parametrize(("values", "readers"), [({}, ["10.0.0.2"]), ({"networkPolicy.metricsFrom": []}, [])])
+def test_tenant_cannot_read_metrics(render: Render, values: dict[str, Any], readers: list[str]) -> None:
+    """Evaluate the chart's policy as the local cluster does, with the namespace label that the guide names."""
+    objects = render(**values)
+    own_labels = get_one(objects, "Deployment")["spec"]["template"]["metadata"]["labels"]
+    pods = [
+        Endpoint("disttrain-system", "node", "10.0.0.1", own_labels, {("http", "TCP"): 8080, ("stream", "TCP"): 8443}),
+        Endpoint("monitoring", "node", "10.0.0.2", {}, {}),
+        Endpoint("team", "node", "10.0.0.3", {"disttrain.dev/job": "mnist"}, {}),
+        Endpoint("team", "node", "10.0.0.4", get_one(objects, "Pod")["metadata"]["labels"], {}),
+    ]
+    namespaces = {"monitoring": dict(re.findall(r"kubectl label namespace monitoring (\S+)=(\S+)", GUIDE))}
+    rules = render_rules("node", [get_one(objects, "NetworkPolicy")], pods, namespaces)
+    assert re.findall(r"-s (\S+) -p tcp --dport 8080", rules) == readers
+    assert re.findall(r"-s (\S+) -p tcp --dport 8443", rules) == ["10.0.0.3"]
