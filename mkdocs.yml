@@ -109,6 +109,7 @@ nav:
           - admin/pods.md
           - admin/kueue.md
           - reference/kai.md
+          - reference/volcano.md
           - admin/scale.md
           - admin/gitops.md
           - Security: repository/SECURITY.md

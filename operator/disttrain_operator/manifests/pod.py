@@ -16,7 +16,7 @@ from typing import Any
 
 from disttrain_contract import labels, names, paths
 from disttrain_operator.core.admission import is_kept_on_one_node
-from disttrain_operator.core.model import Job
+from disttrain_operator.core.model import GangScheduler, Job
 from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.job_folder import limit_to_job_folder
@@ -332,13 +332,24 @@ def add_default_requests(pod: Manifest) -> Manifest | None:
 
     They go to the init container. That determines the pod's QoS class and minimum size as well, and the trainer still
     gets the defaults of a LimitRange.
+
+    Volcano ignores pod-level settings, and binds pods without requests one by one instead of as a gang. So if its pod
+    has only those, the init container repeats them.
     """
     spec = pod["spec"]
-    settings = (raw.obj(owner, "resources") for owner in (spec, *list_containers(spec)))
-    if any(DEFAULT_REQUESTS.keys() & raw.obj(s, kind).keys() for s in settings for kind in ("requests", "limits")):
+    pod_level = _get_cpu_and_memory(spec)
+    is_volcano = pod["metadata"]["labels"].get(labels.GANG) == GangScheduler.VOLCANO
+    if any(map(_get_cpu_and_memory, list_containers(spec))) or (pod_level and not is_volcano):
         return None
-    installer = {"name": names.INIT_CONTAINER, "resources": {"requests": DEFAULT_REQUESTS}}
+    installer = {"name": names.INIT_CONTAINER, "resources": {"requests": pod_level or DEFAULT_REQUESTS}}
     return merge_templates(pod, {"spec": {"initContainers": [installer]}})
+
+
+def _get_cpu_and_memory(owner: Mapping[str, Any]) -> Manifest:
+    """Return the requests of a container or a pod, which default to its limits."""
+    resources = raw.obj(owner, "resources")
+    amounts = {**raw.obj(resources, "limits"), **raw.obj(resources, "requests")}
+    return {name: amount for name, amount in amounts.items() if name in DEFAULT_REQUESTS}
 
 
 def _find_explicit_python(job: Job) -> str | None:

@@ -105,10 +105,11 @@ def _select_timeout(observed: ObservedJob, status: Status) -> timedelta:
     policy = observed.gang
     if not group.is_reforming(status):
         return policy.timeout
-    # KAI gives a lost pod's room to the next job, and would itself end a partial group after a minute. We turn that
-    # off only for the sake of the snapshots, which do not matter if the volume has the latest step.
+    # KAI and Volcano give a lost pod's room to the next job, so it may not return for hours. The wait is then only for
+    # the sake of the snapshots, which do not matter if the volume has the latest step.
     is_saved = status.checkpoint and status.progress and status.checkpoint.step >= status.progress.step
-    if policy.scheduler is GangScheduler.KAI and policy.timeout and is_saved and observed.job.spec.claim is not None:
+    may_lose_room = policy.scheduler in (GangScheduler.KAI, GangScheduler.VOLCANO)
+    if may_lose_room and policy.timeout and is_saved and observed.job.spec.claim is not None:
         return min(policy.timeout, policy.recovery_timeout)
     return policy.recovery_timeout
 

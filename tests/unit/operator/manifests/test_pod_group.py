@@ -9,6 +9,7 @@ import pytest
 
 from disttrain_operator.core.model import GangPolicy, GangScheduler, Job, Status
 from disttrain_operator.manifests import disruption_budget, pod_group
+from disttrain_operator.manifests.pod import AgentEndpoint, add_default_requests, build_pod
 from support.raw_objects import make_parsed_job
 from support.snapshots import NOW, active, idle, later, make_job, run_plan, running, starting
 
@@ -55,6 +56,15 @@ def test_kai_group_has_a_queue(on_job: str, on_pod: str, queue: str) -> None:
     built = pod_group.build_spec(replace(job, labels={"kai.scheduler/queue": on_job}), KAI)
     unset = dict.fromkeys(("preemptibility", "preemptionDelay", "topologyConstraint"))
     assert built == {"minMember": 3, "priorityClassName": "high", "queue": queue, "stalenessGracePeriod": "-1s"} | unset
+
+
+def test_volcano_sees_pod_level_resources() -> None:
+    resources = {"requests": {"cpu": "4"}, "limits": {"cpu": "8", "memory": "1Gi"}}
+    job = make_started_job(template={"spec": {"resources": resources}})
+    pod = build_pod(job, 0, 1, AgentEndpoint(url="ws://operator"))
+    assert add_default_requests(pod_group.add_to_group(pod, job, KUBERNETES)) is None
+    sized = add_default_requests(pod_group.add_to_group(pod, job, GangPolicy(scheduler=GangScheduler.VOLCANO)))
+    assert sized and sized["spec"]["initContainers"][-1]["resources"] == {"requests": {"cpu": "4", "memory": "1Gi"}}
 
 
 def test_kai_pod_skips_the_pod_grouper() -> None:

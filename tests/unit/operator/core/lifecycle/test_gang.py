@@ -8,10 +8,11 @@ from typing import Any
 
 import pytest
 
+from disttrain_contract.messages import Progress
 from disttrain_operator.core.actions import DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.lifecycle import gang
-from disttrain_operator.core.model import GangPolicy, GangScheduler, GangStatus, Job, Pod, Status, TimeBucket
+from disttrain_operator.core.model import ClaimSpec, GangPolicy, GangScheduler, GangStatus, Job, Pod, Status, TimeBucket
 from disttrain_operator.manifests import disruption_budget
 from disttrain_operator.manifests.status import from_wire, to_wire
 from support.snapshots import (
@@ -22,6 +23,7 @@ from support.snapshots import (
     dead,
     idle,
     later,
+    make_checkpoint,
     make_job,
     make_pod,
     run_plan,
@@ -108,6 +110,20 @@ def test_recovering_job_waits_longer() -> None:
     job.plan(10, *pods)
     assert job.plan(300, *pods).status.state == "Unschedulable"
     assert job.plan(400, *pods).status.state == "PodsReleased"
+
+
+@pytest.mark.parametrize(
+    ("scheduler", "saved_step", "is_released"),
+    [("volcano", 9, True), ("volcano", 8, False), ("kai", 9, True), ("kubernetes", 9, False)],
+)
+def test_saved_job_does_not_wait_for_lost_room(scheduler: str, saved_step: int, is_released: bool) -> None:
+    status = running(members=(0, 1, 2), progress=Progress(step=9), checkpoint=make_checkpoint(saved_step))
+    job = PlannedJob(status, claim=ClaimSpec(name="shared"))
+    policy = replace(POLICY, scheduler=GangScheduler(scheduler))
+    job.plan(0, active(0), active(1), gang=policy)
+    pods = idle(0, 2), idle(1, 2), unplaced(2, uid="new", incarnation=2)
+    job.plan(10, *pods, gang=policy)
+    assert (job.plan(90, *pods, gang=policy).status.state == "PodsReleased") is is_released
 
 
 def test_startup_deadline_fails_job_with_cause() -> None:
