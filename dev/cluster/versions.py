@@ -43,6 +43,7 @@ class Tool:
     ldflags: str = "-s -w"
     flags: tuple[str, ...] = ()  # Additional arguments of the Go compiler.
     files: tuple[str, ...] = ()  # Folders of the module, such as its CRDs, that are kept next to the binary.
+    replacements: tuple[str, ...] = ()  # Each OLD=NEW@VERSION overrides the go.mod of a relative command.
     megabytes: int = 100  # Measured disk usage of the binary, its modules and its build cache.
 
 
@@ -87,6 +88,17 @@ KAI_SCHEDULER = Tool(
     megabytes=3000,
 )
 KAI_BINDER = replace(KAI_SCHEDULER, name="kai-binder", command="./cmd/binder", files=(), megabytes=300)
+VOLCANO_SCHEDULER = Tool(
+    "volcano-scheduler",
+    "1.14.1",
+    "volcano.sh/volcano",
+    command="./cmd/scheduler",
+    flags=("-gcflags=all=-N -l -dwarf=false",),
+    files=("config/crd/volcano/bases", "installer/helm/chart/volcano/config"),
+    # Its go.mod names a folder of the repository that the published module lacks.
+    replacements=("volcano.sh/apis=volcano.sh/apis@v1.14.1",),
+    megabytes=2000,
+)
 
 CLUSTER_TOOLS = (KUBE, ETCD, COREDNS)
 USER_TOOLS = (KUBECTL, HELM)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import mmap
 import os
+import signal
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -12,7 +13,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import Assignment, SnapshotTransfer, TransferAction, TransferState
+from disttrain_contract.messages import AgentState, Assignment, SnapshotTransfer, TransferAction, TransferState
 from disttrain_runtime.agent.ranks import snapshot_transfer
 from disttrain_runtime.agent.ranks.snapshot_memory import SnapshotMemory
 from tests.support.harness.agent_process import AgentProcess, make_assignment, members, python, until
@@ -47,10 +48,11 @@ while True:
 """
 
 
-async def start_old_pod(connected_agent: Callable[..., AgentProcess], rig: Rig) -> None:
+async def start_old_pod(connected_agent: Callable[..., AgentProcess], rig: Rig) -> AgentProcess:
     agent = connected_agent(python(RANK)).start()
     await until(lambda: rig.hub.assign(UID, replace(make_assignment(1), membership=members(1))), seconds=90)
     await until(lambda: "has a snapshot" in agent.output, seconds=90)
+    return agent
 
 
 async def copy_snapshot(rig: Rig, secret: str = OFFER.secret, then: Assignment = WAITING) -> list[bytes]:
@@ -91,6 +93,19 @@ async def test_snapshot_is_copied_and_stored(
     assert list(tmp_path.glob("**/snapshot-00000007-*/part+0/state"))
     rig.hub.assign(UID, WAITING)
     await until(lambda: rig.hub.report_of(UID).report.snapshot_port is None)
+
+
+async def test_waiting_pod_stores_snapshot_when_deleted(
+    tmp_path: Path, connected_agent: Callable[..., AgentProcess], rig: Rig
+) -> None:
+    """A job that finds no room for a lost pod deletes the others, whose ranks have already ended."""
+    agent = await start_old_pod(connected_agent, rig)
+    rig.hub.assign(UID, WAITING)
+    await until(lambda: rig.hub.report_of(UID).report.state is AgentState.IDLE, seconds=60)
+    assert not list(tmp_path.glob("**/snapshot-*"))
+    agent.signal(signal.SIGTERM)
+    await agent.wait_for_exit()
+    assert list(tmp_path.glob("**/snapshot-00000007-*/part+0/state"))
 
 
 @pytest.mark.timeout(180)

@@ -4,28 +4,23 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Checkpoint, Failure, Progress, Report
 from disttrain_operator.core.model import GangScheduler
-from disttrain_operator.kube.kinds import POD_GROUPS, PODS, Raw
+from disttrain_operator.kube.kinds import POD_GROUPS
 from support.harness.apiserver import ApiServer, render_rbac, render_template
 from support.harness.control_plane import create_node, run_controllers
 from support.harness.kai import run_kai
 from support.harness.operator_harness import OperatorHarness
-from support.harness.operator_process import SimulatedAgent
+from support.harness.scheduled_jobs import create_claim, make, occupy_node, run_job, wait_for_node
 
 pytestmark = [pytest.mark.server, pytest.mark.release, pytest.mark.timeout(2400)]  # The first run compiles KAI.
 
 WHOLE_NODE = {"requests": {"cpu": "1500m"}}
 """Fits once on node-1 and on node-2, and not beside the neighbor on node-3."""
-
-
-def make(api_version: str, kind: str, name: str, **fields: Any) -> Raw:
-    return {"apiVersion": api_version, "kind": kind, "metadata": {"name": name, "namespace": "team"}, **fields}
 
 
 @pytest.fixture(scope="module")
@@ -53,46 +48,6 @@ def operator(harness: OperatorHarness, topology: str, monkeypatch: pytest.Monkey
         monkeypatch.setenv(f"DISTTRAIN_GANG_{name}", value)
     harness.start_operator()
     occupy_node(harness.server, "node-3")
-
-
-def occupy_node(server: ApiServer, node: str) -> None:
-    """Create a pod that takes one of the node's cores."""
-    context = {
-        "allowPrivilegeEscalation": False,
-        "capabilities": {"drop": ["ALL"]},
-        "runAsNonRoot": True,
-        "seccompProfile": {"type": "RuntimeDefault"},
-    }
-    container = {"name": "idle", "image": "idle", "resources": {"requests": {"cpu": "1"}}, "securityContext": context}
-    server.apply(make("v1", "Pod", f"neighbor-{node}", spec={"nodeName": node, "containers": [container]}))
-
-
-def create_claim(server: ApiServer, name: str, mode: str) -> Raw:
-    """Create a bound claim, and return the `spec.checkpoint` that uses it."""
-    size = {"storage": "1Gi"}
-    volume = {"accessModes": [mode], "capacity": size, "hostPath": {"path": "/unused"}}
-    spec = {"accessModes": [mode], "resources": {"requests": size}, "volumeName": name}
-    claim = make("v1", "PersistentVolumeClaim", name, spec=spec)
-    claim["metadata"]["annotations"] = {"pv.kubernetes.io/bind-completed": "yes"}
-    server.apply(make("v1", "PersistentVolume", name, spec=volume), claim)
-    server.kubectl("patch", "pvc", name, "-n=team", "--subresource=status", "-p", '{"status": {"phase": "Bound"}}')
-    return {"volume": {"claimName": name}}
-
-
-async def wait_for_node(harness: OperatorHarness, pod: str) -> str:
-    async def poll() -> str | None:
-        return (await harness.driver.api.get(PODS, "team", pod))["spec"].get("nodeName")
-
-    return await harness.driver.until(poll)
-
-
-async def run_job(harness: OperatorHarness, name: str, workers: int, **spec: Any) -> list[SimulatedAgent]:
-    await harness.submit(name, workers=workers, **spec)
-    for index in range(workers):
-        await wait_for_node(harness, f"{name}-{index}")
-    agents = await harness.start_agents(name, workers, bind=False)
-    await harness.form_group(name, agents, 1)
-    return agents
 
 
 async def test_job_leaves_faulty_node(harness: OperatorHarness) -> None:

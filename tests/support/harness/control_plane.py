@@ -2,13 +2,27 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import subprocess
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
+from dev.cluster import toolchain
+from dev.cluster.paths import current_paths
+from dev.cluster.versions import Tool
 from support.harness.apiserver import ApiServer
+
+
+def build_tools(*tools: Tool) -> list[Path]:
+    """Return the programs. The first call on a machine compiles them, which takes about ten minutes."""
+    paths = current_paths()
+    with (paths.root / "go-build.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if toolchain.missing(paths, tools):
+            toolchain.ensure(paths, tools)
+    return [paths.tool(tool.name, tool.version) for tool in tools]
 
 
 def run_scheduler(server: ApiServer, folder: Path, *flags: str) -> AbstractContextManager[None]:

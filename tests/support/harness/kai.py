@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,27 +10,17 @@ from typing import Any
 
 import yaml
 
-from dev.cluster import toolchain
 from dev.cluster.paths import current_paths
 from dev.cluster.versions import KAI_BINDER, KAI_SCHEDULER
 from dev.ports import allocate_ports
 from support.harness.apiserver import ServerProcess
-
-
-def build_kai() -> list[Path]:
-    """Return the scheduler and the binder. The first call on a machine compiles them, which takes about ten minutes."""
-    paths, tools = current_paths(), (KAI_SCHEDULER, KAI_BINDER)
-    with (paths.root / "go-build.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if toolchain.missing(paths, tools):
-            toolchain.ensure(paths, tools)
-    return [paths.tool(tool.name, tool.version) for tool in tools]
+from support.harness.control_plane import build_tools
 
 
 @contextmanager
 def run_kai(kubeconfig: Path, folder: Path) -> Iterator[None]:
     """Install KAI's CRDs and `default-queue` with an unlimited quota, run KAI, and remove all that afterwards."""
-    scheduler, binder = build_kai()
+    scheduler, binder = build_tools(KAI_SCHEDULER, KAI_BINDER)
     crds = str(scheduler.parent / KAI_SCHEDULER.files[0])
     metrics_port, plugin_port = allocate_ports(2)
     options = {

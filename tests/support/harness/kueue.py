@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import datetime
-import fcntl
 import ipaddress
 import subprocess
 import time
@@ -18,11 +17,11 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from dev.cluster import toolchain
 from dev.cluster.paths import current_paths
 from dev.cluster.versions import KUEUE
 from dev.ports import allocate_ports
 from support.harness.apiserver import START_SECONDS, ServerProcess
+from support.harness.control_plane import build_tools
 
 Wire = dict[str, Any]
 
@@ -55,16 +54,6 @@ def make_queue(name: str, namespace: str, pods: int, *, local_name: str = "", **
     ]
 
 
-def build_kueue() -> Path:
-    """Return Kueue's program. The first call on a machine compiles it, which takes about ten minutes."""
-    paths = current_paths()
-    with (paths.root / "go-build.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if toolchain.missing(paths, (KUEUE,)):
-            toolchain.ensure(paths, (KUEUE,))
-    return paths.tool(KUEUE.name, KUEUE.version)
-
-
 @contextmanager
 def run_kueue(
     kubeconfig: Path, folder: Path, namespace: str, *, prefix: Sequence[str] = (), **settings: Any
@@ -74,7 +63,7 @@ def run_kueue(
     The API server calls the webhooks on loopback, so `prefix` must enter its network namespace if it has one.
     Afterwards the webhooks are removed. The CRDs remain.
     """
-    program, (webhook_port, health_port) = build_kueue(), allocate_ports(2)
+    (program,), (webhook_port, health_port) = build_tools(KUEUE), allocate_ports(2)
 
     def kubectl(*args: str, objects: tuple[Wire, ...] = ()) -> subprocess.CompletedProcess[str]:
         command = [str(current_paths().bin / "kubectl"), f"--kubeconfig={kubeconfig}", *args]
