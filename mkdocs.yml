@@ -110,6 +110,7 @@ nav:
           - admin/kueue.md
           - reference/kai.md
           - reference/volcano.md
+          - reference/karpenter.md
           - admin/scale.md
           - admin/gitops.md
           - Security: repository/SECURITY.md
