@@ -35,7 +35,7 @@ async def test_wait_for_volume_is_no_hang(
 ) -> None:
     """The limit of a step is shorter than the interval of the probes."""
     with HangingDisk(tmp_path / "volume") as disk:
-        agent = connected_agent(python(WRITING_RANK)).start()
+        agent = connected_agent(replace(python(WRITING_RANK), hang_timeout_seconds=2.0)).start()
         await rig.until(lambda: rig.hub.assign(UID, replace(make_assignment(1), membership=members(1, workers=2))))
         await until(lambda: "step 30" in agent.output, seconds=90)
         with disk.frozen():

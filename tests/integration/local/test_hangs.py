@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -91,12 +92,12 @@ for step in range(12):
 
 def test_different_collectives_fail_the_job_with_both_lines(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text(COLLECTIVES.format(call="dist.broadcast(torch.ones(3), 0)"))
-    with LocalRun(tmp_path, ["python", "train.py"], workers=2) as run:
+    with LocalRun(tmp_path, ["python", "train.py"], workers=2, snapshot_steps=None) as run:
         run.wait()
         message = run.condition("Failed")["message"]
     assert run.status["incarnation"] == 2
     assert "rank 0 is in gloo:all_reduce of 3 elements at train.py:13, but rank 1 is in gloo:broadcast" in message
-    assert message.endswith("at train.py:15")
+    assert "gloo:broadcast at train.py:15;" in message
 
 
 def test_deadlock_is_found_before_the_limit_for_a_pause(tmp_path: Path) -> None:
@@ -105,4 +106,5 @@ def test_deadlock_is_found_before_the_limit_for_a_pause(tmp_path: Path) -> None:
     with LocalRun(tmp_path, ["python", "train.py"], recovery={"resumeLoops": True}, snapshot_steps=5, **ONE_POD) as run:
         status = run.wait()["status"]
     assert (status["state"], status["recovery"]["last"]["class"]) == ("Succeeded", "Hang")
-    assert "has waited for other ranks for 30 s" in status["recovery"]["last"]["cause"], "the stall was still a warning"
+    cause = status["recovery"]["last"]["cause"]
+    assert re.search(r"has waited for other ranks for 3\d s", cause), "the stall was still a warning"

@@ -25,6 +25,8 @@ _RECORDERS: tuple[tuple[str, dict[str, str]], ...] = (
     ("_dump_fr_trace", {}),
 )
 """The functions that dump the recorders of ProcessGroupNCCL, of its successor under either name, and of gloo."""
+_UNSPLIT_DESCRIPTIONS = ("default_pg", "undefined")
+"""How torch describes the default group and the result of `new_group`, whose names are unique."""
 
 
 def list_pending_collectives(since_ns: int) -> list[PendingCollective] | None:
@@ -48,13 +50,14 @@ def list_pending_collectives(since_ns: int) -> list[PendingCollective] | None:
 
 
 def _parse_entry(entry: dict[str, Any], groups: dict[str, Any]) -> PendingCollective:
-    operation, name = entry["profiling_name"], entry["process_group"][0]
-    # The disjoint parts of a split group may share a name, so the ranks are part of the identity.
+    operation, (name, description) = entry["profiling_name"], entry["process_group"]
+    # The disjoint parts of a split group may share a name, so the ranks are part of the identity. gloo records none.
     ranks = groups.get(name, {}).get("ranks")
+    is_identified = ranks or description in _UNSPLIT_DESCRIPTIONS
     return PendingCollective(
         operation=operation,
         number=entry["p2p_seq_id" if entry["is_p2p"] else "collective_seq_id"],
-        group=f"{zlib.crc32(f'{name} {ranks}'.encode()):08x}" if ranks else "",
+        group=f"{zlib.crc32(f'{name} {ranks}'.encode()):08x}" if is_identified else "",
         numel=sum(map(math.prod, entry["input_sizes"])) if operation.endswith(":all_reduce") else 0,
         is_p2p=entry["is_p2p"],
     )
