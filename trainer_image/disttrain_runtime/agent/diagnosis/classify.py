@@ -172,7 +172,10 @@ def _find_own_abort(rank_exit: RankExit, trace: ParsedTraceback | None) -> Abort
     """Return the abort that ended the program, whose exit code a shell may have replaced, but not one of a helper."""
     has_raised = trace is not None and trace.message != "Aborted" and rank_exit.program_state != ExitState.RUNNING
     is_possible = _exit_code(rank_exit.status) == _ABORTED or (rank_exit.status > 0 and not has_raised)
-    return find_abort(rank_exit.stderr) if is_possible else None
+    abort = find_abort(rank_exit.stderr) if is_possible else None
+    has_own_error = trace is not None and not PEER_FAILURE.search(trace.message)
+    is_teardown = abort is not None and abort.follows_exception and has_own_error
+    return None if is_teardown else abort
 
 
 def _find_gpu_error(

@@ -11,7 +11,7 @@ import signal
 from dataclasses import dataclass
 
 from disttrain_contract.failures import FailureClass
-from disttrain_runtime.agent.diagnosis.aborts import find_abort
+from disttrain_runtime.agent.diagnosis.aborts import Abort, find_abort, list_aborts
 from disttrain_runtime.agent.diagnosis.tracebacks import parse_tracebacks
 from disttrain_runtime.errors import GLOO_CLOSED_AFTER_TIMEOUT, NCCL_PEER_FAILURE_TEXTS
 from disttrain_runtime.system.exception_chain import HEADER
@@ -67,16 +67,28 @@ def find_first_failure(stderr: str) -> FirstFailure | None:
     ]
     causes = [(source, trace) for source, trace in matches if not _is_peer_failure(trace.full_message, trace.message)]
     output = "\n".join(lines)
+    aborts = list_aborts(output)
+    if status != _EXCEPTION and aborts and all(_is_abort_of_peer(abort, rank) for abort in aborts):
+        peers = tuple(f"[rank{abort.rank}]:" for abort in aborts)
+        output = "\n".join(line for line in lines if not any(peer in line for peer in peers))
     if (abort := find_abort(output)) is not None:
         # A traceback without a prefix has been handled, unless a rank has exited as it does after an exception.
         has_raised = status == _EXCEPTION or any(map(_RANK_PREFIX.match, lines))
-        is_secondary = status == _EXCEPTION and _is_peer_failure(abort.text, abort.reason)
+        # If a rank has exited by itself, only a fault of a device can be the cause. Other aborts may be a helper's.
+        is_fault = find_gpu_error(abort.text) is not None and not _is_peer_failure(abort.text, abort.reason)
+        is_secondary = status == _EXCEPTION and not is_fault
         if not (causes and has_raised) and not is_secondary:
             return FirstFailure(-signal.SIGABRT, output, rank if abort.rank is None else abort.rank)
     if not matches:
         return FirstFailure(status, output, rank)
     source, trace = (causes or matches)[-1]
     return FirstFailure(_EXCEPTION, trace.chain, source)
+
+
+def _is_abort_of_peer(abort: Abort, rank: int) -> bool:
+    """Return whether another rank has aborted, only because it has lost a peer."""
+    gpu = find_gpu_error(abort.text)
+    return abort.rank not in (None, rank) and gpu is not None and gpu.kind.failure_class is FailureClass.NETWORK
 
 
 def _is_peer_failure(message: str, first_line: str) -> bool:

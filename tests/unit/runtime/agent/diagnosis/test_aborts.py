@@ -105,3 +105,27 @@ def test_survived_abort_explains_nothing() -> None:
 def test_other_abort_is_a_signal() -> None:
     failure = classify(THROWN.format("vector::_M_range_check") + STACKS)
     assert (failure.failure_class, failure.message) == ("Signal", "exit code 134 (SIGABRT): vector::_M_range_check")
+
+
+@pytest.mark.parametrize("abort", [TIMEOUT, REMOTE])
+def test_abort_during_teardown_does_not_hide_exception(abort: str) -> None:
+    failure = classify(BUG + abort + STACKS)
+    assert failure.failure_class == "Signal" and "KeyError" in failure.message
+
+
+def test_abort_of_peer_does_not_hide_crash() -> None:
+    printed = "free(): invalid pointer\n" + STACKS + REMOTE.replace("[rank1]", "[rank0]") + STACKS
+    failure = classify(printed + torchrun_summary(-signal.SIGABRT), 1)
+    assert failure.failure_class == "Signal" and failure.message.startswith("torchrun's rank 1: ")
+
+
+def test_abort_of_helper_is_not_the_cause() -> None:
+    helper = THROWN.format("bad jpeg") + STACKS
+    assert classify(helper + PEER_LOST + torchrun_summary(1), 1).failure_class == "Network"
+    assert classify(helper + torchrun_summary(1), 1).failure_class == "CodeError"
+    assert classify(helper + REMOTE + STACKS).failure_class == "Network"
+
+
+def test_log_line_may_interrupt_abort() -> None:
+    printed = OLD_TIMEOUT.replace("\n  what", "\nstep 8\n  what")
+    assert classify(printed + STACKS).failure_class == "Network"
