@@ -102,7 +102,7 @@ def _list_rows(observed: ObservedJob) -> Iterator[Diagnosis | None]:
     yield _find_hung_rank(observed, heard)
     yield _find_cut_link(observed, heard)
     if len(heard) == len(members) and silence.is_group_running(observed):
-        yield _find_mismatch(heard)
+        yield from map(_find_mismatch, ([pod] for pod in heard) if observed.job.run.independent_workers else [heard])
         yield _find_deadlock(observed, heard)
         yield _find_overdue_pause(observed, heard)
 

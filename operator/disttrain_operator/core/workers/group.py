@@ -435,7 +435,8 @@ def assign_agents(observed: ObservedJob, membership: Membership | None) -> Itera
     members = member_pods(observed)
     for group_rank, pod in members.items():
         if is_ready(pod) and not is_active(pod, wait.incarnation):
-            peers = _list_peers(members, group_rank) if membership is not None else ()
+            needs_peers = membership is not None and not observed.job.run.independent_workers
+            peers = _list_peers(members, group_rank) if needs_peers else ()
             yield Assign(pod.uid, replace(start, group_rank=group_rank, membership=membership, peers=peers))
     for pod in (*ready_standbys(observed), *_find_stopping_surplus(observed)):
         has_copy = pod.report is not None and pod.report.transfer is not None

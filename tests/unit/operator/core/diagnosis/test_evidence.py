@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Report
 from disttrain_contract.stall import FailedProbe, PauseDiagnostics, PendingCollective, Phase, Severity, Stall
@@ -215,6 +216,13 @@ def test_different_collectives_get_one_restart(changes: dict[str, Any]) -> None:
 )
 def test_other_group_or_number_is_no_mismatch(changes: dict[str, Any]) -> None:
     assert run_plan(make_job(workers=2, status=running()), *call_collectives(99, **changes)).status.incarnation == 1
+
+
+def test_independent_workers_are_not_compared() -> None:
+    job = replace(make_job(workers=2, status=running()), run=RunConfig(independent_workers=True))
+    assert run_plan(job, *call_collectives(99, numel=11)).status.incarnation == 1
+    decision = run_plan(replace(job, status=starting()), idle(0), idle(1))
+    assert [assignment.peers for assignment in get_assignments(decision).values()] == [(), ()]
 
 
 def block(count: int, incarnation: int = 1, **diagnostics: Any) -> list[Pod]:
