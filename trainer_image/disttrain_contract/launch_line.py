@@ -172,6 +172,11 @@ def _find_call_problem(call: LauncherCall, run: RunConfig, workers: int) -> str 
             "spec.instrumentation, or add `--num_machines=$PET_NNODES --machine_rank=$PET_NODE_RANK "
             "--main_process_ip=$MASTER_ADDR --main_process_port=$MASTER_PORT` and --num_processes"
         )
+    if call.own_option and not call.address and (call.size.max_nodes or 0) > workers:
+        return (
+            f"with --{call.own_option}, {call.name} would wait for {call.size.max_nodes} nodes, but spec.workers is "
+            f"{workers}. Write --nnodes={workers}, or remove that option"
+        )
     if call.address and "$" not in call.address:
         cause = f"with --{call.own_option}" if call.own_option else "without instrumentation"
         setting = "that option" if call.own_option else "spec.instrumentation"

@@ -209,3 +209,8 @@ def test_torchrun_that_really_runs_needs_address_of_job() -> None:
     problem = find_spec_problem({"command": command, "workers": 2})
     assert problem and problem.startswith("with --virtual_local_rank, torchrun would wait for old-master:29400")
     assert find_spec_problem({"command": command, "workers": 1}) is None
+
+
+def test_torchrun_that_really_runs_needs_all_nodes_of_range() -> None:
+    problem = find_spec_problem({"command": ["torchrun", "--nnodes=1:4", "--virtual-local-rank", "a.py"], "workers": 2})
+    assert problem and "would wait for 4 nodes, but spec.workers is 2" in problem
