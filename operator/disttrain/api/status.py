@@ -650,3 +650,9 @@ class DistTrainJobStatus(ApiModel):
     goodput: Goodput | None = Field(
         None, description="A breakdown of the job's time into productive time and overhead."
     )
+
+
+def format_result_problems(problems: str | None) -> str | None:
+    """Return the part of `status.problems` that concerns the model, without the reasons for a failure."""
+    reasons = (problems or "").split(",")
+    return ",".join(each for each in reasons if each in ("NonFiniteWeights", "InexactRecovery")) or None

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from disttrain.api.status import Condition
+from disttrain.api.status import Condition, format_result_problems
 from disttrain.sdk.job import Job, Worker, parse_time
 from disttrain_contract.history import CurveBuilder
 from disttrain_operator.core.conditions import is_problem
@@ -66,7 +66,7 @@ def summarize_job(entry: JobEntry, now: datetime) -> Json:
         "name": job.name,
         "location": entry.location,
         "state": "Interrupted" if entry.abandoned_at is not None else job.state,
-        "problems": status.get("problems") if status.get("state") != "Failed" else None,
+        "problems": format_result_problems(job.status.problems),
         "created": _to_seconds(job.created),
         "now": now.timestamp(),
         "progress": status.get("progress"),

@@ -15,6 +15,7 @@ import yaml
 from rich.console import Console
 from rich.table import Table
 
+from disttrain.api.status import format_result_problems
 from disttrain.cli import session
 from disttrain_operator.manifests.status import to_wire
 from support.api_objects import condition, job
@@ -83,6 +84,11 @@ def test_failure_is_listed_under_problems(two_jobs: FakeApi, cli: Cli, spec: dic
     planned.plan(10, idle(0, 2), idle(1, 2))
     two_jobs.status("mnist", **to_wire(planned.status))
     assert rows(cli("list").out)[1][-1] == problems
+
+
+def test_outcome_of_failed_job_keeps_problems_of_its_result() -> None:
+    assert format_result_problems("DeadlineExceeded,NonFiniteWeights") == "NonFiniteWeights"
+    assert format_result_problems("BudgetExhausted,CodeError") is None
 
 
 def test_wide_and_all_namespaces(two_jobs: FakeApi, cli: Cli) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from datetime import datetime
 
-from disttrain.api.status import RecoveryEvent
+from disttrain.api.status import RecoveryEvent, format_result_problems
 from disttrain.sdk.job import Job
 from disttrain_contract.history import SENT_BYTES_METRIC
 from disttrain_contract.sizes import format_size
@@ -199,5 +199,5 @@ def format_checkpoint(job: Job) -> str:
 
 def format_outcome(job: Job, state: str) -> str:
     """Format a job's name and state with the problems of its result, as in `mnist Succeeded (InexactRecovery)`."""
-    problems = None if job.failed else job.status.problems  # The caller adds the message of a failure.
+    problems = format_result_problems(job.status.problems)  # The caller adds the message of a failure.
     return f"{job.name} {state}" + (f" ({problems})" if problems else "")
