@@ -166,7 +166,7 @@ def find_node_without_leader(cluster: Cluster) -> str:
 
     system = replace(cluster, namespace=install.NAMESPACE)
     leader_node = system.until("an operator holds the lease", find_leader_node)
-    return max(name for node in cluster.list("nodes") if (name := node["metadata"]["name"]) != leader_node)
+    return max(name for node in cluster.list("node") if (name := node["metadata"]["name"]) != leader_node)
 
 
 @contextmanager
