@@ -26,7 +26,7 @@ class Benchmark:
 
 BENCHMARKS = {
     "goodput": Benchmark("goodput", "Useful steps with and without kills, against tuned torchrun and torchft"),
-    "faults": Benchmark("faults", "Healing of twelve faults, and false actions without any", nodes=3, image="trainer"),
+    "faults": Benchmark("faults", "Healing of 13 faults, and false actions without any", nodes=3, image="trainer"),
     "rivals": Benchmark(
         "faults.compare", "The cost of those faults, against JobSet and NVRx", nodes=3, image="trainer"
     ),

@@ -37,10 +37,16 @@ class Case:
     is_node_faulty: bool = False
     minutes: int = 2
 
+    @property
+    def is_node_lost(self) -> bool:
+        """Whether the fault ends all pods of a node, so that no other job may run meanwhile."""
+        return self.inject is injection.cut_power
+
 
 FAULTS = {
     "killed-rank": Case(injection.kill_rank),
     "lost-pod": Case(injection.delete_pod),
+    "lost-node": Case(injection.cut_power, is_node_faulty=True),
     "drain": Case(injection.drain_node, steps=160),
     "hang": Case(partial(imitate_once, "hang"), workers=3, minutes=4),
     "cut-link": Case(injection.cut_link, minutes=7),

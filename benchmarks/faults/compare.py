@@ -1,4 +1,4 @@
-"""A loop under twelve faults and ten kills (`kill_cost_vs_jobset`), on disttrain and on JobSet."""
+"""`faults_matched_share` and `kill_cost_vs_jobset`: a loop under each fault, on disttrain and on JobSet."""
 
 from __future__ import annotations
 
@@ -8,15 +8,20 @@ import random
 from dataclasses import asdict, replace
 
 from benchmarks.faults.cases import FAULTS
-from benchmarks.faults.comparison import INVALID, compute_target, format_table, judge_outcome
+from benchmarks.faults.comparison import INVALID, compute_kill_cost, compute_matched_share, format_table, judge_outcome
 from benchmarks.faults.jobs import Disttrain, System
-from benchmarks.faults.rivals import JobSet, install_jobset, install_rivals
+from benchmarks.faults.rivals import SHORT_TOLERATION_SECONDS, JobSet, install_jobset, install_rivals
 from benchmarks.faults.runner import OUTPUT, run_cases
 from benchmarks.report import RESULTS
 from benchmarks.scripts.results import read_commit, record_result
 from benchmarks.targets import PAGE, replace_block
 
-SYSTEMS: dict[str, System] = {"disttrain": Disttrain(), "torchrun": JobSet(), "nvrx": JobSet(uses_nvrx=True)}
+SYSTEMS: dict[str, System] = {
+    "disttrain": Disttrain(),
+    "torchrun": JobSet(toleration_seconds=SHORT_TOLERATION_SECONDS),
+    "nvrx": JobSet(uses_nvrx=True, toleration_seconds=SHORT_TOLERATION_SECONDS),
+}
+TRIALS = 3
 KILLS = 10
 KILL_STEPS = (15, 45)
 """The range of the step after which the next poll, which comes within 3 s, kills a rank."""
@@ -30,7 +35,7 @@ def compare_kills(commit: str) -> None:
     with install_jobset(OUTPUT / "jobset.log"):
         finished = run_cases(runs, concurrency=2, stagger_seconds=30)
     (RESULTS / "kill_cost_vs_jobset.json").write_text(json.dumps(finished, default=asdict, indent=1) + "\n")
-    result = compute_target(*([finished[f"{name}/kill-{n}"] for n in range(KILLS)] for name in names))
+    result = compute_kill_cost(*([finished[f"{name}/kill-{n}"] for n in range(KILLS)] for name in names))
     print(f"kill_cost_vs_jobset: {result.value:.3f}, {result.ours} against {result.baseline}. {result.note}")
     record_result("kill_cost_vs_jobset", result, commit)
 
@@ -40,6 +45,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("part", nargs="?", choices=("kills", "table"), help="by default, both")
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
+    parser.add_argument("--trials", type=int, default=TRIALS, help="only the default number is recorded")
     parser.add_argument("--jobs", type=int, default=8, help="how many jobs run at the same time")
     # By then, the previous job has had its fault.
     parser.add_argument("--stagger", type=float, default=38, help="the least number of seconds between two starts")
@@ -48,26 +54,34 @@ def main() -> None:
     if options.part in (None, "kills"):
         compare_kills(read_commit())
     if options.part in (None, "table"):
-        compare_faults(options)
+        compare_faults(options, read_commit())
 
 
-def compare_faults(options: argparse.Namespace) -> None:
+def compare_faults(options: argparse.Namespace, commit: str) -> None:
     """Run each fault on each system, and record the table after a full run."""
-    names, runs = list(SYSTEMS), {}
-    for fault in sorted(options.faults, key=lambda name: -FAULTS[name].minutes):
-        runs |= {f"{name}/{fault}": (SYSTEMS[name], FAULTS[fault]) for name in names}
-        names.append(names.pop(0))  # No system is always the first.
+    names, trials, runs = list(SYSTEMS), range(options.trials), {}
+    for trial in trials:
+        for fault in sorted(options.faults, key=lambda name: -FAULTS[name].minutes):
+            runs |= {f"{name}/{fault}-{trial}": (SYSTEMS[name], FAULTS[fault]) for name in names}
+            names.append(names.pop(0))  # No system is always the first.
     with install_rivals(OUTPUT / "jobset.log"):
         finished = run_cases(runs, options.jobs, options.stagger)
-    outcomes = {fault: {name: finished[f"{name}/{fault}"] for name in SYSTEMS} for fault in options.faults}
+        if invalid := {name: runs[name] for name, outcome in finished.items() if judge_outcome(outcome) == INVALID}:
+            print(f"These jobs never had their fault, and run once more: {', '.join(invalid)}.")
+            finished |= run_cases(invalid, options.jobs, options.stagger)
+    outcomes = {
+        fault: {name: [finished[f"{name}/{fault}-{trial}"] for trial in trials] for name in SYSTEMS}
+        for fault in options.faults
+    }
     print(f"{format_table(outcomes)}\nThe status, the events and the logs of each job are in {OUTPUT}.")
-    if outcomes.keys() != FAULTS.keys():
+    if outcomes.keys() != FAULTS.keys() or options.trials != TRIALS:
         print("This was not a full run, so nothing was recorded.")
         return
-    if invalid := [name for name, outcome in finished.items() if judge_outcome(outcome) == INVALID]:
-        raise SystemExit(f"Nothing was recorded, because these jobs never had their fault: {', '.join(invalid)}.")
     (RESULTS / "rivals.json").write_text(json.dumps(outcomes, default=asdict, indent=1) + "\n")
+    if INVALID in map(judge_outcome, finished.values()):
+        raise SystemExit("The target was not recorded, because some jobs never had their fault.")
     replace_block(PAGE, "rivals", f"\n{format_table(outcomes)}\n")
+    record_result("faults_matched_share", compute_matched_share(outcomes), commit)
 
 
 if __name__ == "__main__":

@@ -1,21 +1,26 @@
-"""Turns the outcomes of the three systems into one table and the target `kill_cost_vs_jobset`. Does no I/O."""
+"""Turns the outcomes of the three systems into one table and two targets. Does no I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from statistics import mean
+from math import inf
+from statistics import mean, median
 
 from benchmarks.faults.outcomes import MAX_SLOWDOWN, Outcome
 from benchmarks.scripts.results import TargetResult
 from benchmarks.targets import is_met
 
-COMMAND = "make bench NAME=rivals OPTIONS=kills"
+COMMAND = "make bench NAME=rivals"
 INVALID = "invalid run"
-TARGET = "<= 0.5"
+KILL_TARGET = "<= 0.5"
+MATCH_TARGET = ">= 0.9"
+MATCH_FACTOR = 1.15
+"""How many times the best rival's seconds a matched fault may cost."""
 SYSTEM_LABELS = {"disttrain": "disttrain", "torchrun": "JobSet with torchrun", "nvrx": "JobSet with NVRx"}
 FAULT_LABELS = {
     "killed-rank": "Killed rank",
     "lost-pod": "Lost pod",
+    "lost-node": "Lost node",
     "drain": "Drained node",
     "hang": "Hang†",
     "cut-link": "Cut link",
@@ -28,8 +33,8 @@ FAULT_LABELS = {
     "throttled-node": "Slow node",
 }
 """A dagger marks the faults that the script imitates."""
-Outcomes = Mapping[str, Mapping[str, Outcome]]
-"""The outcomes by fault and then by system."""
+Outcomes = Mapping[str, Mapping[str, Sequence[Outcome]]]
+"""The outcomes of all trials, by fault and then by system."""
 
 
 def judge_outcome(outcome: Outcome) -> float | str:
@@ -43,30 +48,78 @@ def judge_outcome(outcome: Outcome) -> float | str:
     return "stays slow" if (outcome.slowdown or 0) > MAX_SLOWDOWN else outcome.lost_seconds
 
 
+def list_failures(trials: Sequence[Outcome]) -> list[str]:
+    """Return what became of each job that has not survived."""
+    return [result for result in map(judge_outcome, trials) if isinstance(result, str)]
+
+
+def compute_median(trials: Sequence[Outcome]) -> float:
+    """Return the median of the lost seconds. A job that has not survived has lost infinitely many."""
+    return median(inf if isinstance(result, str) else result for result in map(judge_outcome, trials))
+
+
+def format_cell(trials: Sequence[Outcome], best_seconds: float) -> str:
+    """Return the median, which is bold if it is the best of its row, and how many jobs have not survived."""
+    seconds, failures = compute_median(trials), list_failures(trials)
+    failure = " or ".join(sorted(set(failures)))
+    if 0 < len(failures) < len(trials):
+        failure += f" in {len(failures)} of {len(trials)}"
+    if seconds == inf:
+        return failure
+    text = f"**{seconds:.0f} s**" if round(seconds) == round(best_seconds) else f"{seconds:.0f} s"
+    return f"{text} ({failure})" if failures else text
+
+
 def format_table(outcomes: Outcomes) -> str:
-    """Return a Markdown table in which the smallest loss of each row is bold."""
+    """Return a Markdown table with one row for each fault."""
     lines = [f"| Fault | {' | '.join(SYSTEM_LABELS.values())} |", "|---" * (len(SYSTEM_LABELS) + 1) + "|"]
     for fault, by_system in outcomes.items():
-        results = [judge_outcome(by_system[system]) for system in SYSTEM_LABELS]
-        best = min((round(result) for result in results if not isinstance(result, str)), default=None)
-        cells = [result if isinstance(result, str) else f"{round(result)} s" for result in results]
-        cells = [f"**{cell}**" if cell == f"{best} s" else cell for cell in cells]
+        best = min(map(compute_median, by_system.values()))
+        cells = [format_cell(by_system[system], best) for system in SYSTEM_LABELS]
         lines.append(f"| {FAULT_LABELS[fault]} | {' | '.join(cells)} |")
     return "\n".join(lines) + "\n"
 
 
-def compute_target(ours: Sequence[Outcome], theirs: Sequence[Outcome]) -> TargetResult:
+def count_healed(outcomes: Outcomes, system: str) -> int:
+    """Return the number of faults that a system has survived in each trial."""
+    return sum(not list_failures(by_system[system]) for by_system in outcomes.values())
+
+
+def compute_matched_share(outcomes: Outcomes) -> TargetResult:
+    """Return the share of the faults that disttrain has healed in each trial, about as fast as the best rival."""
+    misses = {}
+    for fault, by_system in outcomes.items():
+        own, best = compute_median(by_system["disttrain"]), min(map(compute_median, by_system.values()))
+        if failures := list_failures(by_system["disttrain"]):
+            misses[fault] = failures[0]
+        elif own > MATCH_FACTOR * best:
+            misses[fault] = f"{own:.1f} s against {best:.1f} s"
+    healed = ", ".join(f"{count_healed(outcomes, name)} by {label}" for name, label in SYSTEM_LABELS.items())
+    matched = len(outcomes) - len(misses)
+    return TargetResult(
+        value=matched / len(outcomes),
+        target=MATCH_TARGET,
+        met=is_met(matched / len(outcomes), MATCH_TARGET),
+        ours=f"{matched} of {len(outcomes)} faults",
+        baseline=f"{MATCH_FACTOR} times the best rival's median",
+        n=min(len(row["disttrain"]) for row in outcomes.values()),
+        note=f"Healed in each trial: {healed}." + "".join(f" `{fault}`: {text}." for fault, text in misses.items()),
+        command=f"{COMMAND} OPTIONS=table",
+    )
+
+
+def compute_kill_cost(ours: Sequence[Outcome], theirs: Sequence[Outcome]) -> TargetResult:
     """Return the ratio of the mean seconds that a kill has cost. Raises ValueError if a job has not survived."""
     own, rival = ([float(judge_outcome(each)) for each in outcomes] for outcomes in (ours, theirs))
     texts = [f"{mean(each):.1f} s ({min(each):.1f} to {max(each):.1f})" for each in (own, rival)]
     value = mean(own) / mean(rival)
     return TargetResult(
         value=value,
-        target=TARGET,
-        met=is_met(value, TARGET),
+        target=KILL_TARGET,
+        met=is_met(value, KILL_TARGET),
         ours=texts[0],
         baseline=f"{texts[1]}, {SYSTEM_LABELS['torchrun']}",
         n=len(own),
         note=f"disttrain repeated {mean(each.repeated_steps for each in ours):.1f} steps of 0.5 s on average.",
-        command=COMMAND,
+        command=f"{COMMAND} OPTIONS=kills",
     )

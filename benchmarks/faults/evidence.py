@@ -13,7 +13,7 @@ from benchmarks.faults import injection, jobs
 from benchmarks.faults.cases import FAULTS, Case
 from benchmarks.faults.comparison import judge_outcome
 from benchmarks.faults.outcomes import Outcome
-from benchmarks.faults.rivals import JobSet, install_jobset
+from benchmarks.faults.rivals import SHORT_TOLERATION_SECONDS, JobSet, install_jobset
 from benchmarks.faults.runner import NODES, OUTPUT, CaseRunner, run_cases, run_controls
 from benchmarks.report import RESULTS
 from benchmarks.scripts.cluster import create_namespace
@@ -21,7 +21,6 @@ from benchmarks.scripts.results import read_commit
 from benchmarks.targets import record_target
 
 TRIALS = 3
-SHORT_TOLERATION_SECONDS = 10
 SYSTEMS: dict[str, jobs.System] = {
     "disttrain": jobs.Disttrain(),
     "torchrun": JobSet(),

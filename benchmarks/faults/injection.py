@@ -1,7 +1,7 @@
 """Injects the faults into a job on the local cluster, for the benchmark and for `tests/e2e/test_faults.py`.
 
-Each fault is a context manager that is held until the job has ended. It affects only its own job, and creates the file
-`OCCURRED` once it has seen its effect. The scripts create that file for the faults that they imitate.
+Each fault is a context manager that is held until the job has ended. It creates the file `OCCURRED` once it has seen
+its effect. The scripts create that file for the faults that they imitate. Only a power cut affects other jobs.
 """
 
 from __future__ import annotations
@@ -124,18 +124,18 @@ def cut_link(victim: Victim) -> Iterator[None]:
 
 
 class PowerCut:
-    """Cuts the power of a node without the leading operator, once several jobs are ready for it. A context manager.
+    """Cuts the power of a node, once several jobs are ready for it. A context manager.
 
     The node's link goes down and the jobs' processes are killed. Its kubelet keeps running, but can tell nobody. The
     node returns at the end of the block.
 
     Attributes:
-        node: The node on which the jobs must start.
+        node: The node on which the jobs must start. By default, it is one without the leading operator.
     """
 
-    def __init__(self, cluster: Cluster, job_count: int = 1) -> None:
+    def __init__(self, cluster: Cluster, job_count: int = 1, node: str | None = None) -> None:
         self._cluster = cluster
-        self.node = find_node_without_leader(cluster)
+        self.node = node or find_node_without_leader(cluster)
         self._net = addresses.NodeNet(addresses.node_number(self.node))
         self._barrier = threading.Barrier(job_count, action=lambda: network.partition(self._net), timeout=300)
 
@@ -154,6 +154,13 @@ class PowerCut:
         faults.signal_all(processes, signal.SIGKILL)
         if victim.job.status["state"] != "Succeeded":  # It may have finished while it waited for the others.
             victim.record_occurrence()
+        yield
+
+
+@contextmanager
+def cut_power(victim: Victim) -> Iterator[None]:
+    """Cut the power of the victim's node, with whatever else runs there."""
+    with PowerCut(victim.job.cluster, node=victim.node) as power_cut, power_cut.inject(victim):
         yield
 
 

@@ -30,6 +30,8 @@ JOIN_SECONDS = 30
 """How long a launcher waits for the other pods. By default, it would wait for five or ten minutes."""
 MAX_RESTARTS = 3
 """JobSet's limit. More restarts would only repeat a fault that stays."""
+SHORT_TOLERATION_SECONDS = 10
+"""With Kubernetes' default of 300 s, a lost node would cost five minutes more."""
 NVRX_VERSION = "0.7.1"
 NVRX_FOLDER = Path("/var/tmp/disttrain-bench-nvrx")
 _NVRX_DEPENDENCIES = ("defusedxml", "grpcio", "httpx", "nvidia-ml-py", "protobuf")
@@ -85,10 +87,12 @@ class JobSet:
                 "nvidia_resiliency_ext.fault_tolerance.launcher", f"--ft-rank-heartbeat-timeout={HANG_SECONDS}",
                 "--ft-workload-check-interval=1", "--workers-stop-timeout=1",
             ]  # fmt: skip
+        # After a lost node, the new pod must wait until the survivor has noticed the loss.
+        join_seconds = JOIN_SECONDS + (HANG_SECONDS if case.is_node_lost else 0)
         options = [
             f"--nnodes={case.workers}", "--nproc-per-node=1", "--max-restarts=1",
             "--monitor-interval=0.1", "--rdzv-backend=c10d", f"--rdzv-endpoint={name}-w-0-0.{name}:29400",
-            f"--rdzv-conf=is_host=$((GROUP_RANK == 0)),read_timeout={JOIN_SECONDS},join_timeout={JOIN_SECONDS}",
+            f"--rdzv-conf=is_host=$((GROUP_RANK == 0)),read_timeout={JOIN_SECONDS},join_timeout={join_seconds}",
         ]  # fmt: skip
         if case.workers == 1:  # The name of the pod may still point to its predecessor.
             options = ["--standalone", "--max-restarts=1", "--monitor-interval=0.1"]
@@ -126,7 +130,9 @@ class JobSet:
             short = {"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds}
             pod["tolerations"] = [*pod.get("tolerations", ()), *({"key": key, **short} for key in taints)]
         job = {"parallelism": case.workers, "completions": case.workers, "backoffLimit": 0, "template": {"spec": pod}}
-        if case.workers == 1:  # A Job fails only once its pods have ended, which they never do on a dead node.
+        if (
+            case.workers == 1 or case.is_node_lost
+        ):  # A Job fails only once its pods have ended, which they never do on a dead node.
             job |= {"backoffLimit": MAX_RESTARTS, "podReplacementPolicy": "TerminatingOrFailed"}
         spec = {
             "failurePolicy": {"maxRestarts": MAX_RESTARTS},

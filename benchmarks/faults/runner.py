@@ -10,7 +10,6 @@ import traceback
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
-from queue import SimpleQueue
 
 import psutil
 
@@ -47,18 +46,16 @@ class CaseRunner:
     def __init__(self, controls: Mapping[str, str], stagger_seconds: float) -> None:
         self.cancelled = threading.Event()
         self._controls = controls
-        self._stagger_seconds = stagger_seconds
+        self.stagger_seconds = stagger_seconds
         self._start_lock = threading.Lock()
-        self._free_nodes: SimpleQueue[str] = SimpleQueue()
-        for node in NODES:
-            self._free_nodes.put(node)
+        self._record_lock = threading.Lock()
 
     def run(self, name: str, system: jobs.System, case: Case, nodes: Sequence[str] = ()) -> Outcome:
         """Run one case and print its row. An error of the benchmark counts against this case only."""
         try:
-            needs_node = case.is_node_faulty and not nodes
-            with self._reserve_faulty_node() if needs_node else nullcontext(nodes) as allowed:
-                outcome = self._run_in_namespace(name, system, case, allowed)
+            blames_node = case.is_node_faulty and isinstance(system, jobs.Disttrain)
+            with self._reserve_node_records() if blames_node else nullcontext():
+                outcome = self._run_in_namespace(name, system, case, nodes)
         except (Exception, SystemExit) as error:
             traceback.print_exc()
             outcome = Outcome(state=f"{type(error).__name__} in the benchmark")
@@ -67,23 +64,20 @@ class CaseRunner:
         return outcome
 
     @contextmanager
-    def _reserve_faulty_node(self) -> Iterator[tuple[str, str]]:
-        """Yield a node for a fault and a healthy one. If two jobs blamed the same node, all jobs would avoid it."""
-        node = self._free_nodes.get()
-        try:
-            yield node, NODES[NODES.index(node) - 1]
-            jobs.clear_node_records(node)
-        finally:
-            self._free_nodes.put(node)
+    def _reserve_node_records(self) -> Iterator[None]:
+        """Let one job at a time blame a node. If two jobs blamed the same node, all jobs would avoid it."""
+        with self._record_lock:
+            yield
+            jobs.clear_node_records()
 
     def _run_in_namespace(self, name: str, system: jobs.System, case: Case, nodes: Sequence[str]) -> Outcome:
         output = OUTPUT / name
         shutil.rmtree(output, ignore_errors=True)
         output.mkdir(parents=True)
         with self._start_lock:
-            if self.cancelled.wait(self._stagger_seconds):
+            if self.cancelled.wait(self.stagger_seconds):
                 return Outcome(state="Cancelled")
-            deadline = time.monotonic() + (MAX_START_DELAY if self._stagger_seconds else 0)
+            deadline = time.monotonic() + (MAX_START_DELAY if self.stagger_seconds else 0)
             while time.monotonic() < deadline and psutil.cpu_percent(4) > IDLE_PERCENT and not self.cancelled.is_set():
                 pass
         with create_namespace(f"faults-{name.replace('/', '-')}") as cluster:
@@ -92,13 +86,15 @@ class CaseRunner:
 
 
 def run_cases(runs: Runs, concurrency: int, stagger_seconds: float) -> dict[str, Outcome]:
-    """Run the controls, and then the jobs in their order. Each job's logs are kept below `OUTPUT`."""
+    """Run the controls, and then the jobs in their order, with lost nodes last. The logs are kept below `OUTPUT`."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # A frozen volume must be thawed.
     jobs.clear_node_records()
     runner, pool = CaseRunner(run_controls(runs), stagger_seconds), ThreadPoolExecutor(concurrency)
     try:
-        futures = {name: pool.submit(runner.run, name, *run) for name, run in runs.items()}
-        return {name: future.result() for name, future in futures.items()}
+        futures = {name: pool.submit(runner.run, name, *run) for name, run in runs.items() if not run[1].is_node_lost}
+        outcomes = {name: future.result() for name, future in futures.items()}
+        runner.stagger_seconds = min(stagger_seconds, 1)  # The previous job has ended.
+        return outcomes | {name: runner.run(name, *run) for name, run in runs.items() if name not in outcomes}
     finally:
         runner.cancelled.set()
         pool.shutdown(cancel_futures=True)

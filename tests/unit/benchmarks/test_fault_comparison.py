@@ -2,16 +2,20 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.faults.comparison import compute_target, format_table, judge_outcome
+from benchmarks.faults.comparison import compute_kill_cost, compute_matched_share, format_table, judge_outcome
 from benchmarks.faults.outcomes import Outcome
 from benchmarks.recovery.memory import Sample, compare_memory
 
 GOOD = Outcome(state="Succeeded", has_occurred=True, has_same_weights=True, slowdown=1.0, lost_seconds=10.0)
 
 
-def build_row(ours, theirs, **changes):
-    rival = replace(GOOD, lost_seconds=theirs, **changes)
-    return {"disttrain": replace(GOOD, lost_seconds=ours), "torchrun": rival, "nvrx": replace(GOOD, state="Failed")}
+def build_trials(seconds):
+    """Return one outcome for each time, and a failed one for None."""
+    return [replace(GOOD, state="Failed") if each is None else replace(GOOD, lost_seconds=each) for each in seconds]
+
+
+def build_row(ours, theirs):
+    return {"disttrain": build_trials(ours), "torchrun": build_trials(theirs), "nvrx": build_trials([None] * 3)}
 
 
 @pytest.mark.parametrize(
@@ -30,14 +34,26 @@ def test_outcome_is_judged(change, result):
 
 
 def test_target_compares_the_means_of_survived_kills():
-    result = compute_target([replace(GOOD, lost_seconds=seconds) for seconds in (1, 2, 15)], [GOOD] * 3)
+    result = compute_kill_cost([replace(GOOD, lost_seconds=seconds) for seconds in (1, 2, 15)], [GOOD] * 3)
     assert (result.value, result.met, result.ours) == (0.6, False, "6.0 s (1.0 to 15.0)")
     with pytest.raises(ValueError, match="ends wrong"):
-        compute_target([replace(GOOD, has_same_weights=False)], [GOOD])
+        compute_kill_cost([replace(GOOD, has_same_weights=False)], [GOOD])
 
 
-def test_table_marks_a_rival_that_wins():
-    assert "| Lost pod | 20 s | **10 s** | fails |" in format_table({"lost-pod": build_row(20.2, 9.8)})
+@pytest.mark.parametrize(
+    ("ours", "theirs", "cells", "is_matched"),
+    [
+        ((1, 20.2, 90), (9, 9.8, 50), "20 s | **10 s**", False),
+        ((11.4, 11.4, 11.4), (10, 10, 10), "11 s | **10 s**", True),
+        ((20, 20, 20), (5, 10, None), "20 s | **10 s** (fails in 1 of 3)", False),
+        ((20, 20, 20), (5, None, None), "**20 s** | fails in 2 of 3", True),
+        ((1, 1, None), (9, 9, 9), "**1 s** (fails in 1 of 3) | 9 s", False),
+    ],
+)
+def test_rows_compare_medians(ours, theirs, cells, is_matched):
+    outcomes = {"lost-pod": build_row(ours, theirs)}
+    assert f"| Lost pod | {cells} | fails |" in format_table(outcomes)
+    assert compute_matched_share(outcomes).value == is_matched
 
 
 def test_memory_growth_of_one_process_shows():

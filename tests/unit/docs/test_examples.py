@@ -114,7 +114,10 @@ def test_readme_has_the_latest_results() -> None:
 
 def test_readme_has_the_latest_comparison() -> None:
     stored = json.loads((ROOT / "benchmarks/results/rivals.json").read_text())
-    outcomes = {fault: {system: Outcome(**fields) for system, fields in row.items()} for fault, row in stored.items()}
+    outcomes = {
+        fault: {system: [Outcome(**fields) for fields in trials] for system, trials in row.items()}
+        for fault, row in stored.items()
+    }
     assert format_table(outcomes) in (ROOT / "README.md").read_text()
 
 
