@@ -39,9 +39,15 @@ def test_rank_with_stuck_device_is_replaced(gpus):
     assert any(cause in event["message"] for event in run.events)
 
 
-@simulator_only
-def test_peer_that_holds_the_gil_does_not_delay_the_restart(gpus):
-    """The job has its default limits, with which a rank that seems to compute would get ten minutes."""
+def test_short_pauses_are_no_hang(gpus):
+    """The other rank of the same pod waits in a collective meanwhile, with the default limits."""
+    run = gpus.run("task", "late-loader:1:3 late-backward:0:5", snapshot_steps=1, **ONE_POD)
+    assert run.status["incarnation"] == 1
+    assert parse_results(run.log) == parse_results(gpus.run_undisturbed("task"))
+
+
+def test_spinning_peer_does_not_delay_the_restart(gpus):
+    """By default, a rank that seems to compute would get ten minutes. A simulated one also holds the GIL."""
     env = {"TORCH_FR_BUFFER_SIZE": "2000", "SIMGPU_HOLD_GIL": "1"}
     run = gpus.run("own_loop", "asleep", env=env, timeout=280, snapshot_steps=1)
     assert_recovered_from_memory(gpus, "own_loop", run, "Hang")

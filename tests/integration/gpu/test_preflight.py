@@ -1,4 +1,4 @@
-"""The preflight check replaces a pod with a faulty simulated GPU or a throttled link."""
+"""The preflight check passes healthy GPUs, and replaces a pod with a faulty simulated GPU or a throttled link."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.cases import skip_unless_ci
 from tests.support.gpu.jobs import PROGRAMS, build_gpu_environment, parse_results, simulator_only
 from tests.support.harness.local_run import LocalRun, build_environment
 
-pytestmark = [pytest.mark.torch, pytest.mark.more, simulator_only, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(400)]
 
 
 def with_node_faults(env, folder, faults):
@@ -57,6 +57,13 @@ def network():
             subprocess.run(["ip", "netns", "delete", f"{prefix}-{name}"], check=False)
 
 
+def test_healthy_gpus_pass(gpus):
+    run = gpus.run("own_loop", preflight={}, snapshot_steps=1)
+    reasons = {event["reason"] for event in run.events}
+    assert "PreflightPassed" in reasons and not reasons & {"Hardware", "PodsReplaced"}
+
+
+@simulator_only
 def test_wrong_device_is_replaced(tmp_path):
     env = with_node_faults(build_gpu_environment(4), tmp_path, "wrong none")
     with LocalRun(
@@ -65,12 +72,14 @@ def test_wrong_device_is_replaced(tmp_path):
         assert_replaced(run, "GPU 1: a matrix product had a wrong result")
 
 
+@simulator_only
 def test_slow_link_is_replaced(tmp_path, network):
     env = with_node_faults(build_environment({"TEST_NETWORK": network}), tmp_path, "slow-link none")
     with LocalRun(tmp_path, ["true"], env=env, workers=3, preflight={}, snapshot_steps=1) as run:
         assert_replaced(run, "the all-reduce with healthy pods took")
 
 
+@simulator_only
 def test_snapshot_is_kept_during_checks(gpus, tmp_path):
     env = with_node_faults(build_gpu_environment(), tmp_path, "none hang none")
     recovery = {"timeoutSeconds": 45, "hangTimeoutSeconds": 45}  # Shorter than two rounds that hang.

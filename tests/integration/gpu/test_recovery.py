@@ -117,3 +117,12 @@ def test_fsdp_trainer_restarts_from_memory(gpus):
     assert (last["method"], last["restoredStep"]) == ("Memory", 16)
     # Each fault loses three steps, and the outcome of the last one had not left the device.
     assert_restored(run.job, repeated_steps=2 + 2)
+
+
+@pytest.mark.more
+def test_nan_at_changing_steps_is_healed(gpus):
+    """With nondeterministic kernels, a run that is repeated diverges at another step."""
+    run = gpus.run("own_loop", "nan:1:12 nan:0:16", snapshot_steps=5)
+    recovery = run.status["recovery"]
+    assert (recovery["count"], recovery["last"]["class"]) == (2, "NonFinite")
+    assert parse_results(run.log) == parse_results(gpus.run_undisturbed("own_loop"))

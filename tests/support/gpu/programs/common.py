@@ -22,6 +22,7 @@ from disttrain_runtime.recovery.snapshots.state_file import StateFile
 
 CASES = os.environ.get("TEST_CASES", "").split()
 JOB = Path(os.environ["DISTTRAIN_JOB_DIR"])
+PAUSE_SECONDS = 8
 
 
 def kill(model):
@@ -89,6 +90,20 @@ def block_backward(model):
     next(model.parameters()).register_hook(lambda _: time.sleep(600))
 
 
+def delay_backward(model):
+    """Stall one backward pass for longer than a retry of InfiniBand, which takes 4 s."""
+
+    def pause_once(_):
+        handle.remove()
+        time.sleep(PAUSE_SECONDS)
+
+    handle = next(model.parameters()).register_hook(pause_once)
+
+
+def spoil_gradient(model):
+    next(model.parameters()).register_hook(lambda gradient: gradient * float("nan"))
+
+
 def break_link(model):
     dist.group.WORLD._get_backend(next(model.parameters()).device).fail("the link is down")
 
@@ -109,6 +124,9 @@ FAULTS = {
     "freeze": ("forward", freeze),
     "stuck-device": ("forward", block_backward),
     "asleep": ("forward", lambda _: time.sleep(600)),
+    "late-loader": ("load", lambda _: time.sleep(PAUSE_SECONDS)),
+    "late-backward": ("forward", delay_backward),
+    "nan": ("forward", spoil_gradient),
     "block-connect": ("forward", lambda _: (JOB / f"block-{dist.get_rank()}").touch()),
     "link-error": ("validation", break_link),
     "failed-gradients": ("forward", break_link),

@@ -26,7 +26,14 @@ class Block(nn.Module):
 def build(dropout: float = 0.1, print_weights: bool = True) -> Task:
     inject = plan_faults(5)
     model = nn.Sequential(Block(dropout), Block(dropout), nn.Linear(32, 4))
-    data = torch.utils.data.TensorDataset(torch.randn(64, 32), torch.randint(4, (64,)))
+
+    class Samples(torch.utils.data.TensorDataset):
+        def __getitem__(self, index):
+            if "TEST_STEP" in os.environ:
+                inject("load", int(os.environ["TEST_STEP"]), model)
+            return super().__getitem__(index)
+
+    data = Samples(torch.randn(64, 32), torch.randint(4, (64,)))
 
     def on_step(event):
         if event.step == 1 and event.is_rank_zero:
