@@ -152,8 +152,6 @@ nav:
           - reference/epsilon.md
       - Test results:
           - compatibility.md
-          - reference/public-programs.md
           - benchmarks/README.md
           - benchmarks/large-jobs.md
           - benchmarks/repeated-steps.md
-          - benchmarks/targets.md

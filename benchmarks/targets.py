@@ -1,4 +1,4 @@
-"""Record results in `results/targets.json`, and regenerate the tables in `docs/benchmarks/`.
+"""Record results in `results/targets.json`, and regenerate the tables in `targets.md` and `docs/benchmarks/`.
 
 `python -m benchmarks.targets` only regenerates the tables.
 """
@@ -14,7 +14,7 @@ from typing import Any
 
 TARGETS = Path(__file__).parent / "results" / "targets.json"
 PAGE = Path(__file__).parents[1] / "docs" / "benchmarks" / "README.md"
-LEDGER = PAGE.with_name("targets.md")
+LEDGER = Path(__file__).with_suffix(".md")
 SUMMARIES = {
     "protection": {
         "loop_step_time": "A step of a plain DDP loop",

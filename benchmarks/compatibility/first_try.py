@@ -28,7 +28,7 @@ from benchmarks.targets import record_target
 RESULTS = REPOSITORY / "benchmarks/results/first_tries.json"
 REFERENCES = REPOSITORY / "benchmarks/results/reference_programs.json"
 """A hand-written summary of the page's section on the reference programs."""
-PAGE = REPOSITORY / "docs/reference/public-programs.md"
+PAGE = REPOSITORY / "benchmarks/compatibility/public-programs.md"
 BEGIN, END = "<!-- first tries: begin -->\n", "<!-- first tries: end -->\n"
 COMMAND = "python -m benchmarks.compatibility.first_try"
 EXACT, DIFFERENT = "Exact", "Other weights"
