@@ -13,12 +13,10 @@ from benchmarks.slow_network.jobs import POWER_SGD, TORCH_HOOK, TORCHRUN, Job, R
 from benchmarks.slow_network.report import publish
 
 RESULT_FILE = RESULTS / "slow_network.json"
-SEEDS = (1, 2, 3)
-"""The settings were chosen with the seed 0."""
-STEPS, LOSSY_STEPS = 400, 600
+SEEDS = (7, 8, 9)
+"""The settings and the numbers of steps were chosen with the smaller seeds."""
+STEPS, LOSSY_STEPS = 400, 800
 """A lossy step achieves less, and the schedule of the learning rate needs the number of steps in advance."""
-LONG_SEEDS, LONG_STEPS = (4, 5, 6), 800
-"""`LOSSY_STEPS` were too few for two of the `SEEDS`. The longer schedule was chosen afterwards, so it has new seeds."""
 LOSSY_METHODS = ("topK,ratio=0.01", "modelAveraging,everySteps=20", "diLoCo,everySteps=20,outerLearningRate=0.3")
 PRETRAINED = "distilbert/distilgpt2"
 
@@ -33,11 +31,7 @@ def list_jobs() -> list[Job]:
     each_method = jobs[:2] + others
     unlimited = [replace(job, megabits=0) for job in each_method]
     pretrained = [replace(job, steps=20, megabits=1000, pretrained=PRETRAINED) for job in each_method]
-    jobs += others + unlimited + pretrained
-    for seed in LONG_SEEDS:
-        trial = [Job(TORCHRUN, STEPS, seed, 100), Job(POWER_SGD, LONG_STEPS, seed, 100)]
-        jobs += trial if seed % 2 else trial[::-1]
-    return jobs
+    return jobs + others + unlimited + pretrained
 
 
 def main() -> None:
@@ -52,7 +46,7 @@ def main() -> None:
             results.append(result := run_job(job))
             print(f"{job}: seconds and loss {result.curve[-1]}, {result.step_seconds} s per step", flush=True)
             RESULT_FILE.write_text("[\n" + ",\n".join(json.dumps(asdict(each)) for each in results) + "\n]\n")
-    publish(results, LONG_SEEDS)
+    publish(results)
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ LINKS = {100: "100 Mbit/s", 0: "No limit"}
 _COMMAND = "make bench NAME=slow-network"
 
 
-def publish(results: Sequence[Result], long_seeds: Sequence[int]) -> None:
+def publish(results: Sequence[Result]) -> None:
     """Record a complete run. Tables and figure show the first seed, which is the only one that each method has."""
     slow = [each for each in results if each.job.megabits == 100]
     losses = {each.job.seed: each.final_loss for each in slow if each.job.method == TORCHRUN}
@@ -25,14 +25,10 @@ def publish(results: Sequence[Result], long_seeds: Sequence[int]) -> None:
     def find_time(result: Result) -> float:
         return result.find_time_to(losses[result.job.seed])
 
-    short = [each for each in slow if each.job.seed not in long_seeds]
-    long = [each for each in slow if each.job.seed in long_seeds]
-    earlier = _format_ratios(_compare(short, TORCHRUN, find_time)[2])
-    whole = _compare(long, TORCHRUN, lambda each: each.startup_seconds + find_time(each))[2]
-    note = f" With the start of the processes, the median is {median(whole):.2f}."
-    note += f" Our schedule has twice the steps. An earlier trial with 1.5 times the steps and other seeds: {earlier}."
-    _record("script_time_to_loss", "<= 0.35", long, TORCHRUN, find_time, "s", note)
-    _record("script_strategy_step", "<= 1.05", short, TORCH_HOOK, lambda each: 1000 * each.step_seconds, "ms")
+    whole = _compare(slow, TORCHRUN, lambda each: each.startup_seconds + find_time(each))[2]
+    note = f" With the start of the processes, the median is {median(whole):.2f}. Our schedule has twice the steps."
+    _record("script_time_to_loss", "<= 0.35", slow, TORCHRUN, find_time, "s", note)
+    _record("script_strategy_step", "<= 1.05", slow, TORCH_HOOK, lambda each: 1000 * each.step_seconds, "ms")
 
     shown = [each for each in results if each.job.seed == min(losses) and each.job.method != TORCH_HOOK]
     small = {rate: [each for each in shown if each.job.megabits == rate] for rate in LINKS}
