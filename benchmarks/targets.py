@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import operator
-import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -62,16 +61,12 @@ def replace_block(page: Path, name: str, text: str) -> None:
 
 
 def format_summary(results: Mapping[str, Mapping[str, Any]], labels: Mapping[str, str]) -> str:
-    """Format some results with the code that they describe, which is an earlier version if their note names one."""
+    """Format some results with the commit that they describe."""
     lines = ["| Measurement | disttrain | Compared with | Ratio | Runs | Code |", "|---" * 6 + "|"]
     for name, label in labels.items():
-        if name not in results:
-            lines.append(f"| {label} | Not measured yet | | | | |")
-            continue
-        row = results[name]
-        older = re.match(r"\*Measured (?:with )?(.+?)\.\*", row.get("note", ""))
-        code = f"**{older[1]}**" if older else row["commit"]
-        lines.append(f"| {label} | {row['ours']} | {row['baseline']} | {row['value']:.2f} | {row['n']} | {code} |")
+        if row := results.get(name):
+            cells = label, row["ours"], row["baseline"], f"{row['value']:.2f}", row["n"], row["commit"]
+            lines.append(f"| {' | '.join(map(str, cells))} |")
     return "\n".join(lines) + "\n"
 
 

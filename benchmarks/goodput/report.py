@@ -130,7 +130,8 @@ def format_shares(results: Results) -> str:
     """Return the table of useful steps, relative to torchrun without faults."""
     rows = [["Useful steps, relative to no faults", *LABELS.values()], ["---"] * 4]
     for label, prefix in (("Sleeping passes, as a model of a GPU job", ""), ("Saturated cores", SATURATED)):
-        rows.append([label, *(_format_share(results, prefix + system) for system in LABELS)])
+        if compare_job(results, prefix + OURS):
+            rows.append([label, *(_format_share(results, prefix + system) for system in LABELS)])
     return "\n" + "".join(f"| {' | '.join(row)} |\n" for row in rows) + "\n"
 
 

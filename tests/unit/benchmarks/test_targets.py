@@ -31,11 +31,10 @@ def test_only_the_block_is_replaced():
     assert targets.PAGE.read_text() == text.format("new\n")
 
 
-@pytest.mark.parametrize(("note", "code"), [("*Measured with 0.3.0.* Slow.", "**0.3.0**"), ("Slow.", "abc")])
-def test_summary_names_the_measured_code(note, code):
-    targets.record_target("loop_step_time", 0.2, "<= 1", ours="1 s", baseline="5 s", n=3, commit="abc", note=note)
-    assert f"| 1 s | 5 s | 0.20 | 3 | {code} |" in targets.PAGE.read_text()
+def test_summary_names_the_measured_code():
+    targets.record_target("loop_step_time", 0.2, "<= 1", ours="1 s", baseline="5 s", n=3, commit="abc")
+    assert "| 1 s | 5 s | 0.20 | 3 | abc |" in targets.PAGE.read_text()
 
 
-def test_summary_names_a_target_without_a_result():
-    assert "| A step | Not measured yet |" in targets.format_summary({}, {"speed": "A step"})
+def test_summary_omits_a_target_without_a_result():
+    assert "A step" not in targets.format_summary({}, {"speed": "A step"})

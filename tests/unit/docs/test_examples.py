@@ -106,8 +106,6 @@ def test_commands_use_existing_options() -> None:
 def test_readme_has_the_latest_results() -> None:
     targets = json.loads((ROOT / "benchmarks/results/targets.json").read_text())
     for name in ("quiet_goodput", "script_time_to_loss"):
-        if name not in targets or targets[name]["note"].startswith("*Measured with"):
-            continue  # The README has no figures of older versions.
         cells = f"| {targets[name]['ours']} | {targets[name]['baseline']} |"
         assert cells in (ROOT / "README.md").read_text(), f"copy the result of {name} into the README's table"
 
