@@ -19,8 +19,8 @@ def parse_options() -> argparse.Namespace:
     """Parse the command line, and expand the patterns of `cases`."""
     parser = argparse.ArgumentParser(description=__doc__, epilog=f"The cases are {', '.join(CASES)}.")
     parser.add_argument("cases", nargs="*", default=["*"], help="names or patterns, such as 'loop/*'")
-    parser.add_argument("--jobs", type=int, default=8, help="how many jobs run at the same time")
-    parser.add_argument("--stagger", type=float, default=15, help="the least number of seconds between two starts")
+    parser.add_argument("--jobs", type=int, default=6, help="how many jobs with long waits run at the same time")
+    parser.add_argument("--stagger", type=float, default=30, help="the least number of seconds between their starts")
     options = parser.parse_args()
     for pattern in options.cases:
         if not any(fnmatch(name, pattern) for name in CASES):

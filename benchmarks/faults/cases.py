@@ -24,7 +24,9 @@ class Case:
         fault_step: The step after which the fault is injected.
         compute_seconds: The CPU time of a step, in addition to its sleeps.
         is_node_faulty: Whether the fault stays on the victim's node.
-        minutes: The approximate duration. The longest jobs start first.
+        runs_alone: Whether no other job may run meanwhile. On two cores, the imports of another job double the time of
+            a recovery and the interval of snapshots. Only jobs that wait for minutes share the machine.
+        minutes: The approximate duration of a job that shares the machine. The longest jobs start first.
     """
 
     inject: Callable[[Victim], AbstractContextManager[None]] | None = None
@@ -35,11 +37,12 @@ class Case:
     fault_step: int = 40
     compute_seconds: float = 0.0
     is_node_faulty: bool = False
+    runs_alone: bool = True
     minutes: int = 2
 
     @property
     def is_node_lost(self) -> bool:
-        """Whether the fault ends all pods of a node, so that no other job may run meanwhile."""
+        """Whether the fault ends all pods of a node."""
         return self.inject is injection.cut_power
 
 
@@ -48,11 +51,11 @@ FAULTS = {
     "lost-pod": Case(injection.delete_pod),
     "lost-node": Case(injection.cut_power, is_node_faulty=True),
     "drain": Case(injection.drain_node, steps=160),
-    "hang": Case(partial(imitate_once, "hang"), workers=3, minutes=4),
-    "cut-link": Case(injection.cut_link, minutes=7),
-    "frozen-volume": Case(injection.freeze_volume, steps=160, minutes=4),
-    "dead-mount": Case(partial(imitate_in_pods, "dead-mount"), minutes=3),
-    "no-device": Case(partial(imitate_on_node, "no-device"), is_node_faulty=True, minutes=3),
+    "hang": Case(partial(imitate_once, "hang"), workers=3, runs_alone=False, minutes=4),
+    "cut-link": Case(injection.cut_link, runs_alone=False, minutes=7),
+    "frozen-volume": Case(injection.freeze_volume, steps=160, runs_alone=False, minutes=4),
+    "dead-mount": Case(partial(imitate_in_pods, "dead-mount")),
+    "no-device": Case(partial(imitate_on_node, "no-device"), is_node_faulty=True),
     "one-nan": Case(partial(imitate_once, "nan")),
     "nan-node": Case(partial(imitate_on_node, "nan"), is_node_faulty=True),
     "damaged-replica": Case(partial(imitate_once, "flip"), workers=3),
@@ -74,4 +77,4 @@ HEALTHY_PROGRAMS = (
 )
 CASES = {
     f"{client}/{name}": replace(case, client=client) for client in ("trainer", "loop") for name, case in FAULTS.items()
-} | {f"healthy/{case.program}": case for case in HEALTHY_PROGRAMS}
+} | {f"healthy/{case.program}": replace(case, runs_alone=False) for case in HEALTHY_PROGRAMS}

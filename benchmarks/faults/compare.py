@@ -5,11 +5,20 @@ from __future__ import annotations
 import argparse
 import json
 import random
+from collections import deque
 from dataclasses import asdict, replace
 
 from benchmarks.faults.cases import FAULTS
-from benchmarks.faults.comparison import INVALID, compute_kill_cost, compute_matched_share, format_table, judge_outcome
+from benchmarks.faults.comparison import (
+    INVALID,
+    compute_kill_cost,
+    compute_matched_share,
+    format_table,
+    judge_outcome,
+    parse_outcomes,
+)
 from benchmarks.faults.jobs import Disttrain, System
+from benchmarks.faults.outcomes import Outcome
 from benchmarks.faults.rivals import SHORT_TOLERATION_SECONDS, JobSet, install_jobset, install_rivals
 from benchmarks.faults.runner import OUTPUT, run_cases
 from benchmarks.report import RESULTS
@@ -22,6 +31,7 @@ SYSTEMS: dict[str, System] = {
     "nvrx": JobSet(uses_nvrx=True, toleration_seconds=SHORT_TOLERATION_SECONDS),
 }
 TRIALS = 3
+TABLE_FILE = RESULTS / "rivals.json"
 KILLS = 10
 KILL_STEPS = (15, 45)
 """The range of the step after which the next poll, which comes within 3 s, kills a rank."""
@@ -33,7 +43,7 @@ def compare_kills(commit: str) -> None:
     cases = [replace(FAULTS["killed-rank"], steps=60, fault_step=rng.randint(*KILL_STEPS)) for _ in range(KILLS)]
     runs = {f"{name}/kill-{n}": (SYSTEMS[name], case) for n, case in enumerate(cases) for name in names}
     with install_jobset(OUTPUT / "jobset.log"):
-        finished = run_cases(runs, concurrency=2, stagger_seconds=30)
+        finished = run_cases(runs, concurrency=1, stagger_seconds=0)
     (RESULTS / "kill_cost_vs_jobset.json").write_text(json.dumps(finished, default=asdict, indent=1) + "\n")
     result = compute_kill_cost(*([finished[f"{name}/kill-{n}"] for n in range(KILLS)] for name in names))
     print(f"kill_cost_vs_jobset: {result.value:.3f}, {result.ours} against {result.baseline}. {result.note}")
@@ -45,10 +55,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("part", nargs="?", choices=("kills", "table"), help="by default, both")
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
-    parser.add_argument("--trials", type=int, default=TRIALS, help="only the default number is recorded")
-    parser.add_argument("--jobs", type=int, default=8, help="how many jobs run at the same time")
+    parser.add_argument("--trials", type=int, default=TRIALS, help="only the default number gives the target")
+    parser.add_argument("--resume", action="store_true", help="keep the recorded trials, and run only the others")
+    parser.add_argument("--jobs", type=int, default=6, help="how many jobs with long waits run at the same time")
     # By then, the previous job has had its fault.
-    parser.add_argument("--stagger", type=float, default=38, help="the least number of seconds between two starts")
+    parser.add_argument("--stagger", type=float, default=50, help="the least number of seconds between their starts")
     options = parser.parse_args()
     OUTPUT.mkdir(parents=True, exist_ok=True)
     if options.part in (None, "kills"):
@@ -57,31 +68,43 @@ def main() -> None:
         compare_faults(options, read_commit())
 
 
+def run_trial(trial: int, options: argparse.Namespace) -> dict[str, dict[str, Outcome]]:
+    """Run each fault once on each system, and return the outcomes by fault and then by system."""
+    runs, systems = {}, deque(SYSTEMS)
+    systems.rotate(trial)
+    for fault in sorted(options.faults, key=lambda name: -FAULTS[name].minutes):
+        for name in systems:
+            case = FAULTS[fault]
+            if fault == "throttled-node" and name != "disttrain":  # A rival has no response whose time would count.
+                case = replace(case, runs_alone=False)
+            runs[f"{name}/{fault}-{trial}"] = SYSTEMS[name], case
+        systems.rotate()  # No system is always the first.
+    finished = run_cases(runs, options.jobs, options.stagger)
+    if invalid := {name: runs[name] for name, outcome in finished.items() if judge_outcome(outcome) == INVALID}:
+        print(f"These jobs never had their fault, and run once more: {', '.join(invalid)}.")
+        finished |= run_cases(invalid, options.jobs, options.stagger)
+        if any(judge_outcome(finished[name]) == INVALID for name in invalid):
+            raise SystemExit(f"This trial was not recorded, because a job has had no fault twice. See {OUTPUT}.")
+    return {fault: {name: finished[f"{name}/{fault}-{trial}"] for name in SYSTEMS} for fault in options.faults}
+
+
 def compare_faults(options: argparse.Namespace, commit: str) -> None:
-    """Run each fault on each system, and record the table after a full run."""
-    names, trials, runs = list(SYSTEMS), range(options.trials), {}
-    for trial in trials:
-        for fault in sorted(options.faults, key=lambda name: -FAULTS[name].minutes):
-            runs |= {f"{name}/{fault}-{trial}": (SYSTEMS[name], FAULTS[fault]) for name in names}
-            names.append(names.pop(0))  # No system is always the first.
+    """Run the trials. If they have all faults, record the table after each trial, and the target after the last."""
+    is_recorded = options.faults == list(FAULTS)
+    stored = parse_outcomes(TABLE_FILE.read_text()) if options.resume else {}
+    outcomes = {fault: stored.get(fault, {name: [] for name in SYSTEMS}) for fault in options.faults}
     with install_rivals(OUTPUT / "jobset.log"):
-        finished = run_cases(runs, options.jobs, options.stagger)
-        if invalid := {name: runs[name] for name, outcome in finished.items() if judge_outcome(outcome) == INVALID}:
-            print(f"These jobs never had their fault, and run once more: {', '.join(invalid)}.")
-            finished |= run_cases(invalid, options.jobs, options.stagger)
-    outcomes = {
-        fault: {name: [finished[f"{name}/{fault}-{trial}"] for trial in trials] for name in SYSTEMS}
-        for fault in options.faults
-    }
-    print(f"{format_table(outcomes)}\nThe status, the events and the logs of each job are in {OUTPUT}.")
-    if outcomes.keys() != FAULTS.keys() or options.trials != TRIALS:
-        print("This was not a full run, so nothing was recorded.")
-        return
-    (RESULTS / "rivals.json").write_text(json.dumps(outcomes, default=asdict, indent=1) + "\n")
-    if INVALID in map(judge_outcome, finished.values()):
-        raise SystemExit("The target was not recorded, because some jobs never had their fault.")
-    replace_block(PAGE, "rivals", f"\n{format_table(outcomes)}\n")
-    record_result("faults_matched_share", compute_matched_share(outcomes), commit)
+        for trial in range(len(outcomes[options.faults[0]]["disttrain"]), options.trials):
+            for fault, by_system in run_trial(trial, options).items():
+                for name, outcome in by_system.items():
+                    outcomes[fault][name].append(outcome)
+            print(format_table(outcomes))
+            if is_recorded:
+                TABLE_FILE.write_text(json.dumps(outcomes, default=asdict, indent=1) + "\n")
+                replace_block(PAGE, "rivals", f"\n{format_table(outcomes)}\n")
+    print(f"The status, the events and the logs of each job are in {OUTPUT}.")
+    if is_recorded and options.trials == TRIALS:
+        record_result("faults_matched_share", compute_matched_share(outcomes), commit)
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from math import inf
 from statistics import mean, median
@@ -35,6 +36,14 @@ FAULT_LABELS = {
 """A dagger marks the faults that the script imitates."""
 Outcomes = Mapping[str, Mapping[str, Sequence[Outcome]]]
 """The outcomes of all trials, by fault and then by system."""
+
+
+def parse_outcomes(text: str) -> dict[str, dict[str, list[Outcome]]]:
+    """Return the outcomes in the JSON of a recorded table."""
+    return {
+        fault: {system: [Outcome(**fields) for fields in trials] for system, trials in by_system.items()}
+        for fault, by_system in json.loads(text).items()
+    }
 
 
 def judge_outcome(outcome: Outcome) -> float | str:

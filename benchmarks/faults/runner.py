@@ -7,9 +7,8 @@ import signal
 import threading
 import time
 import traceback
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext
 
 import psutil
 
@@ -46,16 +45,13 @@ class CaseRunner:
     def __init__(self, controls: Mapping[str, str], stagger_seconds: float) -> None:
         self.cancelled = threading.Event()
         self._controls = controls
-        self.stagger_seconds = stagger_seconds
+        self._stagger_seconds = stagger_seconds
         self._start_lock = threading.Lock()
-        self._record_lock = threading.Lock()
 
     def run(self, name: str, system: jobs.System, case: Case, nodes: Sequence[str] = ()) -> Outcome:
         """Run one case and print its row. An error of the benchmark counts against this case only."""
         try:
-            blames_node = case.is_node_faulty and isinstance(system, jobs.Disttrain)
-            with self._reserve_node_records() if blames_node else nullcontext():
-                outcome = self._run_in_namespace(name, system, case, nodes)
+            outcome = self._run_in_namespace(name, system, case, nodes)
         except (Exception, SystemExit) as error:
             traceback.print_exc()
             outcome = Outcome(state=f"{type(error).__name__} in the benchmark")
@@ -63,21 +59,14 @@ class CaseRunner:
         print("; ".join(f"{column}: {cell}" for column, cell in cells if cell != ""), flush=True)
         return outcome
 
-    @contextmanager
-    def _reserve_node_records(self) -> Iterator[None]:
-        """Let one job at a time blame a node. If two jobs blamed the same node, all jobs would avoid it."""
-        with self._record_lock:
-            yield
-            jobs.clear_node_records()
-
     def _run_in_namespace(self, name: str, system: jobs.System, case: Case, nodes: Sequence[str]) -> Outcome:
         output = OUTPUT / name
         shutil.rmtree(output, ignore_errors=True)
         output.mkdir(parents=True)
         with self._start_lock:
-            if self.cancelled.wait(self.stagger_seconds):
+            if self.cancelled.wait(self._stagger_seconds):
                 return Outcome(state="Cancelled")
-            deadline = time.monotonic() + (MAX_START_DELAY if self.stagger_seconds else 0)
+            deadline = time.monotonic() + (MAX_START_DELAY if self._stagger_seconds else 0)
             while time.monotonic() < deadline and psutil.cpu_percent(4) > IDLE_PERCENT and not self.cancelled.is_set():
                 pass
         with create_namespace(f"faults-{name.replace('/', '-')}") as cluster:
@@ -86,15 +75,21 @@ class CaseRunner:
 
 
 def run_cases(runs: Runs, concurrency: int, stagger_seconds: float) -> dict[str, Outcome]:
-    """Run the controls, and then the jobs in their order, with lost nodes last. The logs are kept below `OUTPUT`."""
+    """Run the controls, the jobs that share the machine, and the others in turn. The logs are kept below `OUTPUT`."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # A frozen volume must be thawed.
     jobs.clear_node_records()
-    runner, pool = CaseRunner(run_controls(runs), stagger_seconds), ThreadPoolExecutor(concurrency)
+    controls = run_controls(runs)
+    runner, pool = CaseRunner(controls, stagger_seconds), ThreadPoolExecutor(concurrency)
     try:
-        futures = {name: pool.submit(runner.run, name, *run) for name, run in runs.items() if not run[1].is_node_lost}
+        futures = {name: pool.submit(runner.run, name, *run) for name, run in runs.items() if not run[1].runs_alone}
         outcomes = {name: future.result() for name, future in futures.items()}
-        runner.stagger_seconds = min(stagger_seconds, 1)  # The previous job has ended.
-        return outcomes | {name: runner.run(name, *run) for name, run in runs.items() if name not in outcomes}
     finally:
         runner.cancelled.set()
         pool.shutdown(cancel_futures=True)
+    runner = CaseRunner(controls, stagger_seconds=0)
+    for name, (system, case) in runs.items():
+        if case.runs_alone:
+            jobs.clear_node_records()  # No job profits from what an earlier one has learned about a node.
+            outcomes[name] = runner.run(name, system, case)
+    jobs.clear_node_records()
+    return outcomes

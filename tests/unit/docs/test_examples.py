@@ -13,8 +13,7 @@ import pytest
 import typer
 import yaml
 
-from benchmarks.faults.comparison import format_table
-from benchmarks.faults.outcomes import Outcome
+from benchmarks.faults.comparison import format_table, parse_outcomes
 from disttrain.api.crd import structural
 from disttrain.api.spec import DistTrainJobSpec
 from disttrain.cli.main import app
@@ -111,11 +110,7 @@ def test_readme_has_the_latest_results() -> None:
 
 
 def test_readme_has_the_latest_comparison() -> None:
-    stored = json.loads((ROOT / "benchmarks/results/rivals.json").read_text())
-    outcomes = {
-        fault: {system: [Outcome(**fields) for fields in trials] for system, trials in row.items()}
-        for fault, row in stored.items()
-    }
+    outcomes = parse_outcomes((ROOT / "benchmarks/results/rivals.json").read_text())
     assert format_table(outcomes) in (ROOT / "README.md").read_text()
 
 
