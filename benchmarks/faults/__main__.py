@@ -10,7 +10,7 @@ from fnmatch import fnmatch
 from benchmarks.faults import jobs
 from benchmarks.faults.cases import CASES
 from benchmarks.faults.outcomes import compute_targets, format_page
-from benchmarks.faults.runner import OUTPUT, run_cases
+from benchmarks.faults.runner import OUTPUT, OutcomeStore, run_cases
 from benchmarks.report import RESULTS
 from benchmarks.scripts.results import record_result
 
@@ -19,6 +19,7 @@ def parse_options() -> argparse.Namespace:
     """Parse the command line, and expand the patterns of `cases`."""
     parser = argparse.ArgumentParser(description=__doc__, epilog=f"The cases are {', '.join(CASES)}.")
     parser.add_argument("cases", nargs="*", default=["*"], help="names or patterns, such as 'loop/*'")
+    parser.add_argument("--resume", action="store_true", help="run only the jobs that the last run did not finish")
     parser.add_argument("--jobs", type=int, default=6, help="how many jobs with long waits run at the same time")
     parser.add_argument("--stagger", type=float, default=30, help="the least number of seconds between their starts")
     options = parser.parse_args()
@@ -33,8 +34,10 @@ def main() -> None:
     """Run the jobs, and record the targets after a full run."""
     options = parse_options()
     order = sorted(options.cases, key=lambda name: -CASES[name].minutes)
-    finished = run_cases({name: (jobs.Disttrain(), CASES[name]) for name in order}, options.jobs, options.stagger)
-    outcomes = {name: finished[name] for name in options.cases}
+    store = OutcomeStore(OUTPUT / "faults.json", resume=options.resume)
+    runs = store.select_missing({name: (jobs.Disttrain(), CASES[name]) for name in order})
+    run_cases(runs, options.jobs, options.stagger, store)
+    outcomes = {name: store.outcomes[name] for name in options.cases}
     targets = compute_targets(outcomes)
     for name, result in targets.items():
         print(f"{name}: {result.value:.3g} (target {result.target}), {result.ours}. {result.note}")

@@ -15,12 +15,11 @@ from benchmarks.faults.comparison import (
     compute_matched_share,
     format_table,
     judge_outcome,
-    parse_outcomes,
 )
 from benchmarks.faults.jobs import Disttrain, System
 from benchmarks.faults.outcomes import Outcome
 from benchmarks.faults.rivals import SHORT_TOLERATION_SECONDS, JobSet, install_jobset, install_rivals
-from benchmarks.faults.runner import OUTPUT, run_cases
+from benchmarks.faults.runner import OUTPUT, OutcomeStore, run_cases
 from benchmarks.report import RESULTS
 from benchmarks.scripts.results import read_commit, record_result
 from benchmarks.targets import PAGE, replace_block
@@ -56,7 +55,7 @@ def main() -> None:
     parser.add_argument("part", nargs="?", choices=("kills", "table"), help="by default, both")
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=list(FAULTS))
     parser.add_argument("--trials", type=int, default=TRIALS, help="only the default number gives the target")
-    parser.add_argument("--resume", action="store_true", help="keep the recorded trials, and run only the others")
+    parser.add_argument("--resume", action="store_true", help="run only the jobs that the last table did not finish")
     parser.add_argument("--jobs", type=int, default=6, help="how many jobs with long waits run at the same time")
     # By then, the previous job has had its fault.
     parser.add_argument("--stagger", type=float, default=50, help="the least number of seconds between their starts")
@@ -68,7 +67,7 @@ def main() -> None:
         compare_faults(options, read_commit())
 
 
-def run_trial(trial: int, options: argparse.Namespace) -> dict[str, dict[str, Outcome]]:
+def run_trial(trial: int, options: argparse.Namespace, store: OutcomeStore) -> dict[str, dict[str, Outcome]]:
     """Run each fault once on each system, and return the outcomes by fault and then by system."""
     runs, systems = {}, deque(SYSTEMS)
     systems.rotate(trial)
@@ -79,10 +78,12 @@ def run_trial(trial: int, options: argparse.Namespace) -> dict[str, dict[str, Ou
                 case = replace(case, runs_alone=False)
             runs[f"{name}/{fault}-{trial}"] = SYSTEMS[name], case
         systems.rotate()  # No system is always the first.
-    finished = run_cases(runs, options.jobs, options.stagger)
-    if invalid := {name: runs[name] for name, outcome in finished.items() if judge_outcome(outcome) == INVALID}:
+    if missing := store.select_missing(runs):
+        run_cases(missing, options.jobs, options.stagger, store)
+    finished = store.outcomes
+    if invalid := {name: run for name, run in runs.items() if judge_outcome(finished[name]) == INVALID}:
         print(f"These jobs never had their fault, and run once more: {', '.join(invalid)}.")
-        finished |= run_cases(invalid, options.jobs, options.stagger)
+        run_cases(invalid, options.jobs, options.stagger, store)
         if any(judge_outcome(finished[name]) == INVALID for name in invalid):
             raise SystemExit(f"This trial was not recorded, because a job has had no fault twice. See {OUTPUT}.")
     return {fault: {name: finished[f"{name}/{fault}-{trial}"] for name in SYSTEMS} for fault in options.faults}
@@ -91,11 +92,11 @@ def run_trial(trial: int, options: argparse.Namespace) -> dict[str, dict[str, Ou
 def compare_faults(options: argparse.Namespace, commit: str) -> None:
     """Run the trials. If they have all faults, record the table after each trial, and the target after the last."""
     is_recorded = options.faults == list(FAULTS)
-    stored = parse_outcomes(TABLE_FILE.read_text()) if options.resume else {}
-    outcomes = {fault: stored.get(fault, {name: [] for name in SYSTEMS}) for fault in options.faults}
+    store = OutcomeStore(OUTPUT / "rivals.json", resume=options.resume)
+    outcomes: dict[str, dict[str, list[Outcome]]] = {fault: {name: [] for name in SYSTEMS} for fault in options.faults}
     with install_rivals(OUTPUT / "jobset.log"):
-        for trial in range(len(outcomes[options.faults[0]]["disttrain"]), options.trials):
-            for fault, by_system in run_trial(trial, options).items():
+        for trial in range(options.trials):
+            for fault, by_system in run_trial(trial, options, store).items():
                 for name, outcome in by_system.items():
                     outcomes[fault][name].append(outcome)
             print(format_table(outcomes))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import signal
 import threading
@@ -9,6 +10,8 @@ import time
 import traceback
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict
+from pathlib import Path
 
 import psutil
 
@@ -24,6 +27,36 @@ IDLE_PERCENT = 45
 MAX_START_DELAY = 90.0
 """For how many seconds a job waits until the use of the CPUs is below `IDLE_PERCENT`, so that it slows no recovery."""
 Runs = Mapping[str, tuple[jobs.System, Case]]
+
+
+class OutcomeStore:
+    """Writes each job's outcome to a file as soon as it is known, so that a run of hours can be resumed.
+
+    Args:
+        path: The JSON file.
+        resume: Whether to keep the outcomes that are in the file.
+    """
+
+    def __init__(self, path: Path, *, resume: bool) -> None:
+        if resume and not path.exists():
+            raise SystemExit(f"There is no run to resume, because {path} does not exist. Omit --resume.")
+        stored = json.loads(path.read_text()) if resume else {}
+        self.outcomes = {name: Outcome(**fields) for name, fields in stored.items()}
+        self._path = path
+        self._lock = threading.Lock()
+
+    def add(self, name: str, outcome: Outcome) -> None:
+        """Store an outcome, in place of an earlier one with the same name."""
+        with self._lock:
+            self.outcomes[name] = outcome
+            temporary = self._path.with_suffix(".tmp")
+            temporary.parent.mkdir(parents=True, exist_ok=True)
+            temporary.write_text(json.dumps(self.outcomes, default=asdict, indent=1) + "\n")
+            temporary.replace(self._path)
+
+    def select_missing(self, runs: Runs) -> Runs:
+        """Return the runs that have no outcome yet."""
+        return {name: run for name, run in runs.items() if name not in self.outcomes}
 
 
 def run_controls(runs: Runs) -> dict[str, str]:
@@ -42,8 +75,9 @@ def run_controls(runs: Runs) -> dict[str, str]:
 class CaseRunner:
     """Runs cases from several threads. With a stagger, they start one at a time, because imports need the CPU."""
 
-    def __init__(self, controls: Mapping[str, str], stagger_seconds: float) -> None:
+    def __init__(self, controls: Mapping[str, str], stagger_seconds: float, store: OutcomeStore | None = None) -> None:
         self.cancelled = threading.Event()
+        self._store = store
         self._controls = controls
         self._stagger_seconds = stagger_seconds
         self._start_lock = threading.Lock()
@@ -55,6 +89,8 @@ class CaseRunner:
         except (Exception, SystemExit) as error:
             traceback.print_exc()
             outcome = Outcome(state=f"{type(error).__name__} in the benchmark")
+        if self._store and not self.cancelled.is_set():
+            self._store.add(name, outcome)
         cells = format_cells(name, outcome).items()
         print("; ".join(f"{column}: {cell}" for column, cell in cells if cell != ""), flush=True)
         return outcome
@@ -74,19 +110,21 @@ class CaseRunner:
             return jobs.run_case(cluster, system, case, self._controls[name], output, nodes, self.cancelled)
 
 
-def run_cases(runs: Runs, concurrency: int, stagger_seconds: float) -> dict[str, Outcome]:
+def run_cases(
+    runs: Runs, concurrency: int, stagger_seconds: float, store: OutcomeStore | None = None
+) -> dict[str, Outcome]:
     """Run the controls, the jobs that share the machine, and the others in turn. The logs are kept below `OUTPUT`."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # A frozen volume must be thawed.
     jobs.clear_node_records()
     controls = run_controls(runs)
-    runner, pool = CaseRunner(controls, stagger_seconds), ThreadPoolExecutor(concurrency)
+    runner, pool = CaseRunner(controls, stagger_seconds, store), ThreadPoolExecutor(concurrency)
     try:
         futures = {name: pool.submit(runner.run, name, *run) for name, run in runs.items() if not run[1].runs_alone}
         outcomes = {name: future.result() for name, future in futures.items()}
     finally:
         runner.cancelled.set()
         pool.shutdown(cancel_futures=True)
-    runner = CaseRunner(controls, stagger_seconds=0)
+    runner = CaseRunner(controls, stagger_seconds=0, store=store)
     for name, (system, case) in runs.items():
         if case.runs_alone:
             jobs.clear_node_records()  # No job profits from what an earlier one has learned about a node.

@@ -3,6 +3,7 @@ from dataclasses import replace
 import pytest
 
 from benchmarks.faults.outcomes import Outcome, compute_targets, format_page, list_problems, measure_steps
+from benchmarks.faults.runner import OutcomeStore
 from benchmarks.recovery.step_log import StepRecord
 
 GOOD = Outcome(state="Succeeded", has_occurred=True, has_same_weights=True, has_snapshot=True, longest_pause=144.0)
@@ -48,3 +49,12 @@ def test_targets_count_problems():
 
 def test_unhealed_hang_misses_its_target():
     assert not compute_targets({"trainer/hang": replace(GOOD, state="Running")})["hang_recovery"].met
+
+
+def test_resumed_run_keeps_failed_jobs(tmp_path):
+    path, runs = tmp_path / "faults.json", dict.fromkeys(("loop/hang", "loop/drain"))
+    OutcomeStore(path, resume=False).add("loop/hang", replace(GOOD, state="Failed"))
+    resumed = OutcomeStore(path, resume=True)
+    assert resumed.outcomes["loop/hang"].state == "Failed"
+    assert list(resumed.select_missing(runs)) == ["loop/drain"]
+    assert OutcomeStore(path, resume=False).select_missing(runs) == runs
