@@ -1,7 +1,7 @@
 """Measure the operator at scale, on a private control plane with KWOK's fake nodes and the chart's defaults.
 
-Batches of pods are created in turn by the operator, by JobSet and by a raw client. Simulated agents then connect to all
-of the operator's pods, and finally one large job recovers from failures. No container runs and nothing trains.
+Batches of pods are created in turn by the operator, by JobSet and by a raw client. On a second control plane, the same
+jobs run with simulated agents, and one large job recovers from failures. No container runs and nothing trains.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import shutil
 import statistics
 import subprocess
 import tempfile
+from collections.abc import Awaitable, Callable
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -39,6 +40,7 @@ PODS_PER_NODE = 400
 FULL_SIZE = {"jobs": 1000, "rounds": 5, "large_workers": 1024, "recoveries": 7, "idle_seconds": 60}
 ARMS = ("ours", "raw", "jobset", "raw-same-pods")
 """`raw` creates the smallest possible pods, as JobSet does. `raw-same-pods` creates copies of a worker pod."""
+Phase = Callable[[Cluster, Client, argparse.Namespace], Awaitable[dict[str, Any]]]
 
 
 def main() -> None:
@@ -55,12 +57,8 @@ def main() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     folder = Path(tempfile.mkdtemp(prefix="disttrain-scale-"))
     print_line(f"the logs are in {folder}, which is kept if the benchmark fails")
-    with run_cluster(folder) as cluster:
-        with step("starting the control plane, the operator and JobSet"):
-            cluster.start_nodes((len(ARMS) * size.jobs * WORKERS + size.large_workers) // PODS_PER_NODE + 1)
-            cluster.start_operator()
-            cluster.start_jobset()
-        result = asyncio.run(measure(cluster, size))
+    # Heartbeats would slow down the other arms, and the operator replaces pods whose agents come minutes late.
+    result = run_phase(folder / "creation", compare_creation, size) | run_phase(folder / "running", measure_jobs, size)
     shutil.rmtree(folder)
     targets = summarize(result)
     for name, target in targets.items():
@@ -72,27 +70,50 @@ def main() -> None:
             record_target(name, **target, commit=commit, command="make bench NAME=scale")
 
 
-async def measure(cluster: Cluster, size: argparse.Namespace) -> dict[str, Any]:
-    """Return all measurements."""
-    async with aiohttp.ClientSession() as session:
-        client = Client(cluster, session)
-        await wait_until_ready(client)
-        connector = Connector(cluster, client)
-        empty = read_memory(cluster)
-        batches = await measure_creation(cluster, client, size)
-        without_agents = read_memory(cluster)
-        with step(f"connecting {size.jobs * WORKERS} agents"):
-            for number in range(size.rounds):
-                await connector.start_jobs(f"ours-{number}")
-        return {
-            "size": vars(size),
-            "machine": {"cores": os.cpu_count(), "kubernetes": cluster.read_version(), "jobset": JOBSET.version},
-            "batches": {arm: [asdict(batch) for batch in batches[arm]] for arm in ARMS},
-            "memory_mib_empty": empty,
-            "memory_mib_without_agents": without_agents,
-            **await measure_idle(cluster, client, size),
-            "recovery_seconds": await measure_recoveries(client, connector, size),
-        }
+def run_phase(folder: Path, phase: Phase, size: argparse.Namespace) -> dict[str, Any]:
+    """Run one phase of the benchmark on a new control plane, and return its measurements."""
+
+    async def measure(cluster: Cluster) -> dict[str, Any]:
+        async with aiohttp.ClientSession() as session:
+            client = Client(cluster, session)
+            await wait_until_ready(client)
+            return await phase(cluster, client, size)
+
+    folder.mkdir()
+    with run_cluster(folder) as cluster:
+        with step("starting the control plane, the operator and JobSet"):
+            cluster.start_nodes((len(ARMS) * size.jobs * WORKERS + size.large_workers) // PODS_PER_NODE + 1)
+            cluster.start_operator()
+            cluster.start_jobset()
+        return asyncio.run(measure(cluster))
+
+
+async def compare_creation(cluster: Cluster, client: Client, size: argparse.Namespace) -> dict[str, Any]:
+    """Return how fast each arm creates pods."""
+    batches = await measure_creation(cluster, client, size)
+    return {
+        "size": vars(size),
+        "machine": {"cores": os.cpu_count(), "kubernetes": cluster.read_version(), "jobset": JOBSET.version},
+        "batches": {arm: [asdict(batch) for batch in batches[arm]] for arm in ARMS},
+    }
+
+
+async def measure_jobs(cluster: Cluster, client: Client, size: argparse.Namespace) -> dict[str, Any]:
+    """Start all jobs with their agents, and return the operator's memory, its writes and its recovery times."""
+    connector = Connector(cluster, client)
+    empty = read_memory(cluster)
+    jobs = size.jobs // size.rounds
+    for number in range(size.rounds):
+        with step(f"starting {jobs} jobs and connecting their agents"):
+            namespace = f"ours-{number}"
+            collection, objects = await build_batch(client, "ours", jobs)
+            await creation.measure_batch(cluster, client, namespace, collection, objects, jobs * WORKERS)
+            await connector.start_jobs(namespace)
+    return {
+        "memory_mib_empty": empty,
+        **await measure_idle(cluster, client, size),
+        "recovery_seconds": await measure_recoveries(client, connector, size),
+    }
 
 
 async def wait_until_ready(client: Client) -> None:
