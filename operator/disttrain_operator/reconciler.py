@@ -372,6 +372,7 @@ class Reconciler:
             unhealthy_nodes=dict(self.unhealthy_nodes),
             not_ready_nodes=frozenset(self.not_ready_nodes),
             reachable_seconds=self.reachable_seconds(),
+            accepting_seconds=self.accepting_seconds(),
             node_sizes=tuple(self.node_sizes.values()),
             max_claim_bytes=self.max_claim_bytes,
             is_local=self.is_local,

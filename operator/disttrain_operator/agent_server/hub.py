@@ -127,10 +127,8 @@ class AgentHub:
 
     @property
     def reachable_seconds(self) -> float:
-        """How long an agent has been connected while others were accepted. Otherwise, this operator may be at fault."""
-        if self._reachable_since is None:
-            return 0.0
-        return min(self._clock() - self._reachable_since, self.accepting_seconds)
+        """How long at least one agent has been connected. If none is, this operator may be the one that is cut off."""
+        return 0.0 if self._reachable_since is None else self._clock() - self._reachable_since
 
     def report_of(self, pod_uid: str) -> AgentStatus:
         """Return the current status of a pod's agent, which is empty if it has never connected."""

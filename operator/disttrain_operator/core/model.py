@@ -882,6 +882,8 @@ class ObservedJob:
     """The nodes whose Ready condition is not True."""
     reachable_seconds: float = inf
     """For how long at least one agent, of any job, has been connected to the operator."""
+    accepting_seconds: float = inf
+    """For how long the operator has reviewed the tokens of new agents without an error or a delay."""
     node_sizes: tuple[Amounts, ...] = ()
     """The allocatable resources of each node. It is empty if the operator does not watch nodes."""
     is_local: bool = False

@@ -45,7 +45,8 @@ def count_seconds_to_connect(observed: ObservedJob, pod: Pod) -> float:
     """Return the seconds that a running pod has left for its first connection, or infinity if there is no limit."""
     if pod.agent is not None or pod.running_seconds is None or observed.is_local or is_group_running(observed):
         return inf
-    return CONNECT_SECONDS - pod.running_seconds
+    # Agents that are already connected do not show that the API server reviews the token of a new one.
+    return max(CONNECT_SECONDS - pod.running_seconds, RECONNECT_SECONDS - observed.accepting_seconds)
 
 
 def is_group_running(observed: ObservedJob) -> bool:

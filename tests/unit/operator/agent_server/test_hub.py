@@ -336,17 +336,6 @@ async def test_failed_review_resets_accepting_seconds(rig: Rig) -> None:
     assert rig.hub.accepting_seconds < 0.3 < (rig.hub.leading_seconds or 0.0)
 
 
-async def test_failed_review_resets_reachable_seconds(rig: Rig) -> None:
-    """An agent that connected before an outage of the API server does not show that new agents can connect."""
-    async with agent(rig):
-        await rig.until(lambda: rig.hub.reachable_seconds > 0.1)
-        rig.broken = True
-        with pytest.raises(InvalidStatus):
-            async with agent(rig, "b"):
-                pass
-        assert rig.hub.reachable_seconds <= rig.hub.accepting_seconds
-
-
 async def test_agent_reconnects_after_restart(rig: Rig) -> None:
     async with agent(rig) as stream:
         await rig.until(lambda: rig.view("a").connected)

@@ -133,6 +133,13 @@ def test_pod_that_never_connects_is_replaced(seconds: int, reachable: int, repla
     assert "mnist-0 (node a)" in condition(decision, ConditionType.WORKERS_READY).message
 
 
+def test_new_pod_waits_for_token_reviews() -> None:
+    pods = make_pod(0, node="a", running_seconds=500.0), idle(1)
+    decision = run_plan(make_job(workers=2, status=starting()), *pods, accepting_seconds=4.0)
+    assert (decision.status.replacing, decision.status.node_failures) == ((), ())
+    assert decision.requeue_at == later(6)
+
+
 def test_hanging_volume_blames_no_node() -> None:
     job, hanging = make_job(workers=2, status=running()), make_report(is_volume_hanging=True)
     pods = [make_pod(n, hanging, node=node) for n, node in enumerate("ab")]
