@@ -29,7 +29,7 @@ HANG_SECONDS = 120
 JOIN_SECONDS = 30
 """How long a launcher waits for the other pods. By default, it would wait for five or ten minutes."""
 MAX_RESTARTS = 3
-"""JobSet's limit. More restarts would only repeat a fault that stays."""
+"""JobSet's limit. Each restart is one more chance to leave a faulty node."""
 SHORT_TOLERATION_SECONDS = 10
 """With Kubernetes' default of 300 s, a lost node would cost five minutes more."""
 NVRX_VERSION = "0.7.1"
