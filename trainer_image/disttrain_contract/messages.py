@@ -577,7 +577,7 @@ class Report:
     pause_diagnostics: PauseDiagnostics | None = None
     """Set during a pause if a collective is pending or a peer does not answer."""
     waiting: bool | None = None
-    """Whether all ranks of the pod have been waiting for other ranks for a while. None if they send no heartbeats."""
+    """Whether all ranks of the pod have been waiting for other ranks for a while. None if that is not visible."""
     is_idle: bool = False
     """Whether no rank of the pod has computed or waited for a disk for a while."""
     transfer_seconds: int = 0

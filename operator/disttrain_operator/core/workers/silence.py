@@ -18,7 +18,7 @@ from disttrain_operator.core.workers.members import all_member_pods
 SILENCE_SECONDS = 7.0
 """The silence after which a member is lost if other evidence agrees: the lease of 6 s plus one second."""
 UNCONFIRMED_SILENCE_SECONDS = 30.0
-"""The same if it is unknown whether the group is waiting, because a command sends no heartbeats."""
+"""The same if it is unknown whether the group is waiting, as in a save or in a command without heartbeats."""
 LONG_SILENCE_SECONDS = 600.0
 """The same without any other evidence, if the program can safely continue from a checkpoint."""
 CONNECT_SECONDS = 120.0

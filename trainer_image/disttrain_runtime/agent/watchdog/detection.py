@@ -172,7 +172,10 @@ def is_waiting(policy: HangPolicy, timer: StallTimer) -> bool | None:
         return False
     if is_script:  # A wait may also look like an ordinary line of code.
         return _waits_for_peers(policy, timer) or None
-    return build_stall(policy, timer).is_waiting
+    stall = build_stall(policy, timer)
+    # The flight recorder does not see the runtime's own connections, on which a save also waits for other ranks.
+    may_wait = heartbeat.phase in _OCCASIONAL_PHASES and not stall.busy and not stall.stopped
+    return stall.is_waiting or (None if may_wait else False)
 
 
 def is_pause(heartbeat: HeartbeatRecord | None, seconds: float) -> bool:

@@ -166,6 +166,8 @@ def test_rank_is_waiting_after_five_seconds() -> None:
     assert is_waiting(DEFAULT, wait(6, heartbeat(Phase.FORWARD))) is False
     assert is_waiting(DEFAULT, wait(6, heartbeat(Phase.BACKWARD), cpu=1.0)) is False, "a long backward pass"
     assert is_waiting(DEFAULT, wait(60, None)) is None
+    assert is_waiting(DEFAULT, wait(6, heartbeat(Phase.SAVING))) is None, "for the volume, or for a peer's files"
+    assert is_waiting(DEFAULT, wait(6, heartbeat(Phase.SAVING), cpu=1.0)) is False
 
 
 @pytest.mark.parametrize("record", [None, *map(heartbeat, Phase)])
