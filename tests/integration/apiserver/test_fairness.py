@@ -12,6 +12,7 @@ import pytest
 
 from disttrain_contract import labels
 from disttrain_operator.kube.cache import MAX_JOB_BYTES
+from disttrain_operator.kube.health import METRICS_CACHE_SECONDS
 from disttrain_operator.kube.kinds import JOBS, PODS, Raw
 from support.harness.apiserver import ApiServer
 from support.harness.operator_harness import OperatorHarness
@@ -65,6 +66,7 @@ async def test_hanging_webhook_delays_only_its_namespace(harness: OperatorHarnes
         agents = await harness.run_job("mnist")
         harness.fail_rank(agents[1], incarnation=1)
         await harness.form_group("mnist", agents, incarnation=2)
+        await asyncio.sleep(METRICS_CACHE_SECONDS)
         assert operator.count("workqueue_depth") > 30, "the jobs that were submitted earlier are still waiting"
 
 
