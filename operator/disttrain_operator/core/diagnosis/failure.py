@@ -363,7 +363,7 @@ def _from_dead_pod(pod: Pod, job: Job) -> MemberFailure:
 
 def _from_silent_pod(observed: ObservedJob, pod: Pod) -> MemberFailure:
     seconds = pod.agent.silent_seconds if pod.agent is not None else 0.0
-    problem = f"it is frozen, or node {pod.node or '?'} is down or unreachable"
+    problem = f"it is frozen, or node {pod.node} is down or unreachable" if pod.node else "it is frozen"
     if pod.node in observed.not_ready_nodes:
         problem = f"node {pod.node} is not ready"
     symptom = f"no heartbeat from pod {pod.name} for {seconds:.0f} s" if pod.agent else f"pod {pod.name} cannot start"
