@@ -93,7 +93,9 @@ def test_interrupted_save_is_undone_only_if_loaded_files_differ(tmp_path, writer
 def test_mixed_save_without_backups_is_refused(tmp_path):
     job = ScriptJob(tmp_path, with_fault("none", 0, 0, "several_files.py", "--no-room", "--kill", "15:optimizer-0.pt"))
     assert not job.start() and not job.start()
-    assert job.reports.all_failed_with("out/model.pt is from a later step than")
+    # The later file is the one that a rank has read last, which is step.txt or model.pt.
+    assert job.reports.all_failed_with("is from a later step than")
+    assert job.reports.all_failed_with("the previous save cannot be put back")
     assert "resumed rank" not in job.log
 
 
