@@ -9,6 +9,7 @@ from typing import Any
 from disttrain_contract import env
 from disttrain_runtime.rank.connection import report_fixed_workers
 from disttrain_runtime.rank.features import guard, guarded, switch_off
+from disttrain_runtime.rank.script_calls import forwards_calls
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 
 _ENGINE = Patch(
@@ -29,6 +30,7 @@ def _initialize(original: Handler, engine: Any, /, *args: Any, **options: Any) -
     _report_size(engine)
 
 
+@forwards_calls
 def _explain_missing_shard(load: Handler, engine: Any, load_dir: Any, tag: Any, *args: Any, **options: Any) -> Any:
     """Give the added ranks of a ZeRO-3 job the message that the others get, which the agent recognizes.
 
