@@ -59,8 +59,10 @@ def run_private_job(folder: Path, config: RunConfig, world: int, name: str = "jo
 
 
 def with_gate(config: RunConfig, folder: Path, step: int) -> tuple[RunConfig, StepGate]:
-    """Make rank 1 wait at a gate in this step."""
-    return with_args(config, f"--gate_dir={folder}", f"--trigger_steps=[{step}]", "--rank=1"), StepGate(folder, step)
+    """Make rank 1 of a job in a subfolder of `folder` wait at a gate in this step."""
+    # The arguments seed the Poisson batches, so they must not contain the temporary folder. In some runs, rank 1 would
+    # otherwise get an empty batch, skip a call of the loss, and reach the gate one step later.
+    return with_args(config, "--gate_dir=..", f"--trigger_steps=[{step}]", "--rank=1"), StepGate(folder, step)
 
 
 def run_through_gate(

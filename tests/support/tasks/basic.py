@@ -15,6 +15,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
+from disttrain_contract.env import JOB_DIR
 from disttrain_runtime import ignore_state
 from disttrain_runtime.task import Loss, Task, TaskEvent
 
@@ -112,8 +113,8 @@ class StepHook:
 
 
 def wait_at_gate(gate_dir: Path, step: int) -> None:
-    """Block until the test opens the `StepGate` of this step."""
-    with (gate_dir / f"gate-{step}").open() as file:
+    """Block until the test opens the `StepGate` of this step. A relative `gate_dir` starts at the job's folder."""
+    with Path(os.environ.get(JOB_DIR, ""), gate_dir, f"gate-{step}").open() as file:
         file.read()
 
 
