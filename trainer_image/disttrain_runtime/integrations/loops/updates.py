@@ -11,6 +11,7 @@ for batch in loader:
 
 from __future__ import annotations
 
+import weakref
 from collections import Counter
 from collections.abc import Collection, Iterable
 from contextlib import ExitStack
@@ -110,6 +111,8 @@ class GradientWatcher:
         self._remaining_steps = 0
         self._leftover: set[int] = set()
         """The parameters that had a gradient at the last sync point, which has not been cleared since."""
+        self._unreached: dict[int, weakref.ref[Tensor | None]] = {}
+        """The gradient at the last sync point of each watched parameter that no backward pass has reached since."""
         self._hooks = ExitStack()
 
     def begin_update(self, optimizer: Optimizer) -> None:
@@ -131,22 +134,32 @@ class GradientWatcher:
 
     def _watch_parameter(self, parameter: Tensor) -> None:
         def note_clearing(_: Tensor) -> None:
+            self._unreached.pop(id(parameter), None)
             if parameter.grad is None or parameter.grad.is_sparse or not parameter.grad.any():
                 self._leftover.discard(id(parameter))
 
         self._leftover.add(id(parameter))
+        self._unreached[id(parameter)] = weakref.ref(parameter.grad)
         self._hooks.enter_context(parameter.register_hook(note_clearing))  # type: ignore[no-untyped-call]
 
     def has_leftover(self, optimizer: Optimizer) -> bool:
         """Return whether an optimizer has a gradient that has not been cleared since the last sync point."""
         if not self._leftover:
             return False
-        return any(id(p) in self._leftover and p.grad is not None and p.grad.any() for p in list_parameters(optimizer))
+        return any(map(self._is_leftover, list_parameters(optimizer)))
+
+    def _is_leftover(self, parameter: Tensor) -> bool:
+        if id(parameter) not in self._leftover or (gradient := parameter.grad) is None:
+            return False
+        # An optimizer of master weights or shards gets its gradients by assignment, so no hook sees them cleared.
+        is_replaced = id(parameter) in self._unreached and self._unreached[id(parameter)]() is not gradient
+        return not is_replaced and bool(gradient.any())
 
     def close(self) -> None:
         """Remove the hooks."""
         self._hooks.close()
         self._leftover.clear()
+        self._unreached.clear()
 
 
 def _identify(optimizer: Optimizer) -> int:
