@@ -17,7 +17,6 @@ from support.harness.operator_harness import OperatorHarness
 pytestmark = [pytest.mark.server, pytest.mark.more, pytest.mark.timeout(3600)]
 
 BATCH = 500
-NAMESPACE = "generated"
 REFUSED = "refused by the API server"
 
 
@@ -42,10 +41,10 @@ async def submit(harness: OperatorHarness, kind: Kind, manifest: Raw) -> bool:
     return True
 
 
-async def wait_for_outcomes(harness: OperatorHarness) -> dict[str, str]:
+async def wait_for_outcomes(harness: OperatorHarness, namespace: str) -> dict[str, str]:
     """Return the outcomes of the namespace's jobs by name, once each has one."""
     for _ in range(120):
-        jobs = (await harness.driver.api.get(JOBS, NAMESPACE, ""))["items"]
+        jobs = (await harness.driver.api.get(JOBS, namespace, ""))["items"]
         outcomes = {job["metadata"]["name"]: find_outcome(job) for job in jobs}
         if all(outcomes.values()):
             return {name: outcome for name, outcome in outcomes.items() if outcome}
@@ -54,38 +53,39 @@ async def wait_for_outcomes(harness: OperatorHarness) -> dict[str, str]:
     raise AssertionError(f"{len(stuck)} jobs have no outcome, such as {json.dumps(stuck[0])[-4000:]}")
 
 
-def delete_all(harness: OperatorHarness) -> None:
+def delete_all(harness: OperatorHarness, namespace: str) -> None:
     """Delete the jobs and their objects. This server has no garbage collector."""
     kinds = (JOBS, *(Kind("api/v1", plural) for plural in ("pods", "services", "persistentvolumeclaims")))
     for kind in kinds:
-        harness.server.kubectl("delete", "--raw", kind.path(NAMESPACE))
+        harness.server.kubectl("delete", "--raw", kind.path(namespace))
 
 
 @pytest.mark.parametrize("count", [1000, pytest.param(10_000, marks=pytest.mark.release)])
 async def test_each_manifest_is_refused_or_reconciled(harness: OperatorHarness, count: int) -> None:
     operator = harness.start_operator()
-    harness.server.kubectl("create", "namespace", NAMESPACE)
-    harness.server.kubectl("create", "serviceaccount", "default", "-n", NAMESPACE)
+    namespace = f"generated-{count}"  # Both cases may share a server, which cannot delete a namespace.
+    harness.server.kubectl("create", "namespace", namespace)
+    harness.server.kubectl("create", "serviceaccount", "default", "-n", namespace)
     runtimes = Kind(JOBS.root, labels.RUNTIME_PLURALS[labels.RUNTIME])
     for number in range(RUNTIMES):
-        await submit(harness, runtimes, generate_runtime(number, NAMESPACE))
+        await submit(harness, runtimes, generate_runtime(number, namespace))
     agents = await harness.run_job("neighbor", recovery={"rules": [{"onReason": "CodeError", "action": "Ignore"}]})
 
     outcomes: Counter[str] = Counter()
     for incarnation, first in enumerate(range(0, count, BATCH), start=1):
-        jobs = [generate_job(number, NAMESPACE) for number in range(first, min(first + BATCH, count))]
+        jobs = [generate_job(number, namespace) for number in range(first, min(first + BATCH, count))]
         batch = asyncio.gather(*(submit(harness, JOBS, job) for job in jobs))
         harness.fail_rank(agents[0], incarnation)
         await harness.form_group("neighbor", agents, incarnation + 1)
         accepted = await batch
         outcomes[REFUSED] += accepted.count(False)
-        states = await wait_for_outcomes(harness)
+        states = await wait_for_outcomes(harness, namespace)
         missing = {job["metadata"]["name"] for job, is_accepted in zip(jobs, accepted, strict=True) if is_accepted}
         missing -= states.keys()
         expiring = {job["metadata"]["name"] for job in jobs if "ttlSecondsAfterFinished" in job["spec"]}
         assert missing <= expiring, "only a job whose time to live has passed may be gone"
         outcomes.update([*states.values(), *["expired"] * len(missing)])
-        await asyncio.to_thread(delete_all, harness)
+        await asyncio.to_thread(delete_all, harness, namespace)
         errors = [line for line in operator.log.read_text().splitlines() if "Traceback" in line]
         assert not errors, errors[0]
 
