@@ -10,8 +10,6 @@ import pytest
 
 pytest.importorskip("opacus")
 
-import dp_accounting
-from dp_accounting.pld.privacy_loss_distribution import from_gaussian_mechanism
 from hypothesis import given
 from hypothesis import strategies as st
 from opacus.accountants import IAccountant, PRVAccountant, RDPAccountant
@@ -50,6 +48,7 @@ def test_rdp_bound_matches_opacus(noise: float, rate: float, steps: int) -> None
 
 
 def test_rdp_bound_matches_dp_accounting() -> None:
+    dp_accounting = pytest.importorskip("dp_accounting")
     event = dp_accounting.PoissonSampledDpEvent(0.05, dp_accounting.GaussianDpEvent(1.0))
     opacus_orders = [1 + x / 10.0 for x in range(1, 100)] + list(range(12, 64))
     expected = dp_accounting.rdp.RdpAccountant(orders=opacus_orders).compose(event, 500).get_epsilon(1e-5)
@@ -73,7 +72,8 @@ GRID = [
 def test_epsilon_is_just_above_dp_accounting(noise: float, rate: float, steps: int) -> None:
     """The result of dp-accounting is an upper bound too, and covers both adding and removing a sample."""
     interval = 1e-3 if steps <= 100 else 1e-4
-    single = from_gaussian_mechanism(noise, sampling_prob=rate, value_discretization_interval=interval)
+    distributions = pytest.importorskip("dp_accounting.pld.privacy_loss_distribution")
+    single = distributions.from_gaussian_mechanism(noise, sampling_prob=rate, value_discretization_interval=interval)
     composed = single.self_compose(steps)
     for delta in (1e-2, 1e-5, 1e-7):
         expected = composed.get_epsilon_for_delta(delta)
