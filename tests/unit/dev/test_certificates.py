@@ -25,6 +25,8 @@ def test_mutual_tls_handshake(pki):
     server.load_cert_chain(pki / "apiserver.crt", pki / "apiserver.key")
     client = ssl.create_default_context(cafile=str(pki / "ca.crt"))
     client.load_cert_chain(pki / "admin.crt", pki / "admin.key")
+    for context in (server, client):
+        context.verify_flags |= ssl.VERIFY_X509_STRICT  # This is the default since Python 3.13.
     left, right = socket.socketpair()
     seen = {}
 

@@ -133,7 +133,7 @@ def test_native_object_is_copied_if_new_and_named_if_changed():
     new, problems = restart(Thing, lambda value: setattr(value, "tree", cKDTree([[1.0], [2.0]])))
     assert (new.tree.query([2.0])[1], problems) == (1, [])
     assert restart(lambda: Thing(tree=cKDTree([[1.0]])))[1] == []
-    assert restart(lambda: cKDTree([[1.0]]), lambda tree: tree.data.fill(2))[1] == [
+    assert restart(lambda: cKDTree([[1.0]]), lambda tree: tree.__setstate__(cKDTree([[2.0]]).__getstate__()))[1] == [
         "all[0] (a cKDTree cannot be copied)"
     ]
 
