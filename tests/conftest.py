@@ -6,6 +6,7 @@ import gc
 import importlib
 import multiprocessing
 import os
+import resource
 import signal
 import sys
 from collections.abc import Generator
@@ -18,6 +19,10 @@ from dev.access import environment
 
 sys.path.insert(0, str(Path(__file__).parent))  # Lets tests import `support`.
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # As in the Makefile, because parallel tests share the cores.
+
+# Some tests run 64 ranks as threads of one process, which takes more than a user's default of 1,024 open files.
+_soft_limit, _hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+resource.setrlimit(resource.RLIMIT_NOFILE, (max(_soft_limit, min(_hard_limit, 16_384)), _hard_limit))
 
 # Hypothesis has no deadline, because a busy machine is not a failure, and draws the same examples in every run. `make
 # explore` draws new ones.
