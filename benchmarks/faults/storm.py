@@ -14,10 +14,10 @@ from disttrain_operator.core.diagnosis.findings import LONG_PAUSE
 from tests.support.harness.cluster import Job
 
 WEIGHTS = {
-    "one-nan": 4, "damaged-replica": 3, "hang": 1, "dead-mount": 1, "no-device": 1, "nan-node": 1,
+    "one-nan": 4, "damaged-replica": 3, "hang": 0, "dead-mount": 1, "no-device": 1, "nan-node": 1,
     "throttled-node": 0.5, "frozen-volume": 0.5, "cut-link": 0.2,
 }  # fmt: skip
-"""Faults that take minutes are rare, so that there is time for many."""
+"""Faults that take minutes are rare, so that there is time for many. A second hang would take `LONG_PAUSE`."""
 HEALTHY_STEPS = 30
 TIMEOUT_SECONDS = 600
 
@@ -45,6 +45,8 @@ def inject_until_healed(fault: str, volume: Path, job: Job, pod: str) -> Iterato
     uid, node = members[rank]["metadata"]["uid"], nodes[rank]
     if fault == "throttled-node" and nodes.count(node) > 1:
         raise InjectionError(f"most workers are on {node}, so none of them would be slower than its peers")
+    if fault == "cut-link" and set(nodes) == {node}:
+        raise InjectionError(f"all workers are on {node}, so their packets do not pass the filter between the nodes")
     pid = StepLog(volume / f"{job.name}-{incarnation}").refresh().pid(rank)
 
     def is_healed() -> bool:
