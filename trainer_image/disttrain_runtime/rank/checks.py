@@ -29,6 +29,17 @@ class Check(StrEnum):
     STEP_COUNT = "number of steps"
 
 
+class Deviation(StrEnum):
+    """The way in which a restored state differs from the state of an undisturbed run."""
+
+    INCOMPLETE = "incomplete"
+    """Training would compute something else, for example without a hook, or on data that it has already seen."""
+    RANDOM = "random"
+    """Training draws other random numbers from the same distribution, which is equally valid."""
+    CHOSEN = "chosen"
+    """The user has asked for the change, by editing the program or with a setting."""
+
+
 @dataclass(frozen=True, slots=True, order=True)
 class _DifferentStep:
     """A repeated step that differs from its first attempt. The earliest step of the lowest rank is reported."""
@@ -70,7 +81,7 @@ class RecoveryChecks:
         """Start the checks of a training call, before its state is restored."""
         self.is_pending = self.is_comparing = self.has_stream_without_state = False
         self._checked: set[str] = set()
-        self._not_restored: list[str] = []
+        self._not_restored: dict[str, Deviation] = {}
         self._unchecked: list[str] = []
         self._failed: set[str] = set()
         self._step = self._num_equal = 0
@@ -119,17 +130,17 @@ class RecoveryChecks:
         """Never list this check as passed, whatever other parts of the same state are found to be right."""
         self._failed.add(check.value)
 
-    def add_not_restored(self, description: str, *parts: Check) -> None:
+    def add_not_restored(self, description: str, *parts: Check, kind: Deviation = Deviation.INCOMPLETE) -> None:
         """Record state that differs from an undisturbed run.
 
         Args:
             description: A noun phrase, such as "the data position".
             parts: The parts that the state belongs to, which then do not count as checked. The default is
                 `OTHER_STATE`.
+            kind: Decides whether training may continue from this state.
         """
         self._failed.update(part.value for part in parts or [Check.OTHER_STATE])
-        if description not in self._not_restored:
-            self._not_restored.append(description)
+        self._not_restored.setdefault(description, kind)
 
     def add_unchecked(self, description: str) -> None:
         """Record state that could not be compared, as a noun phrase such as "the optimizer state of DeepSpeed"."""
@@ -145,7 +156,7 @@ class RecoveryChecks:
             return
         own = _RankOutcomes(
             checked=sorted(self._checked - self._failed),
-            not_restored=self._not_restored,
+            not_restored=list(self._not_restored),
             unchecked=self._unchecked,
             is_comparing=self.is_comparing,
             repeated_steps=self._num_equal,

@@ -18,6 +18,7 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.background import BackgroundTransfer
 from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.rank.connection import Connection
 from disttrain_runtime.rank.progress import ProgressTracker
 
@@ -34,7 +35,7 @@ class CallStatus:
         extend: Adds the client's fields to a report, given whether that is the last. It runs on all ranks.
         describe_strategy: Returns the value for `Progress.strategy`.
         verified_step: The value for `Progress.verified_step`.
-        problems: The sentences that `add_problem` has made.
+        problems: The sentences that `add_problem` has made, each with its kind.
     """
 
     def __init__(
@@ -49,7 +50,7 @@ class CallStatus:
         self._describe_snapshots = describe_snapshots
         self._sending: BackgroundTransfer | None = None
         self.verified_step = 0
-        self.problems: dict[str, None] = {}
+        self.problems: dict[str, Deviation] = {}
         self._connection = connection
         self._runtime = connection.runtime
         self._group = group
@@ -83,9 +84,9 @@ class CallStatus:
         """Let the observer of a script follow damaged weights, which the script may replace after the call."""
         self._connection.on_review(not is_finite)
 
-    def add_problem(self, lost: str, fix: str) -> None:
+    def add_problem(self, lost: str, fix: str, kind: Deviation = Deviation.INCOMPLETE) -> None:
         """Record state that a recovery would not restore, as a noun phrase, and a sentence that says what to do."""
-        self.problems[f"{lost} would be lost. {fix}"] = None
+        self.problems[f"{lost} would be lost. {fix}"] = kind
 
     def set_not_recoverable(self, problems: tuple[str, ...]) -> None:
         """Tell the agent which state a recovery would not restore, if any."""
