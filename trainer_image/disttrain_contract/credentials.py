@@ -1,0 +1,114 @@
+"""Recognizes the common forms of credentials, to keep them out of checkpoints and out of the upload of `disttrain run`.
+
+A false match costs a job its state or a file, so text counts only if it has the form that an issuer gives its tokens,
+or if its name leaves no doubt. In training code, "token" and "key" usually mean something else. All functions take
+time in proportion to the length of the text, and return a description such as "a Hugging Face token", never the text.
+"""
+
+from __future__ import annotations
+
+import re
+
+# A match begins only at the start of a word, which also keeps a long word from being searched once per character.
+_START = r"(?<![A-Za-z0-9_-])"
+# A placeholder, such as a prefix followed by a row of x, does not mix the cases.
+_MIXED_CASE = r"(?=[\w-]{0,60}[A-Z])(?=[\w-]{0,60}[a-z])"
+_TOKENS = {
+    "a private key": r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY(?: BLOCK)?-----[\s\S]{1,200}?[A-Za-z0-9+/]{60}",
+    "a Hugging Face token": rf"(?:hf|api_org)_{_MIXED_CASE}[A-Za-z0-9]{{34,40}}\b",
+    "a GitHub token": rf"(?:gh[pousr]_{_MIXED_CASE}[A-Za-z0-9]{{36}}|github_pat_{_MIXED_CASE}\w{{50}})",
+    "a GitLab token": rf"gl(?:pat|dt|rt)-{_MIXED_CASE}[\w-]{{20}}",
+    "a Weights & Biases key": rf"wandb_v1_{_MIXED_CASE}\w{{40}}",
+    "a Slack token": r"xox[abeprs]-\d{8,}-[\w-]{16}|hooks\.slack\.com/services/T\w{6,12}/B\w{6,12}/\w{24}",
+    "a Google credential": rf"(?:AIza|ya29\.(?:c\.)?|GOCSPX-){_MIXED_CASE}[\w-]{{28}}",
+    "a Databricks token": r"dapi[0-9a-f]{32}\b",
+    "a PyPI token": r"pypi-AgE[\w-]{50}",
+    "an API key": rf"(?:sk-|sk_live_|gsk_|nvapi-|npm_|dckr_pat_){_MIXED_CASE}(?=[\w-]{{0,60}}\d)[\w-]{{27}}",
+    "an Azure key": r"(?:AccountKey|SharedAccessKey)=[A-Za-z0-9+/]{43}",
+    # The ID alone is public, and a peptide or a product code can have its form. AWS's documentation uses EXAMPLE.
+    "an AWS access key": (
+        r"A[KS]IA[A-Z0-9]{16}(?<!EXAMPLE)\b[\s\S]{1,80}?(?<![\w+/])(?=[\w+/]{0,39}[a-z])[A-Za-z0-9+/]{40}(?![\w+/])"
+    ),
+    "a JSON Web Token": r"eyJ[\w-]{10,2000}\.eyJ[\w-]{10,16000}\.[\w-]{16}",
+}
+_TOKEN = re.compile(_START + "(?:" + "|".join(f"({form})" for form in _TOKENS.values()) + ")", re.ASCII)
+_AUTHORIZATION = re.compile(r"(?:Bearer \S{8,}|(?:Basic|Token|token) (?=\S*[\d=])[\w+/=.-]{16,})", re.ASCII)
+_SIGNED_URL = re.compile(r"[?&](?:X-Amz-Signature|X-Goog-Signature|Signature|sig|access_token|api_key)=[\w%+/.-]{20}")
+_URL_PASSWORD = re.compile(r"://[^/\s:@]{0,200}:([^/\s@]{1,2000})@")
+_SECRET_NAME = re.compile(
+    r"(?:^|_)(?:authorization|cookie|password|passwd|passphrase|secret|credentials?|sas|jwt|bearer"
+    r"|(?:api|secret|access|account|private|subscription)_?key(?:_data)?|client_key_data"
+    r"|(?:access|refresh|auth|api|bearer|session|security|id|sas|oauth|hf|hub|github|gitlab|vault)_?token)$"
+)
+_SETTING = re.compile(
+    _START + r"""([\w-]{1,60})["']?[ \t]{0,40}[:=][ \t]{0,40}["']?([\w+/=.~!@#%^&*-]{16,})(?=["',;\s]|$)""", re.ASCII
+)
+_PLACEHOLDER = re.compile(r"^[$<{%]|\*\*\*|xxxx|your|example|changeme|placeholder|^pass(?:word)?$", re.IGNORECASE)
+
+
+def find_credential(value: str, name: str = "") -> str | None:
+    """Return the kind of credential that a string in a program's memory holds, or None.
+
+    Args:
+        value: The string.
+        name: The variable, attribute or dictionary key that holds it, or a path that ends in one, such as
+            `client.headers['Authorization']`.
+    """
+    if kind := find_token(value):
+        return kind
+    if _AUTHORIZATION.fullmatch(value):
+        return "an authorization header"
+    if _SIGNED_URL.search(value):
+        return "a signed URL"
+    if has_url_password(value):
+        return "a URL with a password"
+    words = _normalize_name(name)
+    # A bare `token` is often a piece of text, or a position in a listing.
+    if (value and _SECRET_NAME.search(words)) or (_is_bare_token(name) and _is_random(value)):
+        return "a password or a key"
+    return None
+
+
+def find_credential_in_file(text: str) -> str | None:
+    """Return the kind of credential that the text of a file holds, or None.
+
+    This asks for more evidence than `find_credential`, because documentation and data mention passwords too.
+    """
+    if kind := find_token(text):
+        return kind
+    for name, value in _SETTING.findall(text):
+        if (_SECRET_NAME.search(_normalize_name(name)) or _is_bare_token(name)) and _is_random(value):
+            return "a password or a key"
+    if any(_is_random(password, min_length=8) for password in _URL_PASSWORD.findall(text)):
+        return "a URL with a password"
+    return None
+
+
+def find_token(text: str) -> str | None:
+    """Return the kind of the first token in a text that has the form of a known issuer, or None."""
+    match = _TOKEN.search(text)
+    if match is None or match.lastindex is None:
+        return None
+    return list(_TOKENS)[match.lastindex - 1]
+
+
+def has_url_password(text: str) -> bool:
+    """Return whether a text has a URL with a password, other than a reference to a variable such as `${TOKEN}`."""
+    return any(not password.startswith("${") for password in _URL_PASSWORD.findall(text))
+
+
+def _normalize_name(name: str) -> str:
+    """Return the end of a name in snake case, so that `X-Api-Key` and `apiKey` both end in `api_key`."""
+    separated = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name[-100:])
+    return re.sub(r"[^a-z0-9]+", "_", separated.lower()).strip("_")
+
+
+def _is_bare_token(name: str) -> bool:
+    return re.search(r"(?<![A-Za-z0-9_-])_*token\W*$", name[-100:], re.IGNORECASE) is not None
+
+
+def _is_random(value: str, min_length: int = 16) -> bool:
+    """Return whether a value looks generated, unlike a word, a path or a placeholder."""
+    if len(value) < min_length or _PLACEHOLDER.search(value) or re.search(r"\s|^[.~]?/|\.[a-z]{2,5}$", value):
+        return False
+    return re.search(r"\d", value) is not None and re.search(r"[A-Za-z]", value) is not None
