@@ -137,16 +137,19 @@ class GroupSizes:
         self._status.report_worker_counts([self._world_size // self._processes], obstacle)
 
     def record_resize(self, batch: GlobalBatch, schedulers: Iterable[Any]) -> None:
-        """Record that the restored state continues with its batch in a group of another size."""
+        """Record that the restored state continues with its batch in a group of another size.
+
+        Raises:
+            InexactRecoveryError: A scheduler gives other rates in this group.
+        """
+        if not all(map(_has_restored_function, schedulers)):
+            self.refuse("the script computes its learning rate schedule from the number of ranks", batch.world_size)
         self._runtime.checks.add_unchecked(RESIZED)
         self._status.log(
             f"the global batch stays at {batch.batch_size * batch.accumulation * batch.world_size} samples, with a "
             f"world size of {self._world_size} and a gradient accumulation of "
             f"{batch.scale(batch.accumulation, self._world_size)}"
         )
-        if not all(map(_has_restored_function, schedulers)):
-            lost = "the learning rate schedule (the script computes it from the number of ranks)"
-            self._runtime.checks.add_not_restored(lost)
 
 
 def _has_restored_function(scheduler: Any) -> bool:

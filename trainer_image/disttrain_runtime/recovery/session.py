@@ -41,6 +41,7 @@ from disttrain_runtime.errors import (
     unwrap_checkpoint_error,
 )
 from disttrain_runtime.rank import script_files, training_start
+from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.rank.connection import AgentConnection, Connection, connect, report_fixed_workers
 from disttrain_runtime.rank.features import is_enabled
 from disttrain_runtime.rank.heartbeat import track_compilation
@@ -436,7 +437,8 @@ class TrainingSession:
         """
         self._restorer.restore()
         if self._strategy.has_other_replicas:
-            self.checks.add_not_restored("the replicas of the local steps (a worker had another number of ranks)")
+            lost = "the replicas of the local steps (a worker had another number of ranks)"
+            self.checks.add_not_restored(lost, kind=Deviation.CHOSEN)
         if not self._has_restored_files:
             self._has_restored_files = True
             self.put_back_files()

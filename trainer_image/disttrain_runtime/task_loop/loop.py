@@ -16,13 +16,14 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from disttrain_contract.messages import RESIZED
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import SAMPLE, StrategyConfig
 from disttrain_runtime.checkpoint.framework import CallIdentity
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import StateMismatchError, TaskError, TrainingStopped, is_peer_failure
-from disttrain_runtime.rank.checks import Check
+from disttrain_runtime.rank.checks import Check, Deviation
 from disttrain_runtime.rank.connection import TaskConnection
 from disttrain_runtime.rank.heartbeat import track_compilation
 from disttrain_runtime.rank.runtime import RankRuntime
@@ -190,10 +191,12 @@ class TaskTrainer:
                 f"{strategy.config.synchronization.method} averages between workers, but the job has only one, whose "
                 "ranks average their gradients in every step. Use more workers to take local steps"
             )
-        for description in strategy.not_restored:
-            session.checks.add_not_restored(description)
+        kind = Deviation.INCOMPLETE
         if earlier_world_size not in (None, world_size):
-            session.checks.add_not_restored(f"the number of ranks, which was {earlier_world_size} and is {world_size}")
+            session.checks.add_unchecked(RESIZED)
+            kind = Deviation.CHOSEN  # The strategy defines what happens to the state of a replica that comes or goes.
+        for description in strategy.not_restored:
+            session.checks.add_not_restored(description, kind=kind)
         if earlier_world_size is not None and strategy.sync.is_asynchronous:
             session.checks.add_unchecked("the timing of asynchronous updates, which differs in every run")
         if earlier_world_size is not None and strategy.privacy is not None:

@@ -104,8 +104,8 @@ def test_replacement_refuses_wrong_state(tmp_path: Path, fault: str, strategy: S
         (StrategyConfig(compression=Compression(method="topK")), 1, 2, "", ""),
         (StrategyConfig(compression=Compression(method="topK")), 1, 3, "error feedback", ""),
         (SHARDED, 0, 2, "", ""),
-        (REPLICATED, 1, 1, "the number of ranks, which was 2 and is 1", ""),
-        (SHARDED, 1, 3, "the number of ranks, which was 2 and is 3", "another layout"),
+        (REPLICATED, 1, 1, "", "after a resize"),
+        (SHARDED, 1, 3, "", "another layout"),
         (
             StrategyConfig(synchronization=Synchronization(method="parameterServer", max_staleness=2)),
             1,

@@ -79,10 +79,11 @@ def test_stream_keeps_its_size(tmp_path, framework, cause):
 
 @more
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-def test_schedule_from_world_size_is_reported(tmp_path, framework):
+def test_schedule_from_world_size_is_refused(tmp_path, framework):
     job = stop_early(tmp_path, framework, "--derived-schedule", 2, "4")
     job.resize(1)
-    assert job.run().not_restored == ["the learning rate schedule (the script computes it from the number of ranks)"]
+    assert not job.start()
+    assert "computes its learning rate schedule from the number of ranks. The state is kept" in job.log
 
 
 @more

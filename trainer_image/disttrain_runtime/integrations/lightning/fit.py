@@ -39,7 +39,7 @@ from disttrain_runtime.integrations.lightning.data import DataTracker
 from disttrain_runtime.integrations.lightning.resume import ResumePoint
 from disttrain_runtime.integrations.lightning.roots import InitialObjects, find_state_roots
 from disttrain_runtime.integrations.lightning.validation import ValidationLoaders, list_loaders
-from disttrain_runtime.rank.checks import Check
+from disttrain_runtime.rank.checks import Check, Deviation
 from disttrain_runtime.rank.features import guard, switch_off
 from disttrain_runtime.rank.script_calls import forwards_calls
 from disttrain_runtime.recovery.buffers import fit_buffers, list_buffers
@@ -427,7 +427,8 @@ class FitCall(SessionClient):
         if self._is_finished or point.world_size == trainer.world_size:
             return
         if saved is None or (self._scaled_batch is None and saved.batch.world_size != trainer.world_size):
-            self._session.checks.add_not_restored("the global batch (the number of ranks has changed)")
+            lost = "the global batch (the number of ranks has changed)"
+            self._session.checks.add_not_restored(lost, kind=Deviation.CHOSEN)
             return
         total = vars(trainer.fit_loop.epoch_loop.batch_progress.total)
         total.update({name: count * point.world_size // trainer.world_size for name, count in total.items()})
@@ -505,12 +506,16 @@ class FitCall(SessionClient):
         if self._global_batch is not None and self._global_batch == point.shared.global_batch:
             self._has_resized = True
             return resume.scale_point(point, trainer.world_size)
-        if point.world_size == trainer.world_size and is_from_memory(self._start):
-            raise RecoveryError("the data loader has another length than before the failure")
+        kind = Deviation.CHOSEN  # `GroupSizes` has refused a resize that the user has not allowed.
+        if point.world_size == trainer.world_size:
+            if is_from_memory(self._start):
+                raise RecoveryError("the data loader has another length than before the failure")
+            kind = Deviation.INCOMPLETE
         self._session.checks.add_not_restored(
             "the data position and the random state (the number of ranks or the length of an epoch has changed)",
             Check.DATA_POSITION,
             Check.OTHER_STATE,
+            kind=kind,
         )
         index = resume.convert_batch_index(
             point, trainer.world_size, trainer.num_training_batches, trainer.accumulate_grad_batches
@@ -704,7 +709,8 @@ class FitCall(SessionClient):
         self._load_tensors(point)
         if self._has_gradients:
             if self._is_parallel and point.gradients and point.world_size != trainer.world_size:
-                self._session.checks.add_not_restored("the sharded gradients that the last batch has left")
+                lost = "the sharded gradients that the last batch has left"  # No update uses them.
+                self._session.checks.add_not_restored(lost, kind=Deviation.CHOSEN)
                 point.gradients.clear()
             shards.load_gradients(self._model, point.gradients)
         snapshot.restore(trainer, point.shared, point.own, self._session.checks)

@@ -34,7 +34,7 @@ from disttrain_runtime.integrations.loops.nest import LoopNest, OpenLoop
 from disttrain_runtime.integrations.loops.position import CursorPosition, IterationStart, LoopPosition, OpenLoopPosition
 from disttrain_runtime.integrations.loops.sources import list_named_layers
 from disttrain_runtime.integrations.loops.state import LoopState
-from disttrain_runtime.rank.checks import Check
+from disttrain_runtime.rank.checks import Check, Deviation
 from disttrain_runtime.recovery.data.passes import has_unknown_workers
 from disttrain_runtime.recovery.global_batch import OWN_LOOP
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
@@ -118,8 +118,10 @@ class Resume:
     def _plan_restart(self) -> None:
         """Give up the position if it cannot be reached, and say so. Collective."""
         session, old, new = self._session, self.position.entry, self._entry
+        kind = Deviation.INCOMPLETE
         if old.world_size != new.world_size:
             session.sizes.check_unscaled(old.world_size, OWN_LOOP)
+            kind = Deviation.CHOSEN
             cause = "the number of ranks has changed"
             session.status.add_note(fallback.describe_resize(old, new))
         elif fallback.is_restructured(self.position, new):
@@ -144,6 +146,7 @@ class Resume:
         session.checks.add_not_restored(
             f"the position at step {session.step} ({cause}, so {effect} with the saved weights and optimizer)",
             Check.DATA_POSITION,
+            kind=kind,
         )
 
     def undo_own_resume(self) -> None:

@@ -60,7 +60,7 @@ from disttrain_runtime.integrations.transformers.loop_state import (
 )
 from disttrain_runtime.integrations.transformers.roots import find_state_roots, follow_evaluation_loaders, is_custom
 from disttrain_runtime.integrations.transformers.saved_files import SavedFiles, are_files_intact, record_files
-from disttrain_runtime.rank.checks import Check
+from disttrain_runtime.rank.checks import Check, Deviation
 from disttrain_runtime.recovery.client import (
     Capture,
     Finished,
@@ -434,10 +434,18 @@ class TrainerCall(SessionClient):
         if not self._is_snapshot_pending:
             original(*args, **kwargs)
 
-    def _report_not_restored(self, state: str, reason: str, *parts: Check) -> None:
+    def _report_not_restored(
+        self, state: str, reason: str, *parts: Check, kind: Deviation = Deviation.INCOMPLETE
+    ) -> None:
         """Say in the status that the result differs from the result of an undisturbed run."""
         self._session.status.add_note(f"{state} could not be restored: {reason}")
-        self._session.checks.add_not_restored(f"{state} ({reason})", *parts)
+        self._session.checks.add_not_restored(f"{state} ({reason})", *parts, kind=kind)
+
+    def _classify_new_batching(self) -> Deviation:
+        """Return the kind of a change of the batches. `GroupSizes` refuses a resize that the user has not allowed."""
+        if get_saved_world_size(self._start) in (None, self._session.group.world_size):
+            return Deviation.INCOMPLETE
+        return Deviation.CHOSEN
 
     def _load_rng_state(self, original: Method, checkpoint: str | None) -> None:
         """Allow NumPy's arrays, which transformers before 4.47 saves but cannot load with a current torch."""
@@ -485,7 +493,7 @@ class TrainerCall(SessionClient):
         saved = get_saved_world_size(self._start) or len(list(path.glob("rng_state*.pth"))) or world_size
         if saved != world_size and not self._is_restored_result:
             reason = f"{path} was written by {saved} ranks and there are now {world_size}"
-            self._report_not_restored("the data position", reason, Check.DATA_POSITION)
+            self._report_not_restored("the data position", reason, Check.DATA_POSITION, kind=Deviation.CHOSEN)
 
     @property
     def _is_snapshot_pending(self) -> bool:

@@ -98,6 +98,7 @@ class EpochTrainerCall(TrainerCall):
                     f"a step had {old.samples_per_batch * old.batches_per_step} samples and has {samples_per_step} "
                     f"after step {self._start.step}, and training continues at the same place in the data",
                     Check.DATA_POSITION,
+                    kind=self._classify_new_batching(),
                 )
             if self._loop.is_resized:
                 max_steps, planned_epochs = data.plan_remaining_training(

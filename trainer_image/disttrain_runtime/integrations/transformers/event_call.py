@@ -202,7 +202,7 @@ class EventTrainerCall(TrainerCall):
             return True
         else:
             reason = "the Trainer assumes that all epochs had their full length"
-        self._report_not_restored("the data position", reason, Check.DATA_POSITION)
+        self._report_not_restored("the data position", reason, Check.DATA_POSITION, kind=self._classify_new_batching())
         return False
 
     def _repeat_logging(self) -> None:

@@ -27,7 +27,7 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import split_state, unpack_state
 from disttrain_runtime.errors import EntrypointError, RecoveryError, StateMismatchError
 from disttrain_runtime.rank import script_files
-from disttrain_runtime.rank.checks import Check, RecoveryChecks
+from disttrain_runtime.rank.checks import Check, Deviation, RecoveryChecks
 from disttrain_runtime.recovery.buffers import describe_buffers, describe_lost_buffers
 from disttrain_runtime.recovery.rank_state import from_bytes
 from disttrain_runtime.recovery.snapshots.state_file import StateFile, build_state_file
@@ -363,9 +363,8 @@ class CheckedState:
         record = StateRecord.from_state_dict(packed["record"])
         self._weights = {}
         if is_resized and not (record.are_replicas_equal and record.are_optimizers_equal):
-            self._checks.add_not_restored(
-                "each rank's own weights and optimizer state in a group of another size", Check.WEIGHTS, Check.OPTIMIZER
-            )
+            lost = "each rank's own weights and optimizer state in a group of another size"
+            self._checks.add_not_restored(lost, Check.WEIGHTS, Check.OPTIMIZER, kind=Deviation.CHOSEN)
         self.optimizers.load_state_dict(packed["optimizers"])
         export = replace(record.export, checksums={}) if is_resized else record.export
         if allows_changes and record.job_uid != self._job_uid:
@@ -481,7 +480,7 @@ class CheckedState:
         if record.layout != self._layout:
             self._checks.add_unchecked("the weights and the optimizer state, which were saved in another layout")
             return
-        self._check_weights(record, first)
+        self._check_weights(record, first, is_resized=is_resized)
         is_optimizer_equal = self._check_client(record, allows_changes=allows_changes)
         if names := find_differences(record.optimizer, self._checksum_optimizers()):
             self._checks.add_not_restored(f"the optimizer state of {summarize_names(names)}")
@@ -525,7 +524,9 @@ class CheckedState:
                     "Undo that change, or start a new job"
                 )
 
-    def _check_weights(self, record: StateRecord, first: StateRecord, omitted: Collection[str] = ()) -> None:
+    def _check_weights(
+        self, record: StateRecord, first: StateRecord, omitted: Collection[str] = (), *, is_resized: bool = False
+    ) -> None:
         live = _checksum_values(self._roots.list_weights())
         names = find_differences(record.weights, live)
         if rebuilt := [name for name in names if name in omitted]:
@@ -537,7 +538,10 @@ class CheckedState:
         if wrong := [name for name in names if name not in live or first.weights.get(name, live[name]) != live[name]]:
             raise StateMismatchError(f"after loading, the values of {summarize_names(wrong)} are not the saved ones")
         if names:
-            self._checks.add_not_restored(f"each rank's own value of {summarize_names(names)}")
+            kind = Deviation.INCOMPLETE
+            if is_resized:  # The ranks of another group have no values of their own.
+                kind = Deviation.CHOSEN
+            self._checks.add_not_restored(f"each rank's own value of {summarize_names(names)}", kind=kind)
         elif self._roots.is_opaque and not all(tensor.numel() for tensor in self._roots.list_weights().values()):
             self._checks.add_unchecked("the weights that the framework keeps outside the model")
         else:
