@@ -38,6 +38,8 @@ class Deviation(StrEnum):
     """Training draws other random numbers from the same distribution, which is equally valid."""
     CHOSEN = "chosen"
     """The user has asked for the change, by editing the program or with a setting."""
+    REPORTING = "reporting"
+    """Only what the program reports differs, such as a log, a progress bar or a logged mean."""
 
 
 @dataclass(frozen=True, slots=True, order=True)

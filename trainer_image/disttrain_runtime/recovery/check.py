@@ -265,8 +265,8 @@ class Reviewer:
             if checks.is_pending:  # This process has restored a state, so the loss has already happened.
                 checks.add_not_restored(lost)
         with reuse_lookups():
-            for lost, fix in self._state.find_problems(step):
-                self._status.add_problem(lost, fix)
+            for lost, fix, kind in self._state.find_problems(step):
+                self._status.add_problem(lost, fix, kind)
 
     def check_state(self, client: SessionClient, step: int, *, is_final: bool = False) -> bool:
         """Look for damaged values and differing replicas, which is the second half of a review. Collective.

@@ -143,7 +143,7 @@ def test_augmentation_is_not_a_wrong_position() -> None:
     rank = Rank(Samples(lambda index: {"id": index, "image": random.SystemRandom().random()}))
     rank.resume(rank.train(1)[1][3])
     rank.checks.add_passed.assert_called_once_with(Check.DATA_POSITION)
-    rank.checks.add_not_restored.assert_called_once_with("the random augmentation of batch['image']")
+    rank.checks.add_not_restored.assert_called_once_with("the random augmentation of batch['image']", kind="random")
 
 
 def test_wrong_position_restarts_a_survivor_and_is_then_reported() -> None:

@@ -396,7 +396,7 @@ def test_late_hook_is_named_early(find_register, owner, hook):
     rank = Rank(lambda _: 0, lambda _: 0)
     train([rank], 2)
     with find_register(rank.callback)(hook):
-        assert [lost for lost, _ in rank.state.find_problems(2)] == [f"the hooks of {owner}"]
+        assert [lost for lost, *_ in rank.state.find_problems(2)] == [f"the hooks of {owner}"]
     assert rank.state.find_problems(3) == []
 
 
@@ -415,7 +415,7 @@ def test_late_hook_is_named_early(find_register, owner, hook):
 )
 def test_other_changes_of_hooks_are_named_early(kind):
     train([rank := Rank(*kind)], 3)
-    assert any(lost.startswith("the hooks of") for lost, _ in rank.state.find_problems(3))
+    assert any(lost.startswith("the hooks of") for lost, *_ in rank.state.find_problems(3))
 
 
 @pytest.mark.parametrize(("step", "module"), [(1, "sklearn.base"), (2, "torch.distributed.fsdp"), (2, "transformers")])
@@ -439,7 +439,7 @@ def add_head(c):
 )
 def test_late_parameter_group_is_named_early(act, lost):
     train([rank := Rank(*in_step(2, act))], 2)
-    ((description, _),) = rank.state.find_problems(2)
+    ((description, *_),) = rank.state.find_problems(2)
     assert lost in description
 
 
@@ -448,7 +448,7 @@ def test_late_hook_of_a_wrapper_is_named():
     state = CheckedState(CPU, "uid", RecoveryChecks(None, require_exact=False))
     state.track(StateRoots(models={"model": model}, excluded={"wrapper": wrapper}), 1)
     wrapper.register_forward_hook(ignore_call)
-    assert [lost for lost, _ in state.find_problems(1)] == ["the hooks of wrapper"]
+    assert [lost for lost, *_ in state.find_problems(1)] == ["the hooks of wrapper"]
 
 
 def test_object_of_the_trainers_package_is_carried(tmp_path, monkeypatch):

@@ -21,7 +21,7 @@ from typing_extensions import override
 
 from disttrain_runtime.integrations.lightning.data import BatchPosition
 from disttrain_runtime.integrations.lightning.resize import SampledBatch
-from disttrain_runtime.rank.checks import RecoveryChecks
+from disttrain_runtime.rank.checks import Deviation, RecoveryChecks
 from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, restore_rng, to_bytes
 from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES
 from disttrain_runtime.serialization.digests import SMALL_BYTES, digest_state, find_differences, summarize_names
@@ -144,10 +144,20 @@ def restore(trainer: Any, shared: SharedSnapshot, own: RankSnapshot, checks: Rec
         vars(result).update(own.results.get(key, {}))
     for key in own.running_means:
         if key not in results and own.data is not None:  # The repeated batch has not logged it.
-            checks.add_not_restored(f"this epoch's mean of the logged value {key.partition('.')[2]}")
+            name = key.partition(".")[2]
+            kind = Deviation.REPORTING
+            if name in _list_monitored(trainer):
+                kind = Deviation.INCOMPLETE
+            checks.add_not_restored(f"this epoch's mean of the logged value {name}", kind=kind)
     trainer._logger_connector._callback_metrics = dict(own.callback_metrics)
     if own.rng:
         restore_rng(own.rng)
+
+
+def _list_monitored(trainer: Any) -> set[str]:
+    """Return the logged values on which a scheduler, early stopping or the choice of the best model depends."""
+    readers = (*trainer.callbacks, *trainer.lr_scheduler_configs)
+    return {str(name).removesuffix("_epoch") for each in readers if (name := getattr(each, "monitor", None))}
 
 
 def check_schedule(trainer: Any, shared: SharedSnapshot, checks: RecoveryChecks) -> None:

@@ -126,6 +126,7 @@ class Resume:
             session.status.add_note(fallback.describe_resize(old, new))
         elif fallback.is_restructured(self.position, new):
             cause = "the structure of the loops has changed"
+            kind = Deviation.CHOSEN
         elif get_config().identity.uses_plain_resume:  # An earlier attempt has failed to reach the position.
             cause = "the loop cannot return to it"
         else:
@@ -236,8 +237,11 @@ class Resume:
         target, state, checks = self.position, self._state, self._session.checks
         if not target.is_result:
             self._nest.set_step_loop(self._nest.depth)
+        kind = Deviation.INCOMPLETE
+        if self._entry.source != target.entry.source:
+            kind = Deviation.CHOSEN
         for key in state.variables.find_other_functions(self._nest.list_frames(), target.functions):
-            checks.add_not_restored(f"the function that the loop had assigned to {key}")
+            checks.add_not_restored(f"the function that the loop had assigned to {key}", kind=kind)
         state.sources.seek(self._nest.list_frames(), target.sources, checks, self._seek, self._signal_progress)
         state.impose_layouts(target.layouts or ())
         self.load()
@@ -319,7 +323,8 @@ class Resume:
         checks = self._session.checks
         checks.add_unchecked("the effect of the edit of the script")
         if not self.is_finished and (names := self._state.variables.list_removed(self._nest.list_frames())):
-            checks.add_not_restored(f"the variables that the edit has removed ({summarize_names(names)})")
+            lost = f"the variables that the edit has removed ({summarize_names(names)})"
+            checks.add_not_restored(lost, kind=Deviation.CHOSEN)
 
     def _write_variables(self) -> None:
         frames, variables = self._nest.list_frames(), self._state.variables

@@ -428,7 +428,8 @@ class TrainerCall(SessionClient):
         for parameter, flag in flags:
             parameter.requires_grad_(flag)
         if isinstance(self._start, FromScript) and (missing := names.find_missing(model, path)):
-            self._report_not_restored(f"the weights {summarize_names(missing)}", f"{path} lacks them", Check.WEIGHTS)
+            lost = f"the weights {summarize_names(missing)}"  # The script has asked for this checkpoint.
+            self._report_not_restored(lost, f"{path} lacks them", Check.WEIGHTS, kind=Deviation.CHOSEN)
 
     def _load_engine(self, original: Method, *args: Any, **kwargs: Any) -> None:
         if not self._is_snapshot_pending:
@@ -440,12 +441,6 @@ class TrainerCall(SessionClient):
         """Say in the status that the result differs from the result of an undisturbed run."""
         self._session.status.add_note(f"{state} could not be restored: {reason}")
         self._session.checks.add_not_restored(f"{state} ({reason})", *parts, kind=kind)
-
-    def _classify_new_batching(self) -> Deviation:
-        """Return the kind of a change of the batches. `GroupSizes` refuses a resize that the user has not allowed."""
-        if get_saved_world_size(self._start) in (None, self._session.group.world_size):
-            return Deviation.INCOMPLETE
-        return Deviation.CHOSEN
 
     def _load_rng_state(self, original: Method, checkpoint: str | None) -> None:
         """Allow NumPy's arrays, which transformers before 4.47 saves but cannot load with a current torch."""
@@ -486,6 +481,7 @@ class TrainerCall(SessionClient):
             self._session.status.add_problem(
                 f"the state of the learning rate scheduler (loading it raises {type(error).__name__})",
                 "Return only tensors, numbers, strings, lists and dicts from its state_dict()",
+                Deviation.REPORTING,  # Snapshots do not need that file, and loading it fails instead of losing state.
             )
 
     def _check_world_size(self, path: Path) -> None:
@@ -659,7 +655,10 @@ class TrainerCall(SessionClient):
             if name:
                 state.best_model_checkpoint = str(self._best_copy)
             elif self._start.step:
-                self._report_not_restored("the best model", f"the checkpoint of step {step} is lost")
+                kind = Deviation.REPORTING
+                if self._trainer.args.load_best_model_at_end:
+                    kind = Deviation.INCOMPLETE
+                self._report_not_restored("the best model", f"the checkpoint of step {step} is lost", kind=kind)
 
     def _load_best_model(self, original: Method) -> None:
         """Load the copy for a call that finished earlier, because the original may now belong to a later call."""

@@ -20,7 +20,7 @@ from disttrain_runtime.integrations.transformers import data, resize
 from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
 from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, StepPart
-from disttrain_runtime.rank.checks import Check
+from disttrain_runtime.rank.checks import Check, Deviation
 from disttrain_runtime.recovery.client import get_saved_world_size
 from disttrain_runtime.recovery.data.passes import is_stream
 from disttrain_runtime.recovery.global_batch import UNKNOWN_BATCH
@@ -98,7 +98,7 @@ class EpochTrainerCall(TrainerCall):
                     f"a step had {old.samples_per_batch * old.batches_per_step} samples and has {samples_per_step} "
                     f"after step {self._start.step}, and training continues at the same place in the data",
                     Check.DATA_POSITION,
-                    kind=self._classify_new_batching(),
+                    kind=Deviation.CHOSEN,  # Only a setting changes the batch, or a resize that a setting allows.
                 )
             if self._loop.is_resized:
                 max_steps, planned_epochs = data.plan_remaining_training(
@@ -208,7 +208,9 @@ class EpochTrainerCall(TrainerCall):
         if trainer.args.ignore_data_skip and is_stream(self._loop.loader):
             self._loop.position = replace(self._loop.position, batches=0)
             self._session.checks.add_not_restored(
-                "the data position (ignore_data_skip starts the stream again)", Check.DATA_POSITION
+                "the data position (ignore_data_skip starts the stream again)",
+                Check.DATA_POSITION,
+                kind=Deviation.CHOSEN,
             )
         if self._has_new_batching or self._loop.recorder.batches != self._loop.position.batches:
             self._loop.recorder.move_to(self._loop.position.batches)

@@ -26,7 +26,7 @@ from disttrain_runtime.integrations.transformers import data, private_api
 from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
 from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, StepPart
-from disttrain_runtime.rank.checks import Check
+from disttrain_runtime.rank.checks import Check, Deviation
 from disttrain_runtime.recovery.client import FromSnapshot, Start, get_saved_world_size
 from disttrain_runtime.recovery.data.recorder import find_length
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
@@ -189,6 +189,7 @@ class EventTrainerCall(TrainerCall):
         if position.batches >= loop.batching.batches_per_epoch:
             position = EpochPosition(epoch=position.epoch + 1)
         old = Batching(**saved.common["batching"])
+        kind = Deviation.CHOSEN  # Only a setting changes the batch, or a resize that a setting allows.
         if replace(old, batches_per_epoch=loop.batching.batches_per_epoch) != loop.batching:
             reason = "the number of ranks or the batch size has changed, so the Trainer repeats or skips samples"
         elif not loop.recorder.batches:  # The loop loads its batches by itself.
@@ -202,7 +203,8 @@ class EventTrainerCall(TrainerCall):
             return True
         else:
             reason = "the Trainer assumes that all epochs had their full length"
-        self._report_not_restored("the data position", reason, Check.DATA_POSITION, kind=self._classify_new_batching())
+            kind = Deviation.INCOMPLETE
+        self._report_not_restored("the data position", reason, Check.DATA_POSITION, kind=kind)
         return False
 
     def _repeat_logging(self) -> None:
@@ -211,7 +213,10 @@ class EventTrainerCall(TrainerCall):
             self._log_save_evaluate(time.time())  # noqa: TID251
         elif trainer.control.should_evaluate or trainer.control.should_save:
             state = f"the evaluation and the save after step {trainer.state.global_step}"
-            self._report_not_restored(state, "this version of transformers cannot repeat them")
+            kind = Deviation.REPORTING
+            if trainer.args.metric_for_best_model:  # Early stopping, the schedule or the best model depends on it.
+                kind = Deviation.INCOMPLETE
+            self._report_not_restored(state, "this version of transformers cannot repeat them", kind=kind)
 
     def _evaluate(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         return None if self._skips_evaluation else original(*args, **kwargs)  # `eval_on_start` has already happened.

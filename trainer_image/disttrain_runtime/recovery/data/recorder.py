@@ -25,7 +25,7 @@ from typing import Any
 from disttrain_contract.compat import IntEnum
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import RecoveryError
-from disttrain_runtime.rank.checks import Check, RecoveryChecks
+from disttrain_runtime.rank.checks import Check, Deviation, RecoveryChecks
 from disttrain_runtime.recovery.data.attributes import LoaderAttributes, Values
 from disttrain_runtime.recovery.data.digests import BatchDigests
 from disttrain_runtime.recovery.data.passes import (
@@ -584,7 +584,8 @@ class DataRecorder:
         else:
             self._checks.add_passed(Check.DATA_POSITION)
             if names := [name for name, digest in self._loads[-1].digests.items() if live.get(name) != digest]:
-                self._checks.add_not_restored(f"the random augmentation of {summarize_names(names)}")
+                lost = f"the random augmentation of {summarize_names(names)}"
+                self._checks.add_not_restored(lost, kind=Deviation.RANDOM)
 
     def finish_resume(self) -> None:
         """Put back the attributes that have changed between the last load and `capture`."""

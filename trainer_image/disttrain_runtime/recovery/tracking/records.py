@@ -97,6 +97,11 @@ class StateRecord:
     is_optimizer_complete: bool = True
     file_mark: str = ""
 
+    @property
+    def incomplete(self) -> list[str]:
+        """The descriptions of the lost state without which training would compute something else."""
+        return list(self.export.not_restored)
+
     def state_dict(self, shared: Collection[str] = ()) -> dict[str, Any]:
         """Return the record as nested strings and tensors."""
         state = {item.name: getattr(self, item.name) for item in fields(self)}
@@ -236,8 +241,8 @@ class CheckedState:
         """Whether `find_problems` sees all of the state."""
         return self.optimizers is not None and not self._roots.is_opaque
 
-    def find_problems(self, step: int) -> list[tuple[str, str]]:
-        """Return the state that would not survive a save and a load, each with a fix for the user."""
+    def find_problems(self, step: int) -> list[tuple[str, str, Deviation]]:
+        """Return the state that would not survive a save and a load, each with a fix for the user and its kind."""
         if self.optimizers is None:
             return []
         for_optimizer = "Keep only tensors, numbers and plain objects in the optimizer"
@@ -251,13 +256,17 @@ class CheckedState:
             self._next_test_step = 2 * step - self._first_test_step + 1
         in_optimizers = self.optimizers.find_problems(is_full=is_full) if self.is_testable else []
         for_additions = "Add them before training starts, and let them take effect from the step that you choose"
-        problems = [(lost, for_optimizer) for lost in in_optimizers]
+        problems = [(lost, for_optimizer, Deviation.INCOMPLETE) for lost in in_optimizers]
         if self.is_sharded and not self._adds_optimizers:  # The framework's own loader reads such a checkpoint.
             buffers = describe_buffers(self._roots.models).items()
             if names := [name for name, (old, new) in buffers if old.partition("[")[1:] != new.partition("[")[1:]]:
-                problems.append(describe_lost_buffers(names))
+                problems.append((*describe_lost_buffers(names), Deviation.INCOMPLETE))
         return problems + [
-            (lost, for_additions if lost.startswith((LOST_HOOKS, LOST_PARAMETERS)) else for_others)
+            (
+                lost,
+                for_additions if lost.startswith((LOST_HOOKS, LOST_PARAMETERS)) else for_others,
+                Deviation.INCOMPLETE,
+            )
             for lost in self.carried.find_problems(step)
         ]
 
