@@ -95,6 +95,8 @@ def list_files(options: JobOptions) -> int:
         print(f"{format_size(entry.size):>10}  {escape_control_chars(name)}", flush=True)
     for name, reason in selection.left_out.items():
         show_notice(f"left out {name}: {reason}")
+    for notice in selection.notices:
+        show_notice(notice)
     show_notice(f"files to upload: {len(selection.files)} ({format_size(selection.size)})")
     check_size(selection, options.max_upload_bytes)
     return CliExitCode.SUCCEEDED

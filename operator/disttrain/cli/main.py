@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import sys
 from typing import TYPE_CHECKING
 
@@ -35,13 +36,11 @@ if TYPE_CHECKING:
 DEBUG = "DISTTRAIN_DEBUG"
 """If this variable is set, errors are raised with their tracebacks."""
 
-REMOVED_COMMANDS = {
-    "drill": "use `disttrain verify` to test a program's recovery, or `kubectl delete pod` to disturb a running job",
-}
-"""The replacement for each removed command."""
+_MAX_MESSAGE = 6000
 _CLI_MODULES = frozenset(
-    {"aiohttp", "cel", "kubernetes", "pathspec", "prometheus_client", "pydantic", "rich", "websockets", "yaml"}
-)
+    {"aiohttp", "cel", "kubernetes", "pathspec", "pip_requirements_parser", "prometheus_client", "pydantic", "rich",
+     "websockets", "yaml"}
+)  # fmt: skip
 """The commands import these parts of the extra `cli` late, and an environment may have typer for another reason."""
 
 app = typer.Typer(
@@ -93,7 +92,6 @@ def run(args: list[str]) -> int:
             stream.reconfigure(errors="replace")
     try:
         args = args or ["--help"]
-        _refuse_removed_command(args[0])
         code = typer.main.get_command(app).main(args=args, prog_name=session.prog(), standalone_mode=False)
         sys.stdout.flush()
         return int(code or 0)
@@ -111,13 +109,6 @@ def run(args: list[str]) -> int:
         if isinstance(problem, ModuleNotFoundError) and problem.name in _CLI_MODULES:
             return report_missing_package(problem)
         return _report_error(problem)
-
-
-def _refuse_removed_command(name: str) -> None:
-    if name in REMOVED_COMMANDS:
-        from disttrain.sdk.errors import BadInput
-
-        raise BadInput(f"`{session.prog()} {name}` was removed", hint=REMOVED_COMMANDS[name])
 
 
 def _handle_closed_pipe() -> int:
@@ -156,9 +147,18 @@ def _print_error(*lines: str, hint: str) -> None:
 
     console = session.err()
     for line in lines:
-        console.print(escape_control_chars(line), soft_wrap=True, style="red" if line is lines[0] else "")
+        style = "red" if line is lines[0] else ""
+        console.print(escape_control_chars(_shorten_words(line)), soft_wrap=True, style=style)
     if hint:
-        console.print(f"  → {escape_control_chars(hint)}", soft_wrap=True, style="dim")
+        console.print(f"  → {escape_control_chars(_shorten_words(hint))}", soft_wrap=True, style="dim")
+
+
+def _shorten_words(message: str) -> str:
+    """Cut the huge values that a message repeats, and keep the cause and the fix around them."""
+    message = re.sub(r"(?<!\S)(\S{200})\S{800,}", r"\1...", message)
+    if len(message) > _MAX_MESSAGE:
+        return f"{message[: _MAX_MESSAGE // 2]} ... {message[-_MAX_MESSAGE // 2 :]}"
+    return message
 
 
 if __name__ == "__main__":

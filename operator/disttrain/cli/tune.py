@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -58,9 +59,8 @@ def tune(
                 session.err().print(message, soft_wrap=True)
         except KeyboardInterrupt:
             flags = {"--study": study, "-n": namespace, "--context": context, "--kubeconfig": kubeconfig}
-            command = " ".join(
-                [session.prog(), "tune -f", filename, *(f"{name} {value}" for name, value in flags.items() if value)]
-            )
+            words = [word for name, value in flags.items() if value for word in (name, str(value))]
+            command = f"{session.prog()} tune {shlex.join(['-f', filename, *words])}"
             outcome, option = ("save and stop", " --local") if local else ("keep running", "")
             session.err().print(f"the jobs {outcome}; to continue the search: {command}{option}")
             return CliExitCode.INTERRUPTED
@@ -90,10 +90,6 @@ def build_table(search: Search, trials: Trials) -> Table:
     for trial in sorted(trials.all(), key=lambda t: (best is None or t.number != best.number, t.number)):
         state = "best" if best is not None and trial.number == best.number else trial.state
         value = f"{trial.value:.6g}" if trial.value is not None else "-"
-        cells = [_format_value(trial.parameters.get(name, "-")) for name in search.parameters]
+        cells = [search.describe_value(name, trial.parameters.get(name, "-")) for name in search.parameters]
         grid.add_row(str(trial.number), state, value, *cells, search.job_name(trial.number))
     return grid
-
-
-def _format_value(value: object) -> str:
-    return f"{value:.4g}" if isinstance(value, float) else str(value)

@@ -10,19 +10,18 @@ from __future__ import annotations
 import copy
 import difflib
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from functools import cache
+from itertools import chain, islice
 from typing import Any
 
 from disttrain.sdk.errors import FieldError
+from disttrain.sdk.field_errors import MAX_ERRORS, UNKNOWN, describe_errors, reword_server_error
+from disttrain.sdk.user_files import shorten
 
 Schema = Mapping[str, Any]
 RULES = "x-kubernetes-validations"
-UNKNOWN = "unknown field"
-_RENAMED_FIELDS = {
-    "spec.recovery.inProcess": "spec.recovery.fromMemory",
-    "spec.recovery.inProcessTimeoutSeconds": "spec.recovery.timeoutSeconds",
-}
+_MAX_KEY_LENGTH = 253 + 1 + 63
 _DNS_LABEL = "[a-z0-9]([-a-z0-9]*[a-z0-9])?"
 _KEY = re.compile(rf"((?=.{{1,253}}/){_DNS_LABEL}(\.{_DNS_LABEL})*/)?[A-Za-z0-9]([-A-Za-z0-9_.]{{0,61}}[A-Za-z0-9])?")
 
@@ -30,18 +29,19 @@ _KEY = re.compile(rf"((?=.{{1,253}}/){_DNS_LABEL}(\.{_DNS_LABEL})*/)?[A-Za-z0-9]
 def check(manifest: Mapping[str, Any]) -> list[FieldError]:
     """Return the validation errors of a manifest, or an empty list if it is valid."""
     cleaned: dict[str, Any] = without_nulls(manifest)
-    return _check_models(cleaned) or [
-        *_check_keys(cleaned["metadata"]),
-        *_find_unknown_nulls(manifest["spec"], _schema()["properties"]["spec"], "spec"),
-        *_check_rules(cleaned),
-    ]
+    if errors := _check_models(cleaned):
+        return errors
+    nulls = _find_unknown_nulls(manifest["spec"], _schema()["properties"]["spec"], "spec")
+    return list(islice(chain(_check_keys(cleaned["metadata"]), nulls, _check_rules(cleaned)), MAX_ERRORS))
 
 
 def _check_keys(metadata: Mapping[str, Any]) -> Iterator[FieldError]:
     for kind in ("labels", "annotations"):
         for key in metadata.get(kind, ()):
-            if not _KEY.fullmatch(key if kind == "labels" else key.lower()):
-                yield FieldError(f"metadata.{kind}", f"{key!r} is not a valid key, such as team or example.com/team")
+            if len(key) > _MAX_KEY_LENGTH or not _KEY.fullmatch(key if kind == "labels" else key.lower()):
+                yield FieldError(
+                    f"metadata.{kind}", f"{shorten(repr(key))} is not a valid key, such as team or example.com/team"
+                )
 
 
 def _find_unknown_nulls(value: Any, schema: Schema, path: str) -> Iterator[FieldError]:
@@ -54,7 +54,7 @@ def _find_unknown_nulls(value: Any, schema: Schema, path: str) -> Iterator[Field
             if name in schema["properties"]:
                 yield from _find_unknown_nulls(inner, schema["properties"][name], f"{path}.{name}")
             elif inner is None and not schema.get("x-kubernetes-preserve-unknown-fields"):
-                yield add_suggestion(FieldError(f"{path}.{name}", UNKNOWN))
+                yield add_suggestion(FieldError(f"{path}.{shorten(name)}", UNKNOWN))
 
 
 def check_runtime_schema(manifest: Mapping[str, Any]) -> list[FieldError]:
@@ -68,7 +68,7 @@ def check_runtime_schema(manifest: Mapping[str, Any]) -> list[FieldError]:
     try:
         TrainRuntimeSpec.model_validate(spec, strict=True)
     except ValidationError as invalid:
-        return [FieldError(_format_location(("spec", *e["loc"])), _describe_error(e)) for e in invalid.errors()]
+        return describe_errors(invalid.errors(include_url=False), ["spec"])
     return list(_evaluate_rules(spec, structural(TrainRuntimeSpec), "spec"))
 
 
@@ -87,45 +87,8 @@ def _check_models(manifest: Mapping[str, Any]) -> list[FieldError]:
     try:
         DistTrainJob.model_validate(manifest, strict=True, by_alias=True, by_name=False)
     except ValidationError as invalid:
-        messages: dict[str, list[str]] = {}
-        values: dict[str, str] = {}
-        for error in invalid.errors(include_url=False):
-            field = _format_location(error["loc"])
-            messages.setdefault(field, []).append(_describe_error(error))
-            values[field] = _describe_value(error)
-        joined = {
-            field: " or ".join(dict.fromkeys(alternatives)) + values[field] for field, alternatives in messages.items()
-        }
-        return [add_suggestion(FieldError(field, message)) for field, message in joined.items()]
+        return [add_suggestion(error) for error in describe_errors(invalid.errors(include_url=False))]
     return []
-
-
-def _format_location(location: Sequence[str | int]) -> str:
-    """Format a pydantic error location as `spec.volumes[0].name`, omitting the names of union branches."""
-    text = ""
-    for part in location:
-        if isinstance(part, int):
-            text += f"[{part}]"
-        elif part not in ("int", "str", "float", "bool") and not part.startswith("literal["):
-            text += f".{part}"
-    return text.lstrip(".")
-
-
-def _describe_error(error: Any) -> str:
-    match error["type"]:
-        case "extra_forbidden":
-            return UNKNOWN
-        case "missing":
-            return "is missing"
-        case "string_pattern_mismatch":
-            return f"must match {error['ctx']['pattern']}"
-        case _:
-            return str(error["msg"]).replace("Input should be", "must be").replace("String should", "must")
-
-
-def _describe_value(error: Any) -> str:
-    plain = isinstance(error["input"], str | int | float | bool) and error["type"] != "extra_forbidden"
-    return f", not {error['input']!r}" if plain else ""
 
 
 def _check_rules(manifest: Mapping[str, Any]) -> list[FieldError]:
@@ -191,13 +154,12 @@ def _escape_names(value: Any, schema: Schema) -> Any:
 
 
 def add_suggestion(error: FieldError) -> FieldError:
-    """Name the most similar valid field for an unknown one, and the replacement of a removed value."""
-    if error.field == "spec.strategy.compression.method" and re.search("['\"]sign['\"]", error.message):
-        return FieldError(error.field, "sign was removed. Use topK instead")
-    if error.message == UNKNOWN and error.field in _RENAMED_FIELDS:
-        return FieldError(error.field, f"the field was renamed. Use {_RENAMED_FIELDS[error.field]} instead")
-    closest = _find_similar_field(error.field) if error.message == UNKNOWN else ""
-    return FieldError(error.field, f"{UNKNOWN}, did you mean {closest}?") if closest else error
+    """Name the most similar valid field for an unknown one, and put the API server's patterns into words."""
+    if error.message != UNKNOWN:
+        return reword_server_error(error)
+    if closest := _find_similar_field(error.field):
+        return FieldError(error.field, f"{UNKNOWN}, did you mean {closest}?")
+    return FieldError(error.field, f"{UNKNOWN}; delete it, or see the changelog if a new version has removed it")
 
 
 def _find_similar_field(field: str) -> str:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from disttrain.sdk.errors import BadInput
+from disttrain.sdk.user_files import read_bytes, shorten
 from disttrain_contract import labels
 
 if TYPE_CHECKING:
@@ -54,27 +53,17 @@ def read_all(path: str) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
     Raises:
         BadInput: If the file cannot be read or parsed, or contains no job.
     """
-    import yaml
-
     from disttrain.sdk.documents import load_all
 
-    try:
-        text = sys.stdin.read() if path == "-" else Path(path).read_text(encoding="utf-8")
-    except OSError as error:
-        raise BadInput(f"cannot read {path}: {error.strerror or error}") from error
-    except UnicodeDecodeError as error:
-        raise BadInput(f"{path} is not a text file: {error.reason}") from error
-    try:
-        documents = [_convert_whole_numbers(item) for document in load_all(text) for item in _list_items(document)]
-    except yaml.YAMLError as error:
-        raise BadInput(f"{path} is not valid YAML: {_describe_yaml_error(error)}") from error
+    loaded = load_all(read_bytes(path), path)
+    documents = [convert_whole_numbers(item) for document in loaded for item in _list_items(document)]
     jobs = [d for d in documents if isinstance(d, dict) and d.get("kind") == labels.KIND]
     kinds = _list_kinds(documents)
     if not jobs:
         raise BadInput(f"{path} contains no {labels.KIND}" + (f", only: {kinds}" if kinds else ": it is empty"))
-    if not all(isinstance(d, dict) for d in documents):
+    if not all(isinstance(d, dict) and isinstance(d.get("kind", ""), str) for d in documents):
         raise BadInput(f"{path} contains other objects besides the job: {kinds}", hint=KUBECTL_HINT)
-    return jobs, [d for d in documents if d not in jobs]
+    return jobs, [d for d in documents if d.get("kind") != labels.KIND]
 
 
 def _list_items(document: Any) -> list[Any]:
@@ -82,23 +71,18 @@ def _list_items(document: Any) -> list[Any]:
     return items if isinstance(items, list) else [document]
 
 
-def _convert_whole_numbers(value: Any) -> Any:
+def convert_whole_numbers(value: Any) -> Any:
     """Turn numbers such as `2.0` and `1e3` into integers, as kubectl does."""
     if isinstance(value, dict):
-        return {key: _convert_whole_numbers(inner) for key, inner in value.items()}
+        return {key: convert_whole_numbers(inner) for key, inner in value.items()}
     if isinstance(value, list):
-        return [_convert_whole_numbers(item) for item in value]
+        return [convert_whole_numbers(item) for item in value]
     return int(value) if isinstance(value, float) and value.is_integer() and abs(value) < 2**63 else value
 
 
 def _list_kinds(documents: list[Any]) -> str:
-    return ", ".join(sorted({str(d.get("kind")) if isinstance(d, dict) else type(d).__name__ for d in documents}))
-
-
-def _describe_yaml_error(error: Exception) -> str:
-    mark = getattr(error, "problem_mark", None)
-    reason = getattr(error, "problem", None) or str(error)
-    return f"line {mark.line + 1}, column {mark.column + 1}: {reason}" if mark is not None else reason
+    kinds = {str(d.get("kind")) if isinstance(d, dict) else type(d).__name__ for d in documents}
+    return shorten(", ".join(sorted(kinds)), 200)
 
 
 def prepare(job: Mapping[str, Any] | DistTrainJob, namespace: str) -> dict[str, Any]:
@@ -113,11 +97,10 @@ def prepare(job: Mapping[str, Any] | DistTrainJob, namespace: str) -> dict[str, 
     manifest = dict(job)
     manifest.pop("status", None)
     if manifest.get("kind") != labels.KIND:
-        raise BadInput(f"kind is {manifest.get('kind')!r}, not {labels.KIND}")
+        raise BadInput(f"kind is {shorten(repr(manifest.get('kind')))}, not {labels.KIND}")
     if manifest.get("apiVersion") != labels.API_VERSION:
-        raise BadInput(
-            f"apiVersion is {manifest.get('apiVersion')!r}, but this client supports only {labels.API_VERSION}"
-        )
+        version = shorten(repr(manifest.get("apiVersion")))
+        raise BadInput(f"apiVersion is {version}, but this client supports only {labels.API_VERSION}")
     metadata = manifest.get("metadata")
     if not isinstance(metadata, Mapping) or not (metadata.get("name") or metadata.get("generateName")):
         raise BadInput("metadata.name is missing")

@@ -38,7 +38,7 @@ def real_cli(kubeconfig: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.Ca
     monkeypatch.setattr("sys.argv", ["disttrain"])
 
     def call(*args: str, stdin: dict[str, Any] | None = None) -> CliResult:
-        monkeypatch.setattr("sys.stdin", io.StringIO(yaml.safe_dump(stdin)))
+        monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(yaml.safe_dump(stdin).encode())))
         return run_cli([*args, "--kubeconfig", str(kubeconfig), "-n", NAMESPACE], capfd)
 
     return call

@@ -184,7 +184,7 @@ def test_refused_shared_claim_falls_back_to_one_node(cli: Cli, cluster: FakeClus
         ("--volume absent:/data", "no PersistentVolumeClaim 'absent'"),
         ("--volume ./data:/data", "not the name of a claim"),
         ("--secret TOKEN=value", "not a value"),
-        ("--pip absent.txt", "cannot read the requirements file"),
+        ("--pip absent.txt", "cannot read absent.txt"),
         ("--memory 16", "not a size with a unit"),
         ("--resume absent", "nothing to resume"),
         ("--claim a --storage-size 1Gi", "--claim names an existing claim"),

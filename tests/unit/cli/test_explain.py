@@ -155,7 +155,7 @@ def test_valid_synchronization_settings(cli: Cli, file: File, how: dict[str, Any
             {"checkpoint": {"volume": {"siz": "1Gi"}}},
             "spec.checkpoint.volume.siz: unknown field, did you mean spec.checkpoint.volume.size?",
         ),
-        ({"zzz": 3}, "spec.zzz: unknown field\n"),
+        ({"zzz": 3}, "spec.zzz: unknown field; delete it"),
         ({"strategy": {}, "independentWorkers": True}, "spec.strategy needs the instrumentation Full"),
         ({"workers": "three"}, "spec.workers: must be a valid integer, not 'three'"),
         ({"workers": "3"}, "spec.workers: must be a valid integer, not '3'"),

@@ -65,4 +65,4 @@ def test_invalid_search_file(api: FakeApi, cli: Cli, search: str) -> None:
     Path(search).write_text("name: x")
     done = cli("tune", "-f", search)
     assert done.code == 2
-    assert "mode: Field required" in done.err
+    assert "mode: is missing" in done.err

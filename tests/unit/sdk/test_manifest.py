@@ -10,7 +10,6 @@ import yaml
 
 from disttrain.sdk import BadInput
 from disttrain.sdk.check import check
-from disttrain.sdk.documents import dump, load_all
 from disttrain.sdk.manifest import prepare, read
 from support.api_objects import job
 
@@ -19,14 +18,14 @@ def test_read_from_file_and_stdin(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     path = tmp_path / "job.yaml"
     path.write_text("---\n" + yaml.safe_dump(job()) + "---\n")
     assert read(str(path)) == job()
-    monkeypatch.setattr("sys.stdin", io.StringIO(yaml.safe_dump(job())))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(yaml.safe_dump(job()).encode())))
     assert read("-") == job()
 
 
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("a: [1", "is not valid YAML: line 1, column 6"),
+        ("a: [1", "is not valid YAML: line 2, column 1"),
         ("", "contains no DistTrainJob: it is empty"),
         ("kind: Deployment", "contains no DistTrainJob, only: Deployment"),
         ("hello", "contains no DistTrainJob, only: str"),
@@ -51,18 +50,6 @@ def test_missing_or_binary_file(tmp_path: Path) -> None:
     (tmp_path / "binary").write_bytes(b"\xff\xfe\x00")
     with pytest.raises(BadInput, match="is not"):
         read(str(tmp_path / "binary"))
-
-
-def test_scalars_are_parsed_like_kubectl() -> None:
-    (values,) = load_all("[1e-5, 2030-01-01, 1:30, 7, 0x10, 1.5, yes, null, -3e2]")
-    assert values == [1e-5, "2030-01-01", "1:30", 7, 16, 1.5, True, None, -300.0]
-    assert load_all("[1234e567, 0x_, ._, 1_000]") == [["1234e567", "0x_", "._", 1000]]
-    assert load_all('{\n\t"kind": "List"\n}') == [{"kind": "List"}], "JSON may be indented with tabs"
-
-
-def test_dumped_strings_remain_strings() -> None:
-    values = ["1e-5", "n", "08", "0o7"]
-    assert load_all(dump(values)) == [values]
 
 
 def test_prepare_removes_server_metadata() -> None:

@@ -119,9 +119,12 @@ def check_program(spec: Mapping[str, Any], selection: FileSelection, directory: 
         if (relative := _make_relative(name, root)) is None:
             continue
         if os.path.lexists(root / relative) and (reason := selection.find_reason(relative)):
+            alternative = "use a program that is in the upload or the image"
+            if reason == CREDENTIALS:
+                alternative = "move the credentials to a Secret and pass --secret"
             raise BadInput(
                 f"the command runs {name}, which would not be uploaded because {reason}",
-                hint=f"add --include {shlex.quote(relative)}, or use a program that is in the upload or the image",
+                hint=f"add --include {shlex.quote(relative)}, or {alternative}",
             )
         if PurePath(name).is_absolute() and (root / relative).is_file() and name in command:
             raise BadInput(
@@ -150,6 +153,7 @@ def describe_selection(spec: Mapping[str, Any], selection: FileSelection, direct
     ):
         if names := [name for name, why in selection.left_out.items() if why == reason]:
             yield f"not uploading {what}: {_join_names(names)} ({advice})"
+    yield from selection.notices
     if directory is not None:
         root = directory.resolve()
         for word in dict.fromkeys(_SEPARATORS.split(" ".join(_list_words(spec)[1:]))):

@@ -1,13 +1,13 @@
 """Selects the files of a directory that a run uploads, and records why each of the others is left out.
 
-The first of these that matches an entry decides: `--exclude`, `--include`, .disttrainignore, .gitignore. Credentials,
-caches and virtual environments are left out unless `--include` or a `!` line of .disttrainignore names them.
+The first of these that matches an entry decides: `--exclude`, `--include`, .disttrainignore, .gitignore. As in git,
+.gitignore does not apply to tracked files. Credentials, caches and virtual environments are left out unless `--include`
+or a `!` line of .disttrainignore names them.
 """
 
 from __future__ import annotations
 
 import os
-import re
 import stat
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -16,6 +16,8 @@ from pathlib import Path, PurePosixPath
 
 from disttrain.sdk.errors import BadInput
 from disttrain.sdk.run.ignore import CREDENTIAL_PATTERNS, GENERATED_PATTERNS, Rule, find_last_match, parse_rules
+from disttrain.sdk.run.inspection import TrackedFiles, has_credentials
+from disttrain.sdk.user_files import read_lines
 
 IGNORE_FILE = ".disttrainignore"
 CREDENTIALS = "it may contain credentials"
@@ -25,9 +27,6 @@ _DIRECTORY_MARKERS = {
     "conda-meta": "it is a conda environment",
     ".disttrain": "it is the output directory of a local run",
 }
-_PRIVATE_KEY = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY( BLOCK)?-----.{1,200}?[A-Za-z0-9+/]{60}", re.DOTALL)
-_KUBECONFIG = re.compile(rb"(?=.*^kind: *Config\s*$).*^ +(client-key-data|token): *\S{20}", re.DOTALL | re.MULTILINE)
-_MAX_KEY_BYTES = 16 * 1024
 
 
 class EntryKind(Enum):
@@ -63,6 +62,7 @@ class FileSelection:
 
     entries: tuple[Entry, ...]
     left_out: Mapping[str, str]
+    notices: tuple[str, ...] = ()
 
     @property
     def files(self) -> list[Entry]:
@@ -104,9 +104,10 @@ def select_files(
     """
     entries: dict[str, Entry] = {}
     left_out: dict[str, str] = {}
+    tracked = TrackedFiles()
     if directory is not None:
         try:
-            walker = _Walker(directory.resolve(strict=True), include, exclude)
+            walker = _Walker(directory.resolve(strict=True), include, exclude, tracked)
             entries = {entry.name: entry for entry in walker.walk()}
         except OSError as error:
             raise describe_read_error(error) from error
@@ -117,7 +118,8 @@ def select_files(
             raise BadInput(f"the name {name!r} of an extra file must be a relative path without '..'")
         entries[str(path)] = Entry(name=str(path), kind=EntryKind.FILE, content=content, size=len(content))
         left_out.pop(str(path), None)
-    return FileSelection(tuple(entries[name] for name in sorted(entries)), dict(sorted(left_out.items())))
+    ordered = tuple(entries[name] for name in sorted(entries))
+    return FileSelection(ordered, dict(sorted(left_out.items())), tuple(tracked.problems))
 
 
 def describe_read_error(error: OSError) -> BadInput:
@@ -135,6 +137,7 @@ class _Scope:
         git: The rules of the .gitignore files, outermost first.
         own: The rules of the .disttrainignore files, outermost first.
         reason: Why the directory is left out, if it is read only to find entries that a rule names.
+        git_reason: Why git ignores the directory, if it is entered only because it has tracked files.
         follows_links: Whether `--include` names the directory or a parent.
         real_parents: The resolved paths of the directory and its parents, which reveal a cycle of links.
     """
@@ -142,6 +145,7 @@ class _Scope:
     git: tuple[Rule, ...] = ()
     own: tuple[Rule, ...] = ()
     reason: str | None = None
+    git_reason: str | None = None
     follows_links: bool = False
     real_parents: tuple[Path, ...] = ()
 
@@ -149,8 +153,9 @@ class _Scope:
 class _Walker:
     """Walks a directory once. It does not enter a directory that is left out, unless a rule names something in it."""
 
-    def __init__(self, root: Path, include: Sequence[str], exclude: Sequence[str]) -> None:
+    def __init__(self, root: Path, include: Sequence[str], exclude: Sequence[str], tracked: TrackedFiles) -> None:
         self._root = root
+        self._tracked = tracked
         base = root.as_posix()
         self._include = parse_rules(map(_anchor_pattern, include), base, "in --include")
         self._exclude = parse_rules(map(_anchor_pattern, exclude), base, "in --exclude")
@@ -162,12 +167,15 @@ class _Walker:
         parents = _list_project_parents(self._root)
         scope = _Scope()
         top = parents[0] if parents else self._root
+        if parents:
+            self._tracked.add_repository(top)
         scope = replace(scope, git=self._read_rules(top / ".git/info/exclude", top))
         for parent in parents:
             scope = self._add_rules(scope, parent)
         return self._walk_directory(self._root, scope)
 
     def _walk_directory(self, directory: Path, scope: _Scope) -> Iterator[Entry]:
+        self._tracked.add_repository(directory)
         scope = replace(self._add_rules(scope, directory), real_parents=(*scope.real_parents, directory.resolve()))
         for path in sorted(directory.iterdir()):
             yield from self._visit(path, scope)
@@ -185,7 +193,11 @@ class _Walker:
         own = find_last_match(scope.own, text, is_directory=is_directory)
         override = included or (own if own is not None and own.is_negated else None)
         is_named = override is not None and override.is_specific
-        reason = None if override else scope.reason or _describe_match(own, scope, text, is_directory)
+        reason = git_reason = None
+        if not override:
+            reason = scope.reason or _describe_match(own, scope, text, is_directory)
+            if reason and not (scope.reason or own) and self._tracked.contains(path):
+                git_reason, reason = reason, None
         is_searched = is_directory and self._is_searched(text, scope)
         default = self._find_default(path, is_directory) if reason is None or is_searched else None
         if default and not (override and (override.can_name_credentials if default == CREDENTIALS else is_named)):
@@ -196,7 +208,7 @@ class _Walker:
         if is_link and not (is_named or included or scope.follows_links or self._is_inside(path)):
             reason = reason or OUTSIDE_LINK
             is_searched = is_directory and self._is_on_named_path(text, scope)
-        inner = replace(scope, reason=reason)
+        inner = replace(scope, reason=reason, git_reason=git_reason)
         if is_named:  # Whoever names a directory wants its files, even if git ignores them too.
             inner = replace(inner, git=(), own=() if included else inner.own, follows_links=included is not None)
         if reason is None:
@@ -252,7 +264,7 @@ class _Walker:
             return CREDENTIALS
         if rule := find_last_match(self._generated, text, is_directory=is_directory):
             return f"{rule.glob} is left out by default"
-        return CREDENTIALS if _has_credentials(path) else None
+        return CREDENTIALS if has_credentials(path) else None
 
     def _has_credential_name(self, path: str, is_directory: bool) -> bool:
         rule = find_last_match(self._credentials, path, is_directory=is_directory)
@@ -265,11 +277,12 @@ class _Walker:
     def _read_rules(self, file: Path, base: Path) -> tuple[Rule, ...]:
         if not file.is_file():
             return ()
-        lines = file.read_text(encoding="utf-8-sig", errors="surrogateescape").split("\n")
-        return parse_rules(lines, base.as_posix(), f"in {os.path.relpath(file, self._root)}")
+        return parse_rules(read_lines(file), base.as_posix(), f"in {os.path.relpath(file, self._root)}")
 
 
 def _describe_match(own: Rule | None, scope: _Scope, path: str, is_directory: bool) -> str | None:
+    if own is None and scope.git_reason is not None:
+        return scope.git_reason
     rule = own or find_last_match(scope.git, path, is_directory=is_directory)
     return None if rule is None or rule.is_negated else f"it matches {rule.description}"
 
@@ -291,11 +304,3 @@ def _list_project_parents(root: Path) -> list[Path]:
         return chain[top:0:-1]
     home = Path(os.path.expanduser("~"))  # noqa: PTH111 - Path.home() raises for a user without a home directory.
     return [parent for parent in reversed(root.parents) if not home.is_relative_to(parent)]
-
-
-def _has_credentials(path: Path) -> bool:
-    """Return whether a file other than a Python module contains a private key or a kubeconfig's credentials."""
-    if path.suffix == ".py" or not os.path.isfile(path) or path.stat().st_size > _MAX_KEY_BYTES:  # noqa: PTH113
-        return False
-    content = path.read_bytes()
-    return bool(_PRIVATE_KEY.search(content) or _KUBECONFIG.match(content))

@@ -21,6 +21,8 @@ CREDENTIAL_PATTERNS = (
     "**/huggingface/token", "stored_tokens", ".env-*", ".env_*", "!.env[-_]example", ".secrets", "secrets.json",
     "secrets.toml", "secrets.yaml", "secrets.yml", "client_secret*.json", "application_default_credentials.json",
     ".pgpass", ".boto", "rclone.conf", "clearml.conf", ".comet.config", "*.tfstate", "*.tfstate.backup",
+    "**/.dvc/config.local", "*_accessKeys.csv", "accessKeys.csv", "rootkey.csv", ".passwd-s3fs", ".vault-token",
+    ".databrickscfg", ".modal.toml", ".dockercfg", "_netrc", "**/.config/gcloud", "**/gh/hosts.yml",
 )  # fmt: skip
 GENERATED_PATTERNS = (
     ".git", ".hg", ".svn", "disttrain-runs", ".disttrain", ".venv", "node_modules", "__pycache__", "*.pyc",

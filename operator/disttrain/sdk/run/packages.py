@@ -9,10 +9,12 @@ from pathlib import Path
 
 from disttrain.sdk.errors import BadInput
 from disttrain.sdk.run.options import JobOptions, Manifest
+from disttrain.sdk.user_files import read_requirements
+from disttrain_contract.credentials import find_token, has_url_password
 
-_COMMENT = re.compile(r"(^|\s)#.*")
+MAX_FILES = 100
+"""The limit on the files that one requirements file includes, directly or through others."""
 _NESTED_FILE = re.compile(r"(?:-r|--requirement[ =])\s*(?!\w+://)(\S.*)")
-_PASSWORD = re.compile(r"://[^/\s:@]*:(?!\$\{)[^/\s@]+@")
 
 
 def add_packages(job: Manifest, options: JobOptions, is_available: Callable[[str], bool]) -> Manifest:
@@ -34,16 +36,16 @@ def add_packages(job: Manifest, options: JobOptions, is_available: Callable[[str
     pip: Manifest = {}
     lines: list[str] = []
     for file in map(Path, options.pip):
-        content = list(_read_requirements(file))
-        name = Path(os.path.relpath(file.resolve(), (options.directory or Path()).resolve())).as_posix()
+        content = list(_list_requirements(file, (), set()))
+        name = Path(os.path.relpath(os.path.realpath(file), (options.directory or Path()).resolve())).as_posix()
         if not pip and is_available(name):
             pip["requirementsFile"] = name
         else:
             lines += content
     lines += options.packages
-    if any(_PASSWORD.search(line) for line in lines):
+    if any(has_url_password(line) or find_token(line) for line in lines):
         raise BadInput(
-            "a requirement contains a password, which everyone who can read the job would see",
+            "a requirement contains a password or a token, which everyone who can read the job would see",
             hint="put the index's URL in a Secret as PIP_INDEX_URL or PIP_EXTRA_INDEX_URL, and pass --secret",
         )
     pip |= {"packages": lines} if lines else {}
@@ -51,18 +53,19 @@ def add_packages(job: Manifest, options: JobOptions, is_available: Callable[[str
     return job | {"spec": spec | ({"pip": pip} if pip else {})}
 
 
-def _read_requirements(file: Path, parents: tuple[Path, ...] = ()) -> Iterator[str]:
-    """Yield the lines of a requirements file without comments, and the lines of the files that it includes."""
-    if file.resolve() in parents:
+def _list_requirements(file: Path, parents: tuple[str, ...], seen: set[str]) -> Iterator[str]:
+    """Yield the lines of a requirements file, and the lines of each file that it includes, once."""
+    lines = read_requirements(file)
+    real = os.path.realpath(file)
+    if real in parents:
         raise BadInput(f"the requirements file {file} includes itself")
-    try:
-        data = file.read_bytes()
-    except OSError as error:
-        raise BadInput(f"cannot read the requirements file {file}: {error.strerror}") from error
-    # `pip freeze > FILE` writes UTF-16 in PowerShell.
-    text = data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig", errors="replace")
-    for line in re.sub(r"\\\r?\n", " ", text).splitlines():
-        if nested := _NESTED_FILE.fullmatch(line := _COMMENT.sub("", line).strip()):
-            yield from _read_requirements(file.parent / nested[1], (*parents, file.resolve()))
-        elif line:
+    if real in seen:
+        return
+    seen.add(real)
+    if len(seen) > MAX_FILES:
+        raise BadInput(f"{parents[0]} includes more than {MAX_FILES} files", hint="combine them into fewer files")
+    for line in lines:
+        if nested := _NESTED_FILE.fullmatch(line):
+            yield from _list_requirements(file.parent / nested[1].strip("\"'"), (*parents, real), seen)
+        else:
             yield " ".join(line.split())

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
-import yaml
-from pydantic import Field, ValidationError, field_validator, model_validator
+from pydantic import Discriminator, Field, PrivateAttr, Tag, ValidationError, field_validator, model_validator
 
 from disttrain.api.schema import ApiModel
 from disttrain.sdk.check import check
 from disttrain.sdk.documents import load_all
 from disttrain.sdk.errors import BadInput
+from disttrain.sdk.field_errors import describe_errors
 from disttrain.sdk.run.options import fill_cluster_fields
+from disttrain.sdk.user_files import read_bytes
 from disttrain_contract import labels
 from disttrain_contract.env import ResumePolicy
 
@@ -39,6 +40,8 @@ class Range(ApiModel):
 
     @model_validator(mode="after")
     def _check_bounds(self) -> Range:
+        if not all(abs(number) < 1e300 for number in (self.low, self.high, self.step or 0)):
+            raise ValueError("low, high and step must be finite")
         if self.low >= self.high:
             raise ValueError("low must be less than high")
         if self.log and self.low <= 0:
@@ -56,6 +59,35 @@ class Choices(ApiModel):
     """A categorical parameter."""
 
     choices: list[Value] = Field(min_length=1)
+    _texts: dict[Value, str] = PrivateAttr(default_factory=dict)
+
+    def with_texts(self, texts: Sequence[str]) -> Choices:
+        """Return the parameter with the text that was typed for each choice, such as `1.10` for 1.1.
+
+        A study stores the values, and continues only with equal ones. They therefore give way to the texts only if two
+        different texts have the same value.
+        """
+        if len(set(self.choices)) < len(set(texts)):
+            return Choices(choices=list(texts))
+        result = Choices(choices=self.choices)
+        result._texts = dict(zip(self.choices, texts, strict=True))
+        return result
+
+    def get_text(self, value: Value) -> str:
+        """Return the text of a choice."""
+        return self._texts.get(value, _format_argument(value))
+
+
+def _classify_parameter(parameter: object) -> str:
+    """Choose the model of a parameter first, so that a mistake is not reported once for each model."""
+    if isinstance(parameter, Choices) or (isinstance(parameter, Mapping) and not parameter.keys() & {"low", "high"}):
+        return "Choices"
+    return "Range"
+
+
+Parameter = Annotated[
+    Annotated[Range, Tag("Range")] | Annotated[Choices, Tag("Choices")], Discriminator(_classify_parameter)
+]
 
 
 class Prune(ApiModel):
@@ -74,8 +106,8 @@ class Search(ApiModel):
     mode: Literal["min", "max"]
     trials: int = Field(ge=1, le=100_000)
     parallel: int = Field(1, ge=1, le=1000)
-    seed: int = Field(0, ge=0)
-    parameters: dict[Argument, Range | Choices] = Field(min_length=1)
+    seed: int = Field(0, ge=0, le=2**32 - 1)
+    parameters: dict[Argument, Parameter] = Field(min_length=1)
     """Each parameter is appended to the job's arguments as `--name=value`."""
     prune: Prune | None = None
     job: dict[str, Any]
@@ -87,6 +119,12 @@ class Search(ApiModel):
         spec = job.get("spec") or {}
         if not isinstance(spec, dict):
             raise ValueError("spec must be a map, as in a job file")
+        metadata = job.get("metadata") or {}
+        if not isinstance(metadata, dict):
+            raise ValueError("metadata must be a map, as in a job file")
+        for parent, name in ((metadata, "labels"), (metadata, "annotations"), (spec, "strategy"), (spec, "evaluation")):
+            if not isinstance(parent.get(name) or {}, dict):
+                raise ValueError(f"{name} must be a map, as in a job file")
         if spec.get("ttlSecondsAfterFinished") is not None:
             raise ValueError(
                 "spec.ttlSecondsAfterFinished could delete a trial before the tuner reads its result; remove the field"
@@ -128,6 +166,18 @@ class Search(ApiModel):
         result = evaluation.get("everySteps")
         return result if isinstance(result, int) and result > 0 else None
 
+    def format_value(self, name: str, value: Value) -> str:
+        """Return the value of a parameter as a trial receives it. A choice has the text that was typed."""
+        if isinstance(parameter := self.parameters.get(name), Choices):
+            return parameter.get_text(value)
+        return _format_argument(value)
+
+    def describe_value(self, name: str, value: Value) -> str:
+        """Return the value of a parameter for display, where a number from a range is rounded."""
+        if isinstance(value, float) and not isinstance(self.parameters.get(name), Choices):
+            return f"{value:.4g}"
+        return self.format_value(name, value)
+
     def job_name(self, number: int) -> str:
         """Return the name of a trial's job. It is deterministic, so a trial cannot be started twice."""
         return f"{self.name}-{number}"
@@ -136,7 +186,7 @@ class Search(ApiModel):
         """Return the job manifest of one trial."""
         spec = dict(self.job.get("spec") or {})
         metadata = dict(self.job.get("metadata") or {})
-        arguments = [f"--{name}={_format_argument(value)}" for name, value in parameters.items()]
+        arguments = [f"--{name}={self.format_value(name, value)}" for name, value in parameters.items()]
         metadata["name"] = self.job_name(number)
         metadata["labels"] = {**(metadata.get("labels") or {}), STUDY: self.name, TRIAL: str(number)}
         metadata["annotations"] = {**(metadata.get("annotations") or {}), STUDY_ID: study_id}
@@ -159,18 +209,17 @@ def read(path: str | Path, *, local: bool = False) -> Search:
     """
     from disttrain.sdk import manifest
 
-    try:
-        raw = next(iter(load_all(Path(path).read_text(encoding="utf-8"))), None)
-    except (OSError, yaml.YAMLError) as error:
-        raise BadInput(f"{path} cannot be read: {error}") from error
+    data = read_bytes(Path(path))
+    raw, *others = load_all(data, str(path)) or [None]
+    if others:
+        raise BadInput(f"{path} has {len(others) + 1} documents", hint="keep only the search, and put the job in job")
     if not isinstance(raw, dict):
         raise BadInput(f"{path} is not a search file: it must contain name, metric, mode, trials, parameters and job")
     if isinstance(raw.get("job"), str):
         raw = raw | {"job": manifest.read(str(Path(path).parent / raw["job"]))}
-    try:
-        result = Search.model_validate(raw)
-    except ValidationError as error:
-        raise BadInput(f"{path}: " + "; ".join(map(_describe_error, error.errors()))) from None
+    elif "job" in raw:
+        raw = raw | {"job": manifest.convert_whole_numbers(raw["job"])}
+    result = _keep_texts(_validate(raw, path), load_all(data, str(path), as_text=True))
     sample_job = (
         result.manifest(0, {}, "") if _has_args_list(result.job) else result.job | {"metadata": {"name": result.name}}
     )
@@ -189,6 +238,31 @@ def read(path: str | Path, *, local: bool = False) -> Search:
     return result
 
 
+def _validate(raw: Mapping[str, Any], path: str | Path) -> Search:
+    try:
+        return Search.model_validate(raw)
+    except ValidationError as invalid:
+        errors = [{**error, "loc": _remove_tag(error["loc"])} for error in invalid.errors(include_url=False)]
+        described = (f"{e.field}: {e.message}".removeprefix(": ") for e in describe_errors(errors))
+        raise BadInput(f"{path}: " + "; ".join(described)) from None
+
+
+def _remove_tag(location: tuple[int | str, ...]) -> tuple[int | str, ...]:
+    if location[:1] == ("parameters",):
+        return location[:2] + location[3:]
+    return location
+
+
+def _keep_texts(search: Search, documents: Sequence[Any]) -> Search:
+    """Return the search with the text of each choice, given the documents of its file with all values as text."""
+    typed = next(document for document in documents if isinstance(document, dict))["parameters"]
+    parameters = dict(search.parameters)
+    for name, parameter in search.parameters.items():
+        if isinstance(parameter, Choices):
+            parameters[name] = parameter.with_texts(typed[name]["choices"])
+    return search.model_copy(update={"parameters": parameters})
+
+
 def _has_args_list(job: Mapping[str, Any]) -> bool:
     """Return whether `spec.args` is a list or is absent, so that parameters can be appended."""
     return isinstance((job.get("spec") or {}).get("args") or [], list)
@@ -196,8 +270,3 @@ def _has_args_list(job: Mapping[str, Any]) -> bool:
 
 def _format_argument(value: Value) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
-
-
-def _describe_error(error: Mapping[str, Any]) -> str:
-    location = ".".join(str(part) for part in error["loc"] if part not in ("Range", "Choices"))
-    return f"{location}: {error['msg']}"

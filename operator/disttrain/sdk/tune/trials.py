@@ -91,7 +91,7 @@ class Trials:
             )
             done = len(self._study.get_trials(deepcopy=False))
             # Vary the seed on each start. Otherwise a restarted tuner would repeat its first proposals.
-            self._study.sampler = TPESampler(seed=search.seed + done, constant_liar=True)
+            self._study.sampler = TPESampler(seed=(search.seed + done) % 2**32, constant_liar=True)
         self._check_same_objective()
         prune = search.prune
         self._study.pruner = (
@@ -134,7 +134,7 @@ class Trials:
 
     def all(self) -> Sequence[TrialRecord]:
         """Return all trials, ordered by number."""
-        return [_to_record(trial) for trial in self._study.get_trials(deepcopy=False)]
+        return [_to_record(trial, self._search) for trial in self._study.get_trials(deepcopy=False)]
 
     def ask(self) -> TrialRecord:
         """Create a trial with newly sampled parameters. Raises BadInput if a parameter changed incompatibly."""
@@ -148,7 +148,7 @@ class Trials:
                 f"trials ({error}): "
                 f"revert the change, or give the search another name"
             ) from error
-        return _to_record(self._frozen(trial.number))
+        return _to_record(self._frozen(trial.number), self._search)
 
     def mark_submitted(self, number: int) -> None:
         """Record that the job of trial `number` has been submitted."""
@@ -203,11 +203,16 @@ class Trials:
         return trial
 
 
-def _to_record(trial: FrozenTrial) -> TrialRecord:
+def _to_record(trial: FrozenTrial, search: Search) -> TrialRecord:
+    parameters = dict(trial.params)
+    for name, value in trial.params.items():
+        # The study has the value that YAML gives to a word such as `n` or `off`.
+        if isinstance(value, bool) and (text := search.format_value(name, value)).lower() not in ("true", "false"):
+            parameters[name] = text
     return TrialRecord(
         number=trial.number,
         state=_STATES[trial.state],
-        parameters=trial.params,
+        parameters=parameters,
         value=trial.value,
         step=max(trial.intermediate_values, default=None),
         submitted=bool(trial.user_attrs.get(SUBMITTED)),

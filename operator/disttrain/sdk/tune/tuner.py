@@ -128,7 +128,7 @@ class Tuner:
         self._check_name_available(name)
         self._client.submit(self._search.manifest(trial.number, trial.parameters, self._trials.id))
         self._trials.mark_submitted(trial.number)
-        return f"trial {trial.number}: {_format_parameters(trial)}, job {name}"
+        return f"trial {trial.number}: {_format_parameters(self._search, trial)}, job {name}"
 
     def _monitor(self, trial: TrialRecord, job: Job) -> Iterator[str]:
         progress = job.status.progress
@@ -215,9 +215,5 @@ def final_value(job: Job, metric: str) -> float | None:
     return (progress.metrics or {}).get(metric)
 
 
-def _format_parameters(trial: TrialRecord) -> str:
-    return " ".join(f"{name}={_format_value(value)}" for name, value in trial.parameters.items())
-
-
-def _format_value(value: object) -> str:
-    return f"{value:.4g}" if isinstance(value, float) else str(value)
+def _format_parameters(search: Search, trial: TrialRecord) -> str:
+    return " ".join(f"{name}={search.describe_value(name, value)}" for name, value in trial.parameters.items())

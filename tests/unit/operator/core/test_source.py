@@ -49,7 +49,7 @@ def preparing(index: int, activity: str = "", is_blocked: bool = False, **fields
         ({"pip": {"packages": []}}, "set packages, requirementsFile or both"),
         ({"source": {}}, "exactly one of"),
         ({"source": {"git": {"repository": URL}, "configMap": {"name": "code"}}}, "exactly one of"),
-        ({"source": {"archive": {"sha256": "../other"}}}, "must match"),
+        ({"source": {"archive": {"sha256": "../other"}}}, "must be a SHA-256 digest"),
         ({"source": {"git": {"repository": "git@example.com:team/project.git"}}}, "SSH is not supported"),
         ({"source": {"git": {"repository": "https://me:token@example.com/project"}}}, "set secretName"),
     ],

@@ -14,6 +14,7 @@ from disttrain.sdk.errors import BadInput
 from disttrain.sdk.run.archive import check_program, check_size, describe_selection, pack_files
 from disttrain.sdk.run.files import CREDENTIALS, OUTSIDE_LINK, select_files
 from disttrain_runtime.agent.preparation.files import unpack_archive
+from tests.support.tokens import HUGGING_FACE, TOKENS
 
 KEY = "-----BEGIN " + "PRIVATE KEY-----\\n" + "A" * 64
 
@@ -160,3 +161,36 @@ def test_ignored_argument_gets_notice(tmp_path: Path) -> None:
     selection = select_files(write(tmp_path, {"train.py": "", "data/a.csv": "", ".gitignore": "data"}))
     (notice,) = describe_selection({"command": ["python", "train.py", "--data=data/a.csv"]}, selection, tmp_path)
     assert "names data/a.csv, which is not uploaded" in notice
+
+
+def test_tokens_are_left_out(tmp_path: Path) -> None:
+    leaks = {f"{number}.txt": token for number, token in enumerate(TOKENS.values())}
+    leaks |= {".dvc/config.local": "", "keys.py": f"TOKEN = '{HUGGING_FACE}'"}
+    kept = {"train.py": "token = os.environ['HF_TOKEN']", "README.md": "export HF_TOKEN=hf_...", ".dvc/config": ""}
+    (write(tmp_path, leaks | kept) / "powershell.txt").write_text(HUGGING_FACE, encoding="utf-16")
+    selection = select_files(tmp_path)
+    assert selection.left_out == dict.fromkeys([*leaks, "powershell.txt"], CREDENTIALS)
+    with pytest.raises(BadInput, match="may contain credentials"):
+        check_program({"command": ["python", "keys.py"]}, selection, tmp_path)
+    assert list_names(tmp_path, include=["keys.py"]) == {*kept, "keys.py"}
+
+
+@pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
+def test_tracked_files_are_uploaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    tracked = ["project/é b.json", "project/data/deep/labels.txt", "project/.env", "project/own.json"]
+    others = ["project/other.json", "project/data/big.bin", "project/data/deep/big.bin"]
+    rules = {".gitignore": "*.json\ndata/\n.*ignore\n", "project/.disttrainignore": "own.json\n"}
+    write(tmp_path, dict.fromkeys([*tracked, *others], "") | rules)
+    subprocess.run(["git", "init", "-q", tmp_path], check=True)
+    subprocess.run(["git", "add", "--force", *tracked], cwd=tmp_path, check=True)
+    assert list_names(tmp_path / "project") == {"é b.json", "data/deep/labels.txt"}
+    assert list_names(tmp_path, exclude=["data"]) == {"project/é b.json"}
+    monkeypatch.setenv("PATH", "")
+    assert "git is not installed" in select_files(tmp_path).notices[0]
+
+
+@pytest.mark.parametrize("content", ["a\n".encode("utf-16"), b"a\n" + "b".encode("utf-16-le"), "é".encode("latin-1")])
+def test_undecodable_ignore_file_is_refused(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / ".disttrainignore").write_bytes(content)
+    with pytest.raises(BadInput, match=r"\.disttrainignore is not text in UTF-8"):
+        select_files(tmp_path)

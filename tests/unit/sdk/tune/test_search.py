@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ import yaml
 pytest.importorskip("optuna")
 
 from disttrain.sdk.errors import BadInput
-from disttrain.sdk.tune import read
+from disttrain.sdk.tune import Trials, read
 from disttrain.sdk.tune.search import Range
 
 GOOD: dict[str, Any] = {
@@ -48,7 +49,7 @@ def test_job_path_is_relative_to_search_file(tmp_path: Path) -> None:
         ({"parameters": {"lr": {"low": 0, "high": 1.0, "log": True}}}, "low must be greater than 0"),
         ({"parameters": {}}, "parameters: "),
         ({"name": "Digits"}, "name: "),
-        ({"trails": 3}, "trails: Extra inputs"),
+        ({"trails": 3}, "trails: unknown field"),
         ({"prune": {}}, "prune needs evaluations during training, but the job has none"),
         (
             {"job": {"spec": {"image": "x", "entrypoint": "a:b", "evaluation": {"metric": "accuracy"}}}},
@@ -74,3 +75,29 @@ def test_integer_range() -> None:
     assert Range(low=1, high=8).is_integer
     assert not Range(low=1, high=8.0).is_integer
     assert not Range(low=1, high=8, step=0.5).is_integer
+
+
+def write_choices(folder: Path, choices: str) -> Path:
+    path = write_search(folder, parameters={"size": {"choices": "CHOICES"}})
+    path.write_text(path.read_text().replace("CHOICES", f"[{choices}]"))
+    return path
+
+
+@pytest.mark.parametrize("choices", ["n, s", "no, off, 0", "1.10, 1.9", "1.1, 1.10", "007, 1e3, 1_000", "true, 0.5"])
+def test_trial_gets_choice_as_typed(tmp_path: Path, choices: str) -> None:
+    search = read(write_choices(tmp_path, choices))
+    with closing(Trials(tmp_path / "study", search)) as trials:
+        arguments = {search.manifest(0, trials.ask().parameters, "")["spec"]["args"][0] for _ in range(10)}
+    assert arguments == {f"--size={text}" for text in choices.split(", ")}
+
+
+def test_study_with_values_of_choices_continues(tmp_path: Path) -> None:
+    for choices in ("false, 0.001", "off, 1e-3"):
+        with closing(Trials(tmp_path / "study", read(write_choices(tmp_path, choices)))) as trials:
+            sizes = {trials.ask().parameters["size"] for _ in range(5)}
+    assert sizes == {"off", 0.001}
+
+
+def test_mistake_in_range_is_one_error(tmp_path: Path) -> None:
+    with pytest.raises(BadInput, match=r"yaml: parameters\.lr\.logs: unknown field$"):
+        read(write_search(tmp_path, parameters={"lr": {"low": 0.1, "high": 1, "logs": True}}))
