@@ -358,6 +358,16 @@ class RecoveryMode(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class UnevenSteps:
+    """A rank is still in a training loop that another one has left. That explains it if they then hang or fail."""
+
+    step: int
+    """The steps that this rank had completed when it learned of that."""
+    message: str
+    """A clause that names the rank that has left."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Instrumentation:
     """How the runtime is attached to a rank's program. A rank sends it again whenever it changes."""
 
@@ -384,6 +394,7 @@ class Instrumentation:
     """A clause that says why the program's set-up or data may not be repeatable, or an empty string."""
     own_resume_step: int = 0
     """The step of a save from this training that the script has asked to continue from, or 0."""
+    uneven_steps: UnevenSteps | None = None
 
 
 def merge_not_recoverable(reported: Iterable[Instrumentation]) -> tuple[str, ...] | None:

@@ -19,7 +19,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from disttrain_contract import env
-from disttrain_contract.messages import Instrumentation, RecoveryMode
+from disttrain_contract.messages import Instrumentation, RecoveryMode, UnevenSteps
 from disttrain_runtime.rank import features
 from disttrain_runtime.rank.exit_state import record_exit_state
 from disttrain_runtime.rank.heartbeat import Heartbeat
@@ -39,6 +39,8 @@ class Connection(ABC):
         is_taken_over: Whether an integration reports the steps, so that the optimizer hooks stay quiet.
         session_count: How often an integration has taken over.
         has_trained: Whether a training call with at least one step has ended in this process.
+        has_separated: Whether the ranks have made different numbers of steps in a call, so that they may not all
+            reach the next one.
         is_repeating_call: Whether the current `train()` or `fit()` call had finished in an earlier incarnation.
         on_review: Called in each review of a session, with whether it has found weights that are not finite.
     """
@@ -49,6 +51,7 @@ class Connection(ABC):
         self.is_taken_over = False
         self.session_count = 0
         self.has_trained = False
+        self.has_separated = False
         self.is_repeating_call = False
         self.instrumentation = SCRIPT
         self.on_review: Callable[[bool], None] = lambda _: None
@@ -131,6 +134,7 @@ _connection: AgentConnection | None = None
 _is_child_of_rank = False
 _fixed_workers: int | None = None
 _is_unprotected = False
+_uneven_steps: UnevenSteps | None = None
 
 
 def connect() -> AgentConnection | None:
@@ -159,6 +163,14 @@ def report_fixed_workers(workers: int) -> None:
         _connection.announce(_connection.instrumentation)
 
 
+def report_uneven_steps(uneven: UnevenSteps | None) -> None:
+    """Tell the agent that this rank goes on without another, or that it no longer does. Any thread may call this."""
+    global _uneven_steps
+    if _connection is not None and uneven != _uneven_steps:
+        _uneven_steps = uneven
+        _connection._send_instrumentation()
+
+
 def report_unprotected() -> None:
     """Tell the agent that this process trains outside any session, unless another process is the rank.
 
@@ -181,7 +193,13 @@ def report_unprotected() -> None:
 
 def _add_process_state(instrumentation: Instrumentation) -> Instrumentation:
     message = "; ".join(filter(None, [instrumentation.message, *features.describe_features_off()]))
-    return replace(instrumentation, message=message, fixed_workers=_fixed_workers, is_unprotected=_is_unprotected)
+    return replace(
+        instrumentation,
+        message=message,
+        fixed_workers=_fixed_workers,
+        is_unprotected=_is_unprotected,
+        uneven_steps=_uneven_steps,
+    )
 
 
 def _is_rank_vacant(path: str) -> bool:

@@ -67,6 +67,7 @@ from disttrain_runtime.recovery.find import StateFinder
 from disttrain_runtime.recovery.global_batch import GroupSizes
 from disttrain_runtime.recovery.job_directory import JobDirectory
 from disttrain_runtime.recovery.load import StateRestorer
+from disttrain_runtime.recovery.lockstep import Lockstep, RanksSeparatedError
 from disttrain_runtime.recovery.repeats.check import MEMORY_ROWS, VOLUME_ROWS, RepeatCheck
 from disttrain_runtime.recovery.repeats.history import StepHistory, VolumeHistory
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft
@@ -206,7 +207,9 @@ class TrainingSession:
         self._saver = CheckpointSaver(runtime, group, checkpoints, state, self.directory)
         handler = FindingHandler(runtime, group, call, snapshots, checkpoints, self._saver)
         self._reviewer = Reviewer(runtime, group, call, state, self._repeats, self.status, handler)
+        self._lockstep = Lockstep(group, is_needed=isinstance(group, LinkedGroup) and not call.is_task)
         self._points = SyncPoints(runtime, group, checkpoints, snapshots, self._saver, self._reviewer, self.status)
+        self._points.before_barrier = self._lockstep.enter_barrier
         self._strategy = ScriptStrategy()
         self._arrivals: ArrivalMonitor | None = None
         """Exists until all ranks have ended their local steps."""
@@ -267,7 +270,7 @@ class TrainingSession:
                 self.is_dry_run = finder.may_be_dry_run
                 target = StrategyTarget(client.list_wrappers, self._state.list_optimizers, self._points.before_barrier)
                 cleanup.callback(script_files.current.end)
-                with self._strategy.apply(target, start.step), self._train(start):
+                with self._strategy.apply(target, start.step), self._watch_lockstep(), self._train(start):
                     yield start
             except (TrainingStopped, KeyboardInterrupt):
                 raise
@@ -297,6 +300,12 @@ class TrainingSession:
             # A checkpoint has the weights and the optimizers of each rank.
             report_fixed_workers(self.group.world_size // self.group.local_world_size)
 
+    def _watch_lockstep(self) -> AbstractContextManager[None]:
+        if self._arrivals is not None:  # Local steps cannot go on without the runtime's collectives.
+            return nullcontext()
+        points = self._points
+        return self._lockstep.watch(lambda: (points.step, points.count))
+
     @contextmanager
     def _train(self, start: Start) -> Iterator[None]:
         self.checks.set_restored_step(start.step)
@@ -316,6 +325,9 @@ class TrainingSession:
                 self._checkpoints.reject(digest, str(error))
             raise
         self.finish_steps()
+        if not self.is_protecting:
+            self._end_alone()
+            return
         if self._saver.has_shards:
             self._saver.wait()
         self._snapshots.prepare_drop()
@@ -326,6 +338,15 @@ class TrainingSession:
         # Otherwise the script goes on, and may need the memory.
         if not all(self.group.all_reduce_max([has_no_result, self._runtime.stop_requested])):
             self._snapshots.close()
+
+    def _end_alone(self) -> None:
+        """Complete the work in the background that needs no barrier. The last snapshot stays for a recovery."""
+        with suppress(PeerGoneError):
+            self._snapshots.finish_copy()
+            self._memory.wait(lambda: None)
+        self._saver.cancel()
+        self._heartbeat.enter(Phase.SAVING)
+        self._checkpoints.finish(is_result=False)
 
     def _are_equal(self, tensors: Sequence[Tensor]) -> bool:
         digest = compute_joint_checksum(tensors)
@@ -483,8 +504,14 @@ class TrainingSession:
         """The number of completed steps."""
         return self._points.step
 
+    @property
+    def is_protecting(self) -> bool:
+        """Whether the ranks still meet at sync points. If not, the client must start no collective on `group`."""
+        return not self._lockstep.has_separated
+
     def begin_step(self) -> None:
         """Start a step, before its data is loaded."""
+        self._lockstep.has_left = False
         self._repeats.begin_step()
         self._reviewer.begin_step(self._points.client)
         self._heartbeat.enter(Phase.LOADING, self.step)
@@ -511,6 +538,7 @@ class TrainingSession:
 
     def end_epoch(self) -> None:
         """Call `average_replicas`, unless the epochs of the ranks have proved to end at different steps."""
+        self._lockstep.has_left = True
         if self._arrivals is None or not (self._strategy.needs_average and self._strategy.are_epochs_aligned):
             return
         self._heartbeat.enter(Phase.BETWEEN_STEPS)
@@ -542,6 +570,8 @@ class TrainingSession:
 
         Collective once the scale has collapsed. Ranks that count the same steps also skip the same updates.
         """
+        if not self.is_protecting:
+            return
         if self._reviewer.loss_scale.num_updates > MAX_UNCHECKED_SKIPS:
             self._snapshots.finish_copy()
         self._reviewer.check_skipped_updates(self._points.client, self.step)
@@ -568,15 +598,35 @@ class TrainingSession:
             TrainingStopped: See `stop`.
             PeerStoppedError: Likewise.
         """
-        # The work for snapshots and checkpoints differs between the ranks, so it must not count as computing.
-        TIMER.run(
-            Part.WAIT,
-            self._points.run,
-            script_saves=script_saves,
-            is_last=is_last,
-            needs_snapshot=needs_snapshot,
-            postpones=postpones,
-        )
+        with suppress(RanksSeparatedError):
+            self._lockstep.check()
+            try:
+                # The work for snapshots and checkpoints differs between the ranks, so it must not count as computing.
+                TIMER.run(
+                    Part.WAIT,
+                    self._points.run,
+                    script_saves=script_saves,
+                    is_last=is_last,
+                    needs_snapshot=needs_snapshot,
+                    postpones=postpones,
+                )
+            except PeerGoneError:
+                self._lockstep.check()  # A rank that has left may also have exited.
+                raise
+            return
+        self._go_on_alone()
+        if self._runtime.stop_requested:
+            raise TrainingStopped
+
+    def _go_on_alone(self, *, is_final: bool = False) -> None:
+        if is_final or self._connection.has_separated:  # A faster rank may only have been first to end the last step.
+            self.status.add_note(
+                f"{self._lockstep.describe()}, so the rest of this training gets no snapshots and no checkpoints. "
+                "Give all ranks the same number of steps to protect it"
+            )
+        self._connection.has_separated = True
+        self.status.report_alone(self.step, is_final=is_final)
+        self._heartbeat.enter(Phase.BETWEEN_STEPS)
 
     def request_save(self, *, is_snapshot_enough: bool = False) -> None:
         """Ask for a checkpoint at one of the next sync points, after one of the script's. A single rank may do so."""
@@ -593,7 +643,8 @@ class TrainingSession:
             self._checkpoints.mark_exhausted()
         if reason is SaveReason.RESULT and not self._is_finished:
             self.check_last_step()
-        self._points.save(reason)
+        if self.is_protecting:
+            self._points.save(reason)
 
     def save_with_script(self, source: Path) -> AbstractContextManager[Draft | None]:
         """Make a checkpoint of the script's save to `source` inside the block, and take a snapshot. Collective.
@@ -622,6 +673,8 @@ class TrainingSession:
     def check_last_step(self, *, is_final: bool = True) -> None:
         """Look for damage after the last step. If `is_final`, a hook may have changed a single rank. Collective."""
         self._wait_for_last_step()
+        if not self._lockstep.reach_end():
+            return
         self.average_replicas()
         self._snapshots.finish_copy()
         self.group.wait_for_device()
@@ -651,7 +704,9 @@ class TrainingSession:
         """Check and report the last step, after which the script may change the weights. Collective."""
         if self._is_finished:
             return
-        if not self.is_dry_run:
+        if not self._lockstep.reach_end():
+            self._go_on_alone(is_final=True)
+        elif not self.is_dry_run:
             self.check_last_step()
             self.status.report(self.step, is_final=True)
             self._repeats.report_progress(is_final=True)

@@ -159,6 +159,19 @@ class CallStatus:
         if spike is not None and self._group.is_rank_zero:
             self._checkpoints.record_spike(spike)
 
+    @property
+    def is_report_pending(self) -> bool:
+        """Whether a rank has yet to add its values to the last report. The next one would wait for it."""
+        return self._sending is not None and not self._sending.is_done
+
+    def report_alone(self, step: int, *, is_final: bool = False) -> None:
+        """Report the step of rank zero if that is due, in a call whose ranks no longer communicate."""
+        now = self._runtime.clock()
+        if self._group.is_rank_zero and (is_final or self.progress.is_report_due(step, now)):
+            with self.progress.measure_report(step, now):
+                progress = Progress(step=step, verified_step=self.verified_step, total_steps=self._total_steps)
+                self._runtime.reporter.report_progress(progress, is_final=is_final)
+
     def report(self, step: int, *, is_final: bool = False, waits: bool = True) -> None:
         """Report the progress. Collective. Without `waits`, a thread collects the values of the other ranks."""
         self._connection.heartbeat.enter(Phase.REPORTING)

@@ -360,7 +360,7 @@ class SyncPoints:
 
         if not self._group.is_rank_zero:  # One clock decides on the periodic actions.
             return
-        if self._status.progress.is_report_due(self.step + 1, at):
+        if self._status.progress.is_report_due(self.step + 1, at) and not self._status.is_report_pending:
             self._reports.request()
         # The script's save, which follows this sync point, brings both a checkpoint and a snapshot.
         if self._is_save_due() and not script_saves:

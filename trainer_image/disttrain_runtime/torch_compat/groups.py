@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -16,6 +17,16 @@ BROADCAST_COALESCED = "_broadcast_coalesced"
 def list_process_groups() -> list[dist.ProcessGroup]:
     """Return the groups that have not been destroyed."""
     return list(distributed_c10d._world.pg_map)
+
+
+def count_collectives() -> dict[str, int]:
+    """Return how many operations this rank has entered in each group, by its name. Any thread may call this."""
+    counts = {}
+    group: Any
+    for group, name in list(distributed_c10d._world.pg_names.items()):
+        with suppress(RuntimeError):  # Not all backends count them.
+            counts[str(name)] = int(group._get_sequence_number_for_group())
+    return counts
 
 
 def reset_group_count() -> None:

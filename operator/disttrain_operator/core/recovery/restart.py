@@ -23,6 +23,7 @@ from disttrain_operator.core.diagnosis import (
     faults,
     findings,
     torchrun_fallback,
+    uneven_steps,
     volume_hang,
 )
 from disttrain_operator.core.diagnosis.escalation import LINK_CLASSES, Conclusion, Experiment
@@ -75,6 +76,8 @@ def restart_or_fail(
     """
     cause = _add_unobserved_time(observed, _explain_move(observed, cause), now)
     status = progress.apply_reports(observed, now)
+    if explained := uneven_steps.explain(observed, _explain_early_exit(observed, status, cause)):
+        return _decide(observed, explained, (), now)
     is_excused = volume_hang.may_have_caused(observed, cause)
     method = None if is_excused else fallback.find_failed_method(observed, status, cause)
     cause = _explain_early_exit(observed, status, cause) if method is None else cause

@@ -11,8 +11,9 @@ import weakref
 
 import pytest
 
-from disttrain_runtime.instrumentation.activity import WINDOW, ActivitySampler, is_runtime_wait
+from disttrain_runtime.instrumentation.activity import WINDOW, ActivitySampler
 from disttrain_runtime.rank.heartbeat import PAGE, Heartbeat, read_heartbeat
+from disttrain_runtime.rank.stacks import is_runtime_wait
 
 
 def create_sampler() -> tuple[ActivitySampler, bytearray]:

@@ -212,8 +212,13 @@ def build_report(
     merged = None
     if attached:
         obstacle = next((body.restart_obstacle for body in attached if body.restart_obstacle), "")
+        uneven = next((body.uneven_steps for body in attached if body.uneven_steps), None)
         merged = replace(
-            attached[0], not_recoverable=not_recoverable, is_unprotected=is_unprotected, restart_obstacle=obstacle
+            attached[0],
+            not_recoverable=not_recoverable,
+            is_unprotected=is_unprotected,
+            restart_obstacle=obstacle,
+            uneven_steps=uneven,
         )
     return Report(
         incarnation=agent.incarnation,

@@ -123,7 +123,8 @@ def _find_driver(loop: marks.Loop) -> LoopCall | None:
         obstacle = "the loop does not run in the main thread of a rank that is in the job's process group"
     key = "pipeline" if objects.stages else loop.key  # Each stage may have a loop of its own.
     seconds = _PARALLEL_ARRIVAL_SECONDS if objects.stages or objects.is_collective else _ARRIVAL_SECONDS
-    if not obstacle and not _wait_for_ranks(key, seconds, is_certain=objects.needs_all_ranks(world_size)):
+    is_certain = objects.needs_all_ranks(world_size) and not (connection is not None and connection.has_separated)
+    if not obstacle and not _wait_for_ranks(key, seconds, is_certain=is_certain):
         obstacle = f"not all ranks have entered the loop in line {loop.line} with an optimizer within {seconds} s"
     if obstacle:
         _refused.add(loop.key)

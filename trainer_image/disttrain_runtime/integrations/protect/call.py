@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import linecache
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -17,6 +18,7 @@ from typing_extensions import override
 
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry, hash_description
+from disttrain_runtime.distributed.arrival import wait_for_arrivals
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.errors import EntrypointError, InexactRecoveryError, RecoveryError, UsageError
 from disttrain_runtime.instrumentation.files.recorder import RECORDER
@@ -39,7 +41,7 @@ from disttrain_runtime.integrations.protect.loader import EpochPosition, Trainin
 from disttrain_runtime.integrations.protect.usage import UsageCheck
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.connection import get_connection, report_fixed_workers
-from disttrain_runtime.rank.features import is_enabled
+from disttrain_runtime.rank.features import is_enabled, switch_off
 from disttrain_runtime.rank.losses import LossSource
 from disttrain_runtime.recovery import script_group
 from disttrain_runtime.recovery.client import Finished, SaveReason, Start, is_from_memory
@@ -60,6 +62,8 @@ _KIND, _VERSION = "protect", 1
 _NO_STEPS = "all training would be lost, because no step has ended yet. Call session.end_step() after each update"
 _MAX_STEPS_WITHOUT_BATCH = 100
 """How many further steps may train on one batch. After more, the end of each step is a sync point."""
+_ARRIVAL_SECONDS = 30
+_blocks = itertools.count()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,6 +125,10 @@ def open_call(objects: Mapping[str, object], caller: FrameType) -> ProtectCall |
             f"protect() was entered with {world_size} of the job's {assigned} ranks in the process group. Call "
             "torch.distributed.init_process_group() before the block, or run the job with one rank (--workers 1)"
         )
+    is_certain = connection is None or not connection.has_separated  # Or a rank may still be in the previous block.
+    if world_size > 1 and not wait_for_arrivals(f"blocks/{next(_blocks)}", _ARRIVAL_SECONDS, is_certain=is_certain):
+        switch_off(Feature.PROTECT, f"not all ranks have entered it within {_ARRIVAL_SECONDS} s", "for this block")
+        return None
     found, roots, loader = sort_arguments(objects, caller)
     if found.obstacle:
         raise UsageError(f"protect() cannot restore this model, because {found.obstacle}")

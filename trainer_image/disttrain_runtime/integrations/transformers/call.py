@@ -607,6 +607,8 @@ class TrainerCall(SessionClient):
 
     def _on_train_end(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         self._finish()
+        if not self._session.is_protecting:
+            return original(*args, **kwargs)
         self._share_rotation()  # With a limit of 1, the trainer has just deleted all but the best checkpoint.
         if self._trainer.args.load_best_model_at_end:  # It was checked after the report of the last step.
             self._session.checks.publish(self._session.group)
@@ -640,7 +642,7 @@ class TrainerCall(SessionClient):
 
     def _find_best_model(self) -> None:
         """Look up the copy of the best checkpoint, and use it if the original is gone. Collective."""
-        if not self._trainer.args.load_best_model_at_end:
+        if not self._trainer.args.load_best_model_at_end or not self._session.is_protecting:
             return
         state = self._trainer.state
         group = self._session.group
@@ -711,7 +713,7 @@ class TrainerCall(SessionClient):
     def _save_for_script(self, original: Method, *args: Any, **kwargs: Any) -> None:
         trainer = self._trainer
         source = self._locate_script_checkpoint()
-        if self._is_in_loop:
+        if self._is_in_loop and self._session.is_protecting:
             self._save_and_commit(source, partial(original, *args, **kwargs))
             return
         # The script's SIGTERM handler must not replace the verified checkpoint of this step.

@@ -10,8 +10,9 @@ import pytest
 from disttrain_contract.stall import PendingCollective, Phase, Severity, Stall, blame_key
 from disttrain_runtime.agent.watchdog.detection import HangPolicy, detect_stall, is_waiting
 from disttrain_runtime.agent.watchdog.timers import POLL_SECONDS, RankSample, StallTimer, TreeUsage, update_timer
-from disttrain_runtime.instrumentation.activity import is_collective_wait, is_moving, is_runtime_wait
+from disttrain_runtime.instrumentation.activity import is_moving
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
+from disttrain_runtime.rank.stacks import is_collective_wait, is_runtime_wait
 
 DEFAULT, TIMEOUT = HangPolicy(scripts=True), HangPolicy(scripts=True, timeout=10.0)
 STEPPED = HeartbeatRecord(step=25, phase=Phase.LOADING, since=1.0, is_observed=True)
