@@ -15,7 +15,7 @@ ARG TORCH_VARIANT=cuda
 
 # ---------------------------------------------------------------- installer: Python, uv, a user and an empty environment
 # A .pth file puts /opt/disttrain on the import path, so a code change only rebuilds the layers that copy code.
-# uv (45 MB) stays in the image for users who add packages (docs/guides/install.md). BusyBox is the bundle's shell.
+# uv (45 MB) stays in the image, so that a derived image can add packages. BusyBox is the bundle's shell.
 FROM ${BASE_IMAGE} AS installer
 ENV PATH=/opt/venv/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     PYTHONUNBUFFERED=1 \

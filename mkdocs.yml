@@ -41,117 +41,51 @@ not_in_nav: |
 
 nav:
   - Overview: README.md
-  - ML engineer:
+  - User guide:
       - quickstart.md
-      - guides/run.md
-      - guides/verify.md
-      - guides/jobs.md
-      - guides/recovery.md
-      - guides/results.md
-  - Administrator:
-      - guides/install.md
-      - admin/gpus.md
-      - admin/tenants.md
-      - admin/runtimes.md
-      - admin/gangs.md
-      - guides/monitoring.md
-      - admin/upgrades.md
-  - Contributor:
-      - architecture.md
-      - Contributing: repository/CONTRIBUTING.md
-      - guides/local-cluster.md
-      - Design records: design/README.md
-  - Topics:
-      - Your code:
-          - guides/transformers.md
-          - guides/own-loops.md
-          - guides/protect.md
-          - guides/scripts.md
-          - guides/sharded-models.md
-          - guides/slow-network.md
-          - guides/spot-nodes.md
-          - examples/README.md
-      - Starting jobs:
-          - guides/local.md
-          - guides/sdk.md
-          - guides/images.md
-          - guides/launch.md
-          - guides/pods.md
-          - guides/servers.md
-          - guides/rerun.md
-          - guides/pipelines.md
-      - Recovery:
-          - guides/snapshots.md
-          - guides/exact-recovery.md
-          - guides/preflight.md
-      - Tasks:
-          - guides/task.md
-          - guides/evaluation.md
-          - guides/large-models.md
-          - guides/tune.md
-      - Strategies:
-          - strategies/README.md
-          - strategies/models.md
-          - strategies/fsdp.md
-          - strategies/tensor.md
-          - strategies/pipeline.md
-          - strategies/parameter-server.md
-          - strategies/local-training.md
-          - strategies/diloco.md
-          - strategies/compression.md
-          - strategies/privacy.md
-      - Migration:
-          - comparison.md
-          - migrate/torchrun.md
-          - migrate/pytorchjob.md
-          - migrate/trainjob.md
-      - Clusters:
-          - admin/platforms.md
-          - admin/pods.md
-          - admin/kueue.md
-          - reference/kai.md
-          - reference/volcano.md
-          - reference/karpenter.md
-          - admin/scale.md
-          - admin/gitops.md
-          - Security: repository/SECURITY.md
-      - Development:
-          - guides/integrations.md
-          - strategies/adding-one.md
-          - guides/simulated-gpu.md
-          - reference/local-cluster.md
-          - guides/releasing.md
-  - Reference:
+      - concepts.md
+      - jobs.md
+      - scripts.md
+      - checkpoints.md
+      - recovery.md
+      - elastic.md
+      - client.md
+      - Training strategies:
+          - training/task.md
+          - training/parallelism.md
+          - training/synchronization.md
+          - training/privacy.md
+      - Examples: repository/examples/README.md
+      - migrate.md
       - troubleshooting.md
-      - glossary.md
-      - Changelog: repository/CHANGELOG.md
+  - Administration:
+      - admin/install.md
+      - admin/upgrades.md
+      - admin/tenants.md
+      - admin/scheduling.md
+      - admin/monitoring.md
+      - Security: repository/SECURITY.md
+  - Reference:
+      - Behavior:
+          - reference/defaults.md
+          - reference/limits.md
+          - reference/failures.md
+          - reference/replaced-functions.md
       - Interfaces:
-          - reference/cli.md
           - reference/crd.md
           - reference/trainruntime.md
+          - reference/chart.md
+          - reference/cli.md
           - reference/sdk.md
           - reference/runtime.md
-          - reference/chart.md
-          - reference/metrics.md
-      - Behavior and limits:
-          - reference/defaults.md
-          - reference/recovery-limits.md
-          - reference/checkpoints.md
-          - reference/failures.md
-          - reference/damaged-state.md
-          - reference/step-times.md
-          - reference/pod-replacement.md
-          - reference/background-snapshots.md
-          - reference/data-position.md
-          - reference/set-up.md
-          - reference/repeated-files.md
-          - reference/library-objects.md
-          - reference/caches.md
-          - reference/replaced-functions.md
-          - reference/strategies.md
-          - reference/epsilon.md
-      - Test results:
+      - Results:
+          - benchmarks.md
           - compatibility.md
-          - benchmarks/README.md
-          - benchmarks/large-jobs.md
-          - benchmarks/repeated-steps.md
+          - comparison.md
+      - Changelog: repository/CHANGELOG.md
+  - Development:
+      - development/architecture.md
+      - Contributing: repository/CONTRIBUTING.md
+      - development/testing.md
+      - development/extending.md
+      - Design records: design/README.md

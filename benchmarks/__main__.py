@@ -31,7 +31,7 @@ BENCHMARKS = {
         "faults.compare", "The cost of those faults, against JobSet and NVRx", nodes=3, image="trainer"
     ),
     "evidence": Benchmark(
-        "faults.evidence", "The cost of a cut link and of a dead node, against JobSet", nodes=3, image="trainer"
+        "faults.evidence", "The cost of losing a job's only node, against JobSet", nodes=3, image="trainer"
     ),
     "spot": Benchmark("spot", "Weights and time of a script whose nodes come and go", nodes=3),
     "diagnosis": Benchmark("diagnosis", "Wrong blames and unhealed jobs in 2,000 simulated histories"),

@@ -2,9 +2,9 @@
 
     python -m benchmarks.examples [digits language speech finetune_gpt2 finetune_whisper]
 
-Run it as root from the repository root. It takes minutes and writes docs/examples/NAME.json and NAME.png. Each example
-runs under torchrun with the settings of its job.yaml, in a network namespace that has only a loopback interface. The
-interface's byte counter therefore equals the traffic between the ranks, including headers.
+Run it as root from the repository root. It takes minutes and writes NAME.json and NAME.png to results/examples. Each
+example runs under torchrun with the settings of its job.yaml, in a network namespace that has only a loopback
+interface. The interface's byte counter therefore equals the traffic between the ranks, including headers.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from disttrain_runtime.task import Task
 
 ROOT = Path(__file__).parents[1]
-DOCS = ROOT / "docs" / "examples"
+OUTPUT = ROOT / "benchmarks" / "results" / "examples"
 PRETRAINED = ("finetune_gpt2", "finetune_whisper")
 """These download a model. Their traffic is measured but not predicted."""
 NAMES = ("digits", "language", "speech", *PRETRAINED)
@@ -107,7 +107,7 @@ def measure(name: str) -> dict[str, Any]:
 
 
 def predict_traffic(spec: dict[str, Any], task: Task, parameters: int) -> int:
-    """Return the bytes per step over all ranks that docs/strategies predicts."""
+    """Return the bytes per step over all ranks that docs/training predicts."""
     stages = parse_strategy(spec.get("strategy", {})).parallelism.stages
     gradients = 2 * (spec["workers"] // stages - 1) * 4 * parameters
     return gradients + (2 * (stages - 1) * get_activation_bytes(task) if stages > 1 else 0)
@@ -153,7 +153,7 @@ def plot(name: str, result: dict[str, Any]) -> None:
     handles = [*axis.get_lines(), *right.get_lines()]
     figure.legend(handles, [str(h.get_label()) for h in handles], loc="outside lower center", ncols=3, frameon=False)
     axis.set_title(f"{name}: {result['workers']} workers, {result['machine']}", fontsize=9)
-    figure.savefig(DOCS / f"{name}.png", dpi=110)
+    figure.savefig(OUTPUT / f"{name}.png", dpi=110)
     pyplot.close(figure)
 
 
@@ -161,11 +161,11 @@ def main() -> None:
     """Measure the given examples, or all of them."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("names", nargs="*", default=NAMES)
-    DOCS.mkdir(parents=True, exist_ok=True)
+    OUTPUT.mkdir(parents=True, exist_ok=True)
     for name in parser.parse_args().names:
         result = measure(name)
         last = result["lines"][-1]
-        (DOCS / f"{name}.json").write_text(json.dumps(result, indent=1) + "\n")
+        (OUTPUT / f"{name}.json").write_text(json.dumps(result, indent=1) + "\n")
         plot(name, result)
         print(
             f"{name}: {result['parameters']:,} parameters, {result['bytesPerStep']:,} bytes a step over all ranks "

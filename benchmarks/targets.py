@@ -1,4 +1,4 @@
-"""Record results in `results/targets.json`, and regenerate the tables in `targets.md` and `docs/benchmarks/`.
+"""Record results in `results/targets.json`, and regenerate their tables in `docs/benchmarks.md`.
 
 `python -m benchmarks.targets` only regenerates the tables.
 """
@@ -7,21 +7,46 @@ from __future__ import annotations
 
 import json
 import operator
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 TARGETS = Path(__file__).parent / "results" / "targets.json"
-PAGE = Path(__file__).parents[1] / "docs" / "benchmarks" / "README.md"
-LEDGER = Path(__file__).with_suffix(".md")
+PAGE = Path(__file__).parents[1] / "docs" / "benchmarks.md"
 SUMMARIES = {
     "protection": {
-        "loop_step_time": "A step of a plain DDP loop",
-        "quiet_goodput": "Speed of a paced loop, 1 GB",
-        "lora_snapshot_bytes": "Size of a snapshot with LoRA",
+        "loop_step_time": "A short step of a DDP loop with `resumeLoops`",
+        "api_step_time": "A short step with `protect`",
+        "quiet_goodput": "The speed of a loop with 1 GB of state",
+        "lora_snapshot_bytes": "The size of a snapshot with LoRA",
+    },
+    "restarts": {
+        "kill_cost_vs_jobset": "A killed rank, at a random time",
+        "dead_node_vs_jobset": "The loss of a job's only node",
+        "spot_time_vs_fixed": "The duration of an elastic job on spot nodes",
+    },
+    "scale": {
+        "pods_vs_jobset": "Creating the pods of many jobs",
+        "pods_vs_raw": "The same, against the API server's limit",
+        "large_job_recovery": "The operator's part of a recovery, with simulated workers",
     },
 }
-"""The tables of `PAGE`, with the label of each target in them."""
+"""The tables of `PAGE` that compare disttrain with a baseline, with the label of each target in them."""
+COUNTS = {
+    "healed_share": "Trainer and loop jobs that healed one of the 13 faults, with torchrun's weights",
+    "false_actions": "Healthy programs that look faulty and were harmed",
+    "exact_share": "Recoveries of the tested libraries that were bit-identical",
+    "first_try_share": "Public programs whose own loop resumed exactly at the first try",
+    "silent_optimizers": "Optimizers that were restored wrongly without a report",
+    "worse_than_torchrun": "Generated scripts that ended worse than under torchrun",
+    "wrong_successes": "Generated scripts that succeeded with a wrong result",
+    "needless_stops": "Healthy programs that one kill stopped or sent back too far",
+    "wrong_splits": "Generated tasks that a split trained wrongly",
+    "jobs_lost_to_services": "Jobs that were lost to passing errors of a bucket",
+    "wrong_blames": "Simulated histories, of 2,000, in which a healthy node was blamed",
+    "unhealed_histories": "Simulated histories that were not healed",
+}
+"""The labels of the targets that count right or wrong outcomes."""
 _COMPARISONS = {"<=": operator.le, ">=": operator.ge}
 
 
@@ -47,8 +72,9 @@ def record_target(name: str, value: float, target: str, **details: Any) -> None:
 
 
 def write_tables(results: Mapping[str, Mapping[str, Any]]) -> None:
-    """Write the table of all targets, and the summaries for users."""
-    replace_block(LEDGER, "targets", f"\n{format_table(results)}\n")
+    """Write the tables of the page."""
+    replace_block(PAGE, "correctness", f"\n{format_counts(results)}\n")
+    replace_block(PAGE, "missed", f"\n{format_misses(results)}\n")
     for block, labels in SUMMARIES.items():
         replace_block(PAGE, block, f"\n{format_summary(results, labels)}\n")
 
@@ -61,32 +87,29 @@ def replace_block(page: Path, name: str, text: str) -> None:
 
 
 def format_summary(results: Mapping[str, Mapping[str, Any]], labels: Mapping[str, str]) -> str:
-    """Format some results with the commit that they describe."""
-    lines = ["| Measurement | disttrain | Compared with | Ratio | Runs | Code |", "|---" * 6 + "|"]
-    for name, label in labels.items():
-        if row := results.get(name):
-            cells = label, row["ours"], row["baseline"], f"{row['value']:.2f}", row["n"], row["commit"]
-            lines.append(f"| {' | '.join(map(str, cells))} |")
-    return "\n".join(lines) + "\n"
+    """Format some results beside their baselines."""
+    found = [(label, results[name]) for name, label in labels.items() if name in results]
+    rows = [(label, row["ours"], row["baseline"], row["n"], f"`{row['command']}`") for label, row in found]
+    return _format_table(("Measurement", "disttrain", "Compared with", "Runs", "Command"), rows)
 
 
-def format_table(results: Mapping[str, Mapping[str, Any]]) -> str:
-    """Format the results as a Markdown table."""
-    lines = ["| ID | Result | Target | Met | disttrain | Baseline | Runs | Note |", "|---" * 8 + "|"]
-    for name, row in results.items():
-        met = "yes" if row["met"] else "**no**"
-        cells = (
-            f"`{name}`",
-            row["value"],
-            row["target"],
-            met,
-            row["ours"],
-            row["baseline"],
-            row["n"],
-            row.get("note", ""),
-        )
-        lines.append(f"| {' | '.join(map(str, cells))} |")
-    return "\n".join(lines) + "\n"
+def format_counts(results: Mapping[str, Mapping[str, Any]]) -> str:
+    """Format the results of the targets in `COUNTS`."""
+    found = [(label, results[name]) for name, label in COUNTS.items() if name in results]
+    rows = [(label, row["ours"], f"`{row['command']}`") for label, row in found]
+    return _format_table(("Count", "Result", "Command"), rows)
+
+
+def format_misses(results: Mapping[str, Mapping[str, Any]]) -> str:
+    """Format every result that misses its target, so that the page cannot leave out an unfavorable one."""
+    rows = [(f"`{name}`", row["value"], row["target"], row["ours"]) for name, row in results.items() if not row["met"]]
+    return _format_table(("ID", "Value", "Target", "Measured"), rows)
+
+
+def _format_table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    lines = [f"| {' | '.join(map(str, cells))} |\n" for cells in (header, *rows)]
+    lines.insert(1, "|---" * len(header) + "|\n")
+    return "".join(lines)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-# Publishes the images, the chart and the wheel of a tag such as v1.2.3. docs/guides/releasing.md lists the settings.
+# Publishes the images, the chart and the wheel of a tag such as v1.2.3. docs/development/testing.md lists the settings.
 name: Release
 
 on:

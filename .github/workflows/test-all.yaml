@@ -1,4 +1,4 @@
-# Runs each part of `make test-all` and `make test-release` as a job. See docs/guides/releasing.md.
+# Runs each part of `make test-all` and `make test-release` as a job. See docs/development/testing.md.
 name: Test all
 
 on:

@@ -1,4 +1,4 @@
-# Runs the layers of .ci/run as separate jobs, with kind as the cluster. See docs/guides/releasing.md.
+# Runs the layers of .ci/run as separate jobs, with kind as the cluster. See docs/development/testing.md.
 name: Test
 
 on:

@@ -1,4 +1,4 @@
-"""`cut_link_vs_jobset` and `dead_node_vs_jobset`: the seconds that a loop loses, on disttrain and on JobSet."""
+"""`dead_node_vs_jobset`: the seconds that a loop loses with its only node, on disttrain and on JobSet."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from dataclasses import asdict, replace
 from statistics import median
 
 from benchmarks.faults import injection, jobs
-from benchmarks.faults.cases import FAULTS, Case
+from benchmarks.faults.cases import Case
 from benchmarks.faults.comparison import judge_outcome
 from benchmarks.faults.outcomes import Outcome
 from benchmarks.faults.rivals import SHORT_TOLERATION_SECONDS, JobSet, install_jobset
-from benchmarks.faults.runner import NODES, OUTPUT, CaseRunner, run_cases, run_controls
+from benchmarks.faults.runner import NODES, OUTPUT, CaseRunner, run_controls
 from benchmarks.report import RESULTS
 from benchmarks.scripts.cluster import create_namespace
 from benchmarks.scripts.results import read_commit
@@ -28,14 +28,6 @@ SYSTEMS: dict[str, jobs.System] = {
 }
 Trials = Mapping[str, Sequence[Outcome]]
 """The outcomes by system."""
-
-
-def run_cut_links(trials: int) -> Trials:
-    """Run the jobs of both systems in turns. Their long waits overlap, but not their recoveries."""
-    names = "torchrun", "disttrain"
-    runs = {f"{name}/cut-link-{n}": (SYSTEMS[name], FAULTS["cut-link"]) for n in range(trials) for name in names}
-    finished = run_cases(runs, concurrency=len(runs), stagger_seconds=55)
-    return {name: [finished[f"{name}/cut-link-{n}"] for n in range(trials)] for name in names}
 
 
 def run_dead_nodes(trials: int) -> Trials:
@@ -85,17 +77,15 @@ def record_ratio(name: str, trials: Trials, commit: str, *, is_full_run: bool) -
 
 
 def main() -> None:
-    """Measure both targets, or one of them."""
-    measurements = {"cut_link_vs_jobset": run_cut_links, "dead_node_vs_jobset": run_dead_nodes}
+    """Measure the target."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--targets", nargs="+", choices=measurements, default=list(measurements))
     parser.add_argument("--trials", type=int, default=TRIALS, help="only the default number is recorded")
     options = parser.parse_args()
     commit = read_commit()
     OUTPUT.mkdir(parents=True, exist_ok=True)
     with install_jobset(OUTPUT / "jobset.log"):
-        for name in options.targets:
-            record_ratio(name, measurements[name](options.trials), commit, is_full_run=options.trials == TRIALS)
+        trials = run_dead_nodes(options.trials)
+    record_ratio("dead_node_vs_jobset", trials, commit, is_full_run=options.trials == TRIALS)
 
 
 if __name__ == "__main__":

@@ -143,12 +143,12 @@ def format_losses(results: Results) -> str:
             losses = (comparison.lost_seconds, *comparison.counts.divide_lost_time(comparison.adjusted_step))
             lines.append(
                 f"| {label} | {len(results[name]['kills'])} | {' | '.join(f'{loss:.0f} s' for loss in losses)} "
-                f"| {100 * comparison.unadjusted_share:.1f} % | {results[name]['commit']} |"
+                f"| {100 * comparison.unadjusted_share:.1f} % |"
             )
     if not lines:
         return ""
     header = "| Sleeping passes | Kills | Lost time | Restarts | Repeated steps | Between kills "
-    lines = [f"{header}| Useful steps without the adjustment for drift | Code |", "|---" * 8 + "|", *lines]
+    lines = [f"{header}| Useful steps without the adjustment for drift |", "|---" * 7 + "|", *lines]
     if tuning := results.get(TUNED, {}).get("tuning"):
         # The cost is a difference between two timings, so noise can make it negative.
         cost = f"{1000 * tuning['save_seconds']:.0f} ms" if tuning["save_seconds"] > 0 else "no measurable time"

@@ -9,10 +9,10 @@ from statistics import median
 from matplotlib.figure import Figure
 
 from benchmarks.slow_network.jobs import POWER_SGD, TORCH_HOOK, TORCHRUN, Result
-from benchmarks.targets import record_target, replace_block
+from benchmarks.targets import PAGE, record_target, replace_block
 from dev.access import REPOSITORY
 
-GUIDE = REPOSITORY / "docs/guides/slow-network.md"
+FIGURE = REPOSITORY / "docs/images/slow-network.png"
 LINKS = {100: "100 Mbit/s", 0: "No limit"}
 _COMMAND = "make bench NAME=slow-network"
 
@@ -36,11 +36,11 @@ def publish(results: Sequence[Result]) -> None:
     for limited, unlimited in zip(*small.values(), strict=True):
         times = (_format_time(find_time(each), each) for each in (limited, unlimited))
         lines.append(_format_row(limited, *times))
-    replace_block(GUIDE, "small", "\n" + "\n".join(lines) + "\n\n")
+    replace_block(PAGE, "small", "\n" + "\n".join(lines) + "\n\n")
     lines = ["| Method | Steps | Final loss | Traffic | Time | Mean of steps 12 to 19 |", "|---" * 6 + "|"]
     pretrained = (each for each in shown if each.job.pretrained)
     lines += [_format_row(each, f"{each.curve[-1][0]:.0f} s", f"{each.step_seconds:.1f} s") for each in pretrained]
-    replace_block(GUIDE, "pretrained", "\n" + "\n".join(lines) + "\n\n")
+    replace_block(PAGE, "pretrained", "\n" + "\n".join(lines) + "\n\n")
     _draw_curves(small, losses[min(losses)])
 
 
@@ -92,4 +92,4 @@ def _draw_curves(results: dict[int, list[Result]], loss: float) -> None:
         axis.set(title=title, xlabel="Seconds of training", xlim=(0, None), ylim=(1.7, 3))
     axes[0].set_ylabel("Held-out loss")
     axes[0].legend()
-    figure.savefig(GUIDE.with_suffix(".png"), dpi=100)
+    figure.savefig(FIGURE, dpi=100)

@@ -27,7 +27,7 @@ def main() -> None:
     axis.set(xlabel="Step", ylabel="Loss", xlim=(0, steps[-1]))
     axis.legend()
     figure.tight_layout()
-    figure.savefig(REPOSITORY / "docs/guides/spot-nodes.png", dpi=110)
+    figure.savefig(REPOSITORY / "benchmarks/results/spot_loss.png", dpi=110)
 
 
 if __name__ == "__main__":

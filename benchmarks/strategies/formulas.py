@@ -1,4 +1,4 @@
-"""The formulas of docs/strategies as functions: bytes sent per rank and step.
+"""The formulas of docs/training as functions: bytes sent per rank and step.
 
 `n` is the size of the parameters in fp32 bytes. Byte counts are the mean over the ranks.
 """

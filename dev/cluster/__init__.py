@@ -2,5 +2,5 @@
 
 `cli` has the commands (`python -m dev.cluster --help`). `provider` selects between the `local` cluster, a `kind`
 cluster and an `external` one. The local cluster consists of ordinary processes (`components`) in network namespaces
-(`network`). See docs/guides/local-cluster.md.
+(`network`). See docs/development/testing.md.
 """

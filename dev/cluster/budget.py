@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from dev.cluster.versions import Bundle, Tool
 
-# Measured sizes (see docs/guides/local-cluster.md), rounded up.
+# Measured sizes (see docs/development/testing.md), rounded up.
 # The images by torch variant. While a layer is committed, its container and its copy exist side by side.
 IMAGES_MEGABYTES = {"cpu": 5_000, "cuda": 8_000}
 BUILD_PEAK_MEGABYTES = {"cpu": 2_000, "cuda": 6_000}

@@ -11,7 +11,7 @@ from dev.docs.markup import escape_text, format_table, join_blocks
 INTRODUCTION = """\
 # Helm chart values
 
-Set these values with `--set` or `--values` when you [install the chart](../guides/install.md). Helm rejects unknown
+Set these values with `--set` or `--values` when you [install the chart](../admin/install.md). Helm rejects unknown
 names and wrong types. The [chart's README](../../helm/disttrain/README.md) describes what it creates."""
 
 

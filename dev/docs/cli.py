@@ -16,8 +16,8 @@ from disttrain.cli.main import app
 INTRODUCTION = """\
 # Command line
 
-`disttrain COMMAND --help` prints the same information. [Manage jobs](../guides/jobs.md) explains how to install the
-command line, and lists its [exit codes](../guides/jobs.md#exit-codes)."""
+`disttrain COMMAND --help` prints the same information. [The guide](../client.md) explains how to install the
+command line, and lists its [exit codes](../client.md#exit-codes)."""
 _OPTION = re.compile(r"(?<![\w`-])--[a-z][a-z-]*[a-z]")
 
 

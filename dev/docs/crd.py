@@ -15,7 +15,7 @@ INTRODUCTION = """\
 
 A job has `apiVersion: {api_version}` and `kind: DistTrainJob`. Its short name is `dtj`.
 `kubectl explain dtj.spec` shows these descriptions from your cluster, and `disttrain explain -f job.yaml`
-[checks a job](../guides/jobs.md#check-a-job-before-submitting-it), including the rules that relate several fields.
+[checks a job](../jobs.md), including the rules that relate several fields.
 
 To change an *immutable* field, or anything inside it, delete the job and apply it again."""
 STANDARD_OBJECTS = frozenset({"affinity"})
@@ -24,7 +24,7 @@ RUNTIME_INTRODUCTION = """\
 # TrainRuntime and ClusterTrainRuntime
 
 A `TrainRuntime` serves the jobs of its namespace, and a `ClusterTrainRuntime` those of all namespaces. See
-[Runtimes](../admin/runtimes.md)."""
+[Runtimes](../admin/tenants.md#runtimes)."""
 
 
 def render_page(definition: Schema) -> str:

@@ -19,13 +19,14 @@ SDK_INTRODUCTION = """\
 # Python SDK
 
 Import these names from `disttrain.sdk`. The SDK is synchronous and typed, and imports neither torch nor the operator.
-See the [guide](../guides/sdk.md) for examples."""
+See the [guide](../client.md#train-from-python) for examples."""
 RUNTIME_INTRODUCTION = """\
 # Loops and Task
 
 Training code imports `Task` and the functions below from `disttrain_runtime`,
 and `Counted` and `TaskEvent` from `disttrain_runtime.task`. Every worker pod has this package. See the guides for
-[`protect`](../guides/protect.md), for [your own loop](../guides/own-loops.md) and for [tasks](../guides/task.md)."""
+[`protect`](../scripts.md#protect-any-trainer), for [your own loop](../scripts.md#your-own-loop) and for
+[tasks](../training/task.md)."""
 RUNTIME_NAMES = (
     "protect",
     "LoopSession",

@@ -1,4 +1,4 @@
-# Searches for the best learning rate. Run `disttrain tune -f tune.yaml`; see docs/guides/tune.md.
+# Searches for the best learning rate. Run `disttrain tune -f tune.yaml`; see docs/client.md.
 name: digits
 metric: accuracy
 mode: max

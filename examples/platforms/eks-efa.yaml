@@ -1,5 +1,5 @@
 # UNTESTED ON HARDWARE. An elastic job on Amazon EKS with EFA, FSx for Lustre and the node's local disks.
-# A Trainer or Lightning script runs at the sizes that keep its global batch. See docs/guides/spot-nodes.md.
+# A Trainer or Lightning script runs at the sizes that keep its global batch. See docs/elastic.md.
 apiVersion: disttrain.dev/v1alpha1
 kind: DistTrainJob
 metadata:

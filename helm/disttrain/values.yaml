@@ -69,7 +69,7 @@ unhealthyNodes:
 # A claim that was created for a job and is too small is expanded up to this size. "" turns that off.
 claimExpansionLimit: 100Gi
 
-# All pods of a job or none (docs/admin/gangs.md)
+# All pods of a job or none (docs/admin/scheduling.md)
 gang:
   scheduler: kubernetes  # Or volcano, kai, coscheduling or none. kubernetes takes effect if the cluster serves PodGroups.
   schedulerName: ""  # Defaults to default-scheduler, volcano, kai-scheduler or scheduler-plugins-scheduler.

@@ -1,4 +1,4 @@
-# Values for Amazon EKS (docs/admin/platforms.md). They have not been run there.
+# Values for Amazon EKS (docs/admin/install.md). They have not been run there.
 
 # EBS volumes keep each job on one node. The page shows how to create this class for EFS.
 defaultStorageClass: efs

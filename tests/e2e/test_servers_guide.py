@@ -1,15 +1,15 @@
-"""Runs the manifests of docs/guides/servers.md, with only their images and commands replaced."""
+"""Runs the manifests of examples/servers/README.md, with only their images and commands replaced."""
 
 from __future__ import annotations
 
 import pytest
 
-from support.documentation import DOCS, read_manifests
+from support.documentation import ROOT, read_manifests
 from support.harness.cluster import WAIT_SECONDS, Cluster, python, trainer_image
 
 pytestmark = [pytest.mark.cluster, pytest.mark.more]
 
-PAGE = DOCS / "guides" / "servers.md"
+PAGE = ROOT / "examples" / "servers" / "README.md"
 SERVER = """
 import http.server, signal, sys
 class Handler(http.server.BaseHTTPRequestHandler):

@@ -1,4 +1,4 @@
-"""Reads the documentation's code blocks, and runs the quickstart's commands in a shell."""
+"""Reads the documentation's code blocks, and runs the commands of the README and the quickstart in a shell."""
 
 from __future__ import annotations
 
@@ -21,6 +21,8 @@ import yaml
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
+README = ROOT / "README.md"
+QUICKSTART = DOCS / "quickstart.md"
 _DISPLAY_VARIABLES = ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")
 """Without these, the dashboard opens no browser."""
 _MARKED_BLOCK = re.compile(r"^<!-- test: (\S+) -->\n```\w+\n(.*?)^```", re.DOTALL | re.MULTILINE)
@@ -37,9 +39,9 @@ def read_manifests(page: Path) -> dict[str, dict[str, Any]]:
     return {f"{obj['kind']}/{obj['metadata']['name']}": obj for obj in objects}
 
 
-def read_quickstart_blocks() -> dict[str, str]:
-    """Return the blocks of the quickstart that follow a comment `<!-- test: NAME -->`, by name."""
-    return dict(_MARKED_BLOCK.findall((DOCS / "quickstart.md").read_text()))
+def read_marked_blocks(page: Path) -> dict[str, str]:
+    """Return the blocks of a page that follow a comment `<!-- test: NAME -->`, by name."""
+    return dict(_MARKED_BLOCK.findall(page.read_text()))
 
 
 class Terminal:
@@ -66,21 +68,25 @@ class Terminal:
         return match
 
 
-class Quickstart:
-    """A reader's directory with the quickstart's files, in which the page's commands run as they are written.
+class Reader:
+    """A reader's directory with a page's files, in which the page's commands run as they are written.
+
+    A marked block whose name has a suffix, such as `job.yaml`, is a file.
 
     Args:
+        page: The page to follow.
         folder: An empty directory.
         env: The environment of the commands. Its PYTHONPATH must have this checkout.
     """
 
-    def __init__(self, folder: Path, env: Mapping[str, str]) -> None:
+    def __init__(self, page: Path, folder: Path, env: Mapping[str, str]) -> None:
         self._folder = folder
-        self._blocks = read_quickstart_blocks()
+        self._blocks = read_marked_blocks(page)
         self.directory = folder / "project"
         self.directory.mkdir()
-        for name in ("train.py", "requirements.txt"):
-            (self.directory / name).write_text(self._blocks[name])
+        for name, text in self._blocks.items():
+            if Path(name).suffix:
+                (self.directory / name).write_text(text)
         program = folder / "bin" / "disttrain"  # An installed one may belong to another checkout.
         program.parent.mkdir()
         program.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m disttrain.cli.main "$@"\n')

@@ -40,10 +40,10 @@ _MODULES = {
 }
 _REMOVED = {
     "TrainingContext": "Write a plain training loop, and either put it inside disttrain_runtime.protect() or "
-    "run it with --resume-loops (spec.recovery.resumeLoops). See docs/guides/own-loops.md",
+    "run it with --resume-loops (spec.recovery.resumeLoops). See docs/scripts.md",
     "init_process_group": "Call torch.distributed.init_process_group() instead",
     "resumable": "Remove the call, and either put the loop inside disttrain_runtime.protect() or run the script with "
-    "--resume-loops (spec.recovery.resumeLoops). See docs/guides/own-loops.md",
+    "--resume-loops (spec.recovery.resumeLoops). See docs/scripts.md",
 }
 
 add_fallback_packages()

@@ -1,4 +1,4 @@
-# Alerts about the operator and about wrong results. docs/guides/monitoring.md, "Alerts", explains how to respond.
+# Alerts about the operator and about wrong results. docs/admin/monitoring.md, "Alerts", explains how to respond.
 groups:
   - name: disttrain
     rules:

@@ -147,7 +147,7 @@ class Invalid(Refused):
 
 NOT_INSTALLED = (
     "install the operator: helm install disttrain ./helm/disttrain -n disttrain-system --create-namespace "
-    "--set image.repository=REGISTRY/disttrain/operator (docs/guides/install.md)"
+    "--set image.repository=REGISTRY/disttrain/operator (docs/admin/install.md)"
 )
 SKIPPED_RULES = "some validation rules were not checked"
 """The API server's note that validation stopped early. It does not describe an error in the job."""

@@ -261,7 +261,7 @@ def exclude_nodes(pod: Manifest, excluded: Sequence[str], annotation: str = labe
     """Return the pod with a requirement against these nodes, and with an annotation that lists them.
 
     Karpenter adds no node for such a pod. It refuses both `matchFields` and the hostname label in a required term, and
-    no other standard label identifies a node. Its users need the settings in docs/reference/karpenter.md.
+    no other standard label identifies a node. Its users need the settings in docs/admin/scheduling.md.
     """
     affinity = raw.obj(pod["spec"], "affinity")
     nodes = raw.obj(affinity, "nodeAffinity")

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
+from support.documentation import QUICKSTART, ROOT, read_marked_blocks
 from support.harness import apiserver
-from support.helm import CHART, IMAGE, Helm
+from support.helm import CHART, IMAGE, Helm, require_helm
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 
@@ -53,6 +57,21 @@ def test_release_lifecycle_keeps_crd_jobs_and_certificate(helm: Helm) -> None:
     helm("install", "second", str(CHART), IMAGE, "--take-ownership")
     assert helm.request("GET", f"{JOBS}/kept")["metadata"]["uid"] == uid
     helm("uninstall", "second")  # Only one release can watch all namespaces.
+
+
+@pytest.mark.more
+def test_quickstart_installs_the_image_that_it_has_built(tmp_path: Path) -> None:
+    """The README has the same commands. The release gets its own server, because it would own the CRDs."""
+    blocks = read_marked_blocks(QUICKSTART)
+    apiserver.require_binaries()
+    with apiserver.run_empty_server(tmp_path) as server:
+        helm = Helm(server.kubeconfig("admin"), "disttrain-system")
+        path = f"{require_helm().parent}{os.pathsep}{os.environ['PATH']}"
+        env = os.environ | {"KUBECONFIG": str(helm.kubeconfig), "PATH": path}
+        subprocess.run(["bash", "-ec", blocks["install"]], cwd=ROOT, env=env, check=True, timeout=200)
+        deployment = helm.request("GET", "/apis/apps/v1/namespaces/disttrain-system/deployments/disttrain")
+    (container,) = deployment["spec"]["template"]["spec"]["containers"]
+    assert f"--target operator -t {container['image'].removeprefix('docker.io/')} " in blocks["images"]
 
 
 def test_api_server_accepts_all_objects(helm: Helm) -> None:

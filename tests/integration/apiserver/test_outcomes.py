@@ -1,4 +1,4 @@
-"""Tests that the real kubectl and Helm wait for a job's outcome, with the examples of docs/guides/pipelines.md."""
+"""Tests that the real kubectl and Helm wait for a job's outcome, with the examples of docs/jobs.md."""
 
 from __future__ import annotations
 
@@ -15,15 +15,16 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Finding, Progress, Report
 from disttrain_contract.stall import Phase, Stall
 from disttrain_operator.kube.kinds import PODS
-from support.documentation import DOCS, list_code_blocks
+from support.documentation import DOCS, ROOT, list_code_blocks, read_marked_blocks
 from support.harness.operator_harness import OperatorHarness
 from support.harness.operator_process import SimulatedAgent
 from support.helm import Helm
 
 pytestmark = [pytest.mark.server, pytest.mark.more, pytest.mark.timeout(300)]
 
-PAGE = DOCS / "guides" / "pipelines.md"
-JOB, WORKFLOW = list_code_blocks(PAGE, "yaml")
+BLOCKS = read_marked_blocks(DOCS / "jobs.md")
+JOB = BLOCKS["pipeline-job"]
+(WORKFLOW,) = list_code_blocks(ROOT / "examples" / "workflows" / "README.md", "yaml")
 NAN = Finding(failure_class=FailureClass.NON_FINITE, step=1, message="the weights are NaN after step 1")
 
 
@@ -49,7 +50,7 @@ async def test_kubectl_waits_for_outcome(
     (tmp_path / "job.yaml").write_text(JOB)
     env = os.environ | {"KUBECONFIG": "config", "PATH": f"{current_paths().bin}{os.pathsep}{os.environ['PATH']}"}
     harness.start_operator()
-    (commands,) = list_code_blocks(PAGE, "sh")
+    commands = BLOCKS["wait"]
     with subprocess.Popen(["bash", "-ec", commands], cwd=tmp_path, env=env, stdout=subprocess.PIPE, text=True) as shell:
         try:
             agents = await harness.start_agents("train")

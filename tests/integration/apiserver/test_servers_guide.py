@@ -1,4 +1,4 @@
-"""Tests the manifests of docs/guides/servers.md on a real API server, in a restricted namespace."""
+"""Tests the manifests of examples/servers/README.md on a real API server, in a restricted namespace."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from disttrain_operator.kube.kinds import PODS, Raw
-from support.documentation import DOCS, read_manifests
+from support.documentation import ROOT, read_manifests
 from support.harness.operator_harness import OperatorHarness
 
 pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.server, pytest.mark.timeout(300)]
 
 @pytest.mark.more
 async def test_manifests_are_accepted_and_select_their_pods(harness: OperatorHarness) -> None:
-    manifests = read_manifests(DOCS / "guides" / "servers.md")
+    manifests = read_manifests(ROOT / "examples" / "servers" / "README.md")
     harness.start_operator()
     for manifest in manifests.values():
         dry_run = "none" if manifest["kind"] == "DistTrainJob" else "server"

@@ -10,8 +10,8 @@ import yaml
 
 from support.helm import CHART, Render, of_kind
 
-GUIDES = Path(__file__).parents[3] / "docs" / "guides"
-TEXT = "".join((GUIDES / page).read_text() for page in ("install.md", "../admin/upgrades.md", "monitoring.md"))
+GUIDES = Path(__file__).parents[3] / "docs" / "admin"
+TEXT = "".join((GUIDES / page).read_text() for page in ("install.md", "upgrades.md", "monitoring.md"))
 VALUES = yaml.safe_load((CHART / "values.yaml").read_text())
 
 

@@ -20,7 +20,7 @@ METRICS = {
 } | {"disttrain_job_metrics_limit": (), "disttrain_job_metrics_omitted_jobs": ("finished",)}
 DASHBOARD = (CHART / "files" / "grafana-dashboard.json").read_text()
 DOCS = CHART.parents[1] / "docs"
-GUIDE = (DOCS / "guides" / "monitoring.md").read_text() + (DOCS / "reference" / "metrics.md").read_text()
+GUIDE = (DOCS / "admin" / "monitoring.md").read_text()
 
 
 def test_alerts_use_existing_metrics_and_labels(render: Render) -> None:

@@ -1,4 +1,4 @@
-"""Each cell of the table in docs/strategies/models.md: a hub model under one strategy, with a killed rank."""
+"""Each cell of the table in docs/training/parallelism.md: a hub model under one strategy, with a killed rank."""
 
 from __future__ import annotations
 
@@ -44,7 +44,8 @@ if any("agent.forkserver" in word for word in sys.orig_argv):
 
 def read_cells() -> list[tuple[str, str, str]]:
     """Return the model, the strategy and the documented result of each cell."""
-    lines = (ROOT / "docs/strategies/models.md").read_text().splitlines()
+    page = (ROOT / "docs/training/parallelism.md").read_text()
+    lines = page.partition("## Tested models")[2].partition("\n## ")[0].splitlines()
     header, *rows = (line.strip("| ").split(" | ") for line in lines if line.startswith("| "))
     return [(row[0], column, row[header.index(column)]) for row in rows for column in STRATEGIES]
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from support.documentation import Quickstart, read_dashboard
+from support.documentation import QUICKSTART, Reader, read_dashboard
 from support.harness.local_run import build_environment
 
 pytestmark = pytest.mark.torch
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.torch
 
 @pytest.mark.more
 def test_quickstart_without_cluster(tmp_path: Path) -> None:
-    quickstart = Quickstart(tmp_path, build_environment({"PIP_NO_INDEX": "1"}))
+    quickstart = Reader(QUICKSTART, tmp_path, build_environment({}))
     quickstart.run("local")
     assert {"config.json", "model.safetensors"} <= {path.name for path in (quickstart.directory / "model").iterdir()}
 

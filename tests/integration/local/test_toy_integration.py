@@ -1,4 +1,4 @@
-"""The integration of docs/guides/integrations.md, whose framework the runtime does not know."""
+"""The integration of docs/development/extending.md, whose framework the runtime does not know."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A toy framework, its integration and a script that uses them. docs/guides/integrations.md shows the first two."""
+"""A toy framework, its integration and a script that uses them. docs/development/extending.md shows the client."""
 
 import hashlib
 

@@ -164,7 +164,7 @@ def spec_errors(spec: dict[str, Any]) -> list[str]:
     return results
 
 
-DOCS = Path(__file__).parents[3] / "docs" / "reference" / "strategies.md"
+DOCS = Path(__file__).parents[3] / "docs" / "training" / "parallelism.md"
 YES, NO = "✓", "—"
 
 

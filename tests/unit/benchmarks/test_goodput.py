@@ -73,7 +73,7 @@ def test_targets_appear_with_their_jobs():
     assert list_values(results) == {}
     results["tuned-torchrun"] = build_job(useful=92)
     assert list_values(results) == pytest.approx({"lost_time_vs_torchrun": 0.5})
-    assert "| disttrain | 0 | 4 s | 0 s | 0 s | 4 s | 96.0 % | abc |" in report.format_losses(results)
+    assert "| disttrain | 0 | 4 s | 0 s | 0 s | 4 s | 96.0 % |" in report.format_losses(results)
 
 
 @pytest.mark.parametrize(("update", "share"), [(0.45, 1), (0.2, 0.8)], ids=["slower machine", "slower system"])

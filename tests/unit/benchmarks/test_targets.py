@@ -9,7 +9,7 @@ from benchmarks import targets
 
 @pytest.fixture(autouse=True)
 def copy_files(tmp_path, monkeypatch):
-    for name in ("TARGETS", "PAGE", "LEDGER"):
+    for name in ("TARGETS", "PAGE"):
         monkeypatch.setattr(targets, name, Path(shutil.copy(getattr(targets, name), tmp_path)))
 
 
@@ -21,7 +21,7 @@ def test_record_target_updates_results_and_page(value, target, met):
     targets.record_target("speed", value, target, ours="1 s", baseline="5 s", n=3)
     results = json.loads(targets.TARGETS.read_text())
     assert (results["other"]["met"], results["speed"]["met"]) == (True, met)
-    assert targets.format_table(results) in targets.LEDGER.read_text()
+    assert ("| `speed` |" in targets.PAGE.read_text()) != met
 
 
 def test_only_the_block_is_replaced():
@@ -31,9 +31,15 @@ def test_only_the_block_is_replaced():
     assert targets.PAGE.read_text() == text.format("new\n")
 
 
-def test_summary_names_the_measured_code():
-    targets.record_target("loop_step_time", 0.2, "<= 1", ours="1 s", baseline="5 s", n=3, commit="abc")
-    assert "| 1 s | 5 s | 0.20 | 3 | abc |" in targets.PAGE.read_text()
+def test_summary_names_the_command():
+    targets.record_target("loop_step_time", 0.2, "<= 1", ours="1 s", baseline="5 s", n=3, command="make bench")
+    assert "| 1 s | 5 s | 3 | `make bench` |" in targets.PAGE.read_text()
+
+
+def test_page_has_the_recorded_results():
+    page = targets.PAGE.read_text()
+    targets.write_tables(json.loads(targets.TARGETS.read_text()))
+    assert targets.PAGE.read_text() == page, "run `python -m benchmarks.targets`"
 
 
 def test_summary_omits_a_target_without_a_result():

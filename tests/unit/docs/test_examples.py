@@ -13,21 +13,21 @@ import pytest
 import typer
 import yaml
 
-from benchmarks.faults.comparison import format_table, parse_outcomes
+from benchmarks.faults.comparison import SYSTEM_LABELS, count_healed, format_table, parse_outcomes
 from disttrain.api.crd import structural
 from disttrain.api.spec import DistTrainJobSpec
 from disttrain.cli.main import app
 from support.cli import run_cli
-from support.documentation import DOCS, ROOT, list_code_blocks, read_quickstart_blocks
+from support.documentation import DOCS, QUICKSTART, README, ROOT, list_code_blocks, read_marked_blocks
 
 PAGES = [
-    ROOT / "README.md",
+    README,
     *sorted(
         path
         for path in DOCS.rglob("*.md")
         if path.parent.name != "design" and not path.read_text().startswith("<!-- Generated")
     ),
-    *sorted((ROOT / "examples").glob("*/README.md")),
+    *sorted((ROOT / "examples").rglob("README.md")),
 ]
 
 
@@ -56,11 +56,30 @@ def test_manifests_are_accepted(page: Path, capfd: pytest.CaptureFixture[str], t
         assert result.code == 0, result.err
 
 
+def test_partial_manifests_are_accepted(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> None:
+    """A block that begins with `spec:` shows some fields of a job, so the fields that it leaves out are added."""
+    blocks = [block for page in PAGES for block in list_code_blocks(page, "yaml") if block.startswith("spec:")]
+    assert len(blocks) > 10
+    for block in blocks:
+        spec = {"image": "example", "checkpoint": {"volume": {"size": "1Gi"}}} | yaml.safe_load(block)["spec"]
+        if "command" not in spec and "recovery" in spec:
+            spec["command"] = ["python", "train.py"]
+        elif "command" not in spec:
+            spec.setdefault("entrypoint", "task:build")
+        job = {"apiVersion": "disttrain.dev/v1alpha1", "kind": "DistTrainJob", "metadata": {"name": "a"}, "spec": spec}
+        (tmp_path / "job.yaml").write_text(yaml.safe_dump(job))
+        result = run_cli(["explain", "--offline", "-f", str(tmp_path / "job.yaml")], capfd)
+        assert result.code == 0, block + result.err
+
+
+def read_migration(kind: str) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the spec of another operator's job, and the spec that replaces it."""
+    blocks = read_marked_blocks(DOCS / "migrate.md")
+    return yaml.safe_load(blocks[kind])["spec"], yaml.safe_load(blocks[f"from-{kind}"])["spec"]
+
+
 def test_migrated_pytorchjob_is_equivalent() -> None:
-    page = DOCS / "migrate" / "pytorchjob.md"
-    (before,), (after,) = (
-        [job["spec"] for job in list_manifests(page, kind)] for kind in ("PyTorchJob", "DistTrainJob")
-    )
+    before, after = read_migration("pytorchjob")
     replicas = before["pytorchReplicaSpecs"]
     (container,) = replicas["Worker"]["template"]["spec"]["containers"]
     assert after["workers"] == sum(replica["replicas"] for replica in replicas.values())
@@ -70,8 +89,7 @@ def test_migrated_pytorchjob_is_equivalent() -> None:
 
 
 def test_migrated_trainjob_is_equivalent() -> None:
-    page = DOCS / "migrate" / "trainjob.md"
-    (before,), (after,) = ([job["spec"] for job in list_manifests(page, kind)] for kind in ("TrainJob", "DistTrainJob"))
+    before, after = read_migration("trainjob")
     renamed = {"numNodes": "workers", "numProcPerNode": "processesPerWorker", "resourcesPerNode": "resources"}
     assert {name: after[renamed.get(name, name)] for name in before["trainer"]} == before["trainer"]
 
@@ -104,20 +122,41 @@ def test_commands_use_existing_options() -> None:
 
 def test_readme_has_the_latest_results() -> None:
     targets = json.loads((ROOT / "benchmarks/results/targets.json").read_text())
-    for name in ("quiet_goodput", "script_time_to_loss"):
+    for name in ("loop_step_time", "lost_time_vs_torchrun"):
         cells = f"| {targets[name]['ours']} | {targets[name]['baseline']} |"
-        assert cells in (ROOT / "README.md").read_text(), f"copy the result of {name} into the README's table"
+        assert cells in README.read_text(), f"copy the result of {name} into the README's table"
 
 
 def test_readme_has_the_latest_comparison() -> None:
     outcomes = parse_outcomes((ROOT / "benchmarks/results/rivals.json").read_text())
-    assert format_table(outcomes) in (ROOT / "README.md").read_text()
+    text = README.read_text()
+    (table,) = re.findall(r"^\| Fault \|.*\n(?:\|.*\n)+", text, re.MULTILINE)
+    assert set(table.splitlines()) <= set(format_table(outcomes).splitlines())
+    claim = "disttrain healed {} in every trial, JobSet with torchrun healed {}, and JobSet with NVRx {}."
+    assert claim.format(*(count_healed(outcomes, system) for system in SYSTEM_LABELS)) in " ".join(text.split())
 
 
 def test_every_quickstart_command_is_tested() -> None:
-    """The local and the cluster test of the quickstart run these blocks."""
-    blocks = read_quickstart_blocks()
-    files, local = {"train.py", "requirements.txt"}, {"local", "local-dashboard"}
-    assert set(blocks) == files | local | {"run", "bucket", "kill", "dashboard", "download", "clean"}
-    commands = [block for block in list_code_blocks(DOCS / "quickstart.md", "sh") if block.startswith("disttrain")]
-    assert set(commands) <= set(blocks.values())
+    """The local, the cluster and the Helm test of the quickstart run these blocks."""
+    blocks = read_marked_blocks(QUICKSTART)
+    steps = {"images", "install", "apply", "kill", "status", "download", "dashboard", "clean"}
+    assert set(blocks) == steps | {"train.py", "job.yaml", "run", "bucket", "local", "local-dashboard"}
+    assert set(list_code_blocks(QUICKSTART, "sh")) <= set(blocks.values())
+
+
+def test_every_readme_command_is_tested() -> None:
+    """Make runs the first block, the quickstart has the next two, and a cluster test runs the last."""
+    quickstart = read_marked_blocks(QUICKSTART)
+    make, *others = list_code_blocks(README, "sh")
+    assert [line.partition("#")[0].strip() for line in make.splitlines()] == ["make demo", "make test"]
+    assert others == [quickstart["images"], quickstart["install"], read_marked_blocks(README)["recover"]]
+
+
+@pytest.mark.parametrize("page", [README, QUICKSTART], ids=lambda page: page.name)
+def test_job_uses_an_image_that_the_page_builds(page: Path) -> None:
+    """The tests run without Docker and kind, so these commands are only compared with the Dockerfile and the job."""
+    blocks = read_marked_blocks(page)
+    images = dict(re.findall(r"^docker build --target (\S+) -t (\S+)", blocks["images"], re.MULTILINE))
+    assert set(images) <= set(re.findall(r"^FROM \S+ AS (\S+)", (ROOT / "Dockerfile").read_text(), re.MULTILINE))
+    assert f"kind load docker-image {' '.join(images.values())}\n" in blocks["images"]
+    assert yaml.safe_load(blocks["job.yaml"])["spec"]["image"] == f"docker.io/{images['trainer']}"

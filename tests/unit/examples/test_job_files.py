@@ -12,7 +12,7 @@ import yaml
 
 from disttrain.api.job import DistTrainJob
 from disttrain.sdk.check import check
-from support.documentation import DOCS, list_code_blocks
+from support.documentation import DOCS, read_marked_blocks
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
@@ -31,7 +31,7 @@ def test_job_file_is_valid_and_entrypoint_exists(path: Path) -> None:
 
 
 def test_task_guide_matches_digits_example() -> None:
-    (guide_job,) = map(yaml.safe_load, list_code_blocks(DOCS / "guides" / "task.md", "yaml"))
+    guide_job = yaml.safe_load(read_marked_blocks(DOCS / "training" / "task.md")["task"])
     file = yaml.safe_load((EXAMPLES / "digits" / "job.yaml").read_text())
     assert {guide_job["spec"][key] == file["spec"][key] for key in ("image", "entrypoint", "workers")} == {True}
     tree = ast.parse((EXAMPLES / "digits" / "task.py").read_text())

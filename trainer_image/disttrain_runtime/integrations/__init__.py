@@ -4,5 +4,5 @@
 - `loops`, `protect`: do so for a script's own loop, unchanged or with an explicit call. Both build on `loop_common`.
 - `data_fingerprint`: tells the training calls of a script apart by their data.
 
-docs/guides/integrations.md shows how to add another framework.
+docs/development/extending.md shows how to add another framework.
 """

@@ -1,4 +1,4 @@
-"""Follow docs/strategies/adding-one.md in a copy of the tree, and run the tests that the page contains."""
+"""Add the methods of docs/development/extending.md to a copy of the tree, and run the tests that the page links to."""
 
 from __future__ import annotations
 
@@ -29,15 +29,17 @@ from disttrain_contract.strategy import (
 )
 from disttrain_runtime.errors import EntrypointError
 from disttrain_runtime.strategies import make_strategy
+from support.documentation import read_marked_blocks
 from support.tasks.basic import build
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
 
 ROOT = Path(__file__).parents[4]
-PAGE = ROOT / "docs" / "strategies" / "adding-one.md"
-MODULE, REGISTRY_LINE, TEST, LOCAL_MODULE, LOCAL_REGISTRY_LINE, LOCAL_TEST = re.findall(
-    r"^```python\n(.*?)^```$", PAGE.read_text(), re.MULTILINE | re.DOTALL
-)
+BLOCKS = read_marked_blocks(ROOT / "docs" / "development" / "extending.md")
+MODULE, LOCAL_MODULE = BLOCKS["one_message"], BLOCKS["midrange"]
+REGISTRY_LINE, LOCAL_REGISTRY_LINE = BLOCKS["registry"].splitlines(keepends=True)
+TEST = (ROOT / "tests/support/extensions/one_message_tests.py").read_text()
+LOCAL_TEST = (ROOT / "tests/support/extensions/midrange_tests.py").read_text()
 ONE_MESSAGE = Synchronization(method="oneMessage")
 
 

@@ -1,4 +1,4 @@
-"""The bytes that each strategy sends, as counted by the kernel, match the formulas in docs/strategies."""
+"""The bytes that each strategy sends, as counted by the kernel, match the formulas in docs/training."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`protect`: the public call that protects any training loop. See docs/guides/protect.md.
+"""`protect`: the public call that protects any training loop. See docs/scripts.md.
 
 It rewrites no code and reads no variables back into frames. The script names its state and the end of each step.
 

@@ -1,4 +1,4 @@
-"""The integration with the Hugging Face `Trainer`. See docs/guides/transformers.md.
+"""The integration with the Hugging Face `Trainer`. See docs/scripts.md.
 
 `install` wraps `Trainer.train`. In a job, each call then runs in a `TrainingSession`, with hooks that are set on the
 trainer object for the duration of the call. Outside a job nothing changes.
