@@ -7,11 +7,13 @@ import os
 import shutil
 import subprocess
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
 from typing import Any
 
+from benchmarks.checkout import build_environment
 from dev.overlays import NATIVE_LIBRARIES, ensure_overlay
 from disttrain_contract.verification import DEFAULT_FAULTS, PlannedFault
 
@@ -113,13 +115,23 @@ class RecipeError(Exception):
     """A recipe cannot be verified, for example because it fails without a fault."""
 
 
-def verify_recipe(recipe: Recipe, directory: Path) -> dict[str, Any]:
-    """Return the JSON report of `disttrain verify`, which keeps its logs in `directory`. Raises `RecipeError`."""
+def verify_recipe(
+    recipe: Recipe, directory: Path, options: Sequence[str] = ("--baseline",), checkout: Path | None = None
+) -> dict[str, Any]:
+    """Return the JSON report of `disttrain verify`. Raises `RecipeError`.
+
+    Args:
+        recipe: The recipe.
+        directory: Receives a copy of the recipes, and the logs.
+        options: The options that choose the faults.
+        checkout: The code to run instead of the installed disttrain.
+    """
     shutil.copytree(SCRIPTS, directory, dirs_exist_ok=True)
     overlay = ensure_overlay(recipe.overlay)
-    environment = os.environ | {
+    inherited = build_environment(checkout) if checkout else dict(os.environ)
+    environment = inherited | {
         "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], str(overlay / "bin")]),
-        "PYTHONPATH": os.pathsep.join(filter(None, [str(overlay), os.environ.get("PYTHONPATH")])),
+        "PYTHONPATH": os.pathsep.join(filter(None, [str(overlay), inherited.get("PYTHONPATH")])),
         "CUDA_VISIBLE_DEVICES": "",
         "HF_HUB_OFFLINE": "1",
     }
@@ -130,7 +142,7 @@ def verify_recipe(recipe: Recipe, directory: Path) -> dict[str, Any]:
     # The ranks of one worker share a fork server, so each run imports the libraries only once.
     command = [sys.executable, "-m", "disttrain.cli.main", "verify", "--local", "--processes-per-worker=2",
                f"--timeout={RUN_SECONDS}", "--output=json", *(f"--env={variable}" for variable in recipe.variables),
-               "--baseline", *recipe.options, "--", *recipe.program.split(), recipe.file]  # fmt: skip
+               *options, *recipe.options, "--", *recipe.program.split(), recipe.file]  # fmt: skip
     done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
     if not done.stdout:
         raise RecipeError(f"{recipe.name} cannot be verified:\n{done.stderr}")

@@ -1,4 +1,4 @@
-"""Compares jobs with torchrun: fixed scripts (`harm_findings`) and generated ones (`worse_than_torchrun`)."""
+"""Compares jobs with torchrun: fixed scripts without faults, generated scripts, and the compatibility recipes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import json
 from dataclasses import asdict
 
 from benchmarks.no_harm.compare import list_findings
-from benchmarks.no_harm.generated.measure import add_options, measure
+from benchmarks.no_harm.generated.measure import PARTS, add_options, measure
 from benchmarks.no_harm.jobs import PROGRAMS, run_pair
 from benchmarks.no_harm.shapes import SHAPES
 from benchmarks.report import RESULTS
@@ -18,18 +18,21 @@ from benchmarks.scripts.results import TargetResult, create_work_directory, reco
 def main() -> None:
     """Run the benchmark, and exit with an error if it has findings."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=("fixed", "generated"), help="run one of the two parts")
+    parser.add_argument(
+        "--only", nargs="+", choices=("fixed", *PARTS), default=("fixed", *PARTS), help="the parts to run"
+    )
     parser.add_argument("--programs", nargs="+", choices=PROGRAMS, default=PROGRAMS)
     parser.add_argument("--shapes", nargs="+", choices=SHAPES, default=SHAPES)
     add_options(parser)
     options = parser.parse_args()
-    if options.commit and options.only != "generated":
-        parser.error("--commit applies only to the generated scripts. Add --only generated.")
-    worse = 0 if options.only == "fixed" else measure(options)
-    if options.only != "generated":
+    if options.commit and "fixed" in options.only:
+        parser.error("--commit does not apply to the fixed scripts. Name the other parts with --only.")
+    parts = [part for part in options.only if part != "fixed"]
+    worse = measure(options, parts) if parts else 0
+    if "fixed" in options.only:
         _measure_fixed_scripts(options)
     if worse:
-        raise SystemExit(f"disttrain was worse than torchrun on {worse} of the generated scripts.")
+        raise SystemExit(f"disttrain was worse than torchrun, or stopped needlessly, on {worse} of the scripts.")
 
 
 def _measure_fixed_scripts(options: argparse.Namespace) -> None:

@@ -1,1 +1,1 @@
-"""`worse_than_torchrun`: generated scripts with ordinary habits, under torchrun and under disttrain."""
+"""Generated scripts with ordinary habits and state, under torchrun and under disttrain."""

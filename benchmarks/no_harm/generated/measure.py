@@ -1,120 +1,204 @@
-"""Runs a range of seeds for `make bench NAME=no-harm`, and collects the verdicts of each version of the code."""
+"""Measures `wrong_successes`, `worse_than_torchrun` and `needless_stops` for `make bench NAME=no-harm`.
+
+Each verdict is stored at once, so a measurement can be made in parts, and an interrupted one continues.
+"""
 
 from __future__ import annotations
 
 import argparse
-import hashlib
-import json
+import math
 import shutil
 import tempfile
+import time
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
-from typing import Any
 
-from benchmarks.no_harm.generated.judge import KINDS
-from benchmarks.no_harm.generated.product import export_product, name_version
-from benchmarks.no_harm.generated.recipes import draw_recipe
-from benchmarks.no_harm.generated.runner import SeedResult, run_seeds
-from benchmarks.no_harm.generated.source import render_script
-from benchmarks.targets import TARGETS, record_target
+from benchmarks.no_harm.generated import compatibility
+from benchmarks.no_harm.generated.judge import KINDS, WRONG_RESULTS
+from benchmarks.no_harm.generated.product import ensure_product, name_version
+from benchmarks.no_harm.generated.recipes import Recipe, draw_healthy_recipe, draw_recipe
+from benchmarks.no_harm.generated.runner import SeedResult, run_recipes
+from benchmarks.no_harm.generated.verdicts import FIRST_RECORDED_SEED, Verdict, VerdictStore, name_script
+from benchmarks.targets import record_target
 
-VERDICTS = TARGETS.with_name("no_harm_generated.json")
-"""The labels of each script, by version. A script's key has its digest, so a changed script runs again."""
-BASELINE = "baa05df8"
-FIRST_RECORDED_SEED, FULL_COUNT = 10_000, 100
-_LABELS = ("protected", "killed", "failed under torchrun", "restarted without a fault", "differed with a warning")
+PARTS = ("generated", "healthy", "recipes")
+BASELINE = "98ae67cc"
+FULL_COUNTS = {"generated": 150, "healthy": 30}
+NEEDLESS_STOP = "needless stop"
+_DRAW: dict[str, Callable[[int], Recipe]] = {"generated": draw_recipe, "healthy": draw_healthy_recipe}
+_FACTS = (
+    "interrupted",
+    "continued",
+    "started over",
+    "refused a size",
+    "restarted without a fault",
+    "failed as expected",
+    "differed as under torchrun",
+)
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
     """Add the options that `measure` reads."""
-    group = parser.add_argument_group("generated scripts")
+    group = parser.add_argument_group("generated scripts and recipes")
     group.add_argument("--first-seed", type=int, default=FIRST_RECORDED_SEED, help="seeds from 10000 on are recorded")
-    group.add_argument("--count", type=int, default=FULL_COUNT, help="the number of seeds")
-    group.add_argument("--jobs", type=int, default=4, help="the number of seeds that run at once")
+    group.add_argument("--count", type=int, help="the number of seeds; by default 150, or 30 healthy ones")
+    group.add_argument("--recipes", nargs="+", metavar="NAME", help="run only these compatibility recipes")
+    group.add_argument("--jobs", type=int, default=3, help="the number of scripts that run at once")
     group.add_argument("--commit", help="run the disttrain of this commit instead of the working tree's")
+    group.add_argument("--minutes", type=float, default=math.inf, help="begin no script after this time")
+    group.add_argument("--again", action="store_true", help="replace the verdicts that these scripts already have")
 
 
-def measure(options: argparse.Namespace) -> int:
-    """Run the seeds that have no verdict for this version yet, and return on how many of all it was worse."""
-    version = name_version(options.commit)
-    keys = {seed: _name_script(seed) for seed in range(options.first_seed, options.first_seed + options.count)}
-    known = _read_verdicts().get(version, {})
-    labels = {seed: known[key] for seed, key in keys.items() if key in known}
+def measure(options: argparse.Namespace, parts: Collection[str]) -> int:
+    """Run the scripts that have no verdict for this version yet, and return how many of all have a bad one."""
+    store = VerdictStore(name_version(options.commit), is_recorded=options.first_seed >= FIRST_RECORDED_SEED)
+    deadline = time.monotonic() + 60 * options.minutes
+    bad = 0
+    for part in parts:
+        if part == "recipes":
+            keys = options.recipes or compatibility.NAMES
+            missing = [key for key in keys if options.again or key not in store.read(part)]
+            for key, stop in compatibility.kill_recipes(missing, options.commit, deadline):
+                store.write(part, key, {"labels": [NEEDLESS_STOP] * bool(stop.detail), "restarts": [stop.restart]})
+        else:
+            recipes = _draw_recipes(part, options.first_seed, options.count or FULL_COUNTS[part])
+            keys = list(recipes)
+            missing = [key for key in keys if options.again or key not in store.read(part)]
+            _run_scripts([recipes[key] for key in missing], part, store, options, deadline)
+        verdicts = _select(store.read(part), keys)
+        print(f"{store.version} has {len(verdicts)} of {len(keys)} verdicts in the part {part!r}.")
+        print(*_summarize(part, verdicts), sep="\n")
+        bad += _count(verdicts, (*KINDS, NEEDLESS_STOP))
+    if store.is_recorded and store.version != BASELINE:
+        if "generated" in parts:
+            _record_harms(store, options.first_seed)
+        if set(parts) != {"generated"}:
+            _record_needless_stops(store, options.first_seed, compatibility.NAMES)
+    return bad
+
+
+def _draw_recipes(part: str, first_seed: int, count: int) -> dict[str, Recipe]:
+    return {name_script(recipe): recipe for recipe in map(_DRAW[part], range(first_seed, first_seed + count))}
+
+
+def _run_scripts(
+    recipes: list[Recipe], part: str, store: VerdictStore, options: argparse.Namespace, deadline: float
+) -> None:
+    if not recipes or time.monotonic() > deadline:
+        return
     folder = Path(tempfile.mkdtemp(prefix="disttrain-bench-"))
-    print(f"{version} has {len(labels)} of {len(keys)} verdicts. Runs that differ are kept in {folder}.", flush=True)
-    product = export_product(options.commit, folder / "product")
-    for result in run_seeds([seed for seed in keys if seed not in labels], product, folder, options.jobs):
-        seed = result.recipe.seed
-        labels[seed] = _list_labels(result)
-        print(_format_result(result), flush=True)
-        if not result.harms:
-            shutil.rmtree(folder / str(seed))
-        if seed >= FIRST_RECORDED_SEED:
-            verdicts = _read_verdicts()
-            verdicts.setdefault(version, {})[keys[seed]] = labels[seed]
-            VERDICTS.write_text(json.dumps(verdicts) + "\n")
-    if list(folder.iterdir()) == [product]:
-        shutil.rmtree(folder)
-    print(f"worse_than_torchrun: {_format_harms(labels.values())}. {_format_labels(labels.values())}")
-    if options.first_seed >= FIRST_RECORDED_SEED and options.count >= FULL_COUNT and version != BASELINE:
-        _record(version, labels)
-    else:
-        print("This was not a full run, so the target was not recorded.")
-    return _count_worse(labels.values())
+    print(f"Runs that differ, start over or refuse a size are kept in {folder}.", flush=True)
+    for result in run_recipes(recipes, ensure_product(options.commit), folder, options.jobs, deadline):
+        if part == "healthy" and result.has_succeeded and not result.is_interrupted:
+            raise RuntimeError(f"The script of seed {result.recipe.seed} was never killed. Correct the generator.")
+        labels = _list_labels(result, is_healthy=part == "healthy")
+        restarts = [restart.describe() for restart in result.restarts]
+        store.write(part, name_script(result.recipe), {"labels": labels, "restarts": restarts})
+        print(_format_result(result, labels), flush=True)
+        if set(labels) <= {"interrupted", "continued"}:
+            shutil.rmtree(folder / str(result.recipe.seed))
+    if not any(folder.iterdir()):
+        folder.rmdir()
 
 
-def _record(version: str, labels: dict[int, list[str]]) -> None:
-    stored = _read_verdicts().get(BASELINE, {})
-    baseline = [each for key, each in stored.items() if key == _name_script(int(key.split("-")[0]))]
+def _record_harms(store: VerdictStore, first_seed: int) -> None:
+    count = FULL_COUNTS["generated"]
+    verdicts = _select(store.read("generated"), _draw_recipes("generated", first_seed, count))
+    if len(verdicts) < count:
+        print(f"wrong_successes and worse_than_torchrun are recorded once {count} scripts have a verdict.")
+        return
+    baseline = _read_baseline("generated")
+    for target, kinds in (("wrong_successes", WRONG_RESULTS), ("worse_than_torchrun", KINDS)):
+        record_target(
+            target,
+            _count(verdicts, kinds),
+            "<= 0",
+            ours=_format_count(verdicts, kinds),
+            baseline=f"{_format_count(baseline, kinds)} at {BASELINE}" if baseline else "not measured",
+            n=count,
+            note=f"Seeds {first_seed} to {first_seed + count - 1}. {_format_facts(verdicts)}",
+            commit=store.version,
+            command=f"make bench NAME=no-harm OPTIONS='--only generated --first-seed {first_seed}'",
+        )
+
+
+def _record_needless_stops(store: VerdictStore, first_seed: int, names: Collection[str]) -> None:
+    count = FULL_COUNTS["healthy"]
+    scripts = _select(store.read("healthy"), _draw_recipes("healthy", first_seed, count))
+    recipes = _select(store.read("recipes"), names)
+    if len(scripts) < count or len(recipes) < len(names):
+        print(f"needless_stops is recorded once {count} healthy scripts and all {len(names)} recipes have a verdict.")
+        return
+    in_scripts, in_recipes = _count(scripts, [NEEDLESS_STOP]), _count(recipes, [NEEDLESS_STOP])
     record_target(
-        "worse_than_torchrun",
-        _count_worse(labels.values()),
+        "needless_stops",
+        in_scripts + in_recipes,
         "<= 0",
-        ours=_format_harms(labels.values()),
-        baseline=f"{_format_harms(baseline)} at {BASELINE}" if baseline else "not measured",
-        n=len(labels),
-        note=f"Seeds {min(labels)} to {max(labels)}. {_format_labels(labels.values())}",
-        commit=version,
-        command=f"make bench NAME=no-harm OPTIONS='--only generated --first-seed {min(labels)}'",
+        ours=f"{in_scripts} of {count} noisy scripts, and {in_recipes} of {len(names)} recipes",
+        baseline="the last snapshot",
+        n=count + len(names),
+        note=f"Seeds {first_seed} to {first_seed + count - 1}. Each job has one SIGKILL.",
+        commit=store.version,
+        command=f"make bench NAME=no-harm OPTIONS='--only healthy recipes --first-seed {first_seed}'",
     )
 
 
-def _name_script(seed: int) -> str:
-    return f"{seed}-{hashlib.sha256(render_script(draw_recipe(seed)).encode()).hexdigest()[:8]}"
+def _read_baseline(part: str) -> list[Verdict]:
+    stored = VerdictStore(BASELINE, is_recorded=True).read(part)
+    return _select(stored, [name_script(_DRAW[part](seed)) for seed in {int(key.split("-")[0]) for key in stored}])
 
 
-def _read_verdicts() -> Any:
-    return json.loads(VERDICTS.read_text()) if VERDICTS.exists() else {}
+def _select(stored: Mapping[str, Verdict], keys: Collection[str]) -> list[Verdict]:
+    return [stored[key] for key in keys if key in stored]
 
 
-def _list_labels(result: SeedResult) -> list[str]:
-    details = (
-        result.is_protected,
-        result.is_killed,
-        result.has_torchrun_failed,
-        result.restarts > 0 and not result.recipe.has_fault,
-        bool(result.harms) and not result.worse_kinds,
+def _list_labels(result: SeedResult, *, is_healthy: bool) -> list[str]:
+    has_started_over = any(restart.is_from_start for restart in result.restarts)
+    facts = (
+        result.is_interrupted,
+        bool(result.restarts) and not has_started_over,
+        has_started_over,
+        result.is_refused,
+        bool(result.restarts) and not result.recipe.has_fault,
+        not result.has_succeeded and not result.harms,
+        result.has_succeeded and result.differs_from_undisturbed and not result.harms,
     )
-    return [*result.worse_kinds, *(label for label, holds in zip(_LABELS, details, strict=True) if holds)]
+    labels = sorted({harm.kind for harm in result.harms})
+    if is_healthy and result.needless_stop:
+        labels.append(NEEDLESS_STOP)
+    return labels + [label for label, holds in zip(_FACTS, facts, strict=True) if holds]
 
 
-def _count_worse(scripts: Collection[list[str]]) -> int:
-    return sum(any(kind in labels for kind in KINDS) for labels in scripts)
+def _count(verdicts: Collection[Verdict], labels: Collection[str]) -> int:
+    return sum(any(label in verdict["labels"] for label in labels) for verdict in verdicts)
 
 
-def _format_result(result: SeedResult) -> str:
-    verdict = "WORSE" if result.worse_kinds else "ok"
-    details = ", ".join([*_list_labels(result), f"restarts: {result.restarts}", f"{result.seconds:.0f} s"])
-    harms = (f"\n    {harm.kind}: {harm.detail}{' (with a warning)' * harm.has_warning}" for harm in result.harms)
-    return f"{result.recipe.seed} {verdict}: {result.recipe.describe()} [{details}]{''.join(harms)}"
+def _summarize(part: str, verdicts: Collection[Verdict]) -> list[str]:
+    lines = []
+    if part != "generated":
+        lines.append(f"needless_stops: {_count(verdicts, [NEEDLESS_STOP])} of {len(verdicts)}")
+    if part != "recipes":
+        lines.append(f"wrong_successes: {_format_count(verdicts, WRONG_RESULTS)}")
+        lines.append(f"worse_than_torchrun: {_format_count(verdicts, KINDS)}. {_format_facts(verdicts)}")
+    return lines
 
 
-def _format_harms(scripts: Collection[list[str]]) -> str:
-    counts = Counter(label for labels in scripts for label in labels)
-    kinds = ", ".join(f"{kind}: {counts[kind]}" for kind in KINDS if counts[kind])
-    return f"{_count_worse(scripts)} of {len(scripts)}" + (f" ({kinds})" if kinds else "")
+def _format_result(result: SeedResult, labels: list[str]) -> str:
+    problems = [f"{harm.kind}: {harm.detail}" for harm in result.harms]
+    if NEEDLESS_STOP in labels:
+        problems.append(f"{NEEDLESS_STOP}: {result.needless_stop}")
+    facts = [label for label in labels if label in _FACTS] + [restart.describe() for restart in result.restarts]
+    details = ", ".join([*facts, f"{result.cpu_seconds:.0f} CPU s"])
+    heading = f"{result.recipe.seed} {'WORSE' if problems else 'ok'}: {result.recipe.describe()} [{details}]"
+    return "\n    ".join([heading, *problems])
 
 
-def _format_labels(scripts: Collection[list[str]]) -> str:
-    return ", ".join(f"{sum(label in labels for labels in scripts)} {label}" for label in _LABELS) + "."
+def _format_count(verdicts: Collection[Verdict], kinds: Collection[str]) -> str:
+    counts = Counter(label for verdict in verdicts for label in verdict["labels"])
+    details = ", ".join(f"{kind}: {counts[kind]}" for kind in kinds if counts[kind])
+    return f"{_count(verdicts, kinds)} of {len(verdicts)}" + (f" ({details})" if details else "")
+
+
+def _format_facts(verdicts: Collection[Verdict]) -> str:
+    return ", ".join(f"{_count(verdicts, [label])} {label}" for label in _FACTS) + "."

@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 
 RECORDS = Path(__file__).with_name("events")
+SIGNAL_SECONDS = 1.5
 
 
 def claim_event(name: str) -> bool:
@@ -49,6 +50,13 @@ def deliver_message(delays: list[float]) -> None:
         claim_event(f"message-{number}")
 
 
+def wait_for_stop() -> None:
+    """Wait until the runner, which watches the events, has signalled the launcher, and the signal has had time."""
+    while not (RECORDS / "signalled").exists():
+        time.sleep(0.05)
+    time.sleep(SIGNAL_SECONDS)
+
+
 def main(action: str, name: str) -> None:
     """Carry out one action."""
     if action == "receive":
@@ -57,6 +65,8 @@ def main(action: str, name: str) -> None:
         return
     elif action == "kill":
         os.kill(os.getppid(), signal.SIGKILL)
+    elif action == "stop":
+        wait_for_stop()
     elif action == "touch":
         Path(name).touch()
     else:

@@ -10,12 +10,14 @@ import hashlib
 import re
 import shutil
 import subprocess
+import tempfile
 from pathlib import Path
 
 from benchmarks.checkout import export_commit
 from benchmarks.no_harm.generated.recipes import TIME_SCALE
 from dev.access import REPOSITORY
 
+CACHE = REPOSITORY / "build/no-harm"
 ROOTS = ("operator", "trainer_image")
 LIMITS = {
     "trainer_image/disttrain_runtime/agent/watchdog/detection.py": "WARNING_SECONDS, HANG_SECONDS, BUSY_SECONDS",
@@ -25,17 +27,26 @@ LIMITS = {
 """The assignments to scale. Limits on starts and heartbeats stay, because imports and the scheduler are no faster."""
 
 
-def export_product(commit: str | None, folder: Path) -> Path:
-    """Write the code of a commit, or of the working tree, into a new folder with scaled limits, and return it."""
+def ensure_product(commit: str | None, *, is_scaled: bool = True) -> Path:
+    """Return a copy of the code of a commit or of the working tree. Later runs of that version use it again."""
+    folder = CACHE / f"{name_version(commit)}-{'scaled' if is_scaled else 'unchanged'}"
+    if not folder.exists():
+        CACHE.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=CACHE) as partial:
+            export_product(commit, Path(partial) / "product", is_scaled=is_scaled).rename(folder)
+    return folder
+
+
+def export_product(commit: str | None, folder: Path, *, is_scaled: bool = True) -> Path:
+    """Write the code of a commit, or of the working tree, into a new folder, and return it."""
     if commit is None:
         for root in ROOTS:
             shutil.copytree(REPOSITORY / root, folder / root, ignore=shutil.ignore_patterns("__pycache__"))
     else:
         export_commit(commit, folder)
-    for name, constants in LIMITS.items():
-        earlier = (folder / name).with_name("scripts.py")  # Until 0.5, scripts had limits of their own.
-        file = earlier if earlier.exists() else folder / name
-        file.write_text(scale_constants(file.read_text(), constants))
+    if is_scaled:
+        for name, constants in LIMITS.items():
+            (folder / name).write_text(scale_constants((folder / name).read_text(), constants))
     for root in ROOTS:
         compileall.compile_dir(folder / root, quiet=1)
     return folder

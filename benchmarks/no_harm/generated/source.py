@@ -10,6 +10,7 @@ from pathlib import Path
 import jinja2
 
 from benchmarks.no_harm.generated.recipes import EPOCH_STEPS, FRAMEWORKS, HABITS, STEPS, Recipe
+from benchmarks.no_harm.generated.states import KINDS
 
 
 @cache
@@ -23,7 +24,11 @@ def _load_template() -> jinja2.Template:
 def render_script(recipe: Recipe) -> str:
     """Return the source of the training script."""
     return _load_template().render(
-        **asdict(recipe),
+        **asdict(recipe) | {"states": recipe.states},
+        kinds=KINDS,
+        variables=[state for state in recipe.states if "$" in KINDS[state.kind].create],
+        readings=[state for state in recipe.states if KINDS[state.kind].read],
+        imports=sorted({module for state in recipe.states for module in KINDS[state.kind].imports}),
         **{habit: recipe.habits.get(habit, "") for habit in HABITS},
         description=recipe.describe(),
         is_framework=recipe.client in FRAMEWORKS,

@@ -1,4 +1,4 @@
-"""Generated scripts of `make bench NAME=no-harm` on which baa05df8 was worse than torchrun."""
+"""Generated scripts of `make bench NAME=no-harm` with habits that a recovery can harm."""
 
 import pickle
 import subprocess
@@ -14,16 +14,17 @@ pytestmark = pytest.mark.torch
 
 RUN_SEED = """
 import pathlib, pickle, sys
-from benchmarks.no_harm.generated.runner import run_seeds
+from benchmarks.no_harm.generated.recipes import draw_recipe
+from benchmarks.no_harm.generated.runner import run_recipes
 
 product, folder = map(pathlib.Path, sys.argv[2:])
-(result,) = run_seeds([int(sys.argv[1])], product, folder, jobs=1)
+(result,) = run_recipes([draw_recipe(int(sys.argv[1]))], product, folder, jobs=1)
 (folder / "result.pickle").write_bytes(pickle.dumps(result))
 """
 HABITS = {
-    3: {"trigger": "requeue", "saves": "best", "sweep": "unfinished", "resume": "atomic"},
-    8: {"shared": "table", "log": "a", "saves": "renamed-best"},
-    241: {"folder": "fresh", "wait": "once"},
+    305: {"shared": "sibling", "trigger": "requeue", "saves": "best", "resume": "direct"},
+    778: {"shared": "table", "saves": "best", "sweep": "all"},
+    440: {"folder": "fresh", "log": "a", "wait": "once"},
 }
 
 
@@ -40,6 +41,6 @@ def test_script_is_not_worse_than_under_torchrun(seed: int, product: Path, tmp_p
     result = pickle.loads((tmp_path / "result.pickle").read_bytes())
     print((tmp_path / f"{seed}/disttrain/log").read_text())
     assert result.recipe.habits == HABITS[seed], "the generator has changed, so choose a seed with these habits"
-    assert result.is_protected and not result.has_torchrun_failed
-    assert not result.worse_kinds, result.harms
+    assert result.has_succeeded and not result.harms, result.harms
     assert bool(result.restarts) == result.recipe.has_fault
+    assert not any(restart.is_from_start for restart in result.restarts)

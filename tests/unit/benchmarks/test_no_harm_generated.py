@@ -2,82 +2,143 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.no_harm.generated.judge import RunRecord, list_harms
+from benchmarks.no_harm.generated import verdicts
+from benchmarks.no_harm.generated.compatibility import judge_kill
+from benchmarks.no_harm.generated.judge import Restart, RunRecord, find_needless_stop, list_harms, parse_restarts
 from benchmarks.no_harm.generated.product import LIMITS, scale_constants
-from benchmarks.no_harm.generated.recipes import HABITS, draw_recipe
+from benchmarks.no_harm.generated.recipes import HABITS, SIZINGS, UNEVEN, draw_healthy_recipe, draw_recipe
 from benchmarks.no_harm.generated.source import render_script
+from benchmarks.no_harm.generated.states import KINDS, PLACES
 from dev.access import REPOSITORY
 
 LOG = "run_dir/train.log"
-GOOD = RunRecord(has_succeeded=True, weights=["a"], files={LOG: frozenset({"1", "2"})})
+GOOD = RunRecord(has_succeeded=True, weights=[[1.0, 2.0]], files={LOG: frozenset({"1", "2"})})
 FAILED = RunRecord(has_succeeded=False)
-INEXACT = {"conditions": [{"type": "RecoveryExact", "status": "False"}]}
 
 
-def judge(ours, torchrun=GOOD, undisturbed=GOOD):
-    return [(harm.kind, harm.has_warning) for harm in list_harms(ours, torchrun, undisturbed)]
+def judge(ours, torchrun=GOOD, undisturbed=(GOOD,), rounding=0):
+    return [harm.kind for harm in list_harms(ours, torchrun, undisturbed, rounding)]
+
+
+def shift(distance):
+    return replace(GOOD, weights=[[1.0 + distance, 2.0]])
 
 
 def test_failure_counts_only_if_torchrun_succeeds():
-    assert judge(replace(FAILED, status=INEXACT)) == [("failed", False)]
+    assert judge(FAILED) == ["failed"]
     assert judge(FAILED, FAILED) == []
 
 
+def test_job_may_fail_only_if_its_last_model_has_diverged():
+    last, first = replace(GOOD, weights=[[1.0], []]), replace(GOOD, weights=[[], [1.0]])
+    assert judge(FAILED, last, [last]) == judge(last, last, [last]) == []
+    assert judge(FAILED, first, [first]) == ["failed"]
+
+
+def test_broken_script_must_fail():
+    assert judge(FAILED, FAILED, [FAILED]) == []
+    assert judge(replace(FAILED, has_hung=True), FAILED, [FAILED]) == ["hung"]
+    assert judge(GOOD, FAILED, [FAILED]) == ["hidden failure"]
+
+
 @pytest.mark.parametrize("torchrun", [GOOD, FAILED])
-def test_no_warning_excuses_lost_rows_of_others(torchrun):
+def test_rows_of_others_must_stay(torchrun):
     files = {**GOOD.files, "scores.csv": frozenset({"other-1,1.0"})}
-    ours = replace(GOOD, files=files, foreign_rows=frozenset({"other-1"}), status=INEXACT)
+    ours = replace(GOOD, files=files, foreign_rows=frozenset({"other-1"}))
     assert judge(ours, torchrun) == []
-    assert judge(replace(ours, foreign_rows=frozenset({"other-1", "other-2"})), torchrun) == [("destroyed", False)]
+    assert judge(replace(ours, foreign_rows=frozenset({"other-1", "other-2"})), torchrun) == ["destroyed"]
 
 
 @pytest.mark.parametrize("torchrun", [GOOD, FAILED])
-@pytest.mark.parametrize("weights", [["b"], []])
-def test_other_weights_need_a_warning(torchrun, weights):
-    assert judge(replace(GOOD, weights=weights), torchrun) == [("other weights", False)]
-    assert judge(replace(GOOD, weights=weights, status=INEXACT), torchrun) == [("other weights", True)]
+@pytest.mark.parametrize("weights", [[[1.0 + 1e-7, 2.0]], [[1.0]], [[]], []])
+def test_exact_script_needs_equal_weights(torchrun, weights):
+    assert judge(replace(GOOD, weights=weights), torchrun) == ["other weights"]
+
+
+def test_weights_may_differ_by_what_noise_and_rounding_explain():
+    noisy = [shift(-0.01), shift(0.01)]
+    assert judge(shift(0.03), noisy[0], noisy) == judge(shift(1e-5), rounding=1e-4) == []
+    assert judge(shift(0.05), noisy[0], noisy) == judge(shift(1e-3), rounding=1e-4) == ["other weights"]
 
 
 def test_results_of_both_references_are_right():
-    restarted = replace(GOOD, weights=["b"], files={LOG: frozenset({"2", "3"}), "extra": frozenset()})
+    restarted = replace(shift(1), files={LOG: frozenset({"2", "3"}), "extra": frozenset()})
     assert judge(GOOD, restarted) == judge(restarted, restarted) == []
 
 
 @pytest.mark.parametrize(("messages", "is_worse"), [(9, True), (10, False), (23, False), (24, True)])
 def test_queue_may_lose_as_many_messages_as_under_torchrun(messages, is_worse):
-    ours, torchrun = replace(GOOD, weights=["c"], messages=messages), replace(GOOD, weights=["b"], messages=10)
-    assert bool(judge(ours, torchrun, replace(GOOD, messages=24))) == is_worse
+    ours, torchrun = replace(shift(1), messages=messages), replace(shift(2), messages=10)
+    assert bool(judge(ours, torchrun, [replace(GOOD, messages=24)])) == is_worse
 
 
 @pytest.mark.parametrize("files", [{}, {LOG: frozenset({"2"})}])
-@pytest.mark.parametrize(
-    ("status", "has_warning"),
-    [
-        ({}, False),
-        (INEXACT, True),
-        ({"warnings": [{"message": "the set-up has emptied /work/run_dir/train.log."}]}, True),
-        ({"recovery": {"checks": {"unchecked": ["the files in run_dir/"]}}}, True),
-        ({"warnings": [{"message": "the set-up has emptied run_dir/pretrain.log"}]}, False),
-        ({"recovery": {"last": {"traceback": "open('train.log')"}}}, False),
-    ],
-)
-def test_less_output_needs_a_note(files, status, has_warning):
-    assert judge(replace(GOOD, files=files, status=status)) == [("less output", has_warning)]
+def test_missing_files_and_rows_count(files):
+    assert judge(replace(GOOD, files=files)) == ["less output"]
 
 
 def test_rotation_may_shift_twice():
     reference = replace(GOOD, files={"backup-1.pt": frozenset("a")})
-    assert judge(replace(GOOD, files={"backup-1.pt": frozenset("b")}), reference, reference) == []
+    assert judge(replace(GOOD, files={"backup-1.pt": frozenset("b")}), reference, [reference]) == []
 
 
-def test_scripts_compile_and_cover_all_habits():
+def test_restarts_are_read_from_the_output_of_rank_zero():
+    lines = ["start 0", "step 0 1 14", "step 1 1 15", "start 1", "start 0", "start 0", "step 0 1 13", "step 0 1 14"]
+    log = "".join(f"[rank] trace: {line}\n" for line in [*lines, "start 0", "step 0 0 1"])
+    restarts = parse_restarts(log)
+    assert [restart.describe() for restart in restarts] == ["1:14->1:12", "1:14->0:0"]
+    assert [restart.is_from_start for restart in restarts] == [False, True]
+    assert not Restart((0, 24), (1, 0)).is_from_start
+
+
+@pytest.mark.parametrize(
+    ("continued", "is_needless"),
+    [([(1, 12)], False), ([(1, 12), (1, 9)], False), ([(1, 12), (1, 6)], True), ([(1, 0)], True), ([(0, 20)], True)],
+)
+def test_healthy_job_continues_from_a_recent_snapshot(continued, is_needless):
+    ours = replace(GOOD, restarts=[Restart((1, 14), moment) for moment in continued])
+    assert bool(find_needless_stop(ours, snapshot_steps=3)) == is_needless
+    assert find_needless_stop(replace(ours, has_succeeded=False), snapshot_steps=3)
+
+
+@pytest.mark.parametrize(
+    ("change", "is_needless"),
+    [({}, False), ({"verdict": "Failed"}, True), ({"method": "Checkpoint"}, True), ({"lostSteps": 5}, True)],
+)
+def test_recipe_continues_from_its_snapshot(change, is_needless):
+    row = {"afterStep": 10, "lostSteps": 3, "method": "Memory", "verdict": "Identical", "detail": "a cause"}
+    assert bool(judge_kill(row | change).detail) == is_needless
+
+
+def test_recipes_cover_everything_and_compile():
     seen = set()
-    for seed in range(200):
+    for seed in range(1000):
         recipe = draw_recipe(seed)
-        assert recipe == draw_recipe(seed) and 2 <= len(recipe.habits) <= 4
-        compile(render_script(recipe), "train.py", "exec")
-        seen.update(recipe.habits.items())
-    assert seen == {(habit, variant) for habit, variants in HABITS.items() for variant in variants}
+        traits = {*recipe.habits.items(), recipe.uneven, (recipe.client, recipe.sizing)}
+        traits |= {trait for state in recipe.states for trait in (state.kind, state.place)}
+        if traits - seen:
+            assert recipe == draw_recipe(seed)
+            compile(render_script(recipe), "train.py", "exec")
+        seen |= traits
+    for table in (HABITS, SIZINGS):
+        assert seen >= {(name, variant) for name, variants in table.items() for variant in variants}
+    assert seen >= {*KINDS, *PLACES, *UNEVEN}
+
+
+def test_healthy_script_cannot_start_over_unnoticed():
+    for recipe in map(draw_healthy_recipe, range(100)):
+        assert recipe.noise and recipe.client != "plain" and recipe.fault.action == "kill"
+        restart = Restart((recipe.fault.trial, recipe.fault.step - 1), (recipe.fault.trial, 0))
+        assert find_needless_stop(replace(GOOD, restarts=[restart]), recipe.snapshot_steps)
+
+
+def test_verdicts_accumulate_for_each_version(tmp_path, monkeypatch):
+    monkeypatch.setattr(verdicts, "RECORDED", tmp_path / "verdicts.json")
+    verdict = {"labels": ["continued"], "restarts": ["0:14->0:12"]}
+    for version, key in (("a", "1"), ("b", "1"), ("a", "2")):
+        verdicts.VerdictStore(version, is_recorded=True).write("healthy", key, verdict)
+    assert verdicts.VerdictStore("a", is_recorded=True).read("healthy") == {"1": verdict, "2": verdict}
+    assert verdicts.VerdictStore("a", is_recorded=True).read("generated") == {}
 
 
 def test_limits_are_scaled():
