@@ -11,6 +11,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import json
+import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 
@@ -162,6 +163,8 @@ class CallRecord:
     is_finished: bool = False
     is_exhausted: bool = False
     """Whether a loop has finished by reaching its end, so that a longer one can continue from its result."""
+    world_size: int = 0
+    """The number of ranks, from which a script may derive its settings. It is 0 in a record of 0.6.0 or earlier."""
 
 
 def hash_description(description: object) -> str:
@@ -184,6 +187,37 @@ def flatten_settings(settings: Mapping[str, object], prefix: str = "") -> dict[s
 def list_changed_settings(old: CallIdentity, new: CallIdentity) -> list[str]:
     """Return the names of the settings that differ."""
     return _list_differences(old.settings, new.settings)
+
+
+def follows_size(old: float, new: float, ratio: float) -> bool:
+    """Return whether a setting has changed with the ratio of two sizes, with its root or with their inverses."""
+    is_count = float(old).is_integer() and float(new).is_integer()
+    for factor in (ratio, 1 / ratio):
+        if is_count and abs(old * factor - new) < max(factor, 1):  # The script has rounded one of them.
+            return True
+        if math.isclose(old * factor, new) or math.isclose(old * math.sqrt(factor), new):
+            return True
+    return False
+
+
+def list_edited_settings(record: CallRecord, call: CallRecord) -> list[str]:
+    """Return the settings that differ, other than the ones that follow from another number of ranks."""
+    names = list_changed_settings(record.identity, call.identity)
+    if not _is_resized(record, call):
+        return names
+
+    def is_derived(name: str) -> bool:
+        try:
+            old, new = (float(each.identity.settings[name]) for each in (record, call))
+        except (KeyError, ValueError):
+            return False
+        return follows_size(old, new, record.world_size / call.world_size)
+
+    return [name for name in names if not is_derived(name)]
+
+
+def _is_resized(record: CallRecord, call: CallRecord) -> bool:
+    return bool(record.world_size and call.world_size) and record.world_size != call.world_size
 
 
 def _list_differences(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
@@ -292,6 +326,10 @@ def _rate_framework_call(record: CallRecord, call: CallRecord, *, allow_changes:
         if old.settings == new.settings:
             return 3
         if record.job_uid == call.job_uid:  # The same code has generated another value, such as the name of the run.
+            return 2
+    if is_same_program and _is_resized(record, call):  # Any setting may follow from the number of ranks.
+        is_same_result = record.program == call.program and old.output_dir == new.output_dir
+        if not record.is_finished or (is_same_result and not list_edited_settings(record, call)):
             return 2
     return 1 if allow_changes and record.job_uid != call.job_uid else 0
 

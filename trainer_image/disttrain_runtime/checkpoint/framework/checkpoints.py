@@ -30,6 +30,7 @@ from disttrain_runtime.checkpoint.framework.calls import (
     hash_description,
     hash_without_times,
     list_changed_settings,
+    list_edited_settings,
     rate_match,
 )
 from disttrain_runtime.checkpoint.framework.files import (
@@ -98,6 +99,7 @@ class FrameworkCheckpoints(CheckpointManager):
                 program=hash_description(arguments),
                 program_without_times=hash_without_times(arguments),
                 job_uid=self._store.holder.job_uid,
+                world_size=self._config.rank_info.world_size,
             )
         )
         self._reset_call()
@@ -296,7 +298,7 @@ class FrameworkCheckpoints(CheckpointManager):
     def _make_starting_point(self, volume: Volume, found: VerifiedCheckpoint) -> StartingPoint:
         record = parse_call_record(found)
         call = self._calls[-1]
-        changed = list_changed_settings(record.identity, call.identity)
+        changed = list_edited_settings(record, call)
         # The length of a loop is known only when it runs.
         may_be_longer = record.is_exhausted and rate_match(record, call, allow_changes=self._allows_changes) < 4
         self._exhausted_step = found.manifest.step if record.is_exhausted else -1
