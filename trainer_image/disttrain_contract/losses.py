@@ -10,9 +10,9 @@ from __future__ import annotations
 import math
 import statistics
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from disttrain_contract.compat import IntEnum
+from disttrain_contract.compat import IntEnum, StrEnum
 
 MIN_EQUAL_STEPS = 2
 """How many repeated steps confirm a recovery. The first loss does not depend on the state of the optimizer."""
@@ -50,6 +50,14 @@ class Precision(IntEnum):
     """All operations use float32 or float64."""
     REDUCED = 2
     """Some may use bfloat16, float16 or TF32."""
+
+
+class Quantity(StrEnum):
+    """The kind of value in which a repeated step differs."""
+
+    LOSS = "Loss"
+    RATE = "LearningRate"
+    UPDATE = "Update"
 
 
 TOLERANCES = {Precision.DETERMINISTIC: 1e-6, Precision.FULL: 1e-6, Precision.REDUCED: 1e-2}
@@ -104,6 +112,7 @@ class Difference:
     step: int
     value: str
     size: float
+    quantity: Quantity = Quantity.LOSS
 
     def describe(self, rank: int) -> str:
         """Return a clause with the step, the rank and the size of the difference."""
@@ -227,11 +236,12 @@ class StepComparison:
         rows = [row for row in _zip_samples(self._restored, earlier.weights, repeated.weights) if math.isfinite(row[1])]
         if all(before == now for _, before, now in rows):
             return
-        moved = [(before - start, now - start) for start, before, now in rows if not start == before == now]
+        moved = _list_movements(rows)
         # Adam turns the noise in a gradient that should be zero into a full update, so some weights always differ.
         size = statistics.median_low(_measure_element(a, b) for a, b in moved)
         has_moved = any(now for _, now in moved)
-        found = Difference(repeated.step, f"{'another' if has_moved else 'no'} update of the weights", size)
+        value = f"{'another' if has_moved else 'no'} update of the weights"
+        found = Difference(repeated.step, value, size, Quantity.UPDATE)
         explained = _NOISE_FACTOR * self._noise
         is_enough = len(moved) >= min(_MIN_MOVED, len(rows))
         self._judge(found, size, explained, _clamp(explained, *_UPDATE_TOLERANCES) if is_enough else math.inf)
@@ -255,12 +265,37 @@ class StepComparison:
         tolerance = max(_RATE_TOLERANCE, self._largest * _MAX_GROWTH, self._noise * _NOISE_FACTOR)
         for before, now in zip(earlier.rates, repeated.rates, strict=True):
             if not _is_same(before, now):
-                found = _build_difference(repeated.step, "learning rate", before, now)
+                found = replace(_build_difference(repeated.step, "learning rate", before, now), quantity=Quantity.RATE)
                 self._judge(found, found.size, _RATE_TOLERANCE, tolerance)
 
     def _find_scale(self, step: int, index: int) -> float:
         nearby = (self._earlier.get(other) for other in range(step - _SCALE_STEPS, step + _SCALE_STEPS + 1))
         return _find_largest([each.losses[index] for each in nearby if each and len(each.losses) >= -index])
+
+
+def measure_gap(quantity: Quantity, first: StepOutcome, second: StepOutcome, restored: Sample) -> float | None:
+    """Return the relative difference between two attempts at a step, or None if they lack that quantity.
+
+    Args:
+        quantity: The values to compare.
+        first: The earlier attempt.
+        second: The later one.
+        restored: The weights from which the movement of both is measured.
+    """
+    if quantity is Quantity.UPDATE:
+        rows = [row for row in _zip_samples(restored, first.weights, second.weights) if math.isfinite(row[1])]
+        if not rows:
+            return None
+        return statistics.median_low([_measure_element(a, b) for a, b in _list_movements(rows)] or [0.0])
+    pairs = zip(first.rates, second.rates, strict=False)
+    if quantity is Quantity.LOSS:
+        pairs = zip(reversed(first.losses), reversed(second.losses), strict=False)
+    return max((0.0 if _is_same(a, b) else _measure_element(a, b) for a, b in pairs), default=None)
+
+
+def _list_movements(rows: Iterable[Sequence[float]]) -> list[tuple[float, float]]:
+    """Return how far each weight has moved in both attempts, given its restored value and its two later ones."""
+    return [(before - start, now - start) for start, before, now in rows if not start == before == now]
 
 
 def _has_transient_fault(earlier: StepOutcome, repeated: StepOutcome) -> bool:

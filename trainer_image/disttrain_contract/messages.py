@@ -20,6 +20,7 @@ from disttrain_contract.compat import StrEnum
 from disttrain_contract.decode import build, parse_object
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.preflight import MAX_ROUNDS, PreflightReport, PreflightRequest
+from disttrain_contract.rollback import IncompleteState, Repetition, RestoreRules
 from disttrain_contract.stall import PauseDiagnostics, Stall
 from disttrain_contract.step_times import MAX_SHOWN_RANKS, RankTimes, StepTimes, Straggler
 
@@ -388,6 +389,8 @@ class Instrumentation:
     """Whether the ranks wait for a new group with `spec.workers`, because they would begin a training without it."""
     not_recoverable: tuple[str, ...] | None = None
     """What a recovery would not restore, each with its fix, or None until the ranks have tested their state."""
+    is_incomplete: bool = False
+    """Whether `not_recoverable` has a loss with which the job would not continue from its newest state."""
     is_unprotected: bool = False
     """Whether the program has trained outside any protected loop since the last such loop began."""
     restart_obstacle: str = ""
@@ -449,6 +452,10 @@ class Failure:
     """Set if the rank was fenced: the newer incarnation of this job that owns the checkpoint volume."""
     has_lost_position: bool = False
     """Whether the state is intact, but a script's loop cannot return to the position at which it was saved."""
+    incomplete: IncompleteState | None = None
+    """Set if training must not continue from the restored state."""
+    repetition: Repetition | None = None
+    """Set if the ranks have ended in order to repeat their steps a second time."""
     is_oom_kill: bool = False
     """Whether the kernel killed a process for lack of memory. A full GPU has the same failure class."""
     is_inconclusive: bool = False
@@ -648,6 +655,7 @@ class Membership:
     """Whether the snapshot has been given up, so that it is dropped from memory and skipped on the volume."""
     uses_plain_resume: bool = False
     """Whether the ranks leave resuming to the framework or the script, or else start the interrupted epoch again."""
+    rules: RestoreRules = field(default_factory=RestoreRules)
     skips_restore: bool = False
     """Whether the ranks run without the feature `recovery`, and so start as they would under torchrun."""
     damaged_step: int = 0

@@ -16,8 +16,10 @@ from pathlib import Path
 
 from disttrain_contract import env as contract
 from disttrain_contract.combinations import world_size_errors
+from disttrain_contract.decode import build, parse_object
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, ResumePolicy, RunConfig, run_from_json
 from disttrain_contract.remote import SCHEMES, URL_PATTERN
+from disttrain_contract.rollback import RestoreRules
 from disttrain_contract.strategy import StrategyConfig, strategy_from_json
 from disttrain_runtime.errors import EntrypointError
 from disttrain_runtime.run_record import RunRecord, build_record
@@ -59,6 +61,8 @@ class JobIdentity:
     """See `Membership.rejects_snapshot`."""
     uses_plain_resume: bool = False
     """See `Membership.uses_plain_resume`."""
+    rules: RestoreRules = field(default_factory=RestoreRules)
+    """See `Membership.rules`."""
     damaged_step: int = 0
     """See `Membership.damaged_step`."""
     desired_workers: int = 0
@@ -104,6 +108,7 @@ def from_env(env: Mapping[str, str]) -> WorkerConfig:
             incarnation=int(env.get(contract.INCARNATION, "1")),
             rejects_snapshot=env.get(contract.REJECTS_SNAPSHOT) == "1",
             uses_plain_resume=env.get(contract.PLAIN_RESUME) == "1",
+            rules=build(RestoreRules, parse_object(env.get(contract.RESTORE_RULES, "{}"))),
             damaged_step=int(env.get(contract.DAMAGED_STEP, "0")),
             desired_workers=int(env.get(contract.DESIRED_WORKERS, "0")),
             allows_batch_change=env.get(contract.ALLOWS_BATCH_CHANGE) == "1",

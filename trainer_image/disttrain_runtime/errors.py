@@ -14,6 +14,7 @@ from typing import ClassVar
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import MAX_TRACEBACK
+from disttrain_contract.rollback import IncompleteState, Repetition
 from disttrain_runtime.system.gpu_errors import GpuError, find_gpu_error
 from disttrain_runtime.system.outages import classify_external_error, find_external_cause
 from disttrain_runtime.system.wording import choose_wording
@@ -155,11 +156,30 @@ class StateMismatchError(RecoveryError):
     """After a load or a transfer, the live weights or optimizer state differ from their record."""
 
 
+class IncompleteStateError(RecoveryError):
+    """Training would compute something else from the restored state, so the next start takes an earlier one."""
+
+    def __init__(self, restored_step: int, state: IncompleteState) -> None:
+        super().__init__(f"the state of step {restored_step} is incomplete, because it lacks {state.cause}")
+        self.state = state
+
+
+class StepsDifferError(RecoveryError):
+    """Repeated steps differ for no known reason, so the next start repeats them once more."""
+
+    def __init__(self, repetition: Repetition) -> None:
+        super().__init__(f"{repetition.description}. A second repetition will show whether that is noise")
+        self.repetition = repetition
+
+
 class PositionError(RecoveryError):
-    """A script's own loop cannot reach or verify the position of its state, so the next start does without it."""
+    """A script's own loop cannot reach or verify the position of its state, which is therefore incomplete."""
 
     def __init__(self, problem: str) -> None:
         super().__init__(f"the loop cannot return to its position: {problem}")
+        self.problem = problem
+        self.state: IncompleteState | None = None
+        """The session sets it, unless the job may start the interrupted epoch again."""
 
 
 class InexactRecoveryError(EntrypointError):

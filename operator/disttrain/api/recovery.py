@@ -105,6 +105,11 @@ class Recovery(ApiModel):
                 "spec.recovery.requireExact would fail the job after each resize, because "
                 "spec.recovery.allowBatchChange lets a resize change the result. Remove one of the fields.",
             ),
+            Rule(
+                "!has(self.allowIncomplete) || !self.allowIncomplete || !has(self.requireExact) || !self.requireExact",
+                "spec.recovery.allowIncomplete has no effect, because spec.recovery.requireExact fails the job if any "
+                "state is lost. Remove one of the fields.",
+            ),
         )
     )
     from_memory: bool | None = Field(
@@ -137,9 +142,18 @@ class Recovery(ApiModel):
         None,
         description="If true, the job fails with the reason InexactRecovery when a recovery or a resume does not "
         "restore some state, when repeated steps differ, "
-        "or as soon as a test shows that state would be lost. By default it continues, and the condition "
-        "RecoveryExact or Recoverable is False. State that could not be checked, for which RecoveryExact is Unknown, "
-        "never fails the job, and neither does a program without protection. Existing pods keep their value.",
+        "or as soon as a test shows that state would be lost. By default it continues with other random numbers, and "
+        "returns to an earlier state if anything else is lost. State that could not be checked, for which "
+        "RecoveryExact is Unknown, never fails the job, and neither does a program without protection. Existing pods "
+        "keep their value.",
+    )
+    allow_incomplete: bool | None = Field(
+        None,
+        description="If true, the job continues from its newest state even if that is known to be incomplete, for "
+        "example without a hook or without its position in the data. The result may then be wrong. By default the job "
+        "returns to a complete state, to the program's own resume or to step 0, and fails with all state kept if that "
+        "would repeat more than ten minutes and more than a tenth of the planned training. A change applies from the "
+        "next restart.",
     )
     allow_batch_change: bool | None = Field(
         None,

@@ -295,8 +295,9 @@ class RecoveryEvent(ApiModel):
     fallback: Text | None = Field(None, description="The methods that were given up, each with the reason.")
     plain_resume: bool | None = Field(
         None,
-        description="Whether an exact recovery was given up. The framework or the script then resumes by itself. A "
-        "loop that cannot do so keeps its state, and starts the interrupted epoch again.",
+        description="Whether the job has continued from an incomplete state, which spec.recovery.allowIncomplete "
+        "permits. The framework or the script then resumes by itself. A loop that cannot do so keeps its state, and "
+        "starts the interrupted epoch again.",
     )
     oom_kill: bool | None = Field(None, description="Whether the kernel killed a process for lack of memory.")
     response: Annotated[str, Field(max_length=64)] | None = Field(
@@ -383,6 +384,32 @@ class TorchrunFallback(ApiModel):
     incarnation: int = Field(description="The first incarnation without a restore.")
     step: int = Field(description="The step at which the script kept failing.")
     cause: Text = Field(description="The failure that would have ended the job.")
+
+
+class Rollback(ApiModel):
+    """The decision to give up the incomplete states of one training call, and to return to an earlier one."""
+
+    call: Text = Field(description="The stage of the command, if any, and the number of the training call.")
+    step: int = Field(description="The newest step that was given up.")
+    first_step: int = Field(description="The first step whose state is skipped.")
+    cause: Text | None = Field(None, description="What the state lacks.")
+    unnamed: bool | None = Field(None, description="Whether only repeated steps have shown the loss.")
+    incarnation: int = Field(description="The last incarnation whose states are skipped.")
+    earliest_step: int | None = Field(None, description="The job fails instead of returning to a step before this.")
+    seconds: float | None = Field(None, description="The most training time that is repeated.")
+    recovery: int | None = Field(None, description="The job's count of recoveries at the time.")
+
+
+class Repetition(ApiModel):
+    """Steps that have differed after a recovery, and are repeated once more to tell lost state from noise."""
+
+    call: Text = Field(description="The stage of the command, if any, and the number of the training call.")
+    attempt: Text = Field(description="Identifies the processes of the first repetition.")
+    step: int = Field(description="The first step that has differed.")
+    last_step: int = Field(description="The last step that is compared.")
+    quantity: Text | None = Field(None, description="What has differed: LearningRate, Update or, if absent, the loss.")
+    size: float = Field(description="The relative difference.")
+    description: Text = Field(description="The step, the rank and the values.")
 
 
 class NodeFailure(ApiModel):
@@ -504,6 +531,10 @@ class RecoveryStatus(ApiModel):
     torchrun_fallback: TorchrunFallback | None = Field(
         None, description="Present once the script runs without snapshots and checkpoints, as under torchrun."
     )
+    rollbacks: list[Rollback] | None = Field(
+        None, max_length=32, description="The training calls that went back because their state was incomplete."
+    )
+    repetition: Repetition | None = Field(None, description="Present while steps are repeated a second time.")
     tolerances: list[Tolerance] | None = Field(
         None, max_length=32, description="Findings on which the operator does not act again."
     )

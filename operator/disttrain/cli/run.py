@@ -113,6 +113,13 @@ SnapshotEverySteps = Annotated[
         help="Steps between snapshots in memory. By default, they take about 0.5 % of the time.",
     ),
 ]
+AllowIncomplete = Annotated[
+    bool | None,
+    _option(
+        "--allow-incomplete/--no-allow-incomplete",
+        help="Continue from the newest state even if it is incomplete, instead of going back or failing.",
+    ),
+]
 AllowBatchChange = Annotated[
     bool | None,
     _option(
@@ -278,6 +285,7 @@ def run(
     fresh: Fresh = False,
     resume_loops: ResumeLoops = None,
     require_exact: RequireExact = None,
+    allow_incomplete: AllowIncomplete = None,
     allow_batch_change: AllowBatchChange = None,
     snapshot_every_steps: SnapshotEverySteps = None,
     compression: Compression = None,
@@ -342,6 +350,7 @@ def run(
         resume=Resume.NEVER.value if fresh else resume and resume.value,
         resume_loops=resume_loops,
         require_exact=require_exact,
+        allow_incomplete=allow_incomplete,
         allow_batch_change=allow_batch_change,
         snapshot_every_steps=snapshot_every_steps,
         preflight=preflight,

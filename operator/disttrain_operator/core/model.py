@@ -28,6 +28,7 @@ from disttrain_contract.messages import (
     SourceVersion,
     Training,
 )
+from disttrain_contract.rollback import Repetition, Rollback
 from disttrain_operator.core.conditions import Condition, JobWarning
 from disttrain_operator.core.pod_problems import PodRefusal, PodWait
 from disttrain_operator.core.scheduling import Amounts
@@ -224,6 +225,7 @@ class Spec:
     """The smallest group size of an elastic job, or None if the size is fixed."""
     sizes: tuple[int, ...] | None = None
     """The group sizes that keep an elastic script's global batch, in ascending order, or None if any size may run."""
+    allows_incomplete: bool = False
     allows_batch_change: bool = False
     ranks_per_replica: int = 1
     """The number of ranks that share one model replica. They join and leave the group together."""
@@ -638,6 +640,10 @@ class Status:
     tolerances: tuple[Tolerance, ...] = ()
     restart_safety: RestartSafety | None = None
     torchrun_fallback: TorchrunFallback | None = None
+    rollbacks: tuple[Rollback, ...] = ()
+    """The training calls whose incomplete states were given up, oldest first. See `rollback`."""
+    repetition: Repetition | None = None
+    """The steps that the ranks repeat a second time. It has no meaning once `checks` has a difference."""
     members: tuple[int, ...] = ()
     """The worker index for each group rank. It is empty until the job is admitted."""
     finished: tuple[int, ...] = ()

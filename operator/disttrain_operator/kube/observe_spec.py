@@ -85,6 +85,7 @@ def convert_spec(spec: DistTrainJobSpec, raw_spec: Raw, template: PodTemplate, j
     return Spec(
         workers=min(max(1, spec.workers), MAX_WORKERS),  # The planner lists every worker index.
         min_workers=spec.elastic.min_workers if spec.elastic else None,
+        allows_incomplete=bool(spec.recovery.allow_incomplete),
         allows_batch_change=bool(spec.recovery.allow_batch_change),
         standby=max(0, spec.standby or 0),
         processes=processes or count_line_processes(raw_spec),

@@ -14,6 +14,7 @@ from types import MappingProxyType
 from typing import Any
 
 from disttrain_contract.messages import MAX_METRICS, Checkpoint, EarlyTermination, Instrumentation, Progress, Training
+from disttrain_contract.rollback import Rollback
 from disttrain_operator.core.conditions import Condition, Conditions, ConditionType, JobWarning
 from disttrain_operator.core.model import (
     GangStatus,
@@ -156,6 +157,8 @@ _LAYOUTS: Layouts = {
         "tolerances": _IN_RECOVERY,
         "restart_safety": _IN_RECOVERY,
         "torchrun_fallback": _IN_RECOVERY,
+        "rollbacks": _IN_RECOVERY,
+        "repetition": _IN_RECOVERY,
     },
     Condition: {
         "status": Field(read=lambda v: v if v in ("True", "False", "Unknown") else None),
@@ -176,8 +179,10 @@ _LAYOUTS: Layouts = {
         **dict.fromkeys(("is_balanced", "verified_step"), None),
     },
     Instrumentation: dict.fromkeys(
-        ("not_recoverable", "is_unprotected", "restart_obstacle", "own_resume_step", "awaits_workers"), None
+        ("not_recoverable", "is_incomplete", "is_unprotected", "restart_obstacle", "own_resume_step", "awaits_workers"),
+        None,
     ),
+    Rollback: {"is_unnamed": Field("unnamed"), "cause": _MAY_BE_EMPTY},
     RestartSafety: {"is_safe": Field("safe", always=True)},
     Training: {"script": _MAY_BE_EMPTY, "key": _MAY_BE_EMPTY},
     EarlyTermination: {"message": _MAY_BE_EMPTY},

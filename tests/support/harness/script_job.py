@@ -35,6 +35,7 @@ from dev.ports import allocate_port
 from disttrain_contract import env as contract
 from disttrain_contract.env import CheckpointConfig, RunConfig, WorkerEnv
 from disttrain_contract.messages import (
+    Failure,
     Finding,
     Instrumentation,
     Membership,
@@ -43,6 +44,7 @@ from disttrain_contract.messages import (
     decode_rank_message,
     merge_not_recoverable,
 )
+from disttrain_contract.rollback import RestoreRules
 from disttrain_runtime.agent.forkserver import script
 from disttrain_runtime.agent.launching.launch import build_rank_specs
 from disttrain_runtime.agent.ranks.cleanup import kill_process_group
@@ -77,10 +79,12 @@ class ScriptJob:
         workers: The number of pods, which have equally many of them.
         env: Further variables for the ranks.
         framework: A key of `FRAMEWORK_IMPORTS`. All jobs with it share one import, which takes about ten seconds.
+        allow_incomplete: The value of `spec.recovery.allowIncomplete`.
         settings: Fields of `RunConfig`.
 
     Attributes:
         reports: The messages of all starts.
+        rules: The rules for the next start. They follow the ranks' findings as those of the planner do.
         memory: The snapshots of all pods. Clear it to lose them.
     """
 
@@ -93,6 +97,7 @@ class ScriptJob:
         workers: int = 1,
         env: Mapping[str, str] | None = None,
         framework: str | None = None,
+        allow_incomplete: bool = False,
         **settings: Any,
     ) -> None:
         self.folder, self.job_dir = folder, folder / "job"
@@ -107,6 +112,7 @@ class ScriptJob:
         )  # fmt: skip
         self._ranks, self._env, self._framework = ranks, env or {}, framework
         self._incarnation = self._damaged_step = 0
+        self.rules = RestoreRules(allows_incomplete=allow_incomplete)
         self._log = folder / f"{self._worker.job_uid}.log"
         self._log.touch()
         self._running: list[_Rank] = []
@@ -199,7 +205,7 @@ class ScriptJob:
         members = Membership(
             incarnation=self._incarnation, workers=workers, processes_per_worker=self._ranks // workers,
             master_addr="127.0.0.1", master_port=allocate_port(), secret="secret", damaged_step=self._damaged_step,
-            **membership,
+            rules=self.rules, **membership,
         )  # fmt: skip
         self._damaged_step, printed = 0, len(self.log)
         with ExitStack() as stack:
@@ -235,10 +241,34 @@ class ScriptJob:
         size = len(paths) // workers
         return [{contract.SHARD_FILES: os.pathsep.join(paths[index * size :][:size])} for index in range(workers)]
 
-    def signal_ranks(self, number: int, *ranks: int) -> None:
-        """Send a signal to these ranks, or else to all. Call it from the `until` of `start`."""
+    def signal_ranks(self, number: int, *ranks: int, grace_seconds: float | None = None) -> None:
+        """Send a signal to these ranks, or else to all. Call it from the `until` of `start`.
+
+        With `grace_seconds`, they also learn that their pod terminates.
+        """
         for rank in ranks or range(self._ranks):
+            if grace_seconds is not None:
+                self._running[rank].set_deadline(time.monotonic() + grace_seconds)
             os.kill(self._running[rank].process.pid, number)
+
+    def _update_rules(self, message: object) -> None:
+        if isinstance(message, RecoveryReport) and message.difference:
+            self.rules = replace(self.rules, repetition=None, tolerates_differences=True)
+        if not isinstance(message, Failure):
+            return
+        if message.repetition is not None:
+            self.rules = replace(self.rules, repetition=message.repetition)
+        is_known = any(each.incarnation == self._incarnation for each in self.rules.rollbacks)
+        if message.incomplete is not None and not is_known:
+            # Each rank would otherwise import the operator.
+            from disttrain_operator.core.diagnosis import rollback, source
+            from disttrain_operator.core.model import Status
+
+            status = Status(incarnation=self._incarnation, rollbacks=self.rules.rollbacks)
+            history = source.SourceHistory(earlier=rollback.find_earlier_source(status, message.incomplete))
+            chosen = source.choose_source(history, source.SourceFault.INCOMPLETE)
+            status = rollback.record_rollback(status, message.incomplete, chosen)
+            self.rules = replace(self.rules, rollbacks=status.rollbacks, repetition=None)
 
     def _supervise(self, ranks: list[_Rank], until: Callable[[], object]) -> bool:
         deadline = time.monotonic() + 2 * DEADLINE
@@ -249,6 +279,7 @@ class ScriptJob:
                     self.reports.messages.append((number, event, body))
                     if isinstance(body, Finding) and body.is_waiting:
                         self._damaged_step = body.step
+                    self._update_rules(body)
             if None not in codes or self._damaged_step or until():
                 return set(codes) == {0}
             if any(codes):
@@ -302,6 +333,9 @@ class _Rank:
             self._exit_code = self.process.exitcode
             kill_process_group(self.process.pid)
         return self._exit_code
+
+    def set_deadline(self, at: float) -> None:
+        self._page.set_deadline(at)
 
     def read_lines(self) -> list[bytes]:
         with suppress(BlockingIOError):

@@ -265,7 +265,7 @@ class _Incarnation:
         reviewer = Unused(review=lambda *_: True, is_finite=True, finding_seconds=0, can_defer_check=True)
         reviewer.defer_check = lambda _, step: lambda _: None if step in job.discarded_steps else lambda: None
         status = Unused(add_note=lambda note, *_: job.notes.add(note))
-        points = SyncPoints(runtime, group, checkpoints, own, saver, reviewer, status)
+        points = SyncPoints(runtime, group, checkpoints, own, saver, reviewer, status, Unused())
         job.loss = memory.loss
         first = own.latest.step if own.latest is not None else job.saved_step
         job.first_step = first or 0

@@ -101,7 +101,8 @@ class VolumeMonitor:
         if (error := self._mount_error) is None or failure.failure_class not in _DEAD_MOUNT_CLASSES:
             return failure
         message = f"the mount of the job's volume has failed in this pod ({error}): {failure.message}"
-        return replace(failure, failure_class=FailureClass.STORAGE, message=message, has_lost_position=False)
+        failure = replace(failure, has_lost_position=False, incomplete=None, repetition=None)
+        return replace(failure, failure_class=FailureClass.STORAGE, message=message)
 
     def _measure_probe(self) -> float:
         return time.monotonic() - began if (began := self._probed_at) else 0.0

@@ -11,6 +11,7 @@ incarnations from committing. A job's directory on the volume looks like this:
     checkpoints/.removing-*/      old checkpoints that are being deleted
     checkpoints/rejected/         why a job could not restore a checkpoint, which it therefore skips
     checkpoints/spike-<step>      a loss spike, before which retention keeps a checkpoint
+    checkpoints/incomplete-<step> the same for the first step whose state is incomplete
     previous/after-step-*/        checkpoints that `resumeFromStep` has set aside (`chosen_step`)
     previous/before-<job UID>/    an earlier run, archived by `resume: Never`
 

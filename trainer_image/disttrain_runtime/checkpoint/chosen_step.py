@@ -64,10 +64,11 @@ def move_later_steps(volume: Volume, fence: Fence, step: int) -> Path | None:
         for saved_step, path in [*((each, volume.path(each)) for each in volume.steps()), *list_stored(volume)]:
             if saved_step > step:
                 ensure_directory(archive)
+                volume.discard(archive / path.name)  # The job has gone back to this step before.
                 path.rename(archive / path.name)
                 sync_directory(archive)
-        for spike_step, path in volume.list_spikes().items():
-            if spike_step > step:
+        for marked_step, path in [*volume.list_spikes().items(), *volume.list_incomplete_steps().items()]:
+            if marked_step > step:
                 path.unlink()
         sync_directory(volume.checkpoints)
     return archive if archive.exists() else None

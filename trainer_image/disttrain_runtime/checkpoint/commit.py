@@ -116,7 +116,8 @@ def _plan_deletions(
 ) -> tuple[tuple[int, ...], RejectedError | None]:
     """Return the steps to delete and the error of `latest`, which is verified before the last verified step goes."""
     steps, spikes = volume.steps(), volume.list_spikes()
-    expired = select_expired(steps, latest, rejected, keep, best, spikes=spikes)
+    incomplete = volume.list_incomplete_steps()
+    expired = select_expired(steps, latest, rejected, keep, best, spikes=spikes, incomplete=incomplete)
     verified = {s for s in steps if s <= latest and s not in rejected and is_verified(volume.path(s))}
     # A checkpoint that is kept only for a spike may be very old, so it must not end the verification of new ones.
     if not expired or not verified <= set(select_expired(steps, latest, rejected, keep, best)):
@@ -129,7 +130,7 @@ def _plan_deletions(
         return (), None
     except RejectedError as error:
         return (*(s for s in expired if s in rejected), latest), error
-    return select_expired(steps, latest, rejected, keep, best, verified, spikes), None
+    return select_expired(steps, latest, rejected, keep, best, verified, spikes, incomplete), None
 
 
 _UNSUPPORTED_ERRNOS = (errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOLCK)

@@ -26,6 +26,7 @@ from pathlib import Path
 
 from disttrain_contract import paths
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, LossSpike, Restore
+from disttrain_contract.rollback import Rollback
 from disttrain_runtime.checkpoint import space, stored_snapshots
 from disttrain_runtime.checkpoint.commit import (
     apply_retention,
@@ -79,6 +80,7 @@ class StartingPoint:
         is_plain: Whether a checkpoint was given up for the state that the script has loaded itself.
         needs_repair: Whether the ranks must replace damaged files that they have too, and then search again.
         may_be_dry_run: Whether the start is reported only by `report_deferred_restore`. See `_may_be_dry_run`.
+        refused: Set if the job must fail, because this rollback does not permit going back as far as `step`.
     """
 
     path: Path | None = None
@@ -92,6 +94,7 @@ class StartingPoint:
     is_plain: bool = False
     needs_repair: bool = False
     may_be_dry_run: bool = False
+    refused: Rollback | None = None
 
 
 class CheckpointManager(ABC):
@@ -155,6 +158,8 @@ class CheckpointManager(ABC):
         self._deferred_restore: Restore | None = None
         self._deferred_claim: Callable[[], None] | None = None
         self._commit_seconds = 0.0
+        self._rollback_step: int | None = None
+        """The last step to keep once training has gone back from incomplete states."""
         self.call_name = ""
         self.committed_step: int | None = None
 
@@ -198,6 +203,8 @@ class CheckpointManager(ABC):
         has_later_call: bool = False,
         snapshot_owner: int = 0,
         num_shards: int = 1,
+        rollback: Rollback | None = None,
+        loaded_step: int = 0,
     ) -> StartingPoint:
         """Claim the volume, apply the resume policy, and choose and report where the call starts. Rank zero only.
 
@@ -214,6 +221,8 @@ class CheckpointManager(ABC):
             has_later_call: Whether the state of another call is in memory, so that a finished one is only passed.
             snapshot_owner: The call's `Label.owner` if the ranks can load a stored snapshot.
             num_shards: How many shards that must have if a group of another size has taken it.
+            rollback: Set if it has made the ranks skip their snapshot in memory.
+            loaded_step: The step of the script's own save that its set-up has read, if `own_step` does not show it.
 
         Raises:
             RunChangedError: The checkpoints are from a different run.
@@ -224,6 +233,7 @@ class CheckpointManager(ABC):
             FencedError: A newer incarnation has claimed the volume.
         """
         self.wait()
+        self._store.rollback = rollback
         if self.is_enabled:
             with convert_os_errors(self._store.volume):
                 fence = self._store.claim()
@@ -240,13 +250,12 @@ class CheckpointManager(ABC):
             message = replace(message, step=start.step, source="script" if start.step else "none")
         self.committed_step = start.step if start.is_verified else None
         self._store.last_save = StepTime(start.step, self._clock())
-        if snapshot_owner and self.is_enabled and not start.is_finished:
-            with convert_os_errors(self._store.volume):
-                found, message = self._store.find_snapshot(self.open_call(), message, snapshot_owner, num_shards)
-            if found is not None:
-                self._store.last_save = StepTime(start.step, -math.inf)
-                path, version = found
-                start = StartingPoint(stored_snapshot=str(path), step=version.step, world_size=version.world_size)
+        start, message = self._prefer_stored_snapshot(start, message, snapshot_owner, num_shards)
+        if (rollback := self._store.rollback) is not None:
+            own_step = max(own_step, loaded_step)
+            start, message = self._apply_rollback(rollback, start, message, named, read_step, own_step)
+            if start.refused is not None:
+                return start
         is_resumable = start.step > 0 and not start.is_finished
         is_outdated = own_step > start.step + (repeatable_steps if is_resumable else 0)
         is_given_up = prefers_own_step(start.world_size) and is_resumable and not is_outdated
@@ -264,6 +273,46 @@ class CheckpointManager(ABC):
             return replace(start, may_be_dry_run=True)
         self._report_restore(replace(message, is_earlier_call=has_later_call and start.is_finished))
         return start
+
+    def _prefer_stored_snapshot(
+        self, start: StartingPoint, message: Restore, owner: int, num_shards: int
+    ) -> tuple[StartingPoint, Restore]:
+        if not owner or not self.is_enabled or start.is_finished:
+            return start, message
+        with convert_os_errors(self._store.volume):
+            found, message = self._store.find_snapshot(self.open_call(), message, owner, num_shards)
+        if found is None:
+            return start, message
+        self._store.last_save = StepTime(start.step, -math.inf)
+        path, version = found
+        return StartingPoint(stored_snapshot=str(path), step=version.step, world_size=version.world_size), message
+
+    def _apply_rollback(
+        self,
+        rollback: Rollback,
+        start: StartingPoint,
+        message: Restore,
+        named: Path | None,
+        read_step: Callable[[Path], int],
+        own_step: int,
+    ) -> tuple[StartingPoint, Restore]:
+        """Return the start after incomplete states were skipped: a complete one, or else the script's own resume."""
+        own = StartingPoint(step=own_step)
+        if named is not None:
+            own = StartingPoint(path=named, step=read_step(named))
+        # A loop that has loaded a later save of its own has also set itself up for that step, as with a late hook.
+        has_complete_state = (start.is_verified or bool(start.stored_snapshot)) and start.step >= own_step
+        if has_complete_state and start.step >= rollback.earliest_step:
+            self._rollback_step = start.step
+            return start, message
+        if own.step < rollback.earliest_step:
+            return StartingPoint(step=max(start.step, own.step), refused=rollback), message
+        # The states of the runtime that precede the script's own save are complete, and may stay.
+        self._rollback_step = min(own.step, rollback.first_step - 1)
+        self.committed_step = None
+        self._store.last_save = StepTime(own.step, self._clock())
+        source = "script" if own.step else "none"
+        return own, replace(message, step=own.step, source=source, digest="", inherited_path="", checkpoint=None)
 
     def _may_be_dry_run(self, has_later_call: bool) -> bool:
         """Return whether a call without state may end without a step, on the way to the call that was interrupted."""
@@ -295,8 +344,17 @@ class CheckpointManager(ABC):
         self._store.expected_bytes = size
 
     def confirm_start(self) -> None:
-        """Record that the restored state has led to a new step."""
+        """Record that the restored state has led to a new step, and set aside the states that were skipped for it.
+
+        Raises:
+            StorageError: The volume or remote storage cannot be used.
+        """
         self._store.confirm_snapshot()
+        step, self._rollback_step = self._rollback_step, None
+        if step is not None and self.is_enabled:  # A later job knows nothing of the rollback.
+            with convert_os_errors(self._store.volume):
+                self._store.set_aside_steps(self.open_call(), step)
+            self._rejected = {each for each in self._rejected if each <= step}
 
     def resume(self, step: int, schedule: tuple[int, float] | None = None) -> None:
         """Continue with state from memory, and fence older incarnations. Rank zero only.
@@ -436,6 +494,18 @@ class CheckpointManager(ABC):
             steps |= set(volume.steps()) - self._rejected
             self.loss_spike = replace(spike, checkpoint_step=find_step_before_spike(steps, spike.step))
             self._has_new_spike = True
+
+        run_or_defer(record)
+
+    def record_incomplete_step(self, step: int) -> None:
+        """Keep retention from deleting the last checkpoint before a step whose state is incomplete. Rank zero only."""
+        if self._config.job_dir is None:
+            return
+        volume = self._volume or Volume(self._config.job_dir, self.call_name)
+
+        def record() -> None:
+            volume.create()
+            volume.add_incomplete_step(step)
 
         run_or_defer(record)
 

@@ -13,6 +13,7 @@ def select_expired(
     best: Sequence[int] = (),
     verified: Collection[int] = (),
     spikes: Collection[int] = (),
+    incomplete: Collection[int] = (),
 ) -> tuple[int, ...]:
     """Return the steps to delete after `latest` was committed, in ascending order.
 
@@ -28,6 +29,8 @@ def select_expired(
         verified: Steps that were read back from the disk. If no kept step is among them and `keep` is above 1, the
             newest of them replaces the oldest of the `keep` newest.
         spikes: Steps with a loss spike. The last checkpoint before each of `select_spikes` is kept in addition.
+        incomplete: Steps at which the state became incomplete. The last checkpoint before the latest one is kept in
+            addition.
     """
     candidates = sorted((s for s in steps if s <= latest), reverse=True)
     valid = [s for s in candidates if s == latest or s not in rejected]
@@ -38,6 +41,7 @@ def select_expired(
         last_verified = [step for step in valid if step in verified][:1]
         retained = {*newest[: keep - len(last_verified)], *best_step, *last_verified}
     before_spikes = {find_step_before_spike(valid, spike) for spike in select_spikes(spikes)}
+    retained.update([step for step in valid if step < max(incomplete, default=0)][:1])
     return tuple(sorted(s for s in candidates if s not in retained and s not in before_spikes))
 
 

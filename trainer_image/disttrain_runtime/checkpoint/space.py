@@ -103,11 +103,12 @@ def delete_older(
 ) -> Iterator[int]:
     """Delete and yield the steps beyond `keep`, oldest first, provided that `latest` reads back correctly.
 
-    The checkpoints before loss spikes come last, and only with `needs_room`.
+    The checkpoints before loss spikes and before incomplete states come last, and only with `needs_room`.
     """
     with suppress(OSError, RejectedError, FencedError):
         steps = volume.steps()
-        expired = select_expired(steps, latest, (), keep, best, spikes=volume.list_spikes())
+        spikes, incomplete = volume.list_spikes(), volume.list_incomplete_steps()
+        expired = select_expired(steps, latest, (), keep, best, spikes=spikes, incomplete=incomplete)
         if needs_room:
             expired += select_expired(set(steps).difference(expired), latest, (), keep, best)
         if expired and verifier.try_verify(volume.path(latest), latest):

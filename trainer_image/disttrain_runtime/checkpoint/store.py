@@ -22,6 +22,7 @@ from pathlib import Path
 from disttrain_contract import paths
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RemoteCopy, Restore
 from disttrain_contract.paths import MANIFEST
+from disttrain_contract.rollback import Rollback, identify_call
 from disttrain_runtime.checkpoint import chosen_step, script_saves, space, stored_snapshots
 from disttrain_runtime.checkpoint.commit import convert_os_errors, describe_os_error
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, file_lock
@@ -31,6 +32,7 @@ from disttrain_runtime.checkpoint.manifest import (
     FileEntry,
     ForeignError,
     LoadFailedError,
+    Manifest,
     RejectedError,
     UnreadableError,
     VerifiedCheckpoint,
@@ -53,6 +55,7 @@ from disttrain_runtime.checkpoint.remote.mirror import (
 )
 from disttrain_runtime.checkpoint.remote.mirror_request import ChosenStepAction, MirrorRequest, MirrorResponse
 from disttrain_runtime.checkpoint.remote.objects import SMALL_FILE_BYTES
+from disttrain_runtime.checkpoint.rollback import IncompleteError
 from disttrain_runtime.checkpoint.search import (
     SearchResult,
     Verify,
@@ -80,6 +83,8 @@ REJECTIONS = "rejected"
 """The directory with one file for each checkpoint that a job has failed to restore. The file holds the reason."""
 _MAX_REASON_CHARS = 480
 """Failure messages are truncated at 1000 characters, and the advice at their end must survive."""
+_MAX_CAUSE_CHARS = 100
+"""The report lists the cause once for each skipped checkpoint."""
 MAX_SNAPSHOT_LOADS = 2
 """How often a stored snapshot is loaded without a new step. The operator ends a job after the third equal error."""
 
@@ -98,6 +103,7 @@ class CheckpointStore:
         is_remote_only: Whether the job has only remote storage.
         best_steps: The evaluated steps from best to worst, or None while they are unknown. The client sets it.
         chosen_step: The value of `resumeFromStep`, from `check_chosen_step` until `abandon_later_steps`.
+        rollback: Set by `find` and `find_snapshot` if they have skipped a state that it has given up.
     """
 
     def __init__(
@@ -119,6 +125,7 @@ class CheckpointStore:
         self._is_from_memory = False
         self.expected_bytes = 0
         self.chosen_step: int | None = None
+        self.rollback: Rollback | None = None
         self.fence: Fence | None = None
         self.last_save = StepTime(0, 0.0)
         self.save_seconds = 0.0
@@ -217,15 +224,19 @@ class CheckpointStore:
 
     def abandon_later_steps(self, volume: Volume) -> None:
         """Set aside all state after `chosen_step`, once `find` has verified that step. Raises OSError."""
-        assert self.fence is not None
         if (step := self.chosen_step) is None:
             return
-        if (archive := chosen_step.move_later_steps(volume, self.fence, step)) is not None:
-            logger.info("the checkpoints after step %d were moved to %s", step, archive)
-        self._request_for_step(ChosenStepAction.ABANDON, step, volume.call)
+        self.set_aside_steps(volume, step)
         chosen_step.write_marker(self._root_dir, self._identity.job_uid)
         self.chosen_step = None
         self.upload(step, volume.call)
+
+    def set_aside_steps(self, volume: Volume, step: int) -> None:
+        """Keep all state after a step under other names, on the volume and in remote storage. Raises OSError."""
+        assert self.fence is not None
+        if (archive := chosen_step.move_later_steps(volume, self.fence, step)) is not None:
+            logger.info("the checkpoints after step %d were moved to %s", step, archive)
+        self._request_for_step(ChosenStepAction.ABANDON, step, volume.call)
 
     def _request_for_step(self, action: ChosenStepAction, step: int, call: str = "") -> MirrorResponse:
         assert self.fence is not None
@@ -266,8 +277,8 @@ class CheckpointStore:
             volume,
             expected,
             fetch,
-            partial(self._verify, verify),
-            partial(self._verify, verify_download or verify),
+            partial(self._verify, volume, verify),
+            partial(self._verify, volume, verify_download or verify),
             is_remote_only=self.is_remote_only,
             only_step=self.chosen_step,
         )
@@ -328,6 +339,7 @@ class CheckpointStore:
                     raise ForeignError("it has another job name, model, optimizer or sample order")
                 if not version.fits(world_size, num_shards):
                     raise RejectedError(f"only a group of {version.world_size} ranks can load it")
+                self._check_rollback(volume, manifest)
                 self._count_load(path)
             except RejectedError as error:
                 reason = f"the snapshot of step {step}: {error}"
@@ -386,7 +398,21 @@ class CheckpointStore:
             problem = f"the checkpoint can be neither restored nor marked as rejected ({error.strerror}): {reason}"
             raise make_inexact_error(problem) from None
 
-    def _verify(self, verify: Verify, path: Path, step: int, expected: ExpectedCheckpoint) -> VerifiedCheckpoint:
+    def _check_rollback(self, volume: Volume, manifest: Manifest) -> None:
+        """Raise IncompleteError if the job has given up this state."""
+        call = identify_call(self._config.run.stage, paths.parse_call_number(volume.call))
+        rollback = self._identity.rules.find_rollback(call)
+        incarnation = manifest.incarnation if manifest.job_uid == self._identity.job_uid else 0
+        if rollback is not None and rollback.rejects(manifest.step, incarnation):
+            self.rollback = rollback
+            raise IncompleteError(f"it lacks {rollback.cause[:_MAX_CAUSE_CHARS]}")
+
+    def _verify(
+        self, volume: Volume, verify: Verify, path: Path, step: int, expected: ExpectedCheckpoint
+    ) -> VerifiedCheckpoint:
+        if self._identity.rules.rollbacks:
+            with CheckpointReader(path) as reader:
+                self._check_rollback(volume, reader.read_manifest()[0])
         if (self.volume.checkpoints / REJECTIONS).exists():
             with CheckpointReader(path) as reader:
                 rejection = self._locate_rejection(reader.read_manifest()[1])

@@ -29,6 +29,8 @@ PARTIAL_MARKER = "in-bucket"
 """An empty file that marks a checkpoint whose large files the pods have uploaded, so that some are absent."""
 SPIKE_PREFIX = "spike-"
 """Name prefix of the empty file that records the step of a loss spike, for retention."""
+INCOMPLETE_PREFIX = "incomplete-"
+"""The same for a step from which the state is incomplete."""
 _DAMAGE_ERRNOS = (errno.ENOENT, errno.ELOOP, errno.ENOTDIR)
 """These errors mean that a path is missing or has the wrong type. Any other error is a storage failure."""
 _STEP_PATTERN = re.compile(r"step-(\d{8,18})")
@@ -84,7 +86,18 @@ class Volume:
 
     def list_spikes(self) -> dict[int, Path]:
         """Return the records of loss spikes by their step."""
-        named = ((path.name.removeprefix(SPIKE_PREFIX), path) for path in self.checkpoints.glob(f"{SPIKE_PREFIX}*"))
+        return self._list_markers(SPIKE_PREFIX)
+
+    def list_incomplete_steps(self) -> dict[int, Path]:
+        """Return the records of the steps at which the state became incomplete."""
+        return self._list_markers(INCOMPLETE_PREFIX)
+
+    def add_incomplete_step(self, step: int) -> None:
+        """Record such a step."""
+        (self.checkpoints / f"{INCOMPLETE_PREFIX}{step}").touch()
+
+    def _list_markers(self, prefix: str) -> dict[int, Path]:
+        named = ((path.name.removeprefix(prefix), path) for path in self.checkpoints.glob(f"{prefix}*"))
         return {int(step): path for step, path in named if step.isdecimal()}
 
     def add_spike(self, step: int) -> None:

@@ -71,6 +71,8 @@ class RecoveryChecks:
     Attributes:
         is_pending: Whether state was restored in the current process group, and `publish` has not been called since.
         is_comparing: Whether this rank repeats steps, and has no result for them yet.
+        incomplete: The descriptions of the losses of the kind `INCOMPLETE`.
+        explains_differences: Whether a change or a loss is known with which the repeated steps may differ.
         has_stream_without_state: Whether the data position could only be reached by reading a stream again.
     """
 
@@ -82,6 +84,9 @@ class RecoveryChecks:
     def reset(self) -> None:
         """Start the checks of a training call, before its state is restored."""
         self.is_pending = self.is_comparing = self.has_stream_without_state = False
+        self.incomplete: list[str] = []
+        self.explains_differences = False
+        self._noise = ""
         self._checked: set[str] = set()
         self._not_restored: dict[str, Deviation] = {}
         self._unchecked: list[str] = []
@@ -112,6 +117,7 @@ class RecoveryChecks:
             len(self._not_restored),
             self._num_equal,
             self._difference is None,
+            not self._noise,
             self._doubt is None,
             self.is_comparing,
         )
@@ -123,6 +129,11 @@ class RecoveryChecks:
         self._rounding = comparison.rounding
         self._difference = comparison.difference
         self._doubt = comparison.doubt
+
+    def set_noise(self, description: str) -> None:
+        """Record a clause about repeated steps that have differed in each of two repetitions."""
+        self.is_comparing = False
+        self._noise = description
 
     def add_passed(self, check: Check) -> None:
         """Record that the live state equals its record from before the failure."""
@@ -142,7 +153,18 @@ class RecoveryChecks:
             kind: Decides whether training may continue from this state.
         """
         self._failed.update(part.value for part in parts or [Check.OTHER_STATE])
-        self._not_restored.setdefault(description, kind)
+        if description in self._not_restored:
+            return
+        self._not_restored[description] = kind
+        if kind is Deviation.INCOMPLETE:
+            self.incomplete.append(description)
+        elif kind is not Deviation.REPORTING:
+            self.explains_differences = True
+
+    def add_change(self, description: str) -> None:
+        """Record an edit of the program or of its settings, as a noun phrase. The repeated steps may then differ."""
+        self.explains_differences = True
+        self.add_unchecked(f"the effect of {description}")
 
     def add_unchecked(self, description: str) -> None:
         """Record state that could not be compared, as a noun phrase such as "the optimizer state of DeepSpeed"."""
@@ -167,7 +189,7 @@ class RecoveryChecks:
             doubt=_locate_difference(self._doubt, group.rank),
         )
         ranks = group.all_gather(own)
-        difference = _describe_first(rank.difference for rank in ranks)
+        difference = self._noise or _describe_first(rank.difference for rank in ranks)
         # A rank has nothing to compare if its pod is new, or if its pipeline stage has no loss.
         count = min((rank.repeated_steps for rank in ranks if rank.repeated_steps), default=0)
         report = RecoveryReport(

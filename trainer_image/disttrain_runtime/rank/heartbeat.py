@@ -232,6 +232,8 @@ class Heartbeat:
         The group's first step is not timed, because it compiles, allocates memory and opens connections.
         """
         self.step = 0
+        self.is_step_held = False
+        """Whether `enter` leaves the step as it is."""
         self._phase = Phase.STARTING
         self._since = self._clock()
         self._steps_begun = 0
@@ -246,7 +248,7 @@ class Heartbeat:
         now = self._clock()
         if _IS_TIMED[self._phase]:
             self._step_seconds += now - self._since
-        if step is not None:
+        if step is not None and not self.is_step_held:
             self.step = step
         if phase is _LOADING:
             self._next_step()

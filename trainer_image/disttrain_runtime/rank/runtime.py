@@ -25,8 +25,10 @@ from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.distributed.rendezvous import form_group
 from disttrain_runtime.distributed.traffic import GroupSockets
 from disttrain_runtime.errors import (
+    IncompleteStateError,
     PeerStoppedError,
     PositionError,
+    StepsDifferError,
     TaskError,
     classify_failure,
     is_only_lost_peer,
@@ -132,12 +134,12 @@ class RankRuntime:
         flush_writers()
         os._exit(self.report_failure(error, step))
 
-    def exit_after(self, seconds: float) -> threading.Timer:
+    def exit_after(self, seconds: float, message: str) -> threading.Timer:
         """End a stopping process after some time, even inside a write, unless the returned timer is cancelled."""
 
         def leave() -> None:
             if self.stop_requested:
-                os.write(2, b"the grace period has ended, so training continues from the last complete snapshot\n")
+                os.write(2, f"{message}\n".encode())
                 os._exit(ExitCode.STOPPED)
 
         timer = threading.Timer(seconds, leave)
@@ -194,6 +196,8 @@ class RankRuntime:
             step=step,
             fenced_by=classified.fenced_by,
             has_lost_position=isinstance(error, PositionError),
+            incomplete=error.state if isinstance(error, IncompleteStateError | PositionError) else None,
+            repetition=error.repetition if isinstance(error, StepsDifferError) else None,
         )
 
     def is_cancelled(self) -> bool:

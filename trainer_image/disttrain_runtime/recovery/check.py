@@ -4,7 +4,8 @@ All ranks make a *review* together, at a sync point after the first steps of a p
 checkpoint. It has two halves:
 
 1. `find_problems` tests that the state can be saved and loaded. A *problem* is state that a recovery would lose. The
-   job's status names it, and training continues unless the job requires exact recoveries.
+   job's status names it, and training continues unless the job requires exact recoveries. If it makes the state
+   incomplete, the last checkpoint before it is kept, because a recovery would return there.
 2. `check_state` looks for NaN and infinite values, and compares the replicas. A *finding* is damage that a return to an
    earlier state may heal. It goes to the operator, which restarts the ranks or lets them continue.
 
@@ -26,10 +27,11 @@ from disttrain_contract.messages import Finding
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import InexactRecoveryError
 from disttrain_runtime.rank import script_files
-from disttrain_runtime.rank.checks import Check
+from disttrain_runtime.rank.checks import Check, Deviation
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import SessionClient, TrainingCall, WeightReview
 from disttrain_runtime.recovery.comparison import start_comparison
+from disttrain_runtime.recovery.completeness import CompletenessGuard
 from disttrain_runtime.recovery.damage.detector import Damage, DamageDetector
 from disttrain_runtime.recovery.damage.handler import FindingHandler
 from disttrain_runtime.recovery.damage.loss_scale import LossScale, ScaleTrend
@@ -107,7 +109,11 @@ class Reviewer:
         repeats: RepeatCheck,
         status: CallStatus,
         handler: FindingHandler,
+        guard: CompletenessGuard,
     ) -> None:
+        self._guard = guard
+        self._tested: set[str] = set()
+        """The problems that a test of the state has found at any time. They may have ended since."""
         self._runtime = runtime
         self._group = group
         self._call = call
@@ -153,7 +159,8 @@ class Reviewer:
             self._start_trace(damaged_step)
             if self._state.is_scale_falling:
                 lost = f"the updates that GradScaler had skipped up to step {step}"
-                self._runtime.checks.add_not_restored(lost, Check.WEIGHTS)
+                # Healthy training skips updates too, and no earlier state would tell which of these were needed.
+                self._runtime.checks.add_not_restored(lost, Check.WEIGHTS, kind=Deviation.RANDOM)
 
     def _start_trace(self, step: int) -> None:
         """Record for each step until shortly after this one whether it is finite, to find where a NaN begins."""
@@ -208,6 +215,7 @@ class Reviewer:
     def publish_checks(self) -> None:
         """Report the results of the restore's checks. Collective."""
         checks = self._runtime.checks
+        self._guard.check()
         if not self._state.is_restored:
             checks.add_unchecked("the state in a checkpoint that has no digests")
         if not self._call.checks_data_position:
@@ -265,8 +273,12 @@ class Reviewer:
             if checks.is_pending:  # This process has restored a state, so the loss has already happened.
                 checks.add_not_restored(lost)
         with reuse_lookups():
-            for lost, fix, kind in self._state.find_problems(step):
-                self._status.add_problem(lost, fix, kind)
+            found = {self._status.add_problem(*problem) for problem in self._state.find_problems(step)}
+        self._tested |= found
+        ended = self._tested - found
+        kinds = [kind for problem, kind in self._status.problems.items() if problem not in ended]
+        self._guard.record_review(step, is_incomplete=Deviation.INCOMPLETE in kinds)
+        self._guard.check()
 
     def check_state(self, client: SessionClient, step: int, *, is_final: bool = False) -> bool:
         """Look for damaged values and differing replicas, which is the second half of a review. Collective.
@@ -528,6 +540,7 @@ class Reviewer:
         Raises:
             InexactRecoveryError: Some state would be lost, and the job has set `spec.recovery.requireExact`.
         """
+        self._guard.check()
         if not self._runtime.checks.is_pending:
             self._runtime.checks.publish(self._group)
         self._num_reported = len(self._status.problems)
@@ -535,8 +548,9 @@ class Reviewer:
         problems = tuple(json.loads(merged))
         # An empty list says that all state is recoverable, which is not known of a state that cannot be tested.
         is_conclusive = bool(problems) or self._state.is_testable
+        is_incomplete = bool(problems) and self._guard.agree_on_incomplete_step(self._group)
         if is_conclusive:
-            self._status.set_not_recoverable(problems)
+            self._status.set_not_recoverable(problems, is_incomplete=is_incomplete)
         if problems and self._runtime.config.run.require_exact:
             self._group.barrier()  # The first rank that fails ends the others.
             raise InexactRecoveryError(

@@ -2,7 +2,7 @@
 
 The order is the memory of the pods, then the volume, then remote storage, and last the state that the script has named
 or loaded itself. `snapshots.pod` knows which state in memory is complete, and `checkpoint.search` which checkpoint is
-intact.
+intact. The states that a `Rollback` has given up are skipped.
 """
 
 from __future__ import annotations
@@ -11,8 +11,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from disttrain_contract.rollback import Rollback, identify_call
 from disttrain_runtime.checkpoint.manager import CheckpointManager, StartingPoint
+from disttrain_runtime.checkpoint.memory_file import Label
+from disttrain_runtime.checkpoint.rollback import make_refusal
 from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.rank import script_files
+from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import (
     Finished,
@@ -41,6 +46,7 @@ class StateFinder:
     """The search of one training call. `share_directory` returns where this rank can read a directory of rank zero.
 
     Attributes:
+        has_own_resume: After `find`, whether the script resumes from its own saves on any rank.
         may_be_dry_run: After `find`, whether the call has no state and precedes a call that an earlier process reached.
     """
 
@@ -59,7 +65,7 @@ class StateFinder:
         self._checkpoints = checkpoints
         self._snapshots = snapshots
         self._share_directory = share_directory
-        self._has_own_resume = self.may_be_dry_run = False
+        self._can_use_own_resume = self.has_own_resume = self.may_be_dry_run = False
 
     def find(
         self,
@@ -73,22 +79,27 @@ class StateFinder:
 
         See `TrainingSession.protect` for the arguments.
         """
-        lowest, lacks_resume = self._group.all_reduce_max(
-            [-own_step, self._call.plain_resume is not PlainResume.SCRIPT]
+        is_resumed = bool(own_step or named or script_files.current.get_loaded_step())
+        lowest, lacks_resume, has_own_resume = self._group.all_reduce_max(
+            [-own_step, self._call.plain_resume is not PlainResume.SCRIPT, is_resumed]
         )
-        own_step, self._has_own_resume = -lowest, not lacks_resume
+        own_step, self._can_use_own_resume = -lowest, not lacks_resume
+        self.has_own_resume = bool(has_own_resume) or self._can_use_own_resume
         damaged_step = self._runtime.config.identity.damaged_step
         if damaged_step and own_step <= damaged_step:  # The script may have saved the damage.
-            self._has_own_resume = False
+            self._can_use_own_resume = False
             repeatable_steps = max(repeatable_steps, own_step)
         # A snapshot follows each save of a script, so it is at most seconds older than the script's own state.
-        if (latest := self._snapshots.latest) is not None and self._snapshots.is_enabled:
+        latest = self._snapshots.latest if self._snapshots.is_enabled else None
+        rollback = self._find_rollback(latest) if latest is not None else None
+        if latest is not None and rollback is None:
             if not self._prefers_own_step(latest.world_size):
                 return FromSnapshot(step=latest.step, world_size=latest.world_size)
             self._snapshots.drop()
-        while (found := self._ask_rank_zero(named, read_step, own_step, repeatable_steps)).needs_repair:
+        while (found := self._ask_rank_zero(named, read_step, own_step, repeatable_steps, rollback)).needs_repair:
             client.repair_checkpoints()
             self._group.barrier()
+        self._go_back(found, has_skipped_snapshot=rollback is not None)
         self.may_be_dry_run = found.may_be_dry_run
         if found.stored_snapshot:
             return FromSnapshot(step=found.step, world_size=found.world_size, directory=found.stored_snapshot)
@@ -98,12 +109,33 @@ class StateFinder:
             return FromScript(step=found.step, path=found.path, is_plain=found.is_plain)
         return Fresh()
 
+    def _find_rollback(self, snapshot: Label) -> Rollback | None:
+        """Return the rollback that has given up a snapshot of this call, if there is one."""
+        config = self._runtime.config
+        rollback = config.identity.rules.find_rollback(identify_call(config.run.stage, snapshot.call))
+        if rollback is None or not rollback.rejects(snapshot.step, snapshot.incarnation):
+            return None
+        return rollback
+
+    def _go_back(self, found: StartingPoint, *, has_skipped_snapshot: bool) -> None:
+        """Drop a snapshot that was given up, or raise InexactRecoveryError if `found` is too old. Collective."""
+        # The job may fail here, or after a checkpoint has proved incomplete too, and must keep its newest state then.
+        if has_skipped_snapshot and (found.refused is not None or found.is_verified):
+            self._snapshots.store()
+        if found.refused is not None:
+            self._group.barrier()  # The first rank that fails ends the others.
+            raise make_refusal(found.refused, found.step)
+        if has_skipped_snapshot:
+            self._snapshots.drop()
+
     def _open_checkpoint(self, found: StartingPoint) -> Start:
         """Make a verified checkpoint readable for this rank, and return the start from it. Collective."""
         assert found.path is not None and found.world_size is not None
         step, path, world_size = found.step, self._share_directory(found.path), found.world_size
         if self._uses_framework_resume and not found.is_finished:
-            self._runtime.checks.add_not_restored("whatever the framework's own resume leaves out")
+            self._runtime.checks.add_not_restored(
+                "whatever the framework's own resume leaves out", kind=Deviation.CHOSEN
+            )
             return FromScript(step=step, path=path, is_plain=True)
         is_resized = world_size != self._group.world_size
         has_optimizers = find_tensors_file(path, self._group.rank, is_resized=is_resized) is not None
@@ -112,7 +144,7 @@ class StateFinder:
                 step=step, path=path, world_size=world_size, digest=found.digest, has_optimizers=has_optimizers
             )
         if changed := found.changed_settings:
-            self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
+            self._runtime.checks.add_change(f"settings that have changed ({changed})")
         return FromCheckpoint(
             step=step,
             path=path,
@@ -129,10 +161,15 @@ class StateFinder:
     def _prefers_own_step(self, world_size: int | None) -> bool:
         """Return whether the script has resumed by itself, and state from this many ranks would lack its position."""
         is_lost = self._runtime.config.identity.uses_plain_resume or world_size != self._group.world_size
-        return is_lost and self._has_own_resume
+        return is_lost and self._can_use_own_resume
 
     def _ask_rank_zero(
-        self, named: Path | None, read_step: Callable[[Path], int], own_step: int, repeatable_steps: int
+        self,
+        named: Path | None,
+        read_step: Callable[[Path], int],
+        own_step: int,
+        repeatable_steps: int,
+        rollback: Rollback | None,
     ) -> StartingPoint:
         result = None
         uses_snapshots = self._snapshots.is_enabled and not self._uses_framework_resume
@@ -146,6 +183,8 @@ class StateFinder:
                 has_later_call=self._snapshots.has_other_call,
                 snapshot_owner=self._snapshots.owner if uses_snapshots else 0,
                 num_shards=self._call.num_shards or 1,
+                rollback=rollback,
+                loaded_step=script_files.current.get_loaded_step(),
             )
             result = _SearchResult(found, self._checkpoints.find_call_name())
         result = self._group.broadcast(result, _SearchResult)

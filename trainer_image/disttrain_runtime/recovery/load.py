@@ -79,12 +79,18 @@ class StateRestorer:
     def preview(self, counters: bytes | None) -> None:
         """Load the state without checking it."""
         self._load_client()
-        if self._saved is not None:
-            record: StateRecord | None = StateRecord.from_state_dict(self._saved.read_checked()["record"])
-        else:
-            record = read_record(self._directory, self._group.rank) if self._directory is not None else None
-        if record is not None:
+        if (record := self._read_record()) is not None:
             self._state.carried.preview(record.export, counters)
+
+    def read_lineage(self) -> str:
+        """Return the encoded lineage of a state whose position has been read. This does not communicate."""
+        record = self._read_record()
+        return record.lineage if record is not None else ""
+
+    def _read_record(self) -> StateRecord | None:
+        if self._saved is not None:
+            return StateRecord.from_state_dict(self._saved.read_checked()["record"])
+        return read_record(self._directory, self._group.rank) if self._directory is not None else None
 
     def restore(self) -> None:
         """Load all state, and compare it with its record."""

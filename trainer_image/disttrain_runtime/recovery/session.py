@@ -21,6 +21,7 @@ from typing import Any, NoReturn
 from torch import Tensor
 
 from disttrain_contract.env import LaunchMode
+from disttrain_contract.messages import REGISTER_STATE_FIX
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints
 from disttrain_runtime.checkpoint.framework.calls import normalize_identity
@@ -32,6 +33,7 @@ from disttrain_runtime.errors import (
     LaunchError,
     PeerGoneError,
     PeerStoppedError,
+    PositionError,
     StateMismatchError,
     StrategyError,
     TrainingStopped,
@@ -61,7 +63,9 @@ from disttrain_runtime.recovery.client import (
     Start,
     TrainingCall,
     get_checkpoint_path,
+    is_from_memory,
 )
+from disttrain_runtime.recovery.completeness import CompletenessGuard
 from disttrain_runtime.recovery.damage.handler import FindingHandler
 from disttrain_runtime.recovery.find import StateFinder
 from disttrain_runtime.recovery.global_batch import GroupSizes
@@ -69,6 +73,7 @@ from disttrain_runtime.recovery.job_directory import JobDirectory
 from disttrain_runtime.recovery.load import StateRestorer
 from disttrain_runtime.recovery.lockstep import Lockstep, RanksSeparatedError
 from disttrain_runtime.recovery.repeats.check import MEMORY_ROWS, VOLUME_ROWS, RepeatCheck
+from disttrain_runtime.recovery.repeats.difference import DifferenceTest
 from disttrain_runtime.recovery.repeats.history import StepHistory, VolumeHistory
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft
 from disttrain_runtime.recovery.script_group import has_replaced_frozen_weights
@@ -141,9 +146,7 @@ def _create_repeat_check(runtime: RankRuntime, group: Group, call: TrainingCall,
     if call.compares_steps and config.job_dir is not None:
         job_dir = Path(str(config.job_dir).removesuffix(config.run.stage))
         volume = VolumeHistory(job_dir, group.rank, VOLUME_ROWS)
-    # A later job may run another version of the script.
-    scope = f"{config.identity.job_uid} {group.rank}/{group.world_size}"
-    return RepeatCheck(runtime.checks, memory, volume, attempt, scope)
+    return RepeatCheck(runtime.checks, memory, volume, attempt, scope=f"{group.rank}/{group.world_size}")
 
 
 class TrainingSession:
@@ -206,9 +209,14 @@ class TrainingSession:
         self.directory = JobDirectory(runtime, group, checkpoints)
         self._saver = CheckpointSaver(runtime, group, checkpoints, state, self.directory)
         handler = FindingHandler(runtime, group, call, snapshots, checkpoints, self._saver)
-        self._reviewer = Reviewer(runtime, group, call, state, self._repeats, self.status, handler)
+        guard = self._guard = CompletenessGuard(runtime, checkpoints)
+        state.encode_lineage = guard.encode_lineage
+        self._reviewer = Reviewer(runtime, group, call, state, self._repeats, self.status, handler, guard)
+        test = self._test = DifferenceTest(runtime, group, self._repeats, guard)
         self._lockstep = Lockstep(group, is_needed=isinstance(group, LinkedGroup) and not call.is_task)
-        self._points = SyncPoints(runtime, group, checkpoints, snapshots, self._saver, self._reviewer, self.status)
+        self._points = SyncPoints(
+            runtime, group, checkpoints, snapshots, self._saver, self._reviewer, self.status, test
+        )
         self._points.before_barrier = self._lockstep.enter_barrier
         self._strategy = ScriptStrategy()
         self._arrivals: ArrivalMonitor | None = None
@@ -267,6 +275,7 @@ class TrainingSession:
                 client = weakref.proxy(client)
                 self._restorer = StateRestorer(runtime, self.group, self._state, self._snapshots, client, start)
                 self._points.begin(client, start.step)
+                self._begin_checks(start, has_own_resume=finder.has_own_resume)
                 self.is_dry_run = finder.may_be_dry_run
                 target = StrategyTarget(client.list_wrappers, self._state.list_optimizers, self._points.before_barrier)
                 cleanup.callback(script_files.current.end)
@@ -279,6 +288,16 @@ class TrainingSession:
                 raise
         if runtime.stop_requested:  # The next start finds the result, and runs the rest of the script.
             raise TrainingStopped
+
+    def _begin_checks(self, start: Start, *, has_own_resume: bool) -> None:
+        read_lineage = None if isinstance(start, Fresh | FromScript) else self._restorer.read_lineage
+        call_number = self._checkpoints.call_number
+        if is_from_memory(start) and self._snapshots.latest is not None:  # The volume has not been asked.
+            call_number = self._snapshots.latest.call
+        self._guard.begin(call_number, start.step, read_lineage)
+        self._test.begin(start.step, has_own_resume=has_own_resume)
+        if lost := self._guard.find_unnamed_loss():
+            self.status.add_problem(lost, REGISTER_STATE_FIX)
 
     def _report_own_resume(self, named: Path | None, read_step: Callable[[Path], int]) -> None:
         """Report a save of this training that the script resumes from, as opposed to a fixed starting point."""
@@ -380,6 +399,9 @@ class TrainingSession:
         step = self.step or None  # It is also 0 until the state has been found.
         if runtime.stop_requested and is_peer_failure(error):
             raise TrainingStopped from None  # A peer was asked to stop too, and exited first.
+        if isinstance(error, PositionError) and self._guard.is_active:
+            error.state = self._guard.describe_state(f"its position in the data ({error.problem})")
+            runtime.exit_with_failure(error, step)  # The script's handlers could save a state without its position.
         if isinstance(error, PeerStoppedError):
             runtime.report_failure(error, step)
             raise TrainingStopped from None
@@ -392,6 +414,8 @@ class TrainingSession:
             runtime.report_failure(error, step)
 
     def _release(self) -> None:
+        self._points.cancel_stop()
+        self._guard.release()
         self._snapshots.abandon_copy()
         self._saver.cancel()  # After an error, nothing would commit the shards, and the exit would wait for them.
         self._reviewer.detector.trace.stop()
@@ -433,7 +457,9 @@ class TrainingSession:
         if strategy_state := self._strategy.track_state():
             roots = replace(roots, objects={**roots.objects, **strategy_state})
             if isinstance(self._restorer.start, FromScript) and self.step:
-                self.checks.add_not_restored("the state of spec.strategy, which the script's own checkpoint lacks")
+                self.checks.add_not_restored(
+                    "the state of spec.strategy, which the script's own checkpoint lacks", kind=Deviation.CHOSEN
+                )
         self._state.track(roots, world_size)
         if call.is_sharded:
             num_shards = call.num_shards or self._points.client.count_shards(world_size)
@@ -469,7 +495,8 @@ class TrainingSession:
             for description in losses.possible:
                 self.checks.add_unchecked(description)
         is_plain = self._runtime.config.identity.uses_plain_resume  # The next steps then have other batches.
-        attempt = "" if is_plain else self._state.restored_attempt
+        can_compare = self._guard.inherit(self._state.restored_lineage)
+        attempt = self._state.restored_attempt if can_compare and not is_plain else ""
         was_damaged = self.step < self._runtime.config.identity.damaged_step
         self._repeats.start_comparison(attempt, self.step, self._points.client.list_weights, was_damaged=was_damaged)
         self._reviewer.record_start(self._points.client, self.step)
@@ -512,6 +539,7 @@ class TrainingSession:
     def begin_step(self) -> None:
         """Start a step, before its data is loaded."""
         self._lockstep.has_left = False
+        self._guard.check()
         self._repeats.begin_step()
         self._reviewer.begin_step(self._points.client)
         self._heartbeat.enter(Phase.LOADING, self.step)
@@ -527,6 +555,7 @@ class TrainingSession:
             self._checkpoints.report_deferred_restore()
             self._note_unused_state(self._restorer.start)
         self._points.step = step
+        self._guard.end_step(step, self.status.total_steps)
         TIMER.end_step(step)
         script_files.current.end_step(step)
         optimizers = self._state.optimizers
@@ -672,9 +701,12 @@ class TrainingSession:
 
     def check_last_step(self, *, is_final: bool = True) -> None:
         """Look for damage after the last step. If `is_final`, a hook may have changed a single rank. Collective."""
+        self._points.cancel_stop()
+        self._guard.check()
         self._wait_for_last_step()
         if not self._lockstep.reach_end():
             return
+        self._test.advance(self.step, must_decide=True)
         self.average_replicas()
         self._snapshots.finish_copy()
         self.group.wait_for_device()
@@ -704,6 +736,7 @@ class TrainingSession:
         """Check and report the last step, after which the script may change the weights. Collective."""
         if self._is_finished:
             return
+        self._guard.check()
         if not self._lockstep.reach_end():
             self._go_on_alone(is_final=True)
         elif not self.is_dry_run:

@@ -84,16 +84,24 @@ class CallStatus:
         """Let the observer of a script follow damaged weights, which the script may replace after the call."""
         self._connection.on_review(not is_finite)
 
-    def add_problem(self, lost: str, fix: str, kind: Deviation = Deviation.INCOMPLETE) -> None:
-        """Record state that a recovery would not restore, as a noun phrase, and a sentence that says what to do."""
-        self.problems[f"{lost} would be lost. {fix}"] = kind
+    def add_problem(self, lost: str, fix: str, kind: Deviation = Deviation.INCOMPLETE) -> str:
+        """Record state that a recovery would not restore, and return its key in `problems`.
 
-    def set_not_recoverable(self, problems: tuple[str, ...]) -> None:
-        """Tell the agent which state a recovery would not restore, if any."""
+        Args:
+            lost: A noun phrase.
+            fix: A sentence that says what to do.
+            kind: Decides whether a recovery could continue without that state.
+        """
+        problem = f"{lost} would be lost. {fix}"
+        self.problems[problem] = kind
+        return problem
+
+    def set_not_recoverable(self, problems: tuple[str, ...], *, is_incomplete: bool = False) -> None:
+        """Tell the agent which state a recovery would not restore, if any, and whether the job would then go back."""
         if self._group.is_rank_zero:
             for problem in set(problems).difference(self._instrumentation.not_recoverable or ()):
                 logger.warning("after a failure, %s", problem)
-        self._instrumentation = replace(self._instrumentation, not_recoverable=problems)
+        self._instrumentation = replace(self._instrumentation, not_recoverable=problems, is_incomplete=is_incomplete)
         self._connection.take_over(self._instrumentation)
 
     def report_restart_obstacle(self, obstacle: str) -> None:
@@ -101,6 +109,12 @@ class CallStatus:
         if obstacle and not self._instrumentation.restart_obstacle:
             self._instrumentation = replace(self._instrumentation, restart_obstacle=obstacle)
             self._connection.take_over(self._instrumentation)
+
+    @property
+    def can_repeat_steps(self) -> bool:
+        """Whether nothing is known to keep the next processes from making the next steps in the same way."""
+        known = self._instrumentation
+        return known.restart_obstacle in ("", _LATER_CALL) and not known.is_incomplete
 
     def report_own_resume(self, step: int) -> None:
         """Tell the agent that the script would continue from its own save of this step."""
@@ -139,6 +153,11 @@ class CallStatus:
         """Set the length of the call and its current epoch for the next report."""
         self._total_steps = total_steps
         self._epoch = epoch
+
+    @property
+    def total_steps(self) -> int | None:
+        """The length of the call, if it is known."""
+        return self._total_steps
 
     def update_metrics(self, values: Mapping[str, float]) -> None:
         """Set these metrics for the next report."""

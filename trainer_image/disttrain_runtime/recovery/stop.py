@@ -6,8 +6,14 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from disttrain_contract.losses import MIN_EQUAL_STEPS
+
 _SAVE_MARGIN = 1.25
 """How many times longer than the last checkpoint the next one may take."""
+SYNC_POINTS_AFTER_STOP = MIN_EQUAL_STEPS
+_MAX_SECONDS_AFTER_STOP = 60.0
+_SLACK_FACTOR, _SLACK_SECONDS = 3, 5.0
+"""The steps after a stop may be this much slower than expected. An evaluation among them is not waited for."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,6 +37,24 @@ class StopPlan:
     is_too_slow: bool
     writes_checkpoint: bool
     takes_snapshot: bool
+
+
+def measure_time_for_steps(seconds_left: float, save_seconds: float, step_seconds: float) -> float:
+    """Return for how long the ranks may go on after they have saved for a stop, or 0 if they must end at once.
+
+    The next processes repeat these steps, which shows whether the saved state was complete.
+
+    Args:
+        seconds_left: The time until the first ranks are killed, or infinity if no pod terminates. The group then
+            changes its size, and its steps could not be compared.
+        save_seconds: The duration of a checkpoint. Another one is needed if the script saves in these steps.
+        step_seconds: The time between two sync points.
+    """
+    expected = SYNC_POINTS_AFTER_STOP * step_seconds
+    available = seconds_left / 2 - _SAVE_MARGIN * save_seconds
+    if math.isinf(seconds_left) or expected > min(available, _MAX_SECONDS_AFTER_STOP):
+        return 0.0
+    return min(available, _SLACK_FACTOR * expected + _SLACK_SECONDS)
 
 
 def plan_stop(

@@ -12,7 +12,7 @@ Everything else needs all ranks, and so happens at a *barrier*. A sync point has
 At the barrier, the requests of all ranks are combined into the *agreed* ones. Each decision that leads to a collective
 must rest on those, or on other values that are equal on all ranks. The ranks take the first action that applies:
 
-1. Stop, with a checkpoint.
+1. Stop, with a checkpoint. If there is time, two more steps follow, with which the next processes test that state.
 2. Write a checkpoint, after a snapshot.
 3. Take a snapshot, which copies the state into memory, after a review.
 4. Review the state: test that it can be saved, that it is finite, and that its replicas are equal.
@@ -26,6 +26,7 @@ from __future__ import annotations
 
 import logging
 import math
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -45,10 +46,11 @@ from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.check import Reviewer
 from disttrain_runtime.recovery.client import SaveReason, SaveRequest, SessionClient
 from disttrain_runtime.recovery.coordinator import StepCoordinator
+from disttrain_runtime.recovery.repeats.difference import DifferenceTest
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft, TakenSnapshot
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.status import CallStatus
-from disttrain_runtime.recovery.stop import StopPlan, plan_stop
+from disttrain_runtime.recovery.stop import SYNC_POINTS_AFTER_STOP, StopPlan, measure_time_for_steps, plan_stop
 from disttrain_runtime.serialization.digests import Hashes, reuse_hashes
 from disttrain_runtime.system.lookups import Lookups, reuse_lookups
 from disttrain_runtime.system.volume_state import is_volume_hanging
@@ -96,6 +98,23 @@ class _Review:
     lookups: Lookups
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _SavedStop:
+    """A stop whose state has been saved, while the ranks make the steps that the next processes will repeat.
+
+    Attributes:
+        step: The step that was saved.
+        last_count: The number of the sync point at which the ranks end.
+        signaled_rank: A rank that has received SIGTERM.
+        timer: Ends that rank if the steps take too long.
+    """
+
+    step: int
+    last_count: int
+    signaled_rank: int
+    timer: threading.Timer
+
+
 class Request(IntFlag):
     """A rank's request or notice to the others at a barrier."""
 
@@ -138,7 +157,12 @@ class SyncPoints:
         saver: CheckpointSaver,
         reviewer: Reviewer,
         status: CallStatus,
+        test: DifferenceTest,
     ) -> None:
+        self._test = test
+        self._saved_stop: _SavedStop | None = None
+        self._step_seconds = 0.0
+        """The time between the last two sync points."""
         self._runtime = runtime
         self._group = group
         self._checkpoints = checkpoints
@@ -177,13 +201,13 @@ class SyncPoints:
         """When a save of the script has last caused a request for a snapshot."""
         self._synced_step = 0
         """The step of the previous sync point. A loop may take several steps between two of them."""
-        self.step = self.count = 0
+        self.step = self.count = self._first_step = 0
         self.before_barrier: Callable[[], None] = lambda: None
 
     def begin(self, client: SessionClient, step: int) -> None:
         """Start counting at the restored step. This does not communicate."""
         self.client = client
-        self.step = self._synced_step = step
+        self.step = self._synced_step = self._first_step = step
         for listener in CALL_LISTENERS:
             listener(self)
 
@@ -258,7 +282,11 @@ class SyncPoints:
         """
         runtime = self._runtime
         self.count += 1
-        step_seconds = self._measure_step()
+        step_seconds = self._step_seconds = self._measure_step()
+        if self._saved_stop is not None and not is_last:
+            self._continue_stop(self._saved_stop, script_saves=script_saves, needs_snapshot=needs_snapshot)
+            return
+        self.cancel_stop()
         if runtime.stop_requested:
             self.request_barrier()
         self._follow_script_saves()
@@ -273,7 +301,7 @@ class SyncPoints:
 
         fixed = self._find_fixed_requests(is_last=is_last, needs_snapshot=needs_snapshot)
         is_barrier_fixed = bool(fixed) or self._has_passed(self._save_steps) or self._postponed is not None
-        if is_barrier_requested or is_barrier_fixed:
+        if is_barrier_requested or is_barrier_fixed or self._test.needs_barrier(self.count, self.step):
             if self._postponed is not None:
                 fixed |= self._postponed
                 self._postponed = None
@@ -281,15 +309,22 @@ class SyncPoints:
                 self._requests |= Request.POSTPONE
             self._run_barrier(fixed, script_saves=script_saves, is_last=is_last, needs_snapshot=needs_snapshot)
 
+        if self._saved_stop is None:
+            self._end_point(step_seconds, must_report=must_report, script_saves=script_saves, is_last=is_last)
+        runtime.heartbeat.enter(Phase.BETWEEN_STEPS)
+
+    def _end_point(self, step_seconds: float, *, must_report: bool, script_saves: bool, is_last: bool) -> None:
+        """Report the progress if that is due, and make the requests for the next sync point."""
         self._reviewer.repeats.read_outcomes()
+        if self._test.has_news:
+            self.request_barrier()
         if must_report:
             self._status.report(self.step, waits=False)
             self._poll_snapshots()
         self._synced_step = self.step
-        self._synced_at = runtime.clock()
+        self._synced_at = self._runtime.clock()
         if not is_last:
             self._plan_next(self._synced_at + step_seconds, script_saves=script_saves)
-        runtime.heartbeat.enter(Phase.BETWEEN_STEPS)
 
     def _is_true_on_any_rank(self, condition: bool) -> bool:
         """Return the same answer on all ranks. Collective."""
@@ -423,7 +458,11 @@ class SyncPoints:
         if Request.UPLOADING not in agreed:
             self._saver.commit_shards()
 
+        self._test.advance(self.step, must_decide=is_last or script_saves or needs_snapshot, must_stop=must_stop)
         reviewed = self._update_status(agreed)
+        if self._test.forbids_saves:
+            self._requests |= agreed & (Request.SNAPSHOT | Request.SAVE)
+            return
         needs_review = Request.REVIEW in agreed and reviewed is None
 
         if Request.POSTPONE in agreed:
@@ -431,7 +470,8 @@ class SyncPoints:
             return
         if must_stop:
             if not is_last:
-                self.stop()
+                self._begin_stop(may_go_on=not script_saves)
+                return
             # Completing is better than stopping. The snapshot keeps the last step if the pod is killed before that.
             fixed |= Request.SNAPSHOT
             agreed |= fixed
@@ -466,6 +506,11 @@ class SyncPoints:
 
     def _run_snapshot(self, fixed: Request, agreed: Request, reviewed: _Review | None, *, is_optional: bool) -> None:
         """Take the snapshot of a barrier, in the background if possible."""
+        if is_optional and self._test.postpones_snapshot(self.count):
+            self._requests |= Request.SNAPSHOT
+            if Request.REVIEW in agreed and reviewed is None:
+                self._review()
+            return
         self._snapshots.finish_copy()
         # A copy in the background may be discarded, and the result of its review comes only after the next step.
         can_finish_later = is_optional and Request.REVIEW not in agreed
@@ -475,8 +520,8 @@ class SyncPoints:
         # Only the default interval asks again for a snapshot that has waited for its memory.
         can_wait = Request.SNAPSHOT not in fixed and not self._snapshot_steps
         self._take_snapshot(can_wait=can_wait, is_optional=is_optional, reviewed=reviewed)
-        if self.count == 1:
-            has_resumed_after_first_reviews = self._synced_step >= FIRST_REVIEWS[-1]
+        if self.count <= FIRST_REVIEWS[-1]:
+            has_resumed_after_first_reviews = self._first_step >= FIRST_REVIEWS[-1]
             self._continues_large_state = self._can_overlap and has_resumed_after_first_reviews
 
     def _postpone(self, fixed: Request, agreed: Request, *, needs_review: bool) -> None:
@@ -598,6 +643,7 @@ class SyncPoints:
     def save(self, reason: SaveReason) -> None:
         """Take a snapshot, and have the client write a checkpoint."""
         phase = self._runtime.heartbeat.phase
+        self._prepare_save()
         self._snapshots.finish_copy()
         self._is_commit_requested = self._is_save_put_off = False
         needs_snapshot = reason is not SaveReason.RESULT  # No step follows the result.
@@ -617,6 +663,11 @@ class SyncPoints:
         if reason is SaveReason.PERIODIC and not is_save_outstanding:
             self._drop_outdated_snapshot()
         self._runtime.heartbeat.enter(phase)
+
+    def _prepare_save(self) -> None:
+        """Make sure that the live state may be saved, or else end the process."""
+        self.cancel_stop()  # The next sync point stops again.
+        self._test.advance(self.step, must_decide=True)
 
     def _write_checkpoint(self, reason: SaveReason, taken: TakenSnapshot | None) -> None:
         """Have the client write a finite state, from the snapshot of this step if one was taken."""
@@ -652,6 +703,7 @@ class SyncPoints:
             usable.
         """
         phase = self._runtime.heartbeat.phase
+        self._prepare_save()
         self._is_commit_requested = False
         self._snapshots.finish_copy()
         if self.count:  # The script's save may delete its last intact one.
@@ -682,19 +734,77 @@ class SyncPoints:
             TrainingStopped: This rank received it.
             PeerStoppedError: Another rank did.
         """
+        if (saved := self._saved_stop) is not None:
+            self._end_stop(saved.step, saved.signaled_rank)
+        self._test.advance(self.step, must_stop=True)
+        self._begin_stop(may_go_on=False)
+        raise AssertionError("the ranks have gone on")
+
+    def _begin_stop(self, *, may_go_on: bool) -> None:
+        """Save the state, and end training unless there is time for the steps that will test it."""
         runtime = self._runtime
+        self.cancel_stop()
         self._snapshots.finish_copy()
-        signaled_rank = self._group.all_reduce_max([self._group.rank if runtime.stop_requested else 0])[0]
+        # Steps that take data from a queue, for example, cannot be made twice.
+        may_go_on = may_go_on and self._test.needs_steps and self._status.can_repeat_steps
+        own = [self._group.rank if runtime.stop_requested else 0, not may_go_on]
+        signaled_rank, must_end = self._group.all_reduce_max(own)
         self._status.report(self.step, is_final=True)
+        seconds = 0.0
         try:
-            self._save_for_stop()
+            began = runtime.clock()
+            plan, is_late = self._save_for_stop()
+            if not (must_end or is_late or plan.is_too_slow):
+                seconds = self._agree_on_time_for_steps(plan, runtime.clock() - began)
         finally:
             self._snapshots.abort_transfers()  # Their threads must not be inside torch when the interpreter exits.
+        if not seconds:
+            self._end_stop(self.step, signaled_rank)
+        self._reviewer.repeats.note_checkpoint(self.step)
+        self._requests = _NOTHING
+        runtime.heartbeat.is_step_held = True  # These steps are a test, and no progress that the stop loses.
+        self._saved_stop = _SavedStop(
+            step=self.step,
+            last_count=self.count + SYNC_POINTS_AFTER_STOP,
+            signaled_rank=signaled_rank,
+            timer=runtime.exit_after(seconds, f"stopped at step {self.step} after SIGTERM"),
+        )
+
+    def _agree_on_time_for_steps(self, plan: StopPlan, save_seconds: float) -> float:
+        seconds = measure_time_for_steps(plan.seconds - save_seconds, save_seconds, self._step_seconds)
+        with suppress(RuntimeError, WorkerError):  # A rank whose transfer was late has ended.
+            return -self._group.all_reduce_max([-math.floor(seconds * 1000)])[0] / 1000
+        return 0.0
+
+    def _continue_stop(self, saved: _SavedStop, *, script_saves: bool, needs_snapshot: bool) -> None:
+        """Pass a sync point after the state of a stop has been saved."""
+        self._reviewer.repeats.read_outcomes(waits=True)
+        self.before_barrier()
+        # A repetition of this step would find the files that it has written.
+        has_written = script_files.current.has_new_saves or bool(self._requests & (Request.SNAPSHOT | Request.SAVE))
+        if self._is_true_on_any_rank(has_written or needs_snapshot):
+            self._begin_stop(may_go_on=False)
+        if script_saves or self.count >= saved.last_count:
+            self._end_stop(saved.step, saved.signaled_rank)
+        self._runtime.heartbeat.enter(Phase.BETWEEN_STEPS)
+
+    def cancel_stop(self) -> None:
+        """End the steps that follow a stop, because a newer state is saved next. This does not communicate."""
+        saved, self._saved_stop = self._saved_stop, None
+        if saved is not None:
+            saved.timer.cancel()
+            self._runtime.heartbeat.is_step_held = False
+
+    def _end_stop(self, step: int, signaled_rank: int) -> NoReturn:
+        if self._saved_stop is not None:  # The script's own handler runs next, and the heartbeat keeps the saved step.
+            self._saved_stop.timer.cancel()
+            self._saved_stop = None
+        self.step = step
         if self._group.is_rank_zero:
-            logger.info("stopped at step %d after SIGTERM", self.step)
-        if runtime.stop_requested:
+            logger.info("stopped at step %d after SIGTERM", step)
+        if self._runtime.stop_requested:
             raise TrainingStopped
-        raise PeerStoppedError(f"rank {signaled_rank} was asked to stop, so the group stopped at step {self.step}")
+        raise PeerStoppedError(f"rank {signaled_rank} was asked to stop, so the group stopped at step {step}")
 
     def _plan_stop(self) -> tuple[StopPlan, bool]:
         """Return the plan, and whether a checkpoint that is being written from the snapshot is worth a wait."""
@@ -723,8 +833,12 @@ class SyncPoints:
         is_needed = is_best or is_last_possible
         return plan, is_needed and any(rank.is_reading for rank in ranks)
 
-    def _save_for_stop(self) -> None:
-        """Hand a new snapshot over and write a checkpoint, so that neither a slow link nor the volume delays both."""
+    def _save_for_stop(self) -> tuple[StopPlan, bool]:
+        """Hand a new snapshot over and write a checkpoint, so that neither a slow link nor the volume delays both.
+
+        Returns:
+            The plan, and whether this rank's transfer was late, so that it may have missed a collective.
+        """
         runtime, snapshots = self._runtime, self._snapshots
         plan, waits_for_checkpoint = self._plan_stop()
         began = runtime.clock()
@@ -740,7 +854,8 @@ class SyncPoints:
         resumes_from_memory = plan.is_drain and snapshots.is_enabled and snapshots.latest is not None
         if resumes_from_memory:
             snapshots.wait(transfer_deadline - runtime.clock())
-            timer = runtime.exit_after(deadline - runtime.clock())
+            message = "the grace period has ended, so training continues from the last complete snapshot"
+            timer = runtime.exit_after(deadline - runtime.clock(), message)
         self._write_stop_checkpoint(plan, taken)
 
         is_late = False  # A rank whose wait fails has missed a collective, and must not join another one.
@@ -756,6 +871,7 @@ class SyncPoints:
                 self._finish_late_handover(plan, deadline)
         if timer is not None:
             timer.cancel()  # The script's own handler runs next.
+        return plan, is_late and snapshots.is_enabled
 
     def _take_stop_snapshot(self, plan: StopPlan, deadline: float, transfer_deadline: float) -> TakenSnapshot | None:
         """Take a snapshot if the transfer of the previous one ends in time, and otherwise only review the state."""

@@ -1678,6 +1678,9 @@ spec:
                 - message: spec.recovery.requireExact would fail the job after each resize, because spec.recovery.allowBatchChange
                     lets a resize change the result. Remove one of the fields.
                   rule: '!has(self.allowBatchChange) || !self.allowBatchChange || !has(self.requireExact) || !self.requireExact'
+                - message: spec.recovery.allowIncomplete has no effect, because spec.recovery.requireExact fails the job if
+                    any state is lost. Remove one of the fields.
+                  rule: '!has(self.allowIncomplete) || !self.allowIncomplete || !has(self.requireExact) || !self.requireExact'
                 - rule: has(self.fromMemory) == has(oldSelf.fromMemory) && (!has(self.fromMemory) || self.fromMemory == oldSelf.fromMemory)
                   message: spec.recovery.fromMemory cannot be changed after creation. Delete the job and apply it again; its
                     checkpoints are kept (see spec.checkpoint.resume).
@@ -1712,9 +1715,16 @@ spec:
                     type: boolean
                     description: If true, the job fails with the reason InexactRecovery when a recovery or a resume does not
                       restore some state, when repeated steps differ, or as soon as a test shows that state would be lost.
-                      By default it continues, and the condition RecoveryExact or Recoverable is False. State that could not
-                      be checked, for which RecoveryExact is Unknown, never fails the job, and neither does a program without
-                      protection. Existing pods keep their value.
+                      By default it continues with other random numbers, and returns to an earlier state if anything else
+                      is lost. State that could not be checked, for which RecoveryExact is Unknown, never fails the job, and
+                      neither does a program without protection. Existing pods keep their value.
+                  allowIncomplete:
+                    type: boolean
+                    description: If true, the job continues from its newest state even if that is known to be incomplete,
+                      for example without a hook or without its position in the data. The result may then be wrong. By default
+                      the job returns to a complete state, to the program's own resume or to step 0, and fails with all state
+                      kept if that would repeat more than ten minutes and more than a tenth of the planned training. A change
+                      applies from the next restart.
                   allowBatchChange:
                     type: boolean
                     description: If true, a script may continue with any number of workers, and its global batch then changes
@@ -2511,8 +2521,9 @@ spec:
                         description: The methods that were given up, each with the reason.
                       plainResume:
                         type: boolean
-                        description: Whether an exact recovery was given up. The framework or the script then resumes by itself.
-                          A loop that cannot do so keeps its state, and starts the interrupted epoch again.
+                        description: Whether the job has continued from an incomplete state, which spec.recovery.allowIncomplete
+                          permits. The framework or the script then resumes by itself. A loop that cannot do so keeps its
+                          state, and starts the interrupted epoch again.
                       oomKill:
                         type: boolean
                         description: Whether the kernel killed a process for lack of memory.
@@ -2608,8 +2619,9 @@ spec:
                           description: The methods that were given up, each with the reason.
                         plainResume:
                           type: boolean
-                          description: Whether an exact recovery was given up. The framework or the script then resumes by
-                            itself. A loop that cannot do so keeps its state, and starts the interrupted epoch again.
+                          description: Whether the job has continued from an incomplete state, which spec.recovery.allowIncomplete
+                            permits. The framework or the script then resumes by itself. A loop that cannot do so keeps its
+                            state, and starts the interrupted epoch again.
                         oomKill:
                           type: boolean
                           description: Whether the kernel killed a process for lack of memory.
@@ -2912,6 +2924,85 @@ spec:
                         type: integer
                       cause:
                         description: The failure that would have ended the job.
+                        maxLength: 32768
+                        type: string
+                  rollbacks:
+                    maxItems: 32
+                    type: array
+                    description: The training calls that went back because their state was incomplete.
+                    items:
+                      description: The decision to give up the incomplete states of one training call, and to return to an
+                        earlier one.
+                      required:
+                      - call
+                      - step
+                      - firstStep
+                      - incarnation
+                      type: object
+                      properties:
+                        call:
+                          description: The stage of the command, if any, and the number of the training call.
+                          maxLength: 32768
+                          type: string
+                        step:
+                          description: The newest step that was given up.
+                          type: integer
+                        firstStep:
+                          description: The first step whose state is skipped.
+                          type: integer
+                        cause:
+                          maxLength: 32768
+                          type: string
+                          description: What the state lacks.
+                        unnamed:
+                          type: boolean
+                          description: Whether only repeated steps have shown the loss.
+                        incarnation:
+                          description: The last incarnation whose states are skipped.
+                          type: integer
+                        earliestStep:
+                          type: integer
+                          description: The job fails instead of returning to a step before this.
+                        seconds:
+                          type: number
+                          description: The most training time that is repeated.
+                        recovery:
+                          type: integer
+                          description: The job's count of recoveries at the time.
+                  repetition:
+                    description: Present while steps are repeated a second time.
+                    required:
+                    - call
+                    - attempt
+                    - step
+                    - lastStep
+                    - size
+                    - description
+                    type: object
+                    properties:
+                      call:
+                        description: The stage of the command, if any, and the number of the training call.
+                        maxLength: 32768
+                        type: string
+                      attempt:
+                        description: Identifies the processes of the first repetition.
+                        maxLength: 32768
+                        type: string
+                      step:
+                        description: The first step that has differed.
+                        type: integer
+                      lastStep:
+                        description: The last step that is compared.
+                        type: integer
+                      quantity:
+                        maxLength: 32768
+                        type: string
+                        description: 'What has differed: LearningRate, Update or, if absent, the loss.'
+                      size:
+                        description: The relative difference.
+                        type: number
+                      description:
+                        description: The step, the rank and the values.
                         maxLength: 32768
                         type: string
                   tolerances:

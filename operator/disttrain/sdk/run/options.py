@@ -73,6 +73,7 @@ class JobOptions:
         from_step: The step of an older checkpoint to continue from (`spec.checkpoint.resumeFromStep`).
         resume_loops: Whether the training loops of an unchanged script continue where they stopped.
         require_exact: Whether the job fails if a recovery loses some state, or would lose it.
+        allow_incomplete: Whether the job continues from an incomplete state, instead of going back or failing.
         allow_batch_change: Whether a script may continue with any number of workers, and another global batch.
         snapshot_every_steps: The steps between snapshots in memory. By default, they take about 0.5 % of the time.
         preflight: Whether the devices and the network are checked before training and after a hardware fault.
@@ -118,6 +119,7 @@ class JobOptions:
     from_step: int | None = None
     resume_loops: bool | None = None
     require_exact: bool | None = None
+    allow_incomplete: bool | None = None
     allow_batch_change: bool | None = None
     snapshot_every_steps: int | None = None
     preflight: bool | None = None
@@ -173,6 +175,7 @@ def apply_options(job: Manifest, options: JobOptions) -> Manifest:
     settings = _without_none(
         resumeLoops=options.resume_loops,
         requireExact=options.require_exact,
+        allowIncomplete=options.allow_incomplete,
         allowBatchChange=options.allow_batch_change,
         snapshotEverySteps=options.snapshot_every_steps,
     )

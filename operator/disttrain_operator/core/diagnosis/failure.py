@@ -20,6 +20,7 @@ from disttrain_contract.failures import (
 )
 from disttrain_contract.messages import AgentState, Failure
 from disttrain_contract.names import pod_name
+from disttrain_contract.rollback import IncompleteState, Repetition
 from disttrain_contract.stall import Stall
 from disttrain_operator.core.diagnosis import evidence
 from disttrain_operator.core.model import ContainerExit, Job, ObservedJob, Pod, RuleAction, Symptom
@@ -66,6 +67,8 @@ class MemberFailure:
     """An init container has failed, or the container runtime could not start the trainer."""
     has_lost_position: bool = False
     """See `Failure.has_lost_position`."""
+    incomplete: IncompleteState | None = None
+    repetition: Repetition | None = None
     is_oom_kill: bool = False
     is_inconclusive: bool = False
     """See `Failure.is_inconclusive`. It includes an init container's output, which no agent has checked for outages."""
@@ -325,6 +328,8 @@ def _from_report(pod: Pod, failure: Failure) -> MemberFailure:
         is_step_exact=failure.step is not None,
         seconds_ago=failure.seconds_ago + since_exit,
         has_lost_position=failure.has_lost_position,
+        incomplete=failure.incomplete,
+        repetition=failure.repetition,
         is_oom_kill=failure.is_oom_kill,
         is_inconclusive=failure.is_inconclusive,
         is_volume_full=reports_full_volume(failure.message),

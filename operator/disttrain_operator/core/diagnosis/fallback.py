@@ -1,22 +1,23 @@
-"""Decides when a method of recovery has failed, so that the next one must be tried.
+"""Decides what a failure says about the source of the state, which is the input of `source.choose_source`.
 
-The methods are tried in the order of `RecoveryMode`, each in an incarnation of its own. Memory is tried twice, as
-`SnapshotUse` describes, and only this module gives up a snapshot. A method is pending until all ranks have completed a
-step, which may be a repeated one. An error or a stall before that is attributed to the method, and `restart.fall_back`
-starts the next incarnation without charging a failure. An error of the program recurs with the last method, and counts
-then. An outage, a cut link, a kill and a lost pod are never attributed to a method.
+A method of recovery is pending until all ranks have completed a step, which may be a repeated one. An error or a stall
+before that is attributed to the method, and the next incarnation starts without charging a failure. An error of the
+program recurs with the last method, and counts then. An outage, a cut link, a kill and a lost pod are never attributed
+to a method. Ranks that find their state incomplete say so themselves, also after their first step.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import datetime, timedelta
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import HEARTBEAT_SECONDS, RecoveryMode, Report
 from disttrain_operator.core import timing
 from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
-from disttrain_operator.core.diagnosis import hangs
+from disttrain_operator.core.diagnosis import hangs, rollback
 from disttrain_operator.core.diagnosis.failure import MemberFailure
+from disttrain_operator.core.diagnosis.source import Source, SourceFault, SourceHistory
 from disttrain_operator.core.model import ObservedJob, SnapshotUse, Status, Symptom
 from disttrain_operator.core.warnings import find_warning
 from disttrain_operator.core.workers import group, program
@@ -70,10 +71,23 @@ def _uses_memory(report: Report | None, status: Status) -> bool:
     return status.snapshot_use is SnapshotUse.RETRIED
 
 
-def choose_next_snapshot_use(status: Status, method: RecoveryMode) -> SnapshotUse:
-    """Return how the next incarnation uses a snapshot after `method` has failed."""
-    is_first_attempt = method is RecoveryMode.MEMORY and status.snapshot_use in (None, SnapshotUse.EXPECTED)
-    return SnapshotUse.RETRIED if is_first_attempt else SnapshotUse.REJECTED
+def is_first_snapshot_attempt(status: Status, method: RecoveryMode | None) -> bool:
+    """Return whether `method` has failed with a snapshot that no earlier incarnation has failed with."""
+    return method is RecoveryMode.MEMORY and status.snapshot_use in (None, SnapshotUse.EXPECTED)
+
+
+def has_open_method(observed: ObservedJob, status: Status) -> bool:
+    """Return whether a recorded failure still waits for its first new step."""
+    last = status.last_recovery
+    return last is not None and last.recover_seconds is None and find_pending_method(observed, status) is not None
+
+
+def find_restored_method(observed: ObservedJob) -> RecoveryMode:
+    """Return the method with which the current incarnation has got its state."""
+    report = _get_first_report(observed)
+    if report is not None and report.restore is not None and report.restore.source == "memory":
+        return RecoveryMode.MEMORY
+    return RecoveryMode.CHECKPOINT
 
 
 def find_failed_method(observed: ObservedJob, status: Status, cause: MemberFailure) -> RecoveryMode | None:
@@ -90,34 +104,100 @@ def find_failed_method(observed: ObservedJob, status: Status, cause: MemberFailu
         report = _get_first_report(observed)
         if report is not None and report.restore is not None and report.restore.is_stored_snapshot:
             return RecoveryMode.MEMORY  # It gets two attempts as well, and the checkpoints are not at fault.
-        return method if _has_loaded_additions(status) and not observed.job.run.require_exact else None
+        return method if _has_loaded_additions(status) and observed.job.spec.allows_incomplete else None
     if cause.symptom is Symptom.CUT_LINK or _precedes_second_load(observed, status, cause.step):
         return None
     is_crash = cause.failure_class is FailureClass.SIGNAL and not cause.is_external_kill
     return method if method is RecoveryMode.MEMORY and (is_crash or cause.failure_class in _METHOD_ERRORS) else None
 
 
-def has_lost_position(status: Status, cause: MemberFailure, method: RecoveryMode | None) -> bool:
-    """Return whether a loop must continue without its exact position.
+def classify_fault(
+    status: Status, cause: MemberFailure, method: RecoveryMode | None, *, has_returned: bool
+) -> SourceFault:
+    """Return what a failure says about the source of its incarnation.
 
     Args:
         status: The status with the latest reports applied.
-        cause: The root cause of a failure.
+        cause: The root cause of the failure.
         method: The result of `find_failed_method`.
+        has_returned: Whether the same fault has started the recovery.
     """
-    if status.last_recovery is not None and status.last_recovery.uses_plain_resume:
-        return False
-    has_second_attempt = method is not None and choose_next_snapshot_use(status, method) is SnapshotUse.RETRIED
-    return cause.has_lost_position and not has_second_attempt
+    if cause.repetition is not None:
+        return SourceFault.STEPS_DIFFER
+    has_no_position = status.last_recovery is not None and status.last_recovery.uses_plain_resume
+    if cause.has_lost_position and not has_no_position:
+        return SourceFault.LOST_POSITION
+    if cause.incomplete is not None:
+        return SourceFault.INCOMPLETE
+    if method is None and cause.failure_class is not FailureClass.RECOVERY:
+        return SourceFault.NONE
+    if method is None or has_returned:
+        return SourceFault.POSSIBLE
+    if cause.failure_class is FailureClass.CODE and (method is RecoveryMode.CHECKPOINT or _is_only_loop_state(status)):
+        return SourceFault.FAILS_TO_LOAD
+    return SourceFault.NO_STEP
 
 
-def would_lose_loop_state(status: Status, method: RecoveryMode) -> bool:
-    """Return whether giving up `method` drops a loop's only state, which may still work without its position."""
+def _is_only_loop_state(status: Status) -> bool:
+    """Return whether the snapshot is a loop's only state, which may still work without its position."""
     last, attached = status.last_recovery, status.instrumentation
     if last is None or last.uses_plain_resume or attached is None or attached.integration != "Loop":
         return False
-    is_rejected = method is RecoveryMode.MEMORY and choose_next_snapshot_use(status, method) is SnapshotUse.REJECTED
-    return is_rejected and status.checkpoint is None
+    return status.checkpoint is None
+
+
+def describe_history(
+    observed: ObservedJob, status: Status, cause: MemberFailure, method: RecoveryMode | None
+) -> SourceHistory:
+    """Return what the job has tried so far. See `classify_fault` for the arguments."""
+    # Pods that have kept running through an upgrade from 0.6.0 cannot carry out a rollback.
+    cannot_go_back = cause.has_lost_position and cause.incomplete is None
+    history = SourceHistory(
+        is_first_snapshot_attempt=is_first_snapshot_attempt(status, method),
+        allows_incomplete=observed.job.spec.allows_incomplete or cannot_go_back,
+        requires_exact=observed.job.run.require_exact,
+    )
+    if (state := cause.incomplete) is None:
+        return history
+    earlier = rollback.find_earlier_source(status, state)
+    return replace(history, earlier=earlier, can_go_back=rollback.has_room(status, state))
+
+
+def record_findings(observed: ObservedJob, status: Status, cause: MemberFailure, source: Source) -> Status:
+    """Return the status with what the next ranks must know about the state that these have tried."""
+    if cause.repetition is not None:
+        status = replace(status, repetition=cause.repetition)
+    elif cause.incomplete is not None and source in (Source.EARLIER, Source.OWN_RESUME):
+        status = rollback.record_rollback(status, cause.incomplete, source)
+    else:
+        return status
+    # The ranks may have passed the step of the failure before they knew, which has not completed its recovery.
+    last, report = status.last_recovery, _get_first_report(observed)
+    restore = report.restore if report is not None else None
+    if last is not None and restore is not None and (last.source, last.restored_step) == (restore.source, restore.step):
+        status = replace(status, last_recovery=replace(last, recover_seconds=None))
+    return status
+
+
+def describe_change(failure: str, fault: SourceFault, source: Source) -> str:
+    """Return why the next incarnation has another source, given the description of the failure."""
+    if source is Source.INCOMPLETE and fault is SourceFault.FAILS_TO_LOAD:
+        return f"an exact recovery is given up, because the program failed with disttrain's additions in {failure}"
+    if source is Source.INCOMPLETE:
+        return f"the exact position is given up, because in {failure}"
+    if source in (Source.EARLIER, Source.OWN_RESUME):
+        return f"training goes back, because in {failure}"
+    return failure
+
+
+def describe_stop(observed: ObservedJob) -> str:
+    """Return the sentences that follow the failure with which the job ends for lack of a complete state."""
+    if observed.job.run.require_exact:
+        return "The job fails because spec.recovery.requireExact is set"
+    return (
+        "Going back has not led to a complete state, so the job has stopped, and all state is kept. To continue from "
+        "the newest state anyway, create the job again with spec.recovery.allowIncomplete: true (--allow-incomplete)"
+    )
 
 
 def _precedes_second_load(observed: ObservedJob, status: Status, step: int | None) -> bool:

@@ -7,10 +7,10 @@ a step whose output already exists. The job then continues without restores, and
 from __future__ import annotations
 
 from dataclasses import replace
-from datetime import timedelta
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.features import DISABLE_VARIABLE, Feature
+from disttrain_operator.core.diagnosis import rollback
 from disttrain_operator.core.diagnosis.failure import MemberFailure
 from disttrain_operator.core.model import (
     MAX_CAUSE_LENGTH,
@@ -22,8 +22,6 @@ from disttrain_operator.core.model import (
 from disttrain_operator.core.workers import progress
 from disttrain_operator.core.workers.members import list_current_reports
 
-MAX_LOST_TRAINING = timedelta(minutes=10)
-"""A script without saves of its own starts over only if that repeats at most this much training."""
 DESCRIPTION = (
     "the script keeps failing after its state is restored, so it now starts as it would under torchrun, with only its "
     "own saves. The job's checkpoints are kept, but it gets no new ones"
@@ -42,18 +40,20 @@ def may_help(observed: ObservedJob, status: Status, cause: MemberFailure) -> boo
     return has_restored and cause.failure_class in _PROGRAM_ERRORS
 
 
-def describe_refusal(observed: ObservedJob, status: Status) -> str | None:
-    """Return a sentence that says why only the user may decide on such a start and how, or None if the job may."""
+def repeats_little(observed: ObservedJob, status: Status) -> bool:
+    """Return whether the script has a recent save of its own, or has trained so little that it may start over."""
     attached = filter(None, (report.instrumentation for report in list_current_reports(observed)))
     own_step = max((each.own_resume_step for each in attached), default=0)
     # A script may resume from a best model that it has saved long ago.
     has_own_resume = 2 * own_step > (status.progress.step if status.progress is not None else 0)
+    return has_own_resume or _has_trained_little(status)
+
+
+def describe_refusal(observed: ObservedJob) -> str:
+    """Return a sentence that says why only the user may decide on such a start, and how."""
+    why = "training would start over"
     if observed.job.run.require_exact:
         why = "spec.recovery.requireExact is set"
-    elif not has_own_resume and not _has_trained_little(status):
-        why = "training would start over"
-    else:
-        return None
     return (
         f"A start without a restore, as under torchrun, was not tried because {why}. To try it, submit the job again "
         f"with the variable {DISABLE_VARIABLE}={Feature.RECOVERY.value}"
@@ -64,9 +64,11 @@ def _has_trained_little(status: Status) -> bool:
     if status.inherited_step:
         return False
     seconds = status.goodput.seconds.get(TimeBucket.PRODUCTIVE, 0.0)
+    planned_seconds = 0.0
     if status.progress is not None and status.progress.steps_per_second:  # This includes the steps of earlier jobs.
         seconds = max(seconds, status.progress.step / status.progress.steps_per_second)
-    return seconds <= MAX_LOST_TRAINING.total_seconds()
+        planned_seconds = (status.progress.total_steps or 0) / status.progress.steps_per_second
+    return seconds <= rollback.compute_limit(planned_seconds)
 
 
 def begin(status: Status, cause: MemberFailure, message: str) -> Status:

@@ -20,7 +20,7 @@ from disttrain_operator.core.model import ObservedJob, Pod, Status
 from disttrain_operator.core.recovery import membership
 from disttrain_operator.core.reporting.status import set_job_condition
 from disttrain_operator.core.workers import group, memory, program, progress, relocation
-from disttrain_operator.core.workers.members import list_current_reports, member_indices
+from disttrain_operator.core.workers.members import has_incomplete_state, list_current_reports, member_indices
 
 GROW_AFTER = timedelta(seconds=10)
 """How long a group runs before it may grow, which limits the cost of a flapping pod.
@@ -111,6 +111,8 @@ def _propose_growth(observed: ObservedJob, status: Status, now: datetime) -> Res
     vacancies = group.count_vacancies(observed.job)
     if not vacancies or len(pods) < len(members) or not all(group.is_ready(pod) for pod in pods):
         return None
+    if has_incomplete_state(observed):
+        return None  # The larger group would have to go back, or the job would fail.
     if program.reports_steps(spec, status) and progress.find_progress(observed) is None:
         return None  # The ranks are building the model or loading state, and would have to start over.
     if spec.resize_needs_checkpoint and not _has_just_committed(observed, status):

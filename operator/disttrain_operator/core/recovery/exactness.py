@@ -47,7 +47,10 @@ def update_exactness(observed: ObservedJob, status: Status, now: datetime) -> St
     kind = ConditionType.RECOVERY_EXACT
     had_difference = bool(status.checks.difference)
     status = replace(status, checks=_merge_reports(observed, status))
-    if status.torchrun_fallback is not None:  # The state that has passed these checks is no longer in use.
+    if status.checks.difference:  # The second repetition has found noise.
+        status = replace(status, repetition=None)
+    has_gone_back = any(each.incarnation >= status.checks.incarnation for each in status.rollbacks)
+    if status.torchrun_fallback is not None or has_gone_back:  # The state that has passed these checks is not in use.
         status = replace(status, checks=replace(status.checks, checked=(), repeated_steps=None, pending_step=None))
     if _interrupts_unprotected_part(observed, status):
         status = replace(status, checks=_add_unchecked(status.checks, UNKNOWN_START))

@@ -28,6 +28,7 @@ from disttrain_operator.core.diagnosis import (
 )
 from disttrain_operator.core.diagnosis.escalation import LINK_CLASSES, Conclusion, Experiment
 from disttrain_operator.core.diagnosis.failure import MemberFailure
+from disttrain_operator.core.diagnosis.source import Source, SourceFault, SourceHistory, choose_source, record_source
 from disttrain_operator.core.lifecycle import finish, startup
 from disttrain_operator.core.model import (
     MAX_CAUSE_LENGTH,
@@ -39,7 +40,6 @@ from disttrain_operator.core.model import (
     PreflightState,
     Recovery,
     RuleAction,
-    SnapshotUse,
     Spec,
     Status,
     Symptom,
@@ -77,56 +77,30 @@ def restart_or_fail(
     cause = _add_unobserved_time(observed, _explain_move(observed, cause), now)
     status = progress.apply_reports(observed, now)
     if explained := uneven_steps.explain(observed, _explain_early_exit(observed, status, cause)):
-        return _decide(observed, explained, (), now)
-    is_excused = volume_hang.may_have_caused(observed, cause)
-    method = None if is_excused else fallback.find_failed_method(observed, status, cause)
-    cause = _explain_early_exit(observed, status, cause) if method is None else cause
-    if fallback.has_lost_position(status, cause, method):
-        return _give_up_position(observed, status, cause, pods_to_replace, now)
-    if method is not None and not _has_returned(observed, status, cause, now):
-        why = _describe_failure(cause)
-        if method is RecoveryMode.CHECKPOINT and cause.failure_class is FailureClass.CODE:
-            why = f"an exact recovery is given up, because the program failed with disttrain's additions in {why}"
-            return _use_plain_resume(fall_back(observed, method, why, pods_to_replace, now), SnapshotUse.REJECTED)
-        may_be_inexact = cause.failure_class is FailureClass.CODE and not observed.job.run.require_exact
-        if may_be_inexact and fallback.would_lose_loop_state(status, method):
-            return _give_up_position(observed, status, cause, pods_to_replace, now)
-        return fall_back(observed, method, why, pods_to_replace, now)
-    plan = _decide(observed, cause, pods_to_replace, now)
-    has_restarted = plan.status.incarnation > status.incarnation
-    if method is not None and has_restarted and plan.status.snapshot_use is SnapshotUse.EXPECTED:
-        # The program is blamed only after it has also failed in new processes.
-        plan = replace(plan, status=replace(plan.status, snapshot_use=SnapshotUse.RETRIED))
-    return plan
+        return _decide(observed, explained, Source.MEMORY, (), now)
+    method = None
+    if not volume_hang.may_have_caused(observed, cause):
+        method = fallback.find_failed_method(observed, status, cause)
+    if method is None:
+        cause = _explain_early_exit(observed, status, cause)
 
+    has_returned = method is not None and _has_returned(observed, status, cause, now)
+    fault = fallback.classify_fault(status, cause, method, has_returned=has_returned)
+    source = choose_source(fallback.describe_history(observed, status, cause, method), fault)
+    if source is Source.STOP:
+        message = f"{cause.message}. {fallback.describe_stop(observed)}"
+        cause = replace(cause, failure_class=FailureClass.INEXACT, message=message)
+    if source is Source.STOP or fault in (SourceFault.NONE, SourceFault.POSSIBLE):
+        return _decide(observed, cause, source, pods_to_replace, now)
+    if source is Source.INCOMPLETE and not fallback.has_open_method(observed, status):
+        # Only a recorded failure can hold that source, and a resumed job has none.
+        return _decide(observed, cause, source, pods_to_replace, now)
 
-def _give_up_position(
-    observed: ObservedJob, status: Status, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime
-) -> Plan:
-    """Restart with the same state but without its position, or fail the job if it requires an exact recovery."""
-    if observed.job.run.require_exact:
-        message = f"{cause.message}. The job fails because spec.recovery.requireExact is set"
-        return _decide(
-            observed, replace(cause, failure_class=FailureClass.INEXACT, message=message), pods_to_replace, now
-        )
-    why = f"the exact position is given up, because in {_describe_origin(cause)} {cause.message}"
-    method = fallback.find_pending_method(observed, status)
-    if method is not None and (last := status.last_recovery) is not None and last.recover_seconds is None:
-        return _use_plain_resume(fall_back(observed, method, why, pods_to_replace, now), status.snapshot_use)
-    # No recovery is open in a job that was suspended, or that continues an earlier one.
-    plan = _decide(observed, cause, pods_to_replace, now)
-    if plan.status.incarnation == status.incarnation or (last := plan.status.last_recovery) is None:
-        return plan
-    last = last.add_fallback(method or RecoveryMode.CHECKPOINT, why[:MAX_CAUSE_LENGTH])
-    use = SnapshotUse.RETRIED if plan.status.snapshot_use is SnapshotUse.RETRIED else None
-    return _use_plain_resume(replace(plan, status=replace(plan.status, last_recovery=last)), use)
-
-
-def _use_plain_resume(plan: Plan, use: SnapshotUse | None) -> Plan:
-    last = plan.status.last_recovery
-    assert last is not None
-    last = replace(last, plain_resume=True, method=last.method if use is SnapshotUse.REJECTED else None)
-    return replace(plan, status=replace(plan.status, last_recovery=last, snapshot_use=use))
+    # The fault lies in the source, so the failure that has started the recovery remains the only one that counts.
+    method = method or fallback.find_restored_method(observed)
+    why = fallback.describe_change(_describe_failure(cause), fault, source)
+    status = fallback.record_findings(observed, status, cause, source)
+    return _change_source(observed, status, method, source, why, pods_to_replace, now)
 
 
 def _add_unobserved_time(observed: ObservedJob, cause: MemberFailure, now: datetime) -> MemberFailure:
@@ -186,18 +160,35 @@ def _has_returned(observed: ObservedJob, status: Status, cause: MemberFailure, n
 def fall_back(
     observed: ObservedJob, method: RecoveryMode, why: str, pods_to_replace: tuple[str, ...], now: datetime
 ) -> Plan:
-    """Give up a method of recovery and restart all ranks. The failure that led here is already recorded and charged."""
+    """Restart all ranks, because `method` will not lead to a step although none of them has failed."""
     status = progress.apply_reports(observed, now)
+    history = SourceHistory(is_first_snapshot_attempt=fallback.is_first_snapshot_attempt(status, method))
+    source = choose_source(history, SourceFault.NO_STEP)
+    return _change_source(observed, status, method, source, why, pods_to_replace, now)
+
+
+def _change_source(
+    observed: ObservedJob,
+    status: Status,
+    method: RecoveryMode,
+    source: Source,
+    why: str,
+    pods_to_replace: tuple[str, ...],
+    now: datetime,
+) -> Plan:
+    """Give up the attempt with `method` and restart all ranks, without recording or charging a failure."""
     why = why[:MAX_CAUSE_LENGTH]
-    use = fallback.choose_next_snapshot_use(status, method)
     if (last := status.last_recovery) is not None and last.recover_seconds is None:
-        next_method = RecoveryMode.CHECKPOINT.value if use is SnapshotUse.REJECTED else None
+        next_method = None
+        if source is Source.CHECKPOINT or (source is Source.INCOMPLETE and method is RecoveryMode.CHECKPOINT):
+            next_method = RecoveryMode.CHECKPOINT.value
         last = replace(last, method=next_method, restored_step=None, source=None, lost_steps=None)
         status = replace(status, last_recovery=last.add_fallback(method, why))
     message = f"recovery with the method {method} did not complete: {why}"
     delay = timing.count_remaining_backoff(status, now)
-    plan = _start_next_incarnation(observed, status, FailureClass.RECOVERY, message, pods_to_replace, delay, now)
-    return replace(plan, status=replace(plan.status, snapshot_use=use))
+    return _start_next_incarnation(
+        observed, status, FailureClass.RECOVERY, message, source, pods_to_replace, delay, now, failed_method=method
+    )
 
 
 def _describe_origin(cause: MemberFailure) -> str:
@@ -211,7 +202,10 @@ def _describe_failure(cause: MemberFailure) -> str:
     return cause.message if is_complete else f"{_describe_origin(cause)}: {cause.message}"
 
 
-def _decide(observed: ObservedJob, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime) -> Plan:
+def _decide(
+    observed: ObservedJob, cause: MemberFailure, source: Source, pods_to_replace: tuple[str, ...], now: datetime
+) -> Plan:
+    """Choose the place of the next attempt, charge the budget, and restart from `source` or fail the job."""
     spec = observed.job.spec
     status = faults.close_ended_faults(observed, progress.apply_reports(observed, now), now, cause.step)
     action = failure.select_action(observed.job, cause)
@@ -258,7 +252,16 @@ def _decide(observed: ObservedJob, cause: MemberFailure, pods_to_replace: tuple[
     status = _record_response(status, cause.failure_class)
     delay = max(delay, timing.count_remaining_backoff(status, now))  # Losing a pod must not shorten a back-off.
     status = replace(status, recoveries=status.recoveries + 1)
-    return _start_next_incarnation(observed, status, cause.failure_class, message, pods_to_replace, delay, now)
+    status = _record_lost_position(observed, status, cause, source)
+    return _start_next_incarnation(observed, status, cause.failure_class, message, source, pods_to_replace, delay, now)
+
+
+def _record_lost_position(observed: ObservedJob, status: Status, cause: MemberFailure, source: Source) -> Status:
+    if source is not Source.INCOMPLETE or status.last_recovery is None:
+        return status
+    why = fallback.describe_change(_describe_failure(cause), SourceFault.LOST_POSITION, source)
+    last = status.last_recovery.add_fallback(fallback.find_restored_method(observed), why[:MAX_CAUSE_LENGTH])
+    return replace(status, last_recovery=last)
 
 
 def _start_experiment(
@@ -289,12 +292,16 @@ def _fail_or_skip_restore(
     """Fail the job with this reason and message, unless its script first gets a start as under torchrun."""
     if not torchrun_fallback.may_help(observed, status, cause):
         return finish.fail(observed, status, now, reason, message)
-    if (refusal := torchrun_fallback.describe_refusal(observed, status)) is not None:
-        return finish.fail(observed, status, now, reason, f"{message}. {refusal}")
+    history = SourceHistory(
+        requires_exact=observed.job.run.require_exact, repeats_little=torchrun_fallback.repeats_little(observed, status)
+    )
+    source = choose_source(history, SourceFault.KEEPS_FAILING)
+    if source is Source.STOP:
+        return finish.fail(observed, status, now, reason, f"{message}. {torchrun_fallback.describe_refusal(observed)}")
     status = replace(torchrun_fallback.begin(status, cause, message), recoveries=status.recoveries + 1)
     message = f"{_describe_failure(cause)}; {torchrun_fallback.DESCRIPTION}"
-    plan = _start_next_incarnation(observed, status, cause.failure_class, message, pods_to_replace, timedelta(0), now)
-    return replace(plan, status=replace(plan.status, snapshot_use=None))  # The pods keep the snapshot.
+    delay = timedelta(0)
+    return _start_next_incarnation(observed, status, cause.failure_class, message, source, pods_to_replace, delay, now)
 
 
 def _record_failure(
@@ -357,9 +364,12 @@ def _start_next_incarnation(
     status: Status,
     failure_class: FailureClass,
     message: str,
+    source: Source,
     pods_to_replace: tuple[str, ...],
     delay: timedelta,
     now: datetime,
+    *,
+    failed_method: RecoveryMode | None = None,
 ) -> Plan:
     incarnation = status.incarnation + 1
     members = membership.choose_members(observed, pods_to_replace)
@@ -369,8 +379,7 @@ def _start_next_incarnation(
     is_counted = status.recoveries > observed.job.status.recoveries
     message += f"; restart {status.recoveries} begins{when}" if is_counted else f"; all ranks start again{when}"
     use = memory.choose_snapshot_use(observed, status, members, pods_to_replace)
-    if failure_class is FailureClass.RECOVERY:  # Without one in memory, the ranks may have loaded a stored snapshot.
-        use = SnapshotUse.RETRIED if use is SnapshotUse.EXPECTED else SnapshotUse.REJECTED
+    status = record_source(status, source, use, failed_method)
     if failure_class is FailureClass.HARDWARE:
         status = replace(status, preflight=None)
     reason = "GracefulRestart" if graceful_stop.is_restart_graceful(observed) else "Restarting"
@@ -382,7 +391,6 @@ def _start_next_incarnation(
         status,
         incarnation=incarnation,
         members=members,
-        snapshot_use=use,
         replacing=membership.extend_replacing(observed, members, pods_to_replace),
         restart_after=now + delay if delay else None,
     )

@@ -16,6 +16,7 @@ from math import gcd
 from disttrain_contract import topology
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Assignment, Membership
+from disttrain_contract.rollback import RestoreRules
 from disttrain_operator.core import admission, timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.conditions import ConditionType, find, is_true
@@ -322,11 +323,24 @@ def build_membership(observed: ObservedJob, completed_launches: int = 0) -> Memb
         expects_snapshot=job.status.snapshot_use is SnapshotUse.EXPECTED,
         rejects_snapshot=job.status.snapshot_use is SnapshotUse.REJECTED,
         uses_plain_resume=job.status.last_recovery is not None and job.status.last_recovery.uses_plain_resume,
+        rules=_build_restore_rules(job),
         skips_restore=job.status.torchrun_fallback is not None,
         damaged_step=_find_damaged_step(job.status),
         desired_workers=job.spec.workers,
         allows_batch_change=job.spec.allows_batch_change,
         was_oom_killed=drops_memory(job),
+    )
+
+
+def _build_restore_rules(job: Job) -> RestoreRules:
+    status, last = job.status, job.status.last_recovery
+    # Faulty hardware may have computed the first attempt wrongly, which would look like lost state.
+    follows_faulty_hardware = last is not None and last.failure_class is FailureClass.HARDWARE
+    return RestoreRules(
+        rollbacks=status.rollbacks,
+        repetition=status.repetition,
+        tolerates_differences=status.checks.difference is not None or follows_faulty_hardware,
+        allows_incomplete=job.spec.allows_incomplete,
     )
 
 

@@ -22,6 +22,12 @@ def all_member_pods(observed: ObservedJob) -> tuple[Pod, ...]:
     return tuple(pod for pod in observed.pods if not pod.foreign and pod.index in members)
 
 
+def has_incomplete_state(observed: ObservedJob) -> bool:
+    """Return whether a restart would send the job back, because its ranks know that their state is incomplete."""
+    attached = (report.instrumentation for report in list_current_reports(observed))
+    return not observed.job.spec.allows_incomplete and any(each is not None and each.is_incomplete for each in attached)
+
+
 def list_current_reports(observed: ObservedJob) -> tuple[Report, ...]:
     """Return the members' reports for the current incarnation, ordered by group rank."""
     group_ranks = {index: group_rank for group_rank, index in enumerate(member_indices(observed.job))}

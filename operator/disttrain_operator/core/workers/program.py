@@ -35,7 +35,7 @@ def merge_instrumentation(status: Status, reports: Iterable[Report], start: Rest
     if all(attached.integration == "Script" for attached in reported) and _trains_own_loop(start, status):
         known = None
     # The Recoverable condition keeps these two.
-    selected = replace(_select_mode(known, reported), not_recoverable=None, is_unprotected=False)
+    selected = replace(_select_mode(known, reported), not_recoverable=None, is_incomplete=False, is_unprotected=False)
     selected = replace(selected, restart_obstacle="", own_resume_step=0)  # They hold for one incarnation.
     if status.torchrun_fallback is not None:  # The ranks name a variable that the user has not set.
         selected = replace(selected, message="restores were given up (see the condition Recoverable)")

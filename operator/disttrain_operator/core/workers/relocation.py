@@ -16,7 +16,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_operator.core import admission
 from disttrain_operator.core.model import ObservedJob, Pod, Replacement, Status
 from disttrain_operator.core.workers import program, silence
-from disttrain_operator.core.workers.members import find_bucket_problem, find_remote_copy
+from disttrain_operator.core.workers.members import find_bucket_problem, find_remote_copy, has_incomplete_state
 
 SHORTEST_NOTICE_SECONDS = 30
 """A spot node may be gone this soon after its pods are evicted, whatever their grace period is."""
@@ -76,6 +76,8 @@ def describe_obstacle(observed: ObservedJob) -> str | None:
         return f"claim {spec.claim.name} is not ReadWriteMany"
     if find_bucket_problem(observed) is not None:
         return "its files cannot be uploaded to the bucket; see the RemoteCopy warning"
+    if has_incomplete_state(observed):
+        return "a restart would lose a part of its state; see the condition Recoverable"
     if spec.queue is not None and not spec.standby:
         return "its quota in Kueue has no room for another pod. Set spec.standby"
     if not program.is_managed(spec, job.status):

@@ -1,4 +1,4 @@
-"""Tests the last fallback, in which a framework resumes without disttrain's additions."""
+"""Tests the fallback that `allowIncomplete` permits, in which a framework resumes without disttrain's additions."""
 
 from __future__ import annotations
 
@@ -23,9 +23,11 @@ def error(message: str) -> Failure:
     return replace(failed(message, ago=2.0), step=20)
 
 
-def fail_twice(second: str = "second", integration: str = "Trainer", **fields: object) -> CommandJob:
+def fail_twice(
+    second: str = "second", integration: str = "Trainer", allows: bool = True, **fields: object
+) -> CommandJob:
     """Return a job that has failed, has restored a checkpoint and has failed again."""
-    job = CommandJob()
+    job = CommandJob(allows_incomplete=allows)
     job.plan(10, training(1, integration, step=20), crashed(1, failure=error("first")))
     job.plan(1000, training(2, integration, **{"restore": RESTORE, **fields}), crashed(1, 2, error(second)))
     return job
@@ -51,6 +53,7 @@ def test_new_error_after_restore_falls_back(integration: str) -> None:
     "case",
     [
         {"second": "first"},
+        {"allows": False},
         {"integration": "Script"},
         {"restore": None},
         {"restore": Restore(step=0, source="none")},
@@ -85,7 +88,7 @@ def test_lost_position_falls_back(restore: Restore | None) -> None:
 
 @pytest.mark.parametrize("failure", [LOST, error("second")])
 def test_loop_keeps_its_snapshot_without_the_position(failure: Failure) -> None:
-    job = CommandJob()
+    job = CommandJob(allows_incomplete=True)
     job.plan(10, training(1, "Loop", step=20), crashed(1, failure=error("first")))
     attempts = []
     for number in (2, 3, 4):

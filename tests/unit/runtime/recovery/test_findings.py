@@ -34,7 +34,7 @@ class Rank:
         self.client = MagicMock(list_weights=lambda: [self.weight], list_wrappers=lambda: [torch.nn.Identity()])
         self.handler, other = MagicMock(), MagicMock(is_task=False, is_sharded=False, non_finite_step=0)
         state = CheckedState(CPU, "", other)
-        self.reviewer = check.Reviewer(other, SoloGroup(0, 1, CPU), other, state, other, other, self.handler)
+        self.reviewer = check.Reviewer(other, SoloGroup(0, 1, CPU), other, state, other, other, self.handler, other)
         self.divergence = self.reviewer.detector.describe_divergence = MagicMock(return_value=None)
 
     def train(self, change, *differing, evaluates=False, is_final=False):

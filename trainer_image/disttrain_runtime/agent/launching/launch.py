@@ -5,11 +5,12 @@ Values that the user sets in the container override the defaults here, except fo
 
 from __future__ import annotations
 
+import json
 import math
 import re
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from pathlib import PurePosixPath
 
 from disttrain_contract import env, paths
@@ -198,6 +199,7 @@ def _build_position_environment(
     incarnation = {env.INCARNATION: str(members.incarnation)}
     incarnation[env.REJECTS_SNAPSHOT] = str(int(members.rejects_snapshot))
     incarnation[env.PLAIN_RESUME] = str(int(members.uses_plain_resume))
+    incarnation[env.RESTORE_RULES] = json.dumps(asdict(members.rules))
     incarnation[env.DAMAGED_STEP] = str(members.damaged_step)
     incarnation[env.DESIRED_WORKERS] = str(members.desired_workers)
     incarnation[env.ALLOWS_BATCH_CHANGE] = str(int(members.allows_batch_change))

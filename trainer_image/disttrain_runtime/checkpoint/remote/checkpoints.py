@@ -4,6 +4,7 @@
     <url>/checkpoints/step-00000040-1f2e3d4c/   one checkpoint, committed by writing its manifest last
     <url>/checkpoints/step-00000040-1f2e3d4c-1/ a revision, which replaces that step once it is committed
     <url>/checkpoints/spikes/<step>             a loss spike, before which retention keeps a checkpoint
+    <url>/checkpoints/incomplete/<step>         the same for the first step whose state is incomplete
     <url>/checkpoints/run.json                  the run that the checkpoints belong to (see `run_record`)
 
 A `frozen-` or `static-` file is stored apart, so that checkpoints share it (see `objects`). In a job without a volume,
@@ -148,6 +149,8 @@ class RemoteCheckpoints:
         claim = self.prepare_upload()
         for spike in select_spikes(volume.list_spikes()):
             self._store.put_if_absent(f"{self._directory}/spikes/{spike}", b"")
+        if incomplete := volume.list_incomplete_steps():
+            self._store.put_if_absent(f"{self._directory}/incomplete/{max(incomplete)}", b"")
         digest = self._copy_step(claim, volume, step)
         stored = set(map(parse_step, select_trusted(self._list_complete(), claim))) if best else set()
         best_step = next((s for s in best or () if s in stored or volume.path(s).exists()), None)
@@ -166,10 +169,11 @@ class RemoteCheckpoints:
                 self._check_claim()
                 self._store.put(f"{path}/{ABANDONED_MANIFEST}", data)
                 self._store.delete([f"{path}/{MANIFEST}"])
-        self._store.delete(key for spike, key in self._list_spikes().items() if spike > step)
+        markers = [*self._list_markers("spikes").items(), *self._list_markers("incomplete").items()]
+        self._store.delete(key for marked_step, key in markers if marked_step > step)
 
-    def _list_spikes(self) -> dict[int, str]:
-        named = ((key.rpartition("/")[2], key) for key in self._store.list_files(f"{self._directory}/spikes"))
+    def _list_markers(self, folder: str) -> dict[int, str]:
+        named = ((key.rpartition("/")[2], key) for key in self._store.list_files(f"{self._directory}/{folder}"))
         return {int(step): key for step, key in named if step.isdecimal()}
 
     def copy_files(self, draft: Path, step: int, files: Iterable[FileEntry]) -> None:
@@ -354,7 +358,13 @@ class RemoteCheckpoints:
         with suppress(FencedError), self._record_retention_problem():
             trusted = select_trusted(self._list_complete(), claim)
             expired = select_expired(
-                {parse_step(n) or 0 for n in trusted}, latest, (), keep, best, spikes=self._list_spikes()
+                {parse_step(n) or 0 for n in trusted},
+                latest,
+                (),
+                keep,
+                best,
+                spikes=self._list_markers("spikes"),
+                incomplete=self._list_markers("incomplete"),
             )
             revisions = {parse_step(n): parse_revision(n) for n in reversed(trusted)}  # The highest of each step.
             retained = {

@@ -321,7 +321,7 @@ class Resume:
         if self._entry.source == self.position.entry.source:
             return
         checks = self._session.checks
-        checks.add_unchecked("the effect of the edit of the script")
+        checks.add_change("the edit of the script")
         if not self.is_finished and (names := self._state.variables.list_removed(self._nest.list_frames())):
             lost = f"the variables that the edit has removed ({summarize_names(names)})"
             checks.add_not_restored(lost, kind=Deviation.CHOSEN)
@@ -341,7 +341,7 @@ class Resume:
             return
         session = self._session
         apply_hyperparameters(self._state.objects.optimizers, self.position.entry, self._entry)
-        session.checks.add_unchecked(f"the effect of settings that have changed ({summarize_names(changed)})")
+        session.checks.add_change(f"settings that have changed ({summarize_names(changed)})")
         if replaced := [name for name in changed if name in self._nest.outermost.assigned]:
             session.status.add_note(
                 f"the new initial value of {summarize_names(replaced)} has no effect, because the loop assigns to it "

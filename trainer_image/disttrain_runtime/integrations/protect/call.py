@@ -445,10 +445,10 @@ class ProtectCall(LoopClient):
         """Let the values that this run sets differently take effect, report them, and return whether there are any."""
         checks = self._session.checks
         if is_edited := self._entry.source != earlier.source:
-            checks.add_unchecked("the effect of the edit of the script")
+            checks.add_change("the edit of the script")
         if changed := self._entry.list_changed_settings(earlier):
             apply_hyperparameters(self._objects.optimizers, earlier, self._entry)
-            checks.add_unchecked(f"the effect of settings that have changed ({summarize_names(changed)})")
+            checks.add_change(f"settings that have changed ({summarize_names(changed)})")
         return is_edited or bool(changed)
 
     def _restore_loader(self, position: BlockPosition) -> None:

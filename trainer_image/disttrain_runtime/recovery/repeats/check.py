@@ -8,13 +8,16 @@ of steps count.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 
 from torch import Tensor
 
-from disttrain_contract.losses import ROUNDED_STEPS, StepComparison
+from disttrain_contract.losses import EMPTY_SAMPLE, ROUNDED_STEPS, Difference, StepComparison, StepOutcome
+from disttrain_contract.rollback import Repetition
 from disttrain_runtime.rank.checks import RecoveryChecks
+from disttrain_runtime.recovery.repeats import noise
 from disttrain_runtime.recovery.repeats.history import StepHistory
 from disttrain_runtime.recovery.repeats.recorder import OutcomeRecorder
 
@@ -34,10 +37,13 @@ class RepeatCheck:
         memory: The history in the agent's memory, or None if the steps of this call are not compared.
         volume: The history that outlives the pod, if there is one.
         attempt: Identifies this process's call in the state that it saves.
-        scope: Steps are comparable only if this text is the same, such as within one job and one size of the group.
+        scope: Steps are comparable only if this text is the same, such as for one rank in a group of one size.
 
     Attributes:
         non_finite_step: The first step with a loss that was not finite, or 0. The reader resets it.
+        withholds_difference: Whether a difference stays out of the checks until `release_difference`.
+        is_second_repetition: Whether the steps are compared with `list_gaps`, and not with their first attempt.
+        last_known_step: The last step of the first attempt that is on record.
     """
 
     def __init__(
@@ -46,14 +52,33 @@ class RepeatCheck:
         self._checks = checks
         self._memory = memory
         self._volume = volume
-        self._attempt = attempt
+        self.attempt = attempt
         self._scope = scope
         self._last_steps = {history: 0 for history in (memory, volume) if history is not None}
         """The last step that each history takes."""
         self._recorder = OutcomeRecorder()
         self._comparison = StepComparison(())
         self._is_between_steps = False
-        self.non_finite_step = 0
+        self.non_finite_step = self.last_known_step = 0
+        self.withholds_difference = self.is_second_repetition = False
+        self._restored = EMPTY_SAMPLE
+        self._recent: deque[StepOutcome] = deque(maxlen=_STEPS_AFTER_CHECKPOINT)
+        """The latest steps, while a difference may be withheld."""
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether the steps of this call are compared."""
+        return self._memory is not None
+
+    @property
+    def is_comparing(self) -> bool:
+        """Whether this rank will compare a further step with its first attempt."""
+        return not self._comparison.is_finished
+
+    @property
+    def withheld_difference(self) -> Difference | None:
+        """The first difference, unless the checks have it."""
+        return self._comparison.difference if self.withholds_difference else None
 
     def record_steps(self) -> AbstractContextManager[None]:
         """Record the backward passes and the updates inside the block."""
@@ -64,11 +89,40 @@ class RepeatCheck:
     ) -> None:
         """Compare the next steps with the steps that this attempt had made after the restored one."""
         self._recorder.discard_step()
-        found = (history.read(f"{self._scope} {attempt}", step) for history in self._last_steps if attempt)
-        longest = max([[], *found], key=len)
-        self._recorder.sampled_steps = min(len(longest), SAMPLED_STEPS)
-        self._comparison = StepComparison(longest, self._recorder.sample(list_weights).read(), was_damaged=was_damaged)
-        self._checks.is_comparing = not self._comparison.is_finished
+        earlier = []
+        if self.is_second_repetition:
+            self._recorder.sampled_steps = SAMPLED_STEPS
+        elif attempt:
+            earlier = self._read_steps(attempt, step)
+            self._recorder.sampled_steps = min(len(earlier), SAMPLED_STEPS)
+        self.last_known_step = max((outcome.step for outcome in earlier), default=0)
+        self._restored = self._recorder.sample(list_weights).read()
+        self._comparison = StepComparison(earlier, self._restored, was_damaged=was_damaged)
+        self._checks.is_comparing = self.is_comparing or self.is_second_repetition
+
+    def _read_steps(self, attempt: str, after_step: int) -> list[StepOutcome]:
+        found = (history.read(f"{self._scope} {attempt}", after_step) for history in self._last_steps)
+        return max([[], *found], key=len)
+
+    def write_repetition(self, attempt: str, first_step: int) -> None:
+        """Store this process's steps from `first_step` on, in place of their first attempt."""
+        for history in self._last_steps:
+            for outcome in self._recent:
+                if outcome.step >= first_step:
+                    history.write(f"{self._scope} {attempt}", outcome)
+
+    def list_gaps(self, repetition: Repetition) -> list[float]:
+        """Compare this process's steps with the result of `write_repetition`. See `noise.list_gaps`."""
+        first = self._read_steps(repetition.attempt, repetition.step - 1)
+        return noise.list_gaps(repetition, first, self._recent, self._restored)
+
+    def release_difference(self) -> None:
+        """Pass the result of the comparison on to the checks, also if it is a difference."""
+        has_difference = self.withheld_difference is not None
+        self.withholds_difference = False
+        self._recent.clear()
+        if has_difference:
+            self._checks.set_repeated_steps(self._comparison)
 
     def note_snapshot(self, step: int) -> None:
         """Keep the next steps, because a recovery could start at this one."""
@@ -96,18 +150,20 @@ class RepeatCheck:
         self._recorder.end_step(step, rates, list_weights)
         self.read_outcomes()
 
-    def read_outcomes(self) -> None:
-        """Store and compare the steps that the device has completed."""
+    def read_outcomes(self, *, waits: bool = False) -> None:
+        """Store and compare the steps that the device has completed, or with `waits` all of them."""
         comparison = self._comparison
-        for outcome in self._recorder.pop_outcomes():
+        for outcome in self._recorder.pop_outcomes(waits=waits):
+            if self.withholds_difference:
+                self._recent.append(outcome)
             if not all(map(math.isfinite, outcome.losses)):
                 self.non_finite_step = self.non_finite_step or outcome.step
             for history, last_step in self._last_steps.items():
                 if outcome.step <= last_step:
-                    history.write(f"{self._scope} {self._attempt}", outcome)
+                    history.write(f"{self._scope} {self.attempt}", outcome)
             if not comparison.is_finished:
                 comparison.add(outcome)
-                if comparison.is_finished:
+                if comparison.is_finished and self.withheld_difference is None:
                     self._checks.set_repeated_steps(comparison)
 
     def report_progress(self, *, is_final: bool = False) -> None:
@@ -116,5 +172,7 @@ class RepeatCheck:
         The result of the very first steps is held back, as lost state often shows later.
         """
         self.read_outcomes()
+        if self.withholds_difference and (self.is_second_repetition or self._comparison.difference):
+            return
         if is_final or self._comparison.doubt or self._comparison.num_equal >= ROUNDED_STEPS:
             self._checks.set_repeated_steps(self._comparison)

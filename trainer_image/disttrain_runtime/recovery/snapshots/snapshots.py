@@ -297,7 +297,7 @@ class Snapshots:
         call = json.loads(saved.read(CALL_KEY))
         self._costs.history = SnapshotHistory(**call["history"])
         if changed := checkpoints.describe_changed_settings(call["settings"]):
-            self._runtime.checks.add_unchecked(f"the effect of settings that have changed ({changed})")
+            self._runtime.checks.add_change(f"settings that have changed ({changed})")
         if stored:
             self.changed_settings = changed
         else:

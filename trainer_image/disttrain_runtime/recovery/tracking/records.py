@@ -78,6 +78,7 @@ class StateRecord:
         attempt: See `CheckedState`.
         is_optimizer_complete: Whether all of the optimizers' state could be saved.
         file_mark: The result of `ScriptFiles.capture`.
+        lineage: The result of `Lineage.encode`.
     """
 
     export: Export
@@ -96,6 +97,7 @@ class StateRecord:
     attempt: str = ""
     is_optimizer_complete: bool = True
     file_mark: str = ""
+    lineage: str = ""
 
     @property
     def incomplete(self) -> list[str]:
@@ -168,6 +170,8 @@ class CheckedState:
         attempt: Identifies this call of this process in the records that it writes.
         restored_attempt: The `attempt` of the record that it has loaded, or an empty string.
         restored_file_mark: The `file_mark` of that record.
+        restored_lineage: Its `lineage`.
+        encode_lineage: Returns the `lineage` for a new record.
     """
 
     def __init__(
@@ -198,7 +202,8 @@ class CheckedState:
         self.are_replicas_equal = self.are_optimizers_equal = True
         self.is_restored = self.has_local_steps = self.has_trained = self.is_scale_falling = False
         self.attempt = secrets.token_hex(8)
-        self.restored_attempt = self.restored_file_mark = ""
+        self.restored_attempt = self.restored_file_mark = self.restored_lineage = ""
+        self.encode_lineage: Callable[[], str] = str
         self.optimizers: OptimizerState | None = None
         self._roots = StateRoots(models={})
         self._placement = device.type
@@ -299,6 +304,7 @@ class CheckedState:
             attempt=self.attempt,
             is_optimizer_complete=not lost,
             file_mark=script_files.current.capture(),
+            lineage=self.encode_lineage(),
         )
         return record, partial(self._start_checksums, weights, client)
 
@@ -402,6 +408,7 @@ class CheckedState:
         self.carried.load(export, self._checks)
         self.restored_attempt = record.attempt
         self.restored_file_mark = record.file_mark
+        self.restored_lineage = record.lineage
         if not record.is_optimizer_complete:
             self._checks.add_failed(Check.OPTIMIZER)
         self.are_replicas_equal = record.are_replicas_equal and not self.has_local_steps

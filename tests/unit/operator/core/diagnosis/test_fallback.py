@@ -334,7 +334,8 @@ def test_rejection_lasts_until_the_ranks_start(state: AgentState, use: SnapshotU
 
 
 def test_stored_snapshot_gets_two_exact_attempts() -> None:
-    job, stored = CommandJob(workers=1), Restore(step=25, source="volume", is_stored_snapshot=True)
+    job = CommandJob(workers=1, allows_incomplete=True)
+    stored = Restore(step=25, source="volume", is_stored_snapshot=True)
     job.plan(10, training(0, step=25))
     job.plan(20, crashed(0, failure=KILLED))
     for number, use in ((2, SnapshotUse.RETRIED), (3, SnapshotUse.RETRIED), (4, SnapshotUse.REJECTED)):

@@ -1,0 +1,52 @@
+"""A loop that loses one kind of state in a recovery, or that is merely noisy. See `planned_faults` for FAULTS.
+
+hook: a gradient hook from step 11 on. offset: a position that only the kernel keeps. noise: system entropy.
+With a second argument, the script saves to that file every 8 steps and resumes from it.
+"""
+
+import hashlib
+import os
+import sys
+
+import torch
+import torch.distributed as dist
+from planned_faults import reach
+
+kind, *save = sys.argv[1:]
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+torch.manual_seed(0)
+inputs = torch.randn(2, 30, 4, 8)[rank]
+layer = torch.nn.Linear(8, 1)
+model = torch.nn.parallel.DistributedDataParallel(layer)
+optimizer = torch.optim.Adam(model.parameters(), 0.01)
+file = os.open(__file__, os.O_RDONLY)
+first = 0
+if save and os.path.exists(save[0]):
+    saved = torch.load(save[0])
+    layer.load_state_dict(saved["model"])
+    optimizer.load_state_dict(saved["optimizer"])
+    first = os.lseek(file, saved["step"], os.SEEK_SET)
+    if kind == "hook" and first > 10:
+        layer.weight.register_hook(torch.sign)
+
+for step in range(first + 1, 31):
+    batch = inputs[step - 1]
+    if kind == "offset":
+        batch = inputs[os.lseek(file, 1, os.SEEK_CUR) - 1]
+    elif kind == "noise":
+        batch = batch + int.from_bytes(os.urandom(4)) / 2**35
+    elif kind == "hook" and step == 11:
+        layer.weight.register_hook(torch.sign)
+    optimizer.zero_grad()
+    (model(batch)[:, 0] - batch.sum(1)).square().mean().backward()
+    optimizer.step()
+    if rank == 0:
+        print(f"computed {step}", flush=True)
+    if save and step % 8 == 0 and rank == 0:
+        torch.save({"model": layer.state_dict(), "optimizer": optimizer.state_dict(), "step": step}, save[0])
+    reach(step)
+
+digest = hashlib.sha256(layer.weight.detach().numpy().tobytes()).hexdigest()
+os.write(1, f"final rank={rank} world=2 step=30 digest={digest}\n".encode())
+dist.destroy_process_group()

@@ -1,0 +1,175 @@
+"""`CompletenessGuard`: keeps training from continuing with a restored state that is known to be incomplete.
+
+The code that restores something records each loss in `RecoveryChecks`. The session calls `check` around each step, and
+a rank with a loss of the kind `INCOMPLETE` then ends at once, before the script can save anything. The operator
+answers with a `Rollback`, which `find` applies in the next processes.
+
+The guard also keeps the `Lineage` of the live state, which says how far back the next processes have to go.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from dataclasses import asdict, replace
+from typing import NoReturn
+
+import xxhash
+
+from disttrain_contract.rollback import EVERY_STEP, MAX_CAUSE, IncompleteState, identify_call
+from disttrain_runtime.checkpoint.manager import CheckpointManager
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.errors import IncompleteStateError
+from disttrain_runtime.rank.runtime import RankRuntime
+from disttrain_runtime.recovery.lineage import Lineage, digest_user_code
+
+_IMAGE = "<image>"
+"""The entry of `Lineage.code` for the digest of the image, which is not known in each start."""
+
+
+class CompletenessGuard:
+    """The guard of one training call on one rank.
+
+    Attributes:
+        lineage: The history of the live state, without the durations of the steps of this process.
+        call: The value for `IncompleteState.call`, after `begin`.
+        is_active: Whether the call continues from a state of the runtime, and would give it up if it is incomplete.
+    """
+
+    def __init__(self, runtime: RankRuntime, checkpoints: CheckpointManager) -> None:
+        self._runtime = runtime
+        self._checkpoints = checkpoints
+        self.lineage = _describe_program(runtime)
+        self.call = ""
+        self.is_active = False
+        self._restored = Lineage()
+        self._restored_step = self._step = 0
+        self._step_ended_at: float | None = None
+        self._timed_steps = 0
+        self._timed_seconds = 0.0
+        self._total_steps: int | None = None
+        self._read_restored: Callable[[], str] | None = None
+
+    def begin(self, call_number: int, step: int, read_restored: Callable[[], str] | None) -> None:
+        """Start at a step.
+
+        Args:
+            call_number: The number of the call's directory on the volume.
+            step: The number of completed steps.
+            read_restored: Returns the encoded lineage of the state before it is loaded. None if the state is the
+                script's own or the initial one, with which the job does what it would do under torchrun.
+        """
+        config = self._runtime.config
+        self.call = identify_call(config.run.stage, call_number)
+        self._restored_step = self._step = step
+        self._read_restored = read_restored
+        is_enforced = not (config.run.require_exact or config.identity.rules.allows_incomplete)
+        self.is_active = read_restored is not None and step > 0 and is_enforced
+
+    def inherit(self, encoded: str) -> bool:
+        """Continue the lineage of the loaded state, and return whether the steps that followed it can be compared."""
+        restored = self._restored = Lineage.decode(encoded)
+        self._read_restored = None
+        self.lineage = replace(
+            self.lineage,
+            steps=restored.steps,
+            seconds=restored.seconds,
+            total_steps=restored.total_steps,
+            incomplete_step=restored.incomplete_step,
+            unnamed_loss=restored.unnamed_loss or self.lineage.unnamed_loss,
+        )
+        if restored.unnamed_loss:
+            self._runtime.checks.add_not_restored(restored.unnamed_loss)
+        if not restored.has_other_program(self.lineage):
+            return True
+        self._runtime.checks.explains_differences = True
+        return restored.job_uid == self.lineage.job_uid
+
+    def find_unnamed_loss(self) -> str:
+        """Return the loss that repeated steps have shown for this call, and record it in each state from now on."""
+        rollbacks = self._runtime.config.identity.rules.rollbacks
+        if cause := next((each.cause for each in rollbacks if each.is_unnamed and each.call == self.call), ""):
+            self.lineage = replace(self.lineage, unnamed_loss=cause)
+        return self.lineage.unnamed_loss
+
+    def record_review(self, step: int, *, is_incomplete: bool) -> None:
+        """Record whether a recovery from this step would be incomplete."""
+        since = 0
+        if is_incomplete:
+            since = self.lineage.incomplete_step or step
+        if since != self.lineage.incomplete_step:
+            self.lineage = replace(self.lineage, incomplete_step=since)
+
+    def agree_on_incomplete_step(self, group: Group) -> bool:
+        """Return whether any rank's state is incomplete, and keep the last checkpoint before that. Collective."""
+        since = min(filter(None, group.all_gather_int(self.lineage.incomplete_step)), default=0)
+        if since and group.is_rank_zero:
+            self._checkpoints.record_incomplete_step(since)
+        return bool(since)
+
+    def end_step(self, step: int, total_steps: int | None) -> None:
+        """Add the time since the previous step, and `check`. The first step of a process has a warm-up, and no time."""
+        now = self._runtime.clock()
+        if self._step_ended_at is not None:
+            self._timed_steps += step - self._step
+            self._timed_seconds += now - self._step_ended_at
+        self._step, self._step_ended_at = step, now
+        self._total_steps = total_steps
+        self.check()
+
+    def check(self) -> None:
+        """End the process if the restored state has proved to be incomplete."""
+        if self.is_active and (losses := self._runtime.checks.incomplete):
+            self.give_up("; ".join(losses), is_unnamed=bool(self._restored.unnamed_loss))
+
+    def give_up(self, cause: str, *, is_unnamed: bool) -> NoReturn:
+        """End the process without running the script's handlers, which could save the wrong state."""
+        state = self.describe_state(cause, is_unnamed=is_unnamed)
+        self._runtime.exit_with_failure(IncompleteStateError(self._restored_step, state), self._step)
+
+    def describe_state(self, cause: str, *, is_unnamed: bool = False) -> IncompleteState:
+        """Return the report about the restored state, given a noun phrase that says what it lacks."""
+        if self._read_restored is not None:
+            self.inherit(self._read_restored())
+        lineage = self._read_lineage()
+        first_step = min(self._restored.incomplete_step or self._restored_step, self._restored_step)
+        if is_unnamed:  # No test can tell which of the earlier states have it.
+            first_step = EVERY_STEP
+        return IncompleteState(
+            call=self.call,
+            step=self._step,
+            first_step=first_step,
+            cause=cause[:MAX_CAUSE],
+            is_unnamed=is_unnamed,
+            step_seconds=lineage.seconds / max(lineage.steps, 1),
+            total_steps=lineage.total_steps,
+        )
+
+    def release(self) -> None:
+        """End the call, and drop the reference to its state."""
+        self.is_active = False
+        self._read_restored = None
+
+    def encode_lineage(self) -> str:
+        """Return the value for `StateRecord.lineage`, with the steps that this process has made."""
+        return self._read_lineage().encode()
+
+    def _read_lineage(self) -> Lineage:
+        return replace(
+            self.lineage,
+            steps=self.lineage.steps + self._timed_steps,
+            seconds=self.lineage.seconds + self._timed_seconds,
+            total_steps=self._total_steps or self.lineage.total_steps,
+        )
+
+
+def _describe_program(runtime: RankRuntime) -> Lineage:
+    identity = runtime.config.identity
+    code = digest_user_code()
+    if identity.record is None:
+        return Lineage(job_uid=identity.job_uid, code=code)
+    if identity.record.image_digest:
+        code[_IMAGE] = identity.record.image_digest
+    run = asdict(replace(identity.record, job_uid="", image_digest=""))
+    digest = xxhash.xxh3_64_hexdigest(json.dumps(run, sort_keys=True).encode())
+    return Lineage(job_uid=identity.job_uid, run=digest, code=code)

@@ -1,0 +1,206 @@
+"""`DifferenceTest`: finds out whether repeated steps differ because state was lost, or because the program is noisy.
+
+The test spans two incarnations. The first one finds a difference that no named loss explains, records a few further
+steps and asks for a restart. The second one makes these steps again, and `noise` compares both repetitions. From the
+difference until the verdict, nothing is saved, so the restored state remains the newest one.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import NoReturn
+
+from disttrain_contract.exits import ExitCode
+from disttrain_contract.losses import Quantity
+from disttrain_contract.rollback import MAX_CAUSE, Repetition
+from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.errors import PeerStoppedError, StepsDifferError
+from disttrain_runtime.rank.exit_state import flush_writers
+from disttrain_runtime.rank.runtime import RankRuntime
+from disttrain_runtime.recovery.completeness import CompletenessGuard
+from disttrain_runtime.recovery.repeats import noise
+from disttrain_runtime.recovery.repeats.check import RepeatCheck
+
+CLOSE_POINTS = 8
+"""At how many sync points of a process the ranks meet for this test, and put off the snapshots that can wait.
+
+Most lost state shows in these steps, and only the restored state lets the next processes lose it in the same way.
+"""
+_MAX_SIZE = 1e6
+"""Stands for the infinite difference from a value of zero, which a message cannot hold."""
+
+
+class _Stage(Enum):
+    CLOSED = auto()
+    COMPARING = auto()
+    """Some rank compares its steps with their first attempt, and none has found a difference."""
+    RECORDING = auto()
+    """The steps have differed, and further ones are recorded for the next processes."""
+    REPEATING = auto()
+    """These are the next processes."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _RankState:
+    """One rank's comparison so far. The other fields describe its first difference, if `step` is not 0."""
+
+    is_comparing: bool
+    is_explained: bool
+    last_known_step: int
+    step: int = 0
+    quantity: Quantity = Quantity.LOSS
+    size: float = 0.0
+    description: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class _RankGaps:
+    values: list[float]
+
+
+class DifferenceTest:
+    """The test of one training call on one rank. Its stage is equal on all ranks."""
+
+    def __init__(self, runtime: RankRuntime, group: Group, repeats: RepeatCheck, guard: CompletenessGuard) -> None:
+        self._runtime = runtime
+        self._group = group
+        self._repeats = repeats
+        self._guard = guard
+        self._stage = _Stage.CLOSED
+        self._repetition: Repetition | None = None
+        self._has_own_resume = False
+
+    def begin(self, step: int, *, has_own_resume: bool) -> None:
+        """Start after the guard has begun at the restored step. This does not communicate."""
+        rules = self._runtime.config.identity.rules
+        self._has_own_resume = has_own_resume
+        if not (self._guard.is_active and self._repeats.is_enabled) or rules.tolerates_differences:
+            return
+        self._stage = _Stage.COMPARING
+        self._repeats.withholds_difference = True
+        if (asked := rules.repetition) is not None and asked.call == self._guard.call and step < asked.step:
+            self._stage, self._repetition = _Stage.REPEATING, asked
+            self._repeats.is_second_repetition = True
+
+    @property
+    def needs_steps(self) -> bool:
+        """Whether the next processes would test the steps that follow a stop."""
+        rules = self._runtime.config.identity.rules
+        return self._repeats.is_enabled and not (rules.tolerates_differences or rules.allows_incomplete)
+
+    @property
+    def forbids_saves(self) -> bool:
+        """Whether the live state may be wrong."""
+        return self._stage in (_Stage.RECORDING, _Stage.REPEATING)
+
+    def postpones_snapshot(self, count: int) -> bool:
+        """Return whether a snapshot that can wait should do so at the sync point with this number."""
+        return self._stage is _Stage.COMPARING and count < CLOSE_POINTS
+
+    def needs_barrier(self, count: int, step: int) -> bool:
+        """Return whether all ranks must call `advance` at the sync point with this number."""
+        if self._repetition is not None:
+            return step >= self._repetition.last_step
+        return self._stage is _Stage.COMPARING and count <= CLOSE_POINTS
+
+    @property
+    def has_news(self) -> bool:
+        """Whether this rank has found a difference of which the others do not know yet."""
+        return self._stage is _Stage.COMPARING and self._repeats.withheld_difference is not None
+
+    def advance(self, step: int, *, must_decide: bool = False, must_stop: bool = False) -> None:
+        """Take the next stage if it is due, which may end the process. Collective unless the test is over.
+
+        Args:
+            step: The number of completed steps.
+            must_decide: Whether the state is about to be saved or used, so that no further step can be recorded.
+            must_stop: Whether a rank has received SIGTERM.
+        """
+        if self._stage is _Stage.CLOSED:
+            return
+        self._repeats.read_outcomes(waits=True)
+        self._guard.check()
+        if self._stage is _Stage.COMPARING:
+            self._compare(step)
+        if (repetition := self._repetition) is None:
+            return
+        if must_stop:
+            self._stop(step)
+        if step < repetition.last_step and not must_decide:
+            return
+        if self._stage is _Stage.RECORDING:
+            self._ask_for_repetition(repetition, step)
+        self._judge(repetition)
+
+    def _compare(self, step: int) -> None:
+        ranks = self._group.all_gather(self._describe_rank())
+        differing = [rank for rank in ranks if rank.step]
+        first = min(differing, key=lambda rank: rank.step, default=None)
+        if first is None:
+            if not any(rank.is_comparing for rank in ranks):
+                self._close()
+            return
+        if first.size < noise.MIN_DIFFERENCE or any(rank.is_explained for rank in ranks):
+            self._close()
+            return
+        last_step = first.step + noise.EXTRA_STEPS
+        if self._has_own_resume:  # In new steps, the script may save the wrong state, and later resume from that.
+            last_step = min(last_step, max(rank.last_known_step for rank in ranks))
+        alike = (rank.size for rank in differing if (rank.step, rank.quantity) == (first.step, first.quantity))
+        self._stage = _Stage.RECORDING
+        self._repetition = Repetition(
+            call=self._guard.call,
+            attempt=self._repeats.attempt,
+            step=first.step,
+            last_step=max(last_step, step),
+            quantity=first.quantity,
+            size=max(alike),
+            description=first.description[:MAX_CAUSE],
+        )
+
+    def _describe_rank(self) -> _RankState:
+        state = _RankState(
+            is_comparing=self._repeats.is_comparing,
+            is_explained=self._runtime.checks.explains_differences,
+            last_known_step=self._repeats.last_known_step,
+        )
+        if (found := self._repeats.withheld_difference) is None:
+            return state
+        return replace(
+            state,
+            step=found.step,
+            quantity=found.quantity,
+            size=min(found.size, _MAX_SIZE),
+            description=found.describe(self._group.rank),
+        )
+
+    def _close(self) -> None:
+        self._stage, self._repetition = _Stage.CLOSED, None
+        self._repeats.release_difference()
+
+    def _ask_for_repetition(self, repetition: Repetition, step: int) -> NoReturn:
+        # Each process has its own attempt, and the next ones learn only one of them.
+        attempt = self._group.broadcast_bytes(repetition.attempt.encode()).decode()
+        self._repeats.write_repetition(attempt, repetition.step)
+        self._group.barrier()  # The first rank that fails ends the others.
+        self._runtime.exit_with_failure(StepsDifferError(replace(repetition, attempt=attempt, last_step=step)), step)
+
+    def _judge(self, repetition: Repetition) -> None:
+        ranks = self._group.all_gather(_RankGaps([min(gap, _MAX_SIZE) for gap in self._repeats.list_gaps(repetition)]))
+        if noise.is_reproduced(repetition, [rank.values for rank in ranks]):
+            cause = f"some state that was not found ({repetition.description}, and the same in a second repetition)"
+            self._guard.give_up(cause, is_unnamed=True)
+        self._runtime.checks.set_noise(
+            f"{repetition.description}. A second repetition gave yet other values, so the program is not deterministic"
+        )
+        self._close()
+
+    def _stop(self, step: int) -> NoReturn:
+        """End the process without a save. The next start takes the same state, and tests it again."""
+        if not self._runtime.stop_requested:
+            error = PeerStoppedError(f"a rank was asked to stop, and the unconfirmed step {step} was not saved")
+            self._runtime.exit_with_failure(error, step)
+        flush_writers()
+        os._exit(ExitCode.STOPPED)
