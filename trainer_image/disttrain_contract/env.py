@@ -56,6 +56,8 @@ JOB_SECRET = PREFIX + "JOB_SECRET"
 """The secret with which the ranks of a job recognize each other. The agent sets it, so it is not in the pod's spec."""
 JOB_DIR = PREFIX + "JOB_DIR"
 """The job's directory on the checkpoint volume. Also set for command jobs. Unset if the job has no volume."""
+FIRST_JOB_DIR = PREFIX + "FIRST_JOB_DIR"
+"""The path that the directory of a local run had at first, if it has been renamed or copied since."""
 POD_CACHE = "_DISTTRAIN_POD_CACHE"
 """The directory of the caches that are lost with the pod. The agent's bootstrap sets it, so a local run has none."""
 OWN_CACHES = PREFIX + "OWN_CACHES"
@@ -113,6 +115,8 @@ class LaunchMode(StrEnum):
 class ResumePolicy(StrEnum):
     """Whether a new job continues from the checkpoints of an earlier job of the same name."""
 
+    IF_UNFINISHED = "IfUnfinished"
+    """Like IF_UNCHANGED, unless the earlier job has succeeded. The new one then starts from step 0."""
     IF_UNCHANGED = "IfUnchanged"
     ALWAYS = "Always"
     NEVER = "Never"
@@ -142,7 +146,7 @@ class CheckpointConfig:
     """The job's URL in remote storage, such as `s3://bucket/prefix/namespace/job`."""
     is_remote_only: bool = False
     """Whether the job has no volume. Each pod then has a job directory of its own, and only `remote` lasts."""
-    resume: str = ResumePolicy.IF_UNCHANGED
+    resume: str = ResumePolicy.IF_UNFINISHED
     resume_from_step: int | None = None
 
 

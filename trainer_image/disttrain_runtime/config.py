@@ -100,10 +100,12 @@ def from_env(env: Mapping[str, str]) -> WorkerConfig:
         job_dir = f"{job_dir}/{run.stage}"
         remote = run.checkpoint.remote
         run = replace(run, checkpoint=replace(run.checkpoint, remote=remote and f"{remote}/{run.stage}"))
+    # A local run has the name of its directory, and its checkpoints belong to the first name.
+    job = Path(env.get(contract.FIRST_JOB_DIR, "")).name or env.get(contract.PREFIX + "JOB", LOCAL_JOB)
     return WorkerConfig(
         rank_info=RankInfo.from_env(env),
         identity=JobIdentity(
-            job=env.get(contract.PREFIX + "JOB", LOCAL_JOB),
+            job=job,
             job_uid=job_uid,
             incarnation=int(env.get(contract.INCARNATION, "1")),
             rejects_snapshot=env.get(contract.REJECTS_SNAPSHOT) == "1",

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from enum import Enum, auto
 from os.path import commonprefix
 
 from disttrain_contract import env as contract
-from disttrain_contract.decode import build, parse_object
+from disttrain_contract.decode import build
 from disttrain_contract.env import ResumePolicy, RunConfig
+from disttrain_contract.formats import encode_versioned, parse_versioned
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.errors import RunChangedError
+from disttrain_runtime.rank.identity import restore_job_path
 
 MAX_RECORD_BYTES = 8 * 1024 * 1024
 """Larger than any record that a valid spec can produce."""
@@ -59,8 +61,8 @@ def build_record(job_uid: str, run: RunConfig, env: Mapping[str, str]) -> RunRec
     """Describe the run of a job from its configuration and the environment of a rank."""
     return RunRecord(
         job_uid=job_uid,
-        entrypoint=run.entrypoint or shlex.join(run.command),
-        args=run.args,
+        entrypoint=run.entrypoint or shlex.join(restore_job_path(word, env) for word in run.command),
+        args=tuple(restore_job_path(word, env) for word in run.args),
         image=env.get(contract.IMAGE, ""),
         image_digest=env.get(contract.IMAGE_DIGEST, ""),
         env_hashes=json.loads(env.get(contract.ENV_HASHES, "{}")),
@@ -79,19 +81,37 @@ def _describe_strategy(strategy: StrategyConfig) -> str:
 
 def encode_record(record: RunRecord) -> bytes:
     """Return the contents of `run.json`."""
-    return json.dumps(asdict(record), indent=1).encode() + b"\n"
+    return encode_versioned(asdict(record), indent=1) + b"\n"
 
 
 def decode_record(data: bytes | None) -> RunRecord | None:
-    """Parse the contents of `run.json`. Return None if they are missing or damaged."""
+    """Parse the contents of `run.json`. Return None if they are missing, damaged or of a later format."""
     try:
-        return build(RunRecord, parse_object(data or b""))
+        return build(RunRecord, parse_versioned(data or b""))
     except ValueError:
         return None
 
 
+def resolve_policy(policy: str, earlier_uid: str, has_succeeded: Callable[[str], bool]) -> str:
+    """Return the policy that applies to the checkpoints of an earlier job, which is never `IfUnfinished`.
+
+    Args:
+        policy: The `ResumePolicy` of the new job.
+        earlier_uid: The UID of the job that has used the checkpoints last, or an empty string if it is unknown.
+        has_succeeded: Returns whether the job with a UID has succeeded. It is called only if that matters.
+    """
+    if policy != ResumePolicy.IF_UNFINISHED:
+        return policy
+    if earlier_uid and has_succeeded(earlier_uid):
+        return ResumePolicy.NEVER
+    return ResumePolicy.IF_UNCHANGED
+
+
 def choose_action(policy: str, recorded: RunRecord | None, run: RunRecord, *, has_checkpoints: bool) -> Action:
-    """Decide the action of a new job. Checkpoints without a record cannot be shown to be unchanged."""
+    """Decide the action of a new job, given the result of `resolve_policy`.
+
+    Checkpoints without a record cannot be shown to be unchanged.
+    """
     if policy == ResumePolicy.NEVER:
         return Action.ARCHIVE
     if policy == ResumePolicy.ALWAYS or not has_checkpoints:

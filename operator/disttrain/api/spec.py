@@ -176,14 +176,16 @@ class CheckpointSpec(ApiModel):
         "the job's source, outputs and logs are stored there too, and the workers can run on any node. Set credentials "
         "and the endpoint in spec.env. Cannot be combined with strategy.privacy.",
     )
-    resume: Literal["IfUnchanged", "Always", "Never"] | None = Field(
+    resume: Literal["IfUnfinished", "IfUnchanged", "Always", "Never"] | None = Field(
         None,
         description="What a new job does with the checkpoints of an earlier job of the same name. "
-        "IfUnchanged, the default, continues from them if entrypoint or command, args, image, image digest, source, "
+        "IfUnfinished, the default, keeps them under another name and starts from step 0 if that job has succeeded, "
+        "and otherwise acts as IfUnchanged. "
+        "IfUnchanged continues from them if entrypoint or command, args, image, image digest, source, "
         "pip and literal env values are the same, and otherwise fails with reason RunChanged. "
         "Always continues from them. "
-        "Never keeps them under another name and starts from step 0. This field has no effect on recoveries "
-        "of a running job.",
+        "Never keeps them and the program's own saves under another name, and starts from step 0. This field has no "
+        "effect on recoveries of a running job.",
     )
     resume_from_step: int | None = Field(
         None,

@@ -36,6 +36,7 @@ class AccessMode(StrEnum):
 class Resume(StrEnum):
     """The values of `spec.checkpoint.resume`."""
 
+    IF_UNFINISHED = "IfUnfinished"
     IF_UNCHANGED = "IfUnchanged"
     ALWAYS = "Always"
     NEVER = "Never"
@@ -72,7 +73,7 @@ OutputDir = Annotated[
         "--output-dir",
         metavar="DIR",
         help="With --local, the directory for checkpoints, logs and the status ($DISTTRAIN_JOB_DIR). Use it again to "
-        "resume. Defaults to a new directory in ./disttrain-runs.",
+        "continue an unfinished run. Defaults to a new directory in ./disttrain-runs.",
     ),
 ]
 EverySteps = Annotated[int | None, _option("--checkpoint-every-steps", metavar="N", help="Steps between checkpoints.")]
@@ -84,9 +85,10 @@ ResumeOption = Annotated[
     Resume | None,
     _option(
         "--checkpoint-resume",
-        metavar="IfUnchanged|Always|Never",
-        help="Whether a resumed run continues from its checkpoints. The default, IfUnchanged, refuses if the files, "
-        "the command, the image, the packages or the variables have changed.",
+        metavar="POLICY",
+        help="Whether to continue from the checkpoints of an earlier job. IfUnchanged, which --resume implies, "
+        "refuses if the files, the command, the image, the packages or the variables have changed. IfUnfinished, the "
+        "default, does the same, but starts from step 0 if that job has succeeded. The others are Always and Never.",
     ),
 ]
 FromStep = Annotated[

@@ -30,8 +30,8 @@ Fresh = Annotated[
     bool,
     typer.Option(
         "--fresh",
-        help="Start from step 0, and keep earlier checkpoints under another name (spec.checkpoint.resume: Never). "
-        "It does not affect a script that loads its own checkpoints.",
+        help="Start from step 0, and keep earlier checkpoints and the program's own saves under another name "
+        "(spec.checkpoint.resume: Never).",
     ),
 ]
 

@@ -6,6 +6,7 @@ the run:
     job.json      the DistTrainJob with its current status
     pods.json     the list of worker pods
     events.jsonl  the events, one core/v1 Event per line
+    first-path    the path that the directory had in its first run, which identifies the run after a rename or a copy
     lock          locked with flock(2) for as long as any process of the run exists
 """
 
@@ -25,12 +26,16 @@ from typing import Any
 
 from disttrain.sdk.errors import BadInput
 from disttrain.sdk.locks import try_lock
+from disttrain_contract import paths
+from disttrain_contract.checkpoint_files import parse_manifest
+from disttrain_runtime.system.durable import replace_file
 
 DEFAULT_PARENT = Path("disttrain-runs")
 STATE = ".disttrain"
 JOB_FILE = "job.json"
 PODS_FILE = "pods.json"
 EVENTS_FILE = "events.jsonl"
+FIRST_PATH_FILE = "first-path"
 LOCK_FILE = "lock"
 LOCK_WAIT_SECONDS = 2.0
 """How long to wait for the lock. The workers of a run that was just killed hold it until they have exited."""
@@ -94,11 +99,29 @@ class OutputDirectory:
             """The locked descriptor. Workers inherit it, so that the lock lasts until they have exited."""
             self._acquire_lock()
             (self._state / ".gitignore").write_text("*\n")
+            self.first_path = self._record_first_path()
             for name in (JOB_FILE, PODS_FILE, EVENTS_FILE):
                 (self._state / name).unlink(missing_ok=True)
             self.remove_volumes()
         except OSError as error:
             raise _describe_write_error(path, error) from error
+
+    def _record_first_path(self) -> Path:
+        file = self._state / FIRST_PATH_FILE
+        if not file.exists():
+            replace_file(file, os.fsencode(self._guess_first_path()))
+        return Path(os.fsdecode(file.read_bytes()))
+
+    def _guess_first_path(self) -> Path:
+        """Version 0.6.0 and earlier ones have recorded only the directory's name, as the job of each checkpoint."""
+        for pattern in (
+            f"{paths.CHECKPOINTS}/**/{paths.MANIFEST}",
+            f"stages/*/{paths.CHECKPOINTS}/**/{paths.MANIFEST}",
+        ):
+            for manifest in self.path.glob(pattern):
+                with suppress(ValueError, KeyError, TypeError):
+                    return self.path.with_name(parse_manifest(manifest.read_bytes())[0]["job"])
+        return self.path
 
     def _acquire_lock(self) -> None:
         deadline = time.monotonic() + LOCK_WAIT_SECONDS

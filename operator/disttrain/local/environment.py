@@ -32,6 +32,7 @@ class WorkerEnvironment:
     Attributes:
         job: The job.
         output_dir: The job's directory.
+        first_output_dir: The path that it had in its first run, if that is known.
         user: The user's environment.
         gpus: The GPUs of each worker index, or nothing if the workers need not share the machine's GPUs.
         prefixes: The directories that must come first in search paths such as PATH, whatever the job sets.
@@ -39,6 +40,7 @@ class WorkerEnvironment:
 
     job: LocalJob
     output_dir: Path
+    first_output_dir: Path | None = None
     user: Mapping[str, str]
     gpus: Sequence[Sequence[str]] = ()
     prefixes: Mapping[str, Path] = field(default_factory=dict)
@@ -64,6 +66,8 @@ class WorkerEnvironment:
             if value is not None:
                 result[name] = value
         result[env.IMAGE] = env.LOCAL_IMAGE
+        if self.first_output_dir not in (None, self.output_dir) and self.get_private_mount(pod) is None:
+            result[env.FIRST_JOB_DIR] = str(self.first_output_dir)
         if spec.get("source"):
             result[env.SOURCE_MOUNT] = str(get_source_mount(self.output_dir))
         for name, directory in self.prefixes.items():

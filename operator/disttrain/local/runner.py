@@ -106,7 +106,14 @@ def _build_launcher(job: LocalJob, directory: OutputDirectory, listener: RunList
     if interpreter.packages or "PYTHONPATH" in requested:
         prefixes["PYTHONPATH"] = get_volumes_path(directory.path) / ".python"
         link_packages(prefixes["PYTHONPATH"], interpreter.packages)
-    environment = WorkerEnvironment(job=job, output_dir=directory.path, user=os.environ, gpus=gpus, prefixes=prefixes)
+    environment = WorkerEnvironment(
+        job=job,
+        output_dir=directory.path,
+        first_output_dir=directory.first_path,
+        user=os.environ,
+        gpus=gpus,
+        prefixes=prefixes,
+    )
     return PodLauncher(
         python=str(interpreter.python),
         environment=environment,

@@ -190,8 +190,7 @@ class Client:
             job: The manifest, as a mapping or an API model.
             dry_run: Validate the job on the server without storing it.
             force_conflicts: Take ownership of fields that another field manager has set.
-            fresh: Set `spec.checkpoint.resume: Never`, so that training starts from step 0. A script that loads its
-                own checkpoints is not affected.
+            fresh: Set `spec.checkpoint.resume: Never`, so that training starts from step 0.
 
         Returns:
             The job as the API server has accepted it, and whether it was created or changed.

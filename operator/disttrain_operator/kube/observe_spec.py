@@ -191,6 +191,9 @@ def _convert_source(source: Source) -> env.SourceConfig:
 def _convert_checkpoint(checkpoint: CheckpointSpec, job: Job) -> env.CheckpointConfig:
     has_default_interval = checkpoint.every_steps is None and checkpoint.every_seconds is None
     seconds = DEFAULT_EVERY_SECONDS if has_default_interval else checkpoint.every_seconds
+    resume: str = checkpoint.resume or env.ResumePolicy.IF_UNFINISHED
+    if resume == env.ResumePolicy.IF_UNFINISHED and checkpoint.resume_from_step is not None:
+        resume = env.ResumePolicy.IF_UNCHANGED  # The user has asked for a checkpoint of the earlier job.
     return env.CheckpointConfig(
         every_steps=checkpoint.every_steps,
         every_seconds=float(seconds) if seconds is not None else None,
@@ -200,7 +203,7 @@ def _convert_checkpoint(checkpoint: CheckpointSpec, job: Job) -> env.CheckpointC
         # Namespaces may share a bucket.
         remote=f"{checkpoint.remote.rstrip('/')}/{job.namespace}/{job.name}" if checkpoint.remote else None,
         is_remote_only=job.spec.is_remote_only,
-        resume=checkpoint.resume or env.ResumePolicy.IF_UNCHANGED,
+        resume=resume,
         resume_from_step=checkpoint.resume_from_step,
     )
 

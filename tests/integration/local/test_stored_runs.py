@@ -9,7 +9,7 @@ import pytest
 
 from disttrain_runtime.strategies.privacy.accountant import Span, compute_epsilon
 from support.cases import keep_first_in_ci, more
-from support.harness.local_run import LocalRun
+from support.harness.local_run import LocalRun, find_condition
 from support.stored_runs import RELEASES, STEPS, assert_continued, find_stored_step, unpack
 
 pytestmark = pytest.mark.torch
@@ -31,9 +31,10 @@ def test_unfinished_run_continues(tmp_path: Path, release: str, case: str) -> No
     folder = unpack(release, case, tmp_path)
     step = find_stored_step(folder)
     assert step < STEPS
-    run = run_again(folder)
+    (folder / "job").rename(folder / "renamed")
+    run = run_again(folder, "--output-dir", "renamed")
     assert_continued(run.log, release, case.partition("-")[0], step)
-    assert run.condition("RecoveryExact")["status"] != "False"
+    assert find_condition(run.wait(), "RecoveryExact")["status"] != "False"
 
 
 @pytest.mark.more

@@ -20,7 +20,7 @@ import sys
 import tarfile
 import time
 import tomllib
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
@@ -28,16 +28,16 @@ HERE = Path(__file__).resolve().parent
 REPOSITORY = HERE.parents[2]
 WORK = Path("/tmp/disttrain-stored-runs")
 """Some records have the path of the job's directory, which must say nothing about this machine."""
-STOP_STEP = 10
 TIMEOUT_SECONDS = 300
 
 
 @dataclass(frozen=True)
 class Case:
-    """A job, and whether it finishes, is stopped near `STOP_STEP` or fails in step 11."""
+    """A job, and whether it finishes, is stopped near `stop_step` or fails in step 11."""
 
     end: Literal["finish", "stop", "fail"]
-    spec: dict[str, Any] = field(default_factory=dict)
+    spec: dict[str, Any]
+    stop_step: int = 10
 
 
 _LOOP = {"command": ["python", "with_loop.py"], "recovery": {"resumeLoops": True}}
@@ -53,6 +53,8 @@ _PRIVACY = {"noiseMultiplier": 1.0, "maxGradNorm": 1.0, "delta": 1e-5}
 CASES = {
     **{f"{name}-unfinished": Case("stop", spec) for name, spec in _PROGRAMS.items()},
     **{f"{name}-finished": Case("finish", spec) for name, spec in _PROGRAMS.items()},
+    # The first ten steps are not compressed.
+    "compression-unfinished": Case("stop", _PROGRAMS["compression"], stop_step=14),
     "loop-snapshot": Case(
         "fail", {**_LOOP, "recovery": {"resumeLoops": True, "snapshotEverySteps": 4, "budget": {"failures": 0}}}
     ),
@@ -100,7 +102,7 @@ def run_case(case: Case, source: Path, folder: Path) -> None:
         process = subprocess.Popen(command, cwd=folder, env=environment, stdout=output, stderr=output)
         try:
             if case.end == "stop":
-                result["status"] = wait_for_stop_step(process, folder, log)
+                result["status"] = wait_for_step(case.stop_step, process, folder, log)
                 process.terminate()
             code = process.wait(TIMEOUT_SECONDS)
         finally:
@@ -114,12 +116,12 @@ def run_case(case: Case, source: Path, folder: Path) -> None:
     (folder / "result.json").write_text(json.dumps(result, indent=1))
 
 
-def wait_for_stop_step(process: subprocess.Popen[bytes], folder: Path, log: Path) -> dict[str, Any]:
-    """Return the status of the job once it has trained `STOP_STEP` steps."""
+def wait_for_step(step: int, process: subprocess.Popen[bytes], folder: Path, log: Path) -> dict[str, Any]:
+    """Return the status of the job once it has trained this many steps."""
     deadline = time.monotonic() + TIMEOUT_SECONDS
-    while log.read_text().count("forward pass") < STOP_STEP:
+    while log.read_text().count("forward pass") < step:
         if process.poll() is not None or time.monotonic() > deadline:
-            sys.exit(f"The job in {folder} has not reached step {STOP_STEP}. See {log}.")
+            sys.exit(f"The job in {folder} has not reached step {step}. See {log}.")
         time.sleep(0.05)
     return json.loads((folder / "job/.disttrain/job.json").read_text())["status"]
 

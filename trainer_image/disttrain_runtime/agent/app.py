@@ -69,6 +69,7 @@ from disttrain_runtime.agent.reporting.activity import ActivityLog
 from disttrain_runtime.agent.reporting.history import HistoryWriter
 from disttrain_runtime.agent.reporting.output import PodOutput, log_failure
 from disttrain_runtime.agent.reporting.reports import RankReports, apply_opt_out, build_report, number_training
+from disttrain_runtime.agent.reporting.success import record_success
 from disttrain_runtime.agent.reporting.termination import write_termination_message
 from disttrain_runtime.agent.volume_monitor import VolumeMonitor
 from disttrain_runtime.agent.watchdog.detection import HangPolicy
@@ -165,6 +166,7 @@ class App:
         self._file_sync = self._create_file_sync() if worker.run.checkpoint.is_remote_only else None
         self._caches = CacheSync(worker, environment)
         self._integration = ""
+        self._last_group: tuple[Membership, int] | None = None
         self._is_storing_result = self._file_sync is not None
         self._is_terminating = self._is_whole_group = False
 
@@ -258,6 +260,8 @@ class App:
             self._fork_server.close()
         await self._command.close(code, max(self._stop_deadline, self._loop.time() + COMMAND_EXIT_SECONDS))
         self._supervisor.kill_orphans()
+        if self._agent.state is AgentState.FINISHED and self._last_group is not None:
+            await record_success(self._worker, *self._last_group)
         await self._caches.close(has_succeeded=self._agent.state is AgentState.FINISHED)
         await self._evictor.save(self._config.stop_seconds)
         if self._file_sync is not None:
@@ -485,6 +489,7 @@ class App:
     def _perform(self, action: sm.AgentAction) -> None:
         match action:
             case sm.StartRanks(members, group_rank):
+                self._last_group = (members, group_rank)
                 self._caches.stop_restoring()
                 self._volume.hung_seconds = 0.0
                 self._exited_step = 0

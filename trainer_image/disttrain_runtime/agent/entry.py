@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 
-from disttrain_contract.env import WorkerEnv
+from disttrain_contract.env import ResumePolicy, WorkerEnv
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.features import DISABLE_VARIABLE, describe_mistake
 from disttrain_contract.messages import Report
@@ -43,7 +43,7 @@ def run_agent(environment: Mapping[str, str], pod_paths: PodPaths, early_signals
             raise LookupError(f"a job of {worker.workers} workers needs an operator, but no operator URL is set")
         if mistake := describe_mistake(environment.get(DISABLE_VARIABLE, "")):
             raise ValueError(mistake)
-        if worker.run.source is not None or worker.run.pip is not None:
+        if _needs_preparation(worker):
             from disttrain_runtime.agent.preparation.job import prepare_pod  # Other jobs save its imports.
 
             prepared = prepare_pod(worker, environment, pod_paths.token_file, early_signals)
@@ -57,6 +57,13 @@ def run_agent(environment: Mapping[str, str], pod_paths: PodPaths, early_signals
     loop = asyncio.new_event_loop()
     asyncio.set_event_loop(loop)
     return loop.run_until_complete(_run_app(worker, pod_paths, environment, early_signals))
+
+
+def _needs_preparation(worker: WorkerEnv) -> bool:
+    """Return whether the job's directory must get a source or packages, or may have saves that must be set aside."""
+    run = worker.run
+    has_volume = bool(worker.checkpoint_mount) and not run.checkpoint.is_remote_only
+    return run.source is not None or run.pip is not None or (has_volume and run.checkpoint.resume == ResumePolicy.NEVER)
 
 
 async def _run_app(

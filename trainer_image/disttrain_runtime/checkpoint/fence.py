@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import errno
 import fcntl
-import json
 import os
 import uuid
 from collections.abc import Iterator
@@ -18,6 +17,7 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from disttrain_contract.formats import encode_versioned, parse_versioned
 from disttrain_contract.paths import FENCE
 from disttrain_runtime.errors import FencedError
 from disttrain_runtime.system.durable import replace_file
@@ -95,6 +95,7 @@ class Fence:
             lazy_claim: Take over from an older incarnation of the same job on the first write that succeeds. This lets
                 a new rank 0 keep training while the volume is full or read-only.
         """
+        self.job_dir = job_dir
         self._path = job_dir / FENCE
         self._lock = job_dir / LOCK
         self.holder = holder
@@ -154,7 +155,7 @@ class Fence:
         return current is None or (current.job_uid == self.holder.job_uid and may_claim(current, self.holder))
 
     def _write(self) -> None:
-        replace_file(self._path, json.dumps(asdict(self.holder) | {"claimant": self.claimant}).encode())
+        replace_file(self._path, encode_versioned(asdict(self.holder) | {"claimant": self.claimant}))
 
     def _read(self) -> tuple[FenceHolder | None, str | None]:
         """Return the holder and token, or (None, None) if the file is missing or damaged. Commits then fail."""
@@ -168,7 +169,7 @@ def read_holder(job_dir: Path) -> FenceHolder | None:
 
 def _read_fence(path: Path) -> tuple[FenceHolder | None, str | None]:
     try:
-        raw = json.loads(path.read_bytes())
+        raw = parse_versioned(path.read_bytes())
         return FenceHolder(str(raw["job_uid"]), int(raw["incarnation"])), raw.get("claimant")
     except (FileNotFoundError, ValueError, KeyError, TypeError, AttributeError, OverflowError, RecursionError):
         return None, None

@@ -5,13 +5,13 @@ Rank zero keeps a `FailureHistory` in the job's directory, and `CheckpointStore.
 
 from __future__ import annotations
 
-import json
 import math
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from disttrain_contract import paths
+from disttrain_contract.formats import encode_versioned, parse_versioned
 
 PRIOR_SECONDS = 4 * 3600.0
 PRIOR_FAILURES = 1 / 6
@@ -63,7 +63,7 @@ def read_history(job_dir: Path, job_uid: str, *, has_lost_state: bool) -> Failur
             shows that training had ended. Without a volume, the history may have been lost with its pod.
     """
     with suppress(OSError, ValueError, TypeError):
-        history = FailureHistory(**json.loads((job_dir / _HISTORY_FILE).read_text()))
+        history = FailureHistory(**parse_versioned((job_dir / _HISTORY_FILE).read_text()))
         if history.job_uid == job_uid:
             return replace(history, failures=history.failures + (history.is_training and has_lost_state))
     return FailureHistory(job_uid=job_uid, failures=int(has_lost_state))
@@ -74,5 +74,5 @@ def write_history(job_dir: Path, history: FailureHistory) -> None:
     path = job_dir / _HISTORY_FILE
     with suppress(OSError):
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.with_suffix(".tmp").write_text(json.dumps(asdict(history)))
+        path.with_suffix(".tmp").write_bytes(encode_versioned(asdict(history)))
         path.with_suffix(".tmp").replace(path)

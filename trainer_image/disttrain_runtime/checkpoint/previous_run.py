@@ -14,6 +14,7 @@ from pathlib import Path
 from disttrain_contract import paths
 from disttrain_contract.env import ResumePolicy
 from disttrain_runtime.checkpoint.fence import Fence, read_holder
+from disttrain_runtime.checkpoint.job_success import has_succeeded
 from disttrain_runtime.checkpoint.manifest import RejectedError
 from disttrain_runtime.checkpoint.stored_snapshots import STORED_PREFIX
 from disttrain_runtime.checkpoint.volume import REPLACING, CheckpointReader, Volume
@@ -25,15 +26,17 @@ from disttrain_runtime.run_record import (
     choose_action,
     decode_record,
     encode_record,
+    resolve_policy,
 )
 from disttrain_runtime.system.durable import replace_file, sync_directory
 
 _PARTIAL = ".partial-"
 """Prefix of an archive directory that is not complete yet."""
-_RUN_FILES = (paths.PRIVACY, paths.TENSORBOARD, paths.RUN_RECORD)
+_RUN_FILES = (paths.TENSORBOARD, paths.RUN_RECORD)
 """The files that are archived with the checkpoints.
 
-Logs and the task's own files stay, because the new job has them open.
+Logs and the task's own files stay, because the new job has them open. The privacy ledger stays, because the archived
+model still exists and its budget is spent.
 """
 
 
@@ -54,6 +57,9 @@ def check_previous_run(job_dir: Path, run: RunRecord, policy: str) -> Action:
     """
     volume = Volume(job_dir)
     recorded = read_record(job_dir)
+    if _is_same_job(recorded, run):
+        return Action.USE
+    policy = resolve_policy(policy, recorded.job_uid if recorded else "", lambda uid: has_succeeded(job_dir, uid))
     if _has_started(volume, recorded, run, policy):
         return Action.USE
     action = choose_action(policy, recorded, run, has_checkpoints=_has_checkpoints(volume))
@@ -89,8 +95,7 @@ def archive_previous_run(volume: Volume, fence: Fence, run: RunRecord) -> Path |
     archive = job_dir / paths.PREVIOUS_RUNS / f"before-{run.job_uid}"
     with fence.locked():
         if not _is_same_job(read_record(job_dir), run):
-            has_files = any((job_dir / name).exists() for name in (paths.PRIVACY, paths.TENSORBOARD))
-            if not archive.exists() and (_has_checkpoints(volume) or has_files):
+            if not archive.exists() and (_has_checkpoints(volume) or (job_dir / paths.TENSORBOARD).exists()):
                 partial = archive.with_name(_PARTIAL + archive.name)
                 partial.mkdir(parents=True)
                 sync_directory(partial.parent)
@@ -136,8 +141,6 @@ def _is_same_job(recorded: RunRecord | None, run: RunRecord) -> bool:
 
 def _has_started(volume: Volume, recorded: RunRecord | None, run: RunRecord, policy: str) -> bool:
     """Return whether this job is past its check. Losing the record must not stop or reset a running job."""
-    if _is_same_job(recorded, run):
-        return True
     if policy == ResumePolicy.NEVER:  # Its claim comes before its archive, so the fence proves nothing.
         return recorded is None and any(_read_job_uid(volume, step) == run.job_uid for step in _list_steps(volume))
     holder = read_holder(volume.job_dir)

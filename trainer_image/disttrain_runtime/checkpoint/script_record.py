@@ -7,11 +7,11 @@ which they would not have had without the restart either. The record is deleted 
 
 from __future__ import annotations
 
-import json
 import time
 from contextlib import suppress
 from pathlib import Path
 
+from disttrain_contract.formats import encode_versioned, parse_versioned
 from disttrain_runtime.system.durable import replace_file
 
 SCRIPT_RECORD = "script-checkpoints.json"
@@ -27,7 +27,7 @@ def add_checkpoint(record: Path, job_uid: str, job_dir: Path, checkpoint: Path) 
         earlier = _decode(record.read_bytes(), job_uid) if record.exists() else {}
         saves = {path: saved for path, saved in earlier.items() if path != name and (job_dir / path).exists()}
         saves[name] = time.time_ns()
-        replace_file(record, json.dumps({job_uid: saves}).encode())
+        replace_file(record, encode_versioned({job_uid: saves}))
 
 
 def list_older_checkpoints(data: bytes, job_uid: str) -> dict[str, int]:
@@ -38,5 +38,5 @@ def list_older_checkpoints(data: bytes, job_uid: str) -> dict[str, int]:
 def _decode(data: bytes, job_uid: str) -> dict[str, int]:
     """Return the entries of this job. A later job may name any checkpoint of an earlier one."""
     with suppress(ValueError, KeyError, TypeError, AttributeError):
-        return {name: int(saved) for name, saved in json.loads(data)[job_uid].items()}
+        return {name: int(saved) for name, saved in parse_versioned(data)[job_uid].items()}
     return {}

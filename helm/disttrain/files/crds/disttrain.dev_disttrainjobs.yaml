@@ -1652,15 +1652,17 @@ spec:
                       and the endpoint in spec.env. Cannot be combined with strategy.privacy.
                   resume:
                     enum:
+                    - IfUnfinished
                     - IfUnchanged
                     - Always
                     - Never
                     type: string
-                    description: What a new job does with the checkpoints of an earlier job of the same name. IfUnchanged,
-                      the default, continues from them if entrypoint or command, args, image, image digest, source, pip and
-                      literal env values are the same, and otherwise fails with reason RunChanged. Always continues from them.
-                      Never keeps them under another name and starts from step 0. This field has no effect on recoveries of
-                      a running job.
+                    description: What a new job does with the checkpoints of an earlier job of the same name. IfUnfinished,
+                      the default, keeps them under another name and starts from step 0 if that job has succeeded, and otherwise
+                      acts as IfUnchanged. IfUnchanged continues from them if entrypoint or command, args, image, image digest,
+                      source, pip and literal env values are the same, and otherwise fails with reason RunChanged. Always
+                      continues from them. Never keeps them and the program's own saves under another name, and starts from
+                      step 0. This field has no effect on recoveries of a running job.
                   resumeFromStep:
                     minimum: 1
                     type: integer

@@ -17,8 +17,8 @@ from disttrain_operator.core.pod_problems import INVALID_POD, POD_NOT_ALLOWED
 from disttrain_operator.core.scheduling import PODS_RELEASED
 
 NO_STATUS = "the job has no status yet; check that the operator is running: disttrain doctor"
-EXACTNESS_GUIDE = "docs/guides/exact-recovery.md"
-LAUNCH_ADVICE = "the command did not form one process group; correct it as the message says (docs/guides/launch.md)"
+EXACTNESS_GUIDE = "docs/recovery.md"
+LAUNCH_ADVICE = "the command did not form one process group; correct it as the message says (docs/jobs.md)"
 MAX_COMMUNICATION_SHARE = 1 / 3
 RESULTS_DIRECTORY = "disttrain-runs"
 """Where the suggested download goes. The next run does not upload it."""
@@ -52,7 +52,7 @@ def _suggest_strategy(job: Job) -> Iterator[str]:
     if len(shares) > 1 and min(shares) > MAX_COMMUNICATION_SHARE and not (has_method or job.failed):
         yield (
             f"every rank spends at least {min(shares):.0%} of a step on communication; with DDP, --compression "
-            "powerSGD (spec.strategy) sends far less, but changes the result (docs/guides/slow-network.md)"
+            "powerSGD (spec.strategy) sends far less, but changes the result (docs/training/synchronization.md)"
         )
 
 
@@ -217,6 +217,8 @@ def describe_resume_condition(job: Job) -> str:
         return " if its program loads them"
     if (job.spec.get("checkpoint") or {}).get("resumeFromStep"):
         return " if spec.checkpoint.resumeFromStep is removed"
+    if job.succeeded and policy in (None, ResumePolicy.IF_UNFINISHED):
+        return " only with --resume, or with spec.checkpoint.resume: IfUnchanged or Always"
     if policy == ResumePolicy.ALWAYS:
         return ""
     if policy == ResumePolicy.NEVER:

@@ -299,6 +299,8 @@ def _apply_checkpoint(spec: Manifest, options: JobOptions) -> Manifest:
     )
     if not isinstance(checkpoint := spec.get("checkpoint") or {"volume": DEFAULT_VOLUME}, Mapping):
         return spec
+    if options.resume_job is not None and not checkpoint.get("resume"):
+        settings.setdefault("resume", "IfUnchanged")  # The default would not continue a job that has succeeded.
     if options.claim is not None:
         settings["volume"] = {"claimName": options.claim}
     elif created:

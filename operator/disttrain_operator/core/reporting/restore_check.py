@@ -45,7 +45,7 @@ def _compare_with_commit(
         if restore.step == recorded.step and restore.digest != recorded.digest:
             return False, "DigestMismatch", f"{resumed}: {_describe_mismatch(restore, recorded)}{skipped}"
     if restore.source == "none":
-        message = f"training starts at step 0 (resume: Never); the previous run was moved to {restore.archive_path}"
+        message = f"training starts at step 0; the previous run was moved to {restore.archive_path}"
         return (True, "StartedFresh", message) if restore.archive_path else None
     matches = recorded is not None and (restore.step, restore.digest) == (recorded.step, recorded.digest)
     comparison = ", equal to the one recorded at its commit" if matches else ""

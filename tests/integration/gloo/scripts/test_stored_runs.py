@@ -9,27 +9,35 @@ import pytest
 
 from disttrain.local.source import hash_scripts
 from disttrain_contract import env
-from disttrain_contract.env import CheckpointConfig
+from disttrain_contract.strategy import Compression, StrategyConfig
 from support.harness.script_job import ScriptJob
 from support.stored_runs import RELEASES, STEPS, assert_continued, find_stored_step, unpack
 
 pytestmark = [pytest.mark.torch, pytest.mark.parametrize("release", RELEASES)]
 
 
-def continue_run(folder: Path, program: str, resume: str = "IfUnchanged") -> ScriptJob:
+def continue_run(folder: Path, program: str) -> ScriptJob:
     spec = json.loads((folder / "job.json").read_text())["spec"]
     return ScriptJob(
         folder,
         spec["command"],
         env={env.IMAGE: env.LOCAL_IMAGE, env.IMAGE_DIGEST: hash_scripts({**spec, "workingDir": str(folder)})},
         framework=program if program in ("trainer", "lightning") else None,
-        resume_loops=program == "loop",
-        checkpoint=CheckpointConfig(every_steps=1000, resume=resume),
+        resume_loops="recovery" in spec,
+        strategy=StrategyConfig(compression=Compression(**spec.get("strategy", {}).get("compression", {}))),
     ).run()
 
 
 @pytest.mark.parametrize(
-    "case", ["loop-unfinished", "loop-snapshot", "protect-unfinished", "trainer-unfinished", "lightning-unfinished"]
+    "case",
+    [
+        "loop-unfinished",
+        "loop-snapshot",
+        "compression-unfinished",
+        "protect-unfinished",
+        "trainer-unfinished",
+        "lightning-unfinished",
+    ],
 )
 def test_unfinished_run_continues(tmp_path: Path, release: str, case: str) -> None:
     folder, program = unpack(release, case, tmp_path), case.partition("-")[0]
@@ -44,5 +52,5 @@ def test_unfinished_run_continues(tmp_path: Path, release: str, case: str) -> No
 def test_finished_run_is_not_trained_again(tmp_path: Path, release: str, program: str) -> None:
     if release == "0.5.0" and program in ("loop", "protect"):
         pytest.xfail("The digest of the initial weights has changed.")
-    job = continue_run(unpack(release, f"{program}-finished", tmp_path), program, "Always")
+    job = continue_run(unpack(release, f"{program}-finished", tmp_path), program)
     assert_continued(job.log, release, program, STEPS)

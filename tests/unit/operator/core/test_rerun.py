@@ -148,7 +148,8 @@ def test_pod_gets_hashes_of_literal_env_values() -> None:
 
 
 def test_only_a_non_default_policy_is_sent_to_the_image() -> None:
-    assert "resume" not in build_env(resume="IfUnchanged")[env.RUN]
+    assert "resume" not in build_env(resume="IfUnfinished")[env.RUN]
+    assert "IfUnchanged" in build_env(resumeFromStep=3)[env.RUN]
     assert env.run_from_json(build_env(resume="Never")[env.RUN]).checkpoint.resume == "Never"
 
 

@@ -13,6 +13,7 @@ import pytest
 
 from disttrain_contract.messages import MAX_TEXT
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
+from disttrain_runtime.checkpoint.job_success import name_mark, write_mark
 from disttrain_runtime.checkpoint.previous_run import (
     archive_previous_run,
     check_previous_run,
@@ -38,7 +39,7 @@ OLD = RunRecord(
 )
 SAME = replace(OLD, job_uid="new")
 CHANGED = replace(SAME, args=("--epochs", "4", "--lr", "0.2"))
-RUN_FILES = ("privacy.json", "tensorboard", "run.json")
+RUN_FILES = ("tensorboard", "run.json")
 
 
 def start(job_dir: Path, run: RunRecord, policy: str = "IfUnchanged", incarnation: int = 1) -> CheckpointDir:
@@ -151,10 +152,28 @@ def test_never_archives_each_earlier_run(job_dir: Path) -> None:
     fresh = start(job_dir, CHANGED, "Never")
     assert read_files(job_dir / "previous/before-new") == before
     assert list(read_run_files(job_dir)) == ["run.json"] and read_record(job_dir) == CHANGED
+    assert (job_dir / "privacy.json").exists(), "the archived model has spent its budget"
     commit_fake_checkpoint(fresh, 5)
     start(job_dir, replace(CHANGED, job_uid="third"), "Never")
     assert read_files(job_dir / "previous/before-new") == before
     assert Volume(job_dir / "previous/before-third").steps() == (5,)
+
+
+@pytest.mark.parametrize(
+    ("marks", "steps"),
+    [
+        ([("old", 2, 0, 2), ("old", 2, 1, 2)], ()),
+        ([("old", 1, 0, 2), ("old", 2, 1, 2)], (60,)),
+        ([("old", 2, 0, 2)], (60,)),
+        ([("older", 1, 0, 1)], (60,)),
+    ],
+)
+def test_default_archives_only_after_a_success(job_dir: Path, marks: list[Any], steps: tuple[int, ...]) -> None:
+    for mark in marks:
+        write_mark(job_dir, name_mark(*mark))
+    assert start(job_dir, OLD, "IfUnfinished", incarnation=3).volume.steps() == (60,), "its own restart continues"
+    Fence(job_dir, FenceHolder("new", 1)).claim()  # The first start has died before its archive.
+    assert start(job_dir, SAME, "IfUnfinished", incarnation=2).volume.steps() == steps
 
 
 def test_older_incarnation_cannot_archive(job_dir: Path) -> None:
@@ -215,8 +234,8 @@ def test_another_job_never_sees_half_an_archive(tmp_path: Path) -> None:
         if not start_and_crash(job_dir, point):
             break
         has_steps = bool(start(job_dir, replace(OLD, job_uid="third")).volume.steps())
-        assert (job_dir / "privacy.json").exists() == (job_dir / "tensorboard").exists() == has_steps, point
-        assert (job_dir / "previous/before-new/privacy.json").exists() != has_steps, point
+        assert (job_dir / "tensorboard").exists() == has_steps, point
+        assert (job_dir / "previous/before-new/tensorboard").exists() != has_steps, point
         outcomes.add(has_steps)
     assert outcomes == {True, False}
 

@@ -19,14 +19,17 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 from disttrain_contract import paths
+from disttrain_contract.env import ResumePolicy
 from disttrain_contract.messages import FileWarning
 from disttrain_runtime import run_record
 from disttrain_runtime.agent.bucket import conflicts, kinds
 from disttrain_runtime.agent.bucket.cut import choose_files, find_cut
+from disttrain_runtime.checkpoint.job_success import has_all_marks
 from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError
 from disttrain_runtime.checkpoint.remote.index import (
     BASE,
@@ -628,12 +631,17 @@ def _build_base(store: Store, generation: Generation, run: RunRecord, resume: st
     recorded = run_record.decode_record(old.run.encode())
     has_saved = bool(run.source_digest) and not all(map(kinds.is_record, files))
     has_saved = has_saved or bool(old.job_uids and list_checkpoint_files(store, old.job_uids))
-    action = run_record.choose_action(resume, recorded, run, has_checkpoints=has_saved)
+    policy = run_record.resolve_policy(resume, recorded.job_uid if recorded else "", partial(has_all_marks, files))
+    action = run_record.choose_action(policy, recorded, run, has_checkpoints=has_saved)
     if action is Action.REFUSE:
         raise run_record.build_refusal(store.url, recorded, run)
     if action is Action.USE:
         return Index(files=files, run=record, job_uids=(*old.job_uids, run.job_uid), rolled_back=tuple(rolled_back))
-    files = {name if kinds.is_only_in_bucket(name) else f"{archive}/{name}": file for name, file in files.items()}
+    # After a success, the program finds its own files again, as it would on a volume.
+    moved = set(filter(kinds.is_run_state, files))
+    if resume == ResumePolicy.NEVER:
+        moved = {name for name in files if not kinds.is_only_in_bucket(name)}
+    files = {f"{archive}/{name}" if name in moved else name: file for name, file in files.items()}
     return Index(files=files, run=record, job_uids=(run.job_uid,))
 
 

@@ -26,6 +26,11 @@ def is_record(name: str) -> bool:
     return _RECORD.fullmatch(name) is not None
 
 
+def is_run_state(name: str) -> bool:
+    """Return whether this is a record that belongs to the checkpoints of a run, and is archived with them."""
+    return is_record(name) and not name.startswith((f"{paths.LOGS}/", f"{paths.PREVIOUS_RUNS}/"))
+
+
 def is_pod_log(name: str) -> bool:
     """Return whether this is the output of a rank or an agent."""
     return _POD_LOG.fullmatch(name) is not None

@@ -234,6 +234,8 @@ def build_default_environment(processes: int) -> dict[str, str]:
         "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",  # As torchrun sets it.
         "PYTHONUNBUFFERED": "1",  # Otherwise a crash loses the last output, because stdout is a pipe.
         "PYTHONFAULTHANDLER": "1",  # Print a stack on SIGSEGV and SIGABRT.
+        # The order of a set, from which a script may number its classes, must be the same in every pod and restart.
+        "PYTHONHASHSEED": "0",
         # With huge pages, 40 MB of state takes 20 page faults instead of 10,000. It is also freed faster after SIGKILL,
         # so its peers notice the failure sooner.
         "THP_MEM_ALLOC_ENABLE": "1",

@@ -17,12 +17,13 @@ from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
 from disttrain_contract import env, paths
-from disttrain_contract.env import SourceConfig, WorkerEnv
+from disttrain_contract.env import ResumePolicy, SourceConfig, WorkerEnv
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import AgentState, Preparation, Report
 from disttrain_runtime.agent.launching.launch import get_job_directory
 from disttrain_runtime.agent.launching.working_directory import find_working_directory
+from disttrain_runtime.agent.preparation.earlier_saves import set_aside_earlier_saves
 from disttrain_runtime.agent.preparation.errors import PreparationError
 from disttrain_runtime.agent.preparation.fetch import SourceFetcher
 from disttrain_runtime.agent.preparation.reporter import PreparationReporter
@@ -90,6 +91,8 @@ def _try_to_prepare(
         if (fix := _VOLUME_FIXES.get(error.errno or 0)) is None:
             return build_failed_report(ExitCode.STORAGE_ERROR, FailureClass.STORAGE, message, "")
         kind = FailureClass.SOURCE if worker.run.source is not None else FailureClass.PACKAGES
+        if worker.run.source is None and worker.run.pip is None:
+            kind = FailureClass.STORAGE
         return build_failed_report(ExitCode.USER_ERROR, kind, f"{message}. {fix}", "")
 
 
@@ -132,6 +135,8 @@ def _prepare_directory(
         if run.source is not None:
             record = _prepare_source(worker, run.source, job_dir, environment, report)
             result |= {env.SOURCE_DIGEST: record.digest, env.SOURCE_COMMIT: record.commit}
+        elif run.checkpoint.resume == ResumePolicy.NEVER and not run.checkpoint.is_remote_only:
+            set_aside_earlier_saves(job_dir, worker.job_uid)
         if run.pip is not None:
             from disttrain_runtime.agent.preparation import install  # Its imports would delay other jobs.
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, TypeVar
 
+from disttrain_contract.formats import encode_versioned, parse_versioned
 from disttrain_runtime.system.durable import replace_file
 
 T = TypeVar("T")
@@ -15,7 +15,7 @@ T = TypeVar("T")
 def read_record(path: Path, kind: type[T]) -> T | None:
     """Return the dataclass in a file, or None if the file is missing or damaged. Raises OSError."""
     try:
-        raw = json.loads(path.read_bytes())
+        raw = parse_versioned(path.read_bytes())
         # `decode.build` is not used, because it would change file names that are not valid UTF-8.
         return kind(**raw)
     except (FileNotFoundError, ValueError, TypeError):
@@ -24,4 +24,4 @@ def read_record(path: Path, kind: type[T]) -> T | None:
 
 def write_record(path: Path, record: Any) -> None:
     """Replace a file atomically with a dataclass. Raises OSError."""
-    replace_file(path, json.dumps(asdict(record), indent=1).encode())
+    replace_file(path, encode_versioned(asdict(record), indent=1))

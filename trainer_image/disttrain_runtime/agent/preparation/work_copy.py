@@ -1,8 +1,8 @@
 """Makes a fetched source the job's writable copy, and applies `spec.checkpoint.resume` to an earlier job's files.
 
 The run record protects the checkpoints that the runtime writes. A plain script loads whatever it finds, so a run with
-other code, arguments or packages must not find the files of the old run unless the user has asked for that. The record
-here lists the files that came from the source, and every other file counts as saved by the program.
+other code, arguments or packages must not find the files of an unfinished run unless the user has asked for that. The
+record here lists the files that came from the source, and every other file counts as saved by the program.
 
 The record gets the job's UID last. After a crash, the next agent repeats all steps.
 """
@@ -14,6 +14,7 @@ import os
 import tempfile
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import count, islice
 from pathlib import Path
 
@@ -23,14 +24,15 @@ from disttrain_runtime.agent.preparation.errors import SourceChangedError, Sourc
 from disttrain_runtime.agent.preparation.fetch import FetchedSource
 from disttrain_runtime.agent.preparation.files import Listing, has_content, list_files
 from disttrain_runtime.agent.preparation.records import read_record, write_record
-from disttrain_runtime.run_record import RunRecord, decode_record, describe_differences, encode_record
+from disttrain_runtime.checkpoint.job_success import has_succeeded
+from disttrain_runtime.run_record import RunRecord, decode_record, describe_differences, encode_record, resolve_policy
 from disttrain_runtime.system.durable import sync_directory
 
 logger = logging.getLogger(__name__)
 
 _BEING_REPLACED = ""
 """The fingerprint of a source file that may have its old content, its new content or none."""
-_RUNTIME_ENTRIES = frozenset({
+RUNTIME_ENTRIES = frozenset({
     paths.FENCE, paths.LOGS, paths.PACKAGES, paths.PREVIOUS_RUNS, paths.PRIVACY, paths.RUN_RECORD, paths.SOURCES,
     paths.TENSORBOARD, paths.WORK, "best-models", "stages",
 })  # fmt: skip
@@ -62,7 +64,6 @@ class WorkCopy:
         self._job_uid = job_uid
         self._root = job_dir / paths.WORK
         self._record_path = job_dir / paths.PREPARATION / "source.json"
-        self._previous = job_dir / paths.PREVIOUS_RUNS / f"files-before-{job_uid}"
 
     def find_record(self) -> SourceRecord | None:
         """Return the record if the copy is complete for this job. Raises `SourceError` if the copy was deleted."""
@@ -87,7 +88,7 @@ class WorkCopy:
         """
         old = read_record(self._record_path, SourceRecord) or SourceRecord(unrelated=self._list_unrelated_entries())
         saved = [str(path) for path in islice(self._list_saved_files(old, source.files), _NAMED_FILES + 1)]
-        if saved and policy == ResumePolicy.IF_UNCHANGED and (change := _describe_change(old, source, run)):
+        if saved and self._must_be_unchanged(old, policy) and (change := _describe_change(old, source, run)):
             names = ", ".join(name[-100:] for name in saved[:_NAMED_FILES])
             raise SourceChangedError(
                 f"the files in {self._job_dir} ({names}{' and more' if len(saved) > _NAMED_FILES else ''}) are from a "
@@ -105,6 +106,11 @@ class WorkCopy:
         write_record(self._record_path, record)
         return record
 
+    def _must_be_unchanged(self, old: SourceRecord, policy: str) -> bool:
+        recorded = decode_record(old.run.encode())
+        resolved = resolve_policy(policy, recorded.job_uid if recorded else "", partial(has_succeeded, self._job_dir))
+        return resolved == ResumePolicy.IF_UNCHANGED
+
     # Saved files
 
     def _list_unrelated_entries(self) -> list[str]:
@@ -112,7 +118,7 @@ class WorkCopy:
 
     def _list_saved_entries(self, old: SourceRecord) -> Iterator[Path]:
         """Yield the files that a program has put into $DISTTRAIN_JOB_DIR, outside the writable copy."""
-        ignored = {*_RUNTIME_ENTRIES, *old.unrelated}
+        ignored = {*RUNTIME_ENTRIES, *old.unrelated}
         if (self._job_dir / paths.RUN_RECORD).exists():  # Otherwise a script has chosen this name for its own files.
             ignored.add(paths.CHECKPOINTS)
         for entry in sorted(self._job_dir.iterdir()):
@@ -130,16 +136,7 @@ class WorkCopy:
             yield from (path.relative_to(self._job_dir) for path in list_files(entry))
 
     def _set_aside(self, path: Path) -> None:
-        """Move a file or a directory below `previous`, if it exists."""
-        if not os.path.lexists(path):
-            return
-        first = self._previous / path.relative_to(self._job_dir)
-        names = (first if n == 1 else first.with_name(f"{first.name}.{n}") for n in count(1))
-        target = next(name for name in names if not os.path.lexists(name))
-        target.parent.mkdir(parents=True, exist_ok=True)
-        path.rename(target)
-        sync_directory(target.parent)
-        logger.info("moved %s of the earlier job to %s", path.relative_to(self._job_dir), target)
+        set_aside(self._job_dir, self._job_uid, path)
 
     # Changing the copy
 
@@ -187,6 +184,19 @@ class WorkCopy:
         """Return whether the copy has this entry, without following a link that the program has created."""
         parents = (self._root / parent for parent in Path(name).parents)
         return os.path.lexists(self._root / name) and not any(parent.is_symlink() for parent in parents)
+
+
+def set_aside(job_dir: Path, job_uid: str, path: Path) -> None:
+    """Move an earlier job's file or directory below `previous`, if it exists. Raises OSError."""
+    if not os.path.lexists(path):
+        return
+    first = job_dir / paths.PREVIOUS_RUNS / f"files-before-{job_uid}" / path.relative_to(job_dir)
+    names = (first if n == 1 else first.with_name(f"{first.name}.{n}") for n in count(1))
+    target = next(name for name in names if not os.path.lexists(name))
+    target.parent.mkdir(parents=True, exist_ok=True)
+    path.rename(target)
+    sync_directory(target.parent)
+    logger.info("moved %s of the earlier job to %s", path.relative_to(job_dir), target)
 
 
 def _describe_change(old: SourceRecord, source: FetchedSource, run: RunRecord) -> str:

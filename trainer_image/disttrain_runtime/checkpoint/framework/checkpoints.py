@@ -53,7 +53,7 @@ from disttrain_runtime.checkpoint.stored_snapshots import list_stored
 from disttrain_runtime.checkpoint.volume import WRITING, CheckpointReader, Volume
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.errors import EntrypointError
-from disttrain_runtime.rank.identity import identify_training
+from disttrain_runtime.rank.identity import identify_training, restore_job_path
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.durable import replace_file, sync_directory, write_file
@@ -89,7 +89,8 @@ class FrameworkCheckpoints(CheckpointManager):
         self.wait()
         self._store.stop_uploads()
         self._store.protect_script_saves(self._make_room_after_commits)
-        arguments = sys.argv
+        identity = replace(identity, output_dir=restore_job_path(identity.output_dir, os.environ))
+        arguments = [restore_job_path(word, os.environ) for word in sys.argv]
         if self._store.is_remote_only:  # In a local run, each pod has another path.
             arguments = [word.replace(os.environ[JOB_DIR], JOB_DIR) for word in arguments]
         self._calls.append(
@@ -263,6 +264,9 @@ class FrameworkCheckpoints(CheckpointManager):
         records = read_call_records(job_dir)
         used = self._used or frozenset()
         own = choose_directories(self._calls, records, allow_changes=self._allows_changes, used=used)
+        if self._config.run.checkpoint.resume == ResumePolicy.IF_UNFINISHED:
+            # Nobody has asked to continue from an earlier job's result, so training again is no problem.
+            records = {n: r for n, r in records.items() if not r.is_finished or r.job_uid == call.job_uid}
         return [
             f"step {step} of {name}: {describe_other_call(record, call)}"
             for name, record in sorted(records.items())

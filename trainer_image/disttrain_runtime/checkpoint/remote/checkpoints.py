@@ -31,6 +31,7 @@ from disttrain_contract.checkpoint_files import is_shared_file
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.paths import CHECKPOINTS, FENCE, MANIFEST, RUN_RECORD
 from disttrain_runtime import run_record
+from disttrain_runtime.checkpoint import job_success
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, may_claim
 from disttrain_runtime.checkpoint.manifest import (
     MAX_BYTES,
@@ -91,7 +92,7 @@ class RemoteCheckpoints:
         store: Store,
         fence: Fence,
         run: RunRecord | None = None,
-        resume: str = ResumePolicy.IF_UNCHANGED,
+        resume: str = ResumePolicy.IF_UNFINISHED,
         verified: set[str] | None = None,
         *,
         root: Store | None = None,
@@ -248,7 +249,8 @@ class RemoteCheckpoints:
         claim = self._read_claim()
         if not self._list_complete() or (claim is not None and claim.holder.job_uid == run.job_uid):
             return True
-        action = run_record.choose_action(self._resume, recorded, run, has_checkpoints=True)
+        policy = run_record.resolve_policy(self._resume, recorded.job_uid if recorded else "", self._has_succeeded)
+        action = run_record.choose_action(policy, recorded, run, has_checkpoints=True)
         if action is Action.USE:
             return True
         if action is Action.REFUSE and restoring:
@@ -256,6 +258,11 @@ class RemoteCheckpoints:
         self._directory = f"{CHECKPOINTS}-{number + 1}"
         self._write_record()
         return False
+
+    def _has_succeeded(self, job_uid: str) -> bool:
+        if job_success.has_succeeded(self._fence.job_dir, job_uid):
+            return True
+        return job_success.has_all_marks(self._root.list_files(job_success.locate_marks(job_uid)), job_uid)
 
     def _write_record(self) -> None:
         assert self._run is not None

@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 from typing import Any
 
+from disttrain_contract.formats import encode_versioned, parse_versioned
 from disttrain_contract.paths import step_dir_name
 from disttrain_runtime.checkpoint.fence import FenceHolder
 
@@ -67,13 +68,13 @@ def select_trusted(names: Iterable[str], claim: Claim | None) -> tuple[str, ...]
 def encode_claim(claim: Claim) -> bytes:
     """Serialize a claim with a digest, so that damage can be detected."""
     body = asdict(claim)
-    return json.dumps(body | {"digest": _digest(body)}).encode()
+    return encode_versioned(body | {"digest": _digest(body)})
 
 
 def decode_claim(data: bytes) -> Claim | None:
     """Parse a claim, or return None if it is damaged."""
     try:
-        body = json.loads(data)
+        body = parse_versioned(data)
         if body.pop("digest") != _digest(body):
             return None
         holder = FenceHolder(str(body["holder"]["job_uid"]), int(body["holder"]["incarnation"]))

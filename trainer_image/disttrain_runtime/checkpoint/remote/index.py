@@ -11,13 +11,13 @@ therefore changes nothing, and each pod's changes appear all at once.
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+from disttrain_contract.formats import LaterFormatError, encode_versioned, parse_versioned
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError
 
 FILES = "files"
@@ -134,7 +134,7 @@ def list_generations(store: Store) -> Listing:
 
 def write_index(store: Store, path: str, index: Index) -> None:
     """Write an index file. Raises StoreError."""
-    store.put(path, json.dumps(asdict(index)).encode())
+    store.put(path, encode_versioned(asdict(index)))
 
 
 def read_indexes(store: Store) -> list[Index]:
@@ -174,11 +174,14 @@ def _decode_index(data: bytes, url: str) -> Index:
         return {name: StoredFile(**file) for name, file in entries.items()}
 
     try:
-        body = json.loads(data)
+        body = parse_versioned(data)
         snapshots = body.get("snapshots") or [{"replaced": {}}]
         body["snapshots"] = tuple(Snapshot(**s | {"replaced": decode_files(s["replaced"])}) for s in snapshots)
         body["reads"] = {name: FileRead(**read) for name, read in body["reads"].items() if "time" in read}
         body |= {name: tuple(body.get(name, ())) for name in ("job_uids", "rolled_back")}
-        return Index(**body | {"files": decode_files(body["files"])})
+        body["files"] = decode_files(body["files"])
+        return Index(**body)
+    except LaterFormatError as error:
+        raise StoreError("RemoteFailed", f"{url} cannot be read, because {error}: use that release") from None
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise StoreError("RemoteFailed", f"{url} is damaged ({error}): restore it, or use another job name") from None

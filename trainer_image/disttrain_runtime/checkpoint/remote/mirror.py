@@ -75,7 +75,7 @@ class Mirror:
         clock: Callable[[], float] = time.monotonic,
         *,
         run: RunRecord | None = None,
-        resume: str = ResumePolicy.IF_UNCHANGED,
+        resume: str = ResumePolicy.IF_UNFINISHED,
         call: str = "",
         root_url: str = "",
         locks: str = "",

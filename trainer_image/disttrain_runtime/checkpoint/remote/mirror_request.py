@@ -49,7 +49,7 @@ class MirrorRequest:
     avoid: tuple[str, ...] = ()
     """Names of remote checkpoints that were downloaded before and could not be loaded."""
     run: RunRecord | None = None
-    resume: str = ResumePolicy.IF_UNCHANGED
+    resume: str = ResumePolicy.IF_UNFINISHED
 
     def send(self, connection: socket.socket) -> None:
         """Send the request. Raises OSError if the mirror process has exited."""

@@ -136,6 +136,13 @@ class FileHistory:
             records.replace_record(file, "".join(_encode(c, *entry) for c, paths in kinds for entry in paths.items()))
 
 
+def list_saved_paths(directory: Path) -> set[str]:
+    """Return the paths that any rank has written or created, given the directory of the records. Raises OSError."""
+    histories = [_Changes(file) for file in directory.glob("changes-*.jsonl")]
+    kinds = (Change.WRITTEN, Change.CREATED, Change.RENAMED)
+    return {path for each in histories for kind in kinds for path in each.paths[kind]}
+
+
 def _locate_file() -> Path:
     return records.get_records_directory() / f"changes-{records.get_rank()}.jsonl"
 

@@ -167,9 +167,9 @@ def encode(entry: Entry) -> str:
     return "\n" + json.dumps(asdict(entry))  # The previous line may have been cut short.
 
 
-def read_entries(paths: Iterable[Path]) -> list[Entry]:
-    """Return the entries of these journals."""
-    entries, root = [], get_root()
+def read_entries(paths: Iterable[Path], root: str = "") -> list[Entry]:
+    """Return the entries of these journals. `root` is the job's directory, if this process is no rank."""
+    entries, root = [], root or get_root()
     for path in paths:
         for line in path.read_text(errors="replace").splitlines():
             with suppress(ValueError, TypeError):

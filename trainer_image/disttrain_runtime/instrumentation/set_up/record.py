@@ -14,7 +14,6 @@ Only a process that trains in a `TrainingSession` leaves a record. Any other scr
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 from collections.abc import Sequence
 from contextlib import suppress
@@ -23,6 +22,7 @@ from functools import partial
 from pathlib import Path
 
 from disttrain_contract import env, paths
+from disttrain_contract.formats import encode_versioned, parse_versioned
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.system.volume_state import run_or_defer
 
@@ -76,7 +76,7 @@ class ProgramStart:
         while (found := self._read()) and _is_in_use(found):
             self._index += 1
         self.is_new_job = found is not None and found.job_uid != records.get_job_uid()
-        if self.is_new_job and not self._continues_earlier_job():
+        if found is not None and self.is_new_job and not self._continues_earlier_job(found.job_uid):
             found = None
         self.record = found or SetUpRecord(seed="")
         self.is_repeated = bool(self.record.incarnation)
@@ -107,7 +107,7 @@ class ProgramStart:
     def save_draft(self) -> None:
         """Write the record during the first set-up, which may be killed after it has created a folder."""
         self.record.job_uid = records.get_job_uid()
-        write = partial(records.replace_record, self._path, json.dumps(asdict(self.record)))
+        write = partial(records.replace_record, self._path, encode_versioned(asdict(self.record)).decode())
         with suppress(OSError):
             # Training must not begin with a seed that the next start would lack.
             run_or_defer(write) if self.is_repeated else write()
@@ -118,14 +118,20 @@ class ProgramStart:
 
     def _read(self) -> SetUpRecord | None:
         try:
-            return SetUpRecord(**json.loads(self._path.read_text()))
+            return SetUpRecord(**parse_versioned(self._path.read_text()))
         except (OSError, ValueError, TypeError):
             return None
 
-    def _continues_earlier_job(self) -> bool:
-        directory = Path(os.environ[env.JOB_DIR], self._run.stage, paths.CHECKPOINTS)
+    def _continues_earlier_job(self, job_uid: str) -> bool:
+        # Only a new job in a used directory needs these imports.
+        from disttrain_runtime.checkpoint.job_success import has_succeeded
+        from disttrain_runtime.run_record import resolve_policy
+
+        job_dir = Path(os.environ[env.JOB_DIR])
+        directory = job_dir / self._run.stage / paths.CHECKPOINTS
         has_state = self._run.checkpoint.remote or any(p.is_dir() for p in directory.glob(f"{paths.CALL_PREFIX}*/*"))
-        return bool(has_state) and self._run.checkpoint.resume != env.ResumePolicy.NEVER
+        policy = resolve_policy(self._run.checkpoint.resume, job_uid, partial(has_succeeded, job_dir))
+        return bool(has_state) and policy != env.ResumePolicy.NEVER
 
 
 def _is_in_use(record: SetUpRecord) -> bool:

@@ -84,7 +84,8 @@ def _build(hint: Any, value: Any) -> Any:
     if origin in (dict, Mapping):
         return {key: _build(arguments[1], item) for key, item in value.items()}
     if isinstance(hint, type) and is_dataclass(hint):
-        return hint(**{name: _build(each, value[name]) for name, each in get_type_hints(hint).items()})
+        # A field that an earlier release has not written gets its default.
+        return hint(**{name: _build(each, value[name]) for name, each in get_type_hints(hint).items() if name in value})
     return value
 
 

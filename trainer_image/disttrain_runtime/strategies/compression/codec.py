@@ -13,7 +13,7 @@ Only `Compressor` calls codecs.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -101,5 +101,5 @@ class Codec(ABC):
         """Return the state that is identical on all ranks of the group."""
         return {}
 
-    def load_state_dict(self, state: Mapping[str, Any], names: Collection[str]) -> None:  # noqa: B027
+    def load_state_dict(self, state: Mapping[str, Any], shapes: Mapping[str, torch.Size]) -> None:  # noqa: B027
         """Load the entries of `state` that belong to these parameters."""

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -91,6 +91,7 @@ class PowerSGDCodec(Codec):
 
     def __init__(self, rank: int | None = None) -> None:
         self._rank = rank or DEFAULT_RANK
+        self._has_default_rank = rank is None
         self._q: dict[str, Tensor] = {}
         self._staged_q: dict[str, Tensor] = {}
 
@@ -174,8 +175,11 @@ class PowerSGDCodec(Codec):
         return {STATE_KEY: {_Q_KEY: dict(self._q)}}
 
     @override
-    def load_state_dict(self, state: Mapping[str, Any], names: Collection[str]) -> None:
-        self._q = {name: q for name, q in state.get(STATE_KEY, {}).get(_Q_KEY, {}).items() if name in names}
+    def load_state_dict(self, state: Mapping[str, Any], shapes: Mapping[str, torch.Size]) -> None:
+        self._q = {name: q for name, q in state.get(STATE_KEY, {}).get(_Q_KEY, {}).items() if name in shapes}
+        # Version 0.5.0 had a default rank of 1, with which its runs continue. Their Q has only one column.
+        if self._has_default_rank and self._q and all(q.numel() == shapes[n][1:].numel() for n, q in self._q.items()):
+            self._rank = 1
 
     def _reduce_p(
         self, flat: Tensor, batches: Sequence[_MatrixBatch], dense: Sequence[Segment], group: Peers

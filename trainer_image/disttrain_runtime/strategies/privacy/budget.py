@@ -42,6 +42,10 @@ logger = logging.getLogger(__name__)
 WRITE_TIMEOUT_SECONDS = 540.0
 """How long to retry a ledger write. The other ranks wait in a collective, and their agents kill them after 900 s."""
 _RETRY_SECONDS = 1.0
+_RESET_ADVICE = (
+    "If the data is new, or the earlier models have been destroyed, reset the budget: delete privacy.json in the job's "
+    "directory and start with --fresh, or give the job another name."
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -163,6 +167,12 @@ class PrivacyBudget:
             EntrypointError: The budget does not allow any training.
         """
         target = self._target_epsilon or 0
+        if not last_step and any(span.run != self.span.run for span in self._past):
+            raise EntrypointError(
+                f"Earlier runs in this job's directory have spent epsilon {compute_epsilon(self._past, self.delta):.3g}"
+                f", so strategy.privacy.targetEpsilon ({target:g}) allows no further training. Their models still "
+                f"count. Increase targetEpsilon. {_RESET_ADVICE}"
+            )
         if not last_step:
             raise EntrypointError(
                 f"strategy.privacy.targetEpsilon ({target:g}) is too small to reach the first sync point. "
@@ -264,11 +274,11 @@ def _check_composable(past: Iterable[Span], current: Span) -> None:
         if span.unit != current.unit:
             raise EntrypointError(
                 f"strategy.privacy.unit is {current.unit}, but this job's privacy ledger was written with unit "
-                f"{span.unit}, and the two cannot be combined. Give the job another name."
+                f"{span.unit}, and the two cannot be combined. {_RESET_ADVICE}"
             )
         if current.unit != SAMPLE and span.world_size != current.world_size:
             raise EntrypointError(
                 f"The number of workers is {current.world_size}, but this job's privacy ledger was written with "
-                f"{span.world_size}, so the data would be partitioned differently. Use {span.world_size} again, or "
-                "give the job another name."
+                f"{span.world_size}, so the data would be partitioned differently. Use {span.world_size} again. "
+                f"{_RESET_ADVICE}"
             )

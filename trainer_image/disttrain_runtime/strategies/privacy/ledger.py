@@ -7,13 +7,13 @@ therefore cannot spend budget that the new group does not know about.
 
 from __future__ import annotations
 
-import json
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
+from disttrain_contract.formats import encode_versioned, parse_versioned
 from disttrain_contract.paths import PRIVACY
 from disttrain_runtime.checkpoint.fence import FenceHolder, file_lock, make_fenced_error, may_claim
 from disttrain_runtime.errors import EntrypointError, StorageError
@@ -44,12 +44,12 @@ class LedgerState:
 
     def encode(self) -> bytes:
         """Serialize to JSON, for the file and for the other ranks."""
-        return json.dumps({**asdict(self), "secret": self.secret.hex()}).encode()
+        return encode_versioned({**asdict(self), "secret": self.secret.hex()})
 
     @classmethod
     def decode(cls, data: bytes) -> LedgerState:
         """Parse the output of `encode`. Malformed data raises ValueError, KeyError or TypeError."""
-        raw = json.loads(data)
+        raw = parse_versioned(data)
         secret = bytes.fromhex(raw["secret"])
         if len(secret) != SECRET_BYTES:
             raise ValueError(f"the secret has {len(secret)} bytes instead of {SECRET_BYTES}")
