@@ -14,6 +14,7 @@ from disttrain_contract.strategy import Privacy
 from disttrain_runtime.strategies.privacy.keys import derive_noise_key
 from disttrain_runtime.strategies.privacy.ledger import LedgerState
 from disttrain_runtime.strategies.privacy.noise import add_noise
+from disttrain_runtime.strategies.privacy.padding import list_padding_rows
 from disttrain_runtime.strategies.privacy.sampling import sample_poisson
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.rng import RngStream, reseed
@@ -55,11 +56,16 @@ def train_private_reference(task: Task, ledger: LedgerState, *, has_samples: boo
     (span,), task = ledger.spans, replace(task, model=deepcopy(task.model))
     parameters = [parameter for parameter in task.model.train().parameters() if parameter.requires_grad]
     optimizer = task.optimizer(parameters)
+    example = sum_clipped_gradients(task, range(2), PRIVACY.max_grad_norm)
+    idle_rows = [(i, row) for i, row in list_padding_rows(task.model, parameters) if not example[i][row].any()]
     for step in range(task.total_steps):
         indices = sample_poisson(ledger.secret, span, step, len(task.train_data)) if has_samples else []
         sums = sum_clipped_gradients(task, indices, PRIVACY.max_grad_norm)
         std, key = PRIVACY.noise_multiplier * PRIVACY.max_grad_norm, derive_noise_key(ledger.secret, span, step)
-        for parameter, total in zip(parameters, add_noise(sums, std, key), strict=True):
+        noisy = add_noise(sums, std, key)
+        for position, row in idle_rows:
+            noisy[position][row] = 0
+        for parameter, total in zip(parameters, noisy, strict=True):
             parameter.grad = total / task.batch_size
         optimizer.step()
     return copy_weights(task)

@@ -21,6 +21,7 @@ from disttrain_contract.messages import PROGRESS_SECONDS, LossSpike, Progress
 from disttrain_contract.step_times import RankTimes, select_shown
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.traffic import GroupSockets
+from disttrain_runtime.rank import privacy
 from disttrain_runtime.rank.losses import LossCurve, LossSource, RankLosses
 from disttrain_runtime.rank.step_timer import TIMER
 from disttrain_runtime.rank.straggler import StragglerDetector
@@ -71,7 +72,7 @@ class ProgressTracker:
     def add_loss(self, loss: Tensor | float, weight: float, step: int, source: LossSource = LossSource.PROGRAM) -> None:
         """Add this rank's mean loss, a detached scalar, weighted by the samples or tokens that it averages over."""
         losses = self._losses
-        if source >= losses.source:
+        if source >= losses.source and not privacy.is_private_script:
             losses.expect(step, weight, source)
             self.read_later({"loss": loss}, lambda values: losses.add(values["loss"]))
 

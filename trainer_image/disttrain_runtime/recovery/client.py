@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from pathlib import Path
 from typing import Any, ClassVar
@@ -14,6 +14,7 @@ from torch import Tensor
 
 from disttrain_contract.messages import Finding
 from disttrain_runtime.checkpoint.framework import CallIdentity
+from disttrain_runtime.rank import privacy
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft, TakenSnapshot
 
 
@@ -58,7 +59,7 @@ class TrainingCall:
     saves_optimizers: bool = True
     num_shards: int | None = None
     plain_resume: PlainResume = PlainResume.FRAMEWORK
-    compares_steps: bool = True
+    compares_steps: bool = field(default_factory=lambda: not privacy.is_private_script)
     is_task: bool = False
 
 

@@ -16,6 +16,7 @@ twice unless the runtime restores the generators together with the weights. `os.
 from __future__ import annotations
 
 import hashlib
+import importlib
 import os
 import random
 import sys
@@ -52,6 +53,8 @@ def install(command: Sequence[str], *, is_forked: bool) -> None:
     is_agents_child = is_forked or os.environ.get(env.REPORT_PIPE, "").startswith(f"/proc/{os.getppid()}/")
     start = record.current = record.ProgramStart(command, is_agents_child=is_agents_child)
     seeds = SetUpSeeds(start.record.seed, is_repeated=start.is_repeated) if is_enabled(Feature.SEEDS) else None
+
+    when_imported("opacus", lambda _: importlib.import_module(f"{__package__}.private_noise").install())
 
     def end(kind: StartKind) -> None:
         with guard(Feature.SEEDS):

@@ -32,12 +32,15 @@ from typing_extensions import override
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import Privacy
+from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.errors import TaskError, classify_failure
 from disttrain_runtime.strategies.parallel.plan import ParallelPlan
 from disttrain_runtime.strategies.privacy.budget import ReleaseSchedule
 from disttrain_runtime.strategies.privacy.gaussian import GaussianMechanism
 from disttrain_runtime.strategies.privacy.keys import derive_rng_seed
+from disttrain_runtime.strategies.privacy.mechanism import StepLimit
 from disttrain_runtime.strategies.privacy.noise import add_noise
+from disttrain_runtime.strategies.privacy.padding import list_padding_rows
 from disttrain_runtime.strategies.privacy.per_sample_clipping import PerSampleClipper, remove_hooks
 from disttrain_runtime.strategies.privacy.sampling import sample_poisson, slice_by_index, slice_evenly
 from disttrain_runtime.strategies.privacy.sequential_clipping import SequentialClipper
@@ -75,6 +78,8 @@ class DPSGD(GaussianMechanism):
             )
         check_samples_independent(task.model)
         super().__init__(config, task)
+        self._is_trained_row: dict[tuple[int, int], bool] = {}
+        """For the result of `list_padding_rows`, whether the row has a gradient, as with a tied output layer."""
 
     @override
     def attach(self, plan: ParallelPlan, sync: Synchronizer) -> None:
@@ -90,6 +95,18 @@ class DPSGD(GaussianMechanism):
                 self.clipper.warm_up(batch)
         if isinstance(self.clipper, SequentialClipper):
             self.clipper.warm_up(batch)
+        if rows := list_padding_rows(self.plan.model, self.clipper.params):
+            with self.plan.preserve_buffers():
+                _, sums = self.clipper.sum_clipped_gradients(batch)
+            self._is_trained_row = {(position, row): bool(sums[position][row].any()) for position, row in rows}
+
+    @override
+    def begin(self, config: WorkerConfig, step: int, *, has_extra_state: bool) -> StepLimit | None:
+        if self._is_trained_row:
+            # If only the rank that adds the noise cleared a row, the other ranks would release their gradients.
+            by_rank = self.plan.group.all_gather_bytes(bytes(self._is_trained_row.values()))
+            self._is_trained_row = dict(zip(self._is_trained_row, map(any, zip(*by_rank, strict=True)), strict=True))
+        return super().begin(config, step, has_extra_state=has_extra_state)
 
     @contextmanager
     def _fall_back(self) -> Iterator[None]:
@@ -172,6 +189,9 @@ class DPSGD(GaussianMechanism):
         """
         if (key := self._derive_local_key(step)) is not None:
             sums = add_noise(sums, self.noise_std, key)
+        for (position, row), is_trained in self._is_trained_row.items():
+            if not is_trained:
+                sums[position][row] = 0
         params = self.clipper.params
         if self.sync.ctx.gradients_are_reduced:
             # This takes the place of DDP. Clipping needs the norm over all layers, so nothing could be sent earlier.

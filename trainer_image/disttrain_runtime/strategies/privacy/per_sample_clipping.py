@@ -22,6 +22,7 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.blocks import is_recomputing
 from disttrain_runtime.strategies.parallel.plan import ParallelPlan
+from disttrain_runtime.strategies.privacy.padding import exclude_padding_row
 from disttrain_runtime.strategies.privacy.validation import check_buffers_unchanged
 from disttrain_runtime.task.data import Batch
 from disttrain_runtime.torch_compat.modules import ConvBase
@@ -44,7 +45,7 @@ class PerSampleClipper:
 
     def __init__(self, plan: ParallelPlan, optimizer: torch.optim.Optimizer, max_norm: float) -> None:
         self._plan = plan
-        module_class = _CheckpointedGradSampleModule if plan.config.activation_checkpointing else GradSampleModule
+        module_class = _CheckpointedGradSampleModule if plan.config.activation_checkpointing else _GradSampleModule
         ModuleValidator.validate(plan.model, strict=True)
         self._hooked_model = module_class(plan.model, loss_reduction="mean")
         # Only its clipping is used. The noise must come from the release's key.
@@ -106,7 +107,17 @@ class PerSampleClipper:
         return mean_loss, [torch.zeros_like(p) if p.summed_grad is None else p.summed_grad for p in params]
 
 
-class _CheckpointedGradSampleModule(GradSampleModule):  # type: ignore[misc]
+class _GradSampleModule(GradSampleModule):  # type: ignore[misc]
+    """Gives the padding row of an embedding no gradient, as PyTorch does."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        samplers = GradSampleModule.GRAD_SAMPLERS
+        corrected = {kind: exclude_padding_row(samplers[kind]) for kind in (nn.Embedding, nn.EmbeddingBag)}
+        self.GRAD_SAMPLERS = samplers | corrected
+        super().__init__(*args, **kwargs)
+
+
+class _CheckpointedGradSampleModule(_GradSampleModule):
     """Ignores the recomputation of activation checkpointing, which Opacus would take for a second use of a layer."""
 
     @override
@@ -174,15 +185,11 @@ def _check_sample_gradients_add_up(model: nn.Module) -> None:
     sample_norm = math.sqrt(
         sum(float(p.grad_sample.reshape(len(p.grad_sample), -1).norm(dim=1).square().mean()) for p in params.values())
     )
-    embeddings = [layer for layer in model.modules() if isinstance(layer, (nn.Embedding, nn.EmbeddingBag))]
-    padding_rows = {layer.weight: layer.padding_idx for layer in embeddings if layer.padding_idx is not None}
     approximate = {p for m in model.modules() if _has_approximate_gradients(m) for p in m.parameters(recurse=False)}
     for name, param in params.items():
         if param in approximate:
             continue
         difference = param.grad.to_dense() - param.grad_sample.mean(0, dtype=param.dtype)
-        if param in padding_rows:  # Opacus computes a gradient for the padding row, and PyTorch does not.
-            difference[padding_rows[param]] = 0
         if float(difference.norm()) > _GRADIENT_TOLERANCE * sample_norm:
             raise _make_incomplete_error(name)
 

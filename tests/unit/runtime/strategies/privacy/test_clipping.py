@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -227,6 +228,34 @@ def test_sums_match_the_formula(make_model: Any, kind: type) -> None:
     found, sums = sum_after_warm_up(task)
     assert found is kind
     torch.testing.assert_close(sums, expected)
+
+
+class Words(nn.Module):
+    def __init__(self, *, is_tied: bool) -> None:
+        super().__init__()
+        self.table, self.head = nn.Embedding(2, 8, padding_idx=0), nn.Linear(8, 2)
+        if is_tied:
+            self.head.weight = self.table.weight
+
+    def forward(self, inputs: Tensor) -> Any:
+        return self.head(self.table((inputs > 0).long()).sum(1))
+
+
+@pytest.mark.parametrize("is_tied", [False, True])
+def test_padding_row_is_trained_only_if_it_is_tied(is_tied: bool) -> None:
+    task = build_task(model=Words(is_tied=is_tied))
+    expected = sum_clipped_gradients(task, range(len(task.train_data)), PRIVACY.max_grad_norm)
+    strategy = make_strategy(StrategyConfig(privacy=PRIVACY), task, CPU)
+    with single_rank_group():
+        strategy.warm_up(load_example_batch(task, 2, CPU))
+        strategy.join(Group(0, 1, CPU))
+        privacy = strategy.privacy
+        _, sums = privacy.clipper.sum_clipped_gradients(load_example_batch(task, len(task.train_data), CPU))
+        torch.testing.assert_close(sums, expected)
+        privacy.budget = SimpleNamespace(derive_noise_key=lambda *_: b"key")
+        privacy.forward_backward(load_batch())
+    assert isinstance(privacy.clipper, PerSampleClipper)
+    assert task.model.table.weight.grad.any(dim=1).tolist() == [is_tied, True]
 
 
 @pytest.mark.parametrize("name", ["lora", *more("llama", "gpt2", "t5", "whisper", "vit")])
