@@ -280,7 +280,8 @@ def test_resume(cli: Cli, cluster: FakeCluster) -> None:
     assert get_job() == old
 
     start(cli, "--resume=first")
-    assert get_job()["metadata"]["uid"] != old["metadata"]["uid"] and "resume" not in get_job()["spec"]["checkpoint"]
+    assert get_job()["metadata"]["uid"] != old["metadata"]["uid"]
+    assert get_job()["spec"]["checkpoint"]["resume"] == "IfUnchanged", "it must also continue after a success"
     assert get_job()["spec"]["source"] == old["spec"]["source"]
 
     cluster.api.status("first", **FAILED)

@@ -9,9 +9,9 @@ from __future__ import annotations
 import hashlib
 import itertools
 import math
+import os
 from collections import deque
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
 from dataclasses import is_dataclass
 from pathlib import PurePath
 from typing import Any
@@ -34,6 +34,8 @@ _ROWS = 16
 """The number of places at which a table or a large array is read. Each may be on a disk."""
 _BLOCK = 1024
 _MIN_TIMESTAMP = 1e9
+_MIN_SAMPLES = 8
+"""A shorter list or array is taken for a setting."""
 
 _Contents = tuple[object, Sequence[Any]]
 """The value that an object adds to the fingerprint, and the objects inside it."""
@@ -42,23 +44,59 @@ _Contents = tuple[object, Sequence[Any]]
 def fingerprint_data(source: object) -> int:
     """Return a 56-bit hash of a dataset, a loader or a container of them. Data that cannot be read is left out."""
     digest = hashlib.sha256()
+    for value, summary, _ in _walk(source):
+        digest.update(type(value).__name__.encode() + summary)
+    return int.from_bytes(digest.digest()[:7], "big")
+
+
+def fingerprint_samples(source: object) -> str:
+    """Return the number of ranks and a hash of only the samples in the data, separated by a space.
+
+    These are the values in its arrays, tables and long lists. Other attributes and the folders of files are left out,
+    because they may hold a process ID or the name of a temporary directory.
+    """
+    digest = hashlib.sha256()
+    for value, summary, is_sample in _walk(source):
+        if is_sample and (isinstance(value, PurePath) or (isinstance(value, str) and value.startswith("/"))):
+            digest.update(repr(PurePath(value).name).encode())
+        elif is_sample:
+            digest.update(summary)
+    return f"{os.environ.get('WORLD_SIZE', '1')} {digest.hexdigest()[:16]}"
+
+
+def _walk(source: object) -> Iterator[tuple[object, bytes, bool]]:
+    """Yield each object within the limits, its summary, and whether it is a collection of samples or inside one."""
     size = 0
-    queue = deque([source])  # Breadth first, so that a subset's indices are read before the limits are reached.
+    queue = deque(
+        [(source, False)]
+    )  # Breadth first, so that a subset's indices are read before the limits are reached.
     visited: dict[int, object] = {}  # It keeps the objects alive, so that no ID is used twice.
     for _ in range(_MAX_OBJECTS):
         if not queue or size > _MAX_BYTES:
             break
-        if id(value := queue.popleft()) in visited:
+        value, is_sample = queue.popleft()
+        if id(value) in visited:
             continue
-        with suppress(Exception):
+        try:
             summary, children = _read(value)
             data = summary if isinstance(summary, bytes) else repr(summary).encode()
-            digest.update(type(value).__name__.encode() + data)
-            size += len(data) + _REFERENCE_BYTES * len(children)
-            if children:
-                visited[id(value)] = value
-                queue.extend(children)
-    return int.from_bytes(digest.digest()[:7], "big")
+            is_sample = is_sample or _is_collection(value)
+        except Exception:  # The script's objects may fail in any way when they are inspected.
+            continue
+        yield value, data, is_sample
+        size += len(data) + _REFERENCE_BYTES * len(children)
+        if children:
+            visited[id(value)] = value
+            queue.extend((child, is_sample) for child in children)
+
+
+def _is_collection(value: Any) -> bool:
+    if isinstance(value, list | tuple | range):
+        return len(value[:_MIN_SAMPLES]) == _MIN_SAMPLES
+    packages = {base.__module__.partition(".")[0] for base in type(value).__mro__}
+    if isinstance(value, Tensor) or packages & {"numpy", "pandas", "datasets"}:
+        return math.prod(getattr(value, "shape", ())) >= _MIN_SAMPLES
+    return False
 
 
 def _read(value: Any) -> _Contents:

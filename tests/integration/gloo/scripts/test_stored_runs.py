@@ -50,7 +50,5 @@ def test_unfinished_run_continues(tmp_path: Path, release: str, case: str) -> No
 
 @pytest.mark.parametrize("program", ["loop", "protect", "trainer", "lightning"])
 def test_finished_run_is_not_trained_again(tmp_path: Path, release: str, program: str) -> None:
-    if release == "0.5.0" and program in ("loop", "protect"):
-        pytest.xfail("The digest of the initial weights has changed.")
     job = continue_run(unpack(release, f"{program}-finished", tmp_path), program)
     assert_continued(job.log, release, program, STEPS)

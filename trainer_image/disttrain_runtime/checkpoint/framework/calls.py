@@ -15,11 +15,15 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 
-from disttrain_contract.decode import build, parse_object
+from disttrain_contract.decode import build
+from disttrain_contract.formats import LaterFormatError, encode_versioned, parse_versioned
 from disttrain_contract.paths import CALL_PREFIX
+from disttrain_runtime.errors import ForeignCheckpointError
 from disttrain_runtime.rank.identity import join_stable_arguments
 from disttrain_runtime.serialization.digests import summarize_names
 
+WEIGHTS_VERSION = 1
+"""The version of `LoopEntry.weights`. A new one needs a case in `LoopEntry.has_same_weights`."""
 _MIN_DRAWN_SEED_DIGITS = 10
 
 
@@ -41,6 +45,9 @@ class LoopEntry:
         schedule: A hash of the lengths and milestones of the learning rate schedulers.
         data: A fingerprint of the loaders and arrays.
         weights: A digest of the initial weights.
+        weights_version: The version of that digest. A record without one has either version 1 or `weight_sum`.
+        weight_sum: The digest that version 0.5.0 would have recorded for the same weights.
+        samples: The result of `fingerprint_samples` for the loaders and datasets.
         has_optimizer_state: Whether an optimizer has already stepped, as after the script's own resume.
         source: A hash of the program's own files that have training loops.
         loop: The key of the loop.
@@ -75,6 +82,13 @@ class LoopEntry:
     loops: Mapping[str, str] = field(default_factory=dict, compare=False)
     seed: str = field(default="", compare=False)
     is_later_call: bool = field(default=False, compare=False)
+    weights_version: int = field(default=0, compare=False)
+    weight_sum: int = field(default=0, compare=False)
+    samples: str = field(default="", compare=False)
+
+    def has_same_weights(self, old: LoopEntry) -> bool:
+        """Return whether an earlier start has begun with the same weights."""
+        return old.weights == self.weights or (old.weights_version == 0 and old.weights == self.weight_sum)
 
     def is_same_run(self, old: LoopEntry) -> bool:
         """Return whether the job, the source and the number of ranks are the same."""
@@ -103,7 +117,7 @@ class LoopEntry:
 
     def has_resumed_since(self, old: LoopEntry) -> bool:
         """Return whether the script has loaded a checkpoint of its own, which explains why its variables differ."""
-        return self.has_optimizer_state and self.weights != old.weights
+        return self.has_optimizer_state and not self.has_same_weights(old)
 
     def may_continue(self, old: LoopEntry) -> bool:
         """Return whether an unchanged script may be starting the same loop again.
@@ -139,6 +153,8 @@ class CallIdentity:
     output_dir: str
     data: int = 0
     """A fingerprint of the training data. It may differ between ranks, and in a script that shuffles without a seed."""
+    samples: str = field(default="", compare=False, repr=False)
+    """The result of `fingerprint_samples`. Unlike `data`, it differs only if the call would train on other samples."""
     iteration: str = ""
     """A hash of the variables of the script's loops around the call, such as a fold."""
     entry: LoopEntry | None = None
@@ -239,7 +255,7 @@ def describe_other_call(record: CallRecord, call: CallRecord) -> str:
     if old.entry is not None and new.entry is not None:
         is_changed = dict.fromkeys(_list_differences(old.entry.values, new.entry.values), True) | is_changed
         is_changed["the data"] = old.entry.data != new.entry.data
-        is_changed["the initial weights"] = old.entry.weights != new.entry.weights
+        is_changed["the initial weights"] = not new.entry.has_same_weights(old.entry)
         is_changed["the schedule"] = old.entry.schedule != new.entry.schedule
         is_changed["its callers"] = old.entry.callers != new.entry.callers
         is_changed = {"the source": old.entry.source != new.entry.source} | is_changed
@@ -300,8 +316,12 @@ def rate_match(record: CallRecord, call: CallRecord, *, allow_changes: bool) -> 
     """
     old = record.identity
     new = call.identity
+    if old.entry is not None and new.entry is not None and new.entry.has_same_weights(old.entry):
+        old = replace(old, entry=replace(old.entry, weights=new.entry.weights))
     if (old, record.program) == (new, call.program):
         return 4
+    if record.job_uid != call.job_uid and not allow_changes and _has_other_samples(old, new):
+        return 0
     if (old.framework, old.model, old.iteration) != (new.framework, new.model, new.iteration):
         return 0
     if old.entry is not None and new.entry is not None:
@@ -311,6 +331,13 @@ def rate_match(record: CallRecord, call: CallRecord, *, allow_changes: bool) -> 
         rate = _rate_finished_loop if record.is_finished else _rate_unfinished_loop
         return rate(record, call, old.entry, new.entry, allow_changes=allow_changes)
     return _rate_framework_call(record, call, allow_changes=allow_changes)
+
+
+def _has_other_samples(old: CallIdentity, new: CallIdentity) -> bool:
+    """Return whether the training data is known to differ. A rank's part of it may depend on the number of ranks."""
+    old_ranks, _, old_digest = (old.entry or old).samples.partition(" ")
+    new_ranks, _, new_digest = (new.entry or new).samples.partition(" ")
+    return old_ranks == new_ranks and old_digest != new_digest
 
 
 def _rate_framework_call(record: CallRecord, call: CallRecord, *, allow_changes: bool) -> int:
@@ -338,7 +365,7 @@ def _rate_finished_loop(
     record: CallRecord, call: CallRecord, old: LoopEntry, new: LoopEntry, *, allow_changes: bool
 ) -> int:
     # Other weights mean that there is no seed, unless they may be an earlier job's result or another model's start.
-    is_same_start = old.weights == new.weights or (old.run == new.run and new.is_named)
+    is_same_start = new.has_same_weights(old) or (old.run == new.run and new.is_named)
     is_edited, is_resized = old.source != new.source, old.world_size != new.world_size
     # A short seed was chosen by the user, who then wants another experiment.
     is_unseeded = old.seed != new.seed and min(len(old.seed), len(new.seed)) >= _MIN_DRAWN_SEED_DIGITS
@@ -421,12 +448,21 @@ def normalize_identity(identity: CallIdentity) -> CallIdentity:
 
 def encode_call(record: CallRecord) -> bytes:
     """Return the contents of call.json."""
-    return json.dumps(asdict(record), indent=1).encode() + b"\n"
+    return encode_versioned(asdict(record), indent=1) + b"\n"
 
 
 def decode_call(data: bytes) -> CallRecord | None:
-    """Parse the contents of call.json. Return None if they are damaged."""
+    """Parse the contents of call.json. Return None if they are damaged.
+
+    Raises:
+        ForeignCheckpointError: A later release wrote them, and the call must not start over beside its checkpoints.
+    """
     try:
-        return build(CallRecord, parse_object(data))
+        return build(CallRecord, parse_versioned(data))
+    except LaterFormatError as error:
+        raise ForeignCheckpointError(
+            f"the record of a training call cannot be read, because {error}. The checkpoints have been kept. Resume "
+            "with that release, or start from step 0 with --fresh (spec.checkpoint.resume: Never)"
+        ) from error
     except ValueError:
         return None

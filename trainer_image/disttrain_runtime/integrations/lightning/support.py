@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from disttrain_runtime.checkpoint.framework import CallIdentity, flatten_settings, hash_description
-from disttrain_runtime.integrations.data_fingerprint import fingerprint_data
+from disttrain_runtime.integrations.data_fingerprint import fingerprint_data, fingerprint_samples
 from disttrain_runtime.integrations.frames import find_iteration
 from disttrain_runtime.integrations.lightning.private_api import find_missing_name
 
@@ -80,6 +80,7 @@ def identify_call(trainer: Any, model: Any) -> CallIdentity:
         settings=flatten_settings(settings),
         output_dir=str(getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir),
         data=fingerprint_data(_find_data(trainer, model)),
+        samples=fingerprint_samples(_find_data(trainer, model)),
         iteration=find_iteration().key,
     )
 

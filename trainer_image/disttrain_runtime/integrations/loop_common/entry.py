@@ -28,10 +28,10 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, Dataset
 
 from disttrain_contract import env
-from disttrain_runtime.checkpoint.framework.calls import LoopEntry, hash_description
+from disttrain_runtime.checkpoint.framework.calls import WEIGHTS_VERSION, LoopEntry, hash_description
 from disttrain_runtime.instrumentation.loops import loading
 from disttrain_runtime.instrumentation.observer import read_optimizer_step
-from disttrain_runtime.integrations.data_fingerprint import fingerprint_data
+from disttrain_runtime.integrations.data_fingerprint import fingerprint_data, fingerprint_samples
 from disttrain_runtime.integrations.frames import (
     Iteration,
     convert_to_scalar,
@@ -40,8 +40,10 @@ from disttrain_runtime.integrations.frames import (
     read_frame,
 )
 from disttrain_runtime.integrations.loop_common.roots import LoopObjects, list_outer_variables
+from disttrain_runtime.rank.identity import restore_job_path
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type
 from disttrain_runtime.serialization.digests import digest_tensors
+from disttrain_runtime.serialization.weight_sum import compute_weight_sum
 
 _MAX_VALUES = 1024
 _MAX_DEPTH = 3
@@ -69,7 +71,7 @@ def describe_entry(frame: FrameType, key: str, target: str, objects: LoopObjects
     batch_size = batch_sizes.pop() if len(batch_sizes) == 1 else None
     for name, value in _walk(arguments | objects.variables | dict(list_outer_variables(frame))):
         if isinstance(scalar := convert_to_scalar(value), str):  # It may be a secret.
-            texts[name] = hash_description(scalar)
+            texts[name] = hash_description(restore_job_path(scalar, os.environ))
         elif scalar is not None and not _is_clock_reading(scalar):
             numbers[name] = str(scalar)
         elif issubclass(type(value), Dataset) or type(value).__name__ in ("Tensor", "ndarray", "memmap", "DataFrame"):
@@ -90,6 +92,9 @@ def describe_entry(frame: FrameType, key: str, target: str, objects: LoopObjects
         schedule=hash_description([_list_lengths(x) for x in objects.others.values() if isinstance(x, LRScheduler)]),
         data=fingerprint_data(data),
         weights=digest_tensors(weights),  # A later run may use another kind of device.
+        weights_version=WEIGHTS_VERSION,
+        weight_sum=_try_to_sum(weights),
+        samples=fingerprint_samples([each for each in data if isinstance(each, DataLoader | Dataset)]),
         has_optimizer_state=any(read_optimizer_step(optimizer) != 0 for optimizer in objects.optimizers),
         source=hash_description(sorted(loading.source_ids)),
         loop=key,
@@ -101,6 +106,12 @@ def describe_entry(frame: FrameType, key: str, target: str, objects: LoopObjects
         seed=str(torch.initial_seed()),
         is_later_call=_executions.total() > 1,
     )
+
+
+def _try_to_sum(weights: Sequence[Tensor]) -> int:
+    with suppress(Exception):  # A subclass of Tensor may not support a view. Version 0.5.0 then has no record either.
+        return compute_weight_sum(weights)
+    return 0
 
 
 def _describe_line(frame: FrameType) -> object:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from disttrain_runtime.checkpoint.framework import CallIdentity, flatten_settings, hash_description
-from disttrain_runtime.integrations.data_fingerprint import fingerprint_data
+from disttrain_runtime.integrations.data_fingerprint import fingerprint_data, fingerprint_samples
 from disttrain_runtime.integrations.frames import find_iteration
 from disttrain_runtime.integrations.requirements import find_mismatch
 from disttrain_runtime.integrations.transformers import private_api
@@ -92,5 +92,6 @@ def _describe_call(trainer: Any) -> CallIdentity:
         settings=flatten_settings(settings),
         output_dir=str(trainer.args.output_dir),
         data=fingerprint_data(trainer.train_dataset),
+        samples=fingerprint_samples(trainer.train_dataset),
         iteration=find_iteration().key,
     )
