@@ -160,7 +160,7 @@ class IncompleteStateError(RecoveryError):
     """Training would compute something else from the restored state, so the next start takes an earlier one."""
 
     def __init__(self, restored_step: int, state: IncompleteState) -> None:
-        super().__init__(f"the state of step {restored_step} is incomplete, because it lacks {state.cause}")
+        super().__init__(f"the state of step {restored_step} lacks {state.cause}")
         self.state = state
 
 

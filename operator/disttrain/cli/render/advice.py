@@ -93,13 +93,13 @@ def _script_advice(job: Job) -> Iterator[str]:
         yield f"the job stopped because a recovery has lost state or would lose it; see {EXACTNESS_GUIDE}"
     elif job.is_recovery_exact is False:
         yield (
-            "a recovery did not restore all state, so the result may differ from an undisturbed run; to fail such a "
+            "a recovery was not exact, so the result may differ from an undisturbed run; to fail such a "
             f"job, use --require-exact or spec.recovery.requireExact ({EXACTNESS_GUIDE})"
         )
     elif (tested := job.condition("Recoverable")) is not None and tested.reason == "StateNotCarried":
         yield (
-            "a recovery would lose state; to fail such a job as soon as that is known, use --require-exact or "
-            f"spec.recovery.requireExact ({EXACTNESS_GUIDE})"
+            "a recovery would lose state, so a failure may send the job back or stop it; apply the fix that the "
+            f"condition Recoverable names ({EXACTNESS_GUIDE})"
         )
     if _would_gain_from_resume_loops(job):
         yield (

@@ -179,14 +179,16 @@ def record_findings(observed: ObservedJob, status: Status, cause: MemberFailure,
     return status
 
 
-def describe_change(failure: str, fault: SourceFault, source: Source) -> str:
-    """Return why the next incarnation has another source, given the description of the failure."""
+def describe_change(cause: MemberFailure, failure: str, fault: SourceFault, source: Source) -> str:
+    """Return why the next incarnation has another source, given the failure and its description with its origin."""
     if source is Source.INCOMPLETE and fault is SourceFault.FAILS_TO_LOAD:
         return f"an exact recovery is given up, because the program failed with disttrain's additions in {failure}"
     if source is Source.INCOMPLETE:
         return f"the exact position is given up, because in {failure}"
     if source in (Source.EARLIER, Source.OWN_RESUME):
-        return f"training goes back, because in {failure}"
+        return f"training goes back, because {cause.message}"
+    if fault is SourceFault.STEPS_DIFFER:
+        return cause.message
     return failure
 
 

@@ -98,7 +98,7 @@ def restart_or_fail(
 
     # The fault lies in the source, so the failure that has started the recovery remains the only one that counts.
     method = method or fallback.find_restored_method(observed)
-    why = fallback.describe_change(_describe_failure(cause), fault, source)
+    why = fallback.describe_change(cause, _describe_failure(cause), fault, source)
     status = fallback.record_findings(observed, status, cause, source)
     return _change_source(observed, status, method, source, why, pods_to_replace, now)
 
@@ -259,7 +259,7 @@ def _decide(
 def _record_lost_position(observed: ObservedJob, status: Status, cause: MemberFailure, source: Source) -> Status:
     if source is not Source.INCOMPLETE or status.last_recovery is None:
         return status
-    why = fallback.describe_change(_describe_failure(cause), SourceFault.LOST_POSITION, source)
+    why = fallback.describe_change(cause, _describe_failure(cause), SourceFault.LOST_POSITION, source)
     last = status.last_recovery.add_fallback(fallback.find_restored_method(observed), why[:MAX_CAUSE_LENGTH])
     return replace(status, last_recovery=last)
 

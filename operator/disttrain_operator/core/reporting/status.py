@@ -687,6 +687,8 @@ def _describe_start_over(observed: ObservedJob, status: Status, lost: int, resto
     subject = f"training call {restore.call} of the program" if restore.call > 1 else "the program"
     if status.torchrun_fallback is not None:
         fix = f"Its restores were given up, and it has loaded no save of its own. {restore.kept}".rstrip(". ")
+    elif status.rollbacks and status.rollbacks[-1].incarnation == status.incarnation - 1:
+        fix = f"Its saved states lack {status.rollbacks[-1].cause}"
     elif not spec.has_storage:
         fix = "Set spec.checkpoint.volume or spec.checkpoint.remote to give it a place for checkpoints"
     elif restore.kept:

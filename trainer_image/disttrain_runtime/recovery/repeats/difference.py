@@ -190,8 +190,7 @@ class DifferenceTest:
     def _judge(self, repetition: Repetition) -> None:
         ranks = self._group.all_gather(_RankGaps([min(gap, _MAX_SIZE) for gap in self._repeats.list_gaps(repetition)]))
         if noise.is_reproduced(repetition, [rank.values for rank in ranks]):
-            cause = f"some state that was not found ({repetition.description}, and the same in a second repetition)"
-            self._guard.give_up(cause, is_unnamed=True)
+            self._guard.give_up(f"an unknown value ({repetition.description}, in two repetitions)", is_unnamed=True)
         self._runtime.checks.set_noise(
             f"{repetition.description}. A second repetition gave yet other values, so the program is not deterministic"
         )
