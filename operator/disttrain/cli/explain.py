@@ -78,13 +78,15 @@ def _list_warnings(job: Job) -> Iterator[str]:
 
 def _connect(kubeconfig: str | None, context: str | None, namespace: str | None) -> ClusterClient | None:
     """Return a client, or None if no cluster is configured and the user has not named one."""
-    from disttrain.sdk.errors import NoCluster
+    from disttrain.sdk.errors import NoCluster, NotAllowed
 
     try:
         return session.client(kubeconfig, context, namespace)
-    except NoCluster:
+    except (NoCluster, NotAllowed) as error:
         if kubeconfig or context:
             raise
+        if isinstance(error, NotAllowed):
+            session.note(f"warning: {error}")
         return None
 
 

@@ -8,15 +8,18 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterator, Sequence
+import ssl
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote, urlencode, urlsplit
 from urllib.request import getproxies
 
+from typing_extensions import override
+
 from disttrain.sdk import errors
-from disttrain.sdk.execute import ExecPipe, Execution, open_pipe, start
+from disttrain.sdk.execute import ExecPipe, Execution
 from disttrain.sdk.transport import JSON, Request, Response
 
 CONNECT_SECONDS = 10
@@ -26,6 +29,10 @@ READ_SECONDS = 60
 Streams have none, because they may be idle. As with kubectl, TCP keepalive detects a dead peer within three minutes.
 """
 UNAUTHORIZED = 401
+TOO_MANY_REQUESTS = 429
+BUSY_RETRIES = 10
+"""How often a request that the server has turned away is repeated, as in kubectl."""
+MAX_RETRY_AFTER_SECONDS = 30
 IN_CLUSTER_NAMESPACE = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespace")
 
 
@@ -40,13 +47,19 @@ class HttpTransport:
             reload: Builds a new client from the kubeconfig. It is called after a 401, as the token may have been
                 replaced.
         """
-        self._api = api
         self._reload = reload
-        self._pool = api.rest_client.pool_manager
+        self._retry = _build_retry()
+        self._use(api)
         if not api.configuration.verify_ssl:  # The kubeconfig asks for this, so do not warn on every request.
             import urllib3
 
             urllib3.disable_warnings(urllib3.exceptions.InsecureRequestWarning)
+
+    def _use(self, api: Any) -> None:
+        self._api = api
+        self._pool = api.rest_client.pool_manager
+        if api.configuration.host.startswith("https"):
+            self._pool.connection_pool_kw["ssl_context"] = _build_tls_context(api.configuration)
 
     @property
     def host(self) -> str:
@@ -66,14 +79,28 @@ class HttpTransport:
         return HttpLines(response)
 
     def execute(self, path: str, command: Sequence[str], container: str) -> Execution:
-        configuration = self._api.configuration
-        url = configuration.host.rstrip("/") + path
-        return start(configuration, url, self._authorization(), command, container)
+        return Execution(self._open_socket(path, command, container, has_input=False))
 
     def open_pipe(self, path: str, command: Sequence[str], container: str) -> ExecPipe:
-        configuration = self._api.configuration
-        url = configuration.host.rstrip("/") + path
-        return open_pipe(configuration, url, self._authorization(), command, container)
+        return ExecPipe(self._open_socket(path, command, container, has_input=True))
+
+    def _open_socket(self, path: str, command: Sequence[str], container: str, *, has_input: bool) -> Any:
+        from kubernetes.stream.ws_client import create_websocket, get_websocket_url
+        from websocket import WebSocketBadStatusException, WebSocketException
+
+        query = [("container", container), ("stdout", "true"), ("stderr", "true"), ("command", list(command))]
+        if has_input:
+            query.append(("stdin", "true"))
+        url = get_websocket_url(self.host.rstrip("/") + path, query)  # type: ignore[no-untyped-call]
+        headers = self._authorization()
+        try:
+            if proxy := getattr(self._pool, "proxy_url", None):  # Only the pool for a SOCKS proxy has this attribute.
+                return _open_socks_websocket(self._api.configuration, url, headers, proxy)
+            return create_websocket(self._api.configuration, url, headers)  # type: ignore[no-untyped-call]
+        except WebSocketBadStatusException as error:
+            raise errors.from_status(error.status_code, _decode(error.resp_body or b"")) from error
+        except (WebSocketException, OSError) as error:
+            raise _describe_connection_error(self.host, error) from error
 
     def _authorization(self) -> dict[str, str]:
         # auth_settings() refreshes the token of an exec plugin when it expires.
@@ -86,11 +113,13 @@ class HttpTransport:
             return response
         try:
             api = self._reload()
+        except errors.NotAllowed:
+            response.close()
+            raise
         except Exception:  # The kubeconfig is no longer usable, so report the 401.
             return response
         response.close()
-        self._api = api
-        self._pool = self._api.rest_client.pool_manager
+        self._use(api)
         return self._request(request, stream=stream)
 
     def _request(self, request: Request, *, stream: bool) -> Any:
@@ -103,16 +132,88 @@ class HttpTransport:
         headers |= self._authorization()
         try:
             return self._pool.request(
-                request.method, url, headers=headers, preload_content=not stream, retries=False, redirect=False,
-                body=None if request.body is None else json.dumps(request.body),
+                request.method, url, headers=headers, preload_content=not stream, retries=self._retry,
+                redirect=False, body=None if request.body is None else json.dumps(request.body),
                 timeout=Timeout(connect=CONNECT_SECONDS, read=None if stream else READ_SECONDS),
             )  # fmt: skip
         except HTTPError as error:
-            raise errors.Unreachable(
-                f"the API server at {configuration.host} does not respond: {_root_cause(error)}",
-                hint="check that the cluster is running and that the context is correct (--context, --kubeconfig, "
-                "KUBECONFIG)",
-            ) from error
+            raise _describe_connection_error(configuration.host, error) from error
+
+
+def _build_retry() -> Any:
+    """Return the policy that repeats a request after a 429, or a 503 with Retry-After, and after nothing else."""
+    from urllib3 import Retry
+
+    class BoundedRetry(Retry):
+        @override
+        def parse_retry_after(self, retry_after: str) -> float:
+            return min(super().parse_retry_after(retry_after), MAX_RETRY_AFTER_SECONDS)
+
+    # The server has not acted on such a request, so every method is safe to repeat.
+    return BoundedRetry(
+        total=BUSY_RETRIES, connect=False, read=False, other=0, allowed_methods=None,
+        status_forcelist=[TOO_MANY_REQUESTS], raise_on_status=False, backoff_factor=0.1, backoff_max=4,
+    )  # fmt: skip
+
+
+def _build_tls_context(configuration: Any) -> ssl.SSLContext:
+    """Return a context that trusts what kubectl trusts. urllib3 adds the kubeconfig's certificates to it."""
+    from urllib3.util import create_urllib3_context
+
+    if not configuration.verify_ssl:
+        return create_urllib3_context(cert_reqs=ssl.CERT_NONE)
+    context = create_urllib3_context()
+    # Since Python 3.13, the default rejects a CA without a key identifier, as older EKS clusters have.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    if not configuration.ssl_ca_cert:
+        context.load_default_certs()
+    return context
+
+
+def _open_socks_websocket(configuration: Any, url: str, headers: Mapping[str, str], proxy_url: str) -> Any:
+    """Connect through a SOCKS proxy, which the Kubernetes client would address as an HTTP proxy."""
+    import socks
+    from websocket import create_connection
+
+    proxy, server = urlsplit(proxy_url), urlsplit(url)
+    is_secure = server.scheme == "wss"
+    connection = socks.create_connection(
+        (server.hostname, server.port or (443 if is_secure else 80)),
+        timeout=CONNECT_SECONDS,
+        proxy_type=socks.PROXY_TYPES[proxy.scheme.rstrip("ah").upper()],
+        proxy_addr=proxy.hostname,
+        proxy_port=proxy.port,
+        proxy_rdns=proxy.scheme != "socks4",
+        proxy_username=proxy.username and unquote(proxy.username),
+        proxy_password=proxy.password and unquote(proxy.password),
+    )
+    if is_secure:
+        context = _build_tls_context(configuration)
+        if configuration.ssl_ca_cert:
+            context.load_verify_locations(configuration.ssl_ca_cert)
+        if configuration.cert_file:
+            context.load_cert_chain(configuration.cert_file, configuration.key_file)
+        connection = context.wrap_socket(connection, server_hostname=configuration.tls_server_name or server.hostname)
+    return create_connection(url, socket=connection, header=dict(headers), subprotocols=["v4.channel.k8s.io"])
+
+
+def _describe_connection_error(host: str, error: BaseException) -> errors.Unreachable:
+    cause = _find_root_cause(error)
+    if isinstance(cause, ssl.SSLCertVerificationError):
+        return errors.Unreachable(
+            f"the certificate of the API server at {host} is not trusted: {cause.verify_message}",
+            hint="get a new kubeconfig for the cluster, or correct its certificate-authority or tls-server-name",
+        )
+    if isinstance(cause, ssl.SSLError) and not isinstance(cause, ssl.SSLEOFError):
+        return errors.Unreachable(
+            f"the TLS connection to the API server at {host} has failed: {cause}",
+            hint="check the server's address and your client certificate in the kubeconfig",
+        )
+    return errors.Unreachable(
+        f"the API server at {host} does not respond: {_root_cause(error)}",
+        hint="check that the cluster is running and that the context is correct (--context, --kubeconfig, KUBECONFIG)",
+    )
 
 
 class HttpLines:
@@ -155,6 +256,7 @@ def connect(kubeconfig: str | Path | None = None, context: str | None = None) ->
 
     Raises:
         NoCluster: If there is no usable configuration.
+        NotAllowed: If the login plugin of the kubeconfig fails.
     """
     import yaml
     from kubernetes import client, config
@@ -181,17 +283,21 @@ def connect(kubeconfig: str | Path | None = None, context: str | None = None) ->
 
 
 def _load_client(path: str | None, context: str | None) -> Any:
-    from kubernetes import client, config
+    from kubernetes import client
     from urllib3.util import make_headers
 
+    from disttrain.sdk.login import load_kubeconfig
+
     configuration = _new_configuration()
-    config.load_kube_config(config_file=path, context=context, client_configuration=configuration)  # type: ignore[no-untyped-call]
+    load_kubeconfig(path, context, configuration)
     proxy = urlsplit(configuration.proxy or "")
     if (
         configuration.proxy in getproxies().values()
     ):  # As in kubectl, a proxy from the environment does not apply to localhost.
         configuration.no_proxy = ",".join(filter(None, (configuration.no_proxy, "localhost,127.0.0.0/8,::1")))
-    if proxy.username:
+    if proxy.scheme == "socks5":  # As in kubectl, the proxy resolves the name, which may be private to its network.
+        configuration.proxy = proxy._replace(scheme="socks5h").geturl()
+    elif proxy.username:
         configuration.proxy_headers = make_headers(
             proxy_basic_auth=f"{unquote(proxy.username)}:{unquote(proxy.password or '')}"
         )
@@ -206,7 +312,7 @@ def _new_configuration() -> Any:
     return configuration
 
 
-_NO_CLUSTER_HINT = "set KUBECONFIG or --kubeconfig; for a local cluster: make cluster-up"
+_NO_CLUSTER_HINT = "set KUBECONFIG or --kubeconfig, or train on this machine with disttrain run --local"
 
 
 def _decode(data: bytes) -> Any:
@@ -216,6 +322,11 @@ def _decode(data: bytes) -> Any:
         return data.decode(errors="replace")
 
 
+def _find_root_cause(error: BaseException) -> BaseException:
+    """Return the error that urllib3 has wrapped."""
+    inner = (getattr(error, "reason", None), *error.args[:1])
+    return next((_find_root_cause(cause) for cause in inner if isinstance(cause, BaseException)), error)
+
+
 def _root_cause(error: BaseException) -> str:
-    reason = getattr(error, "reason", None)
-    return _root_cause(reason) if isinstance(reason, BaseException) else str(error).rsplit(": ", 1)[-1]
+    return str(_find_root_cause(error)).rsplit(": ", 1)[-1]

@@ -1,13 +1,13 @@
 """Run a command in a container through `pods/exec` over a WebSocket, without a shell.
 
-`describe` uses `start` to measure a worker's resource use. `open_pipe` carries the files of a volume.
+`describe` uses an `Execution` to measure a worker's resource use. An `ExecPipe` carries the files of a volume.
 """
 
 from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -17,6 +17,8 @@ STDIN, STDOUT, STDERR, STATUS = 0, 1, 2, 3
 """Channels of the exec protocol. The last one carries a Kubernetes Status when the command exits."""
 WRITE_SECONDS = 120.0
 MAX_STDERR_BYTES = 2000
+_MIN_WAIT_SECONDS = 0.01
+"""A timeout of 0 would make the socket non-blocking."""
 
 
 class Execution:
@@ -24,7 +26,8 @@ class Execution:
 
     def __init__(self, socket: Any) -> None:
         self._socket = socket
-        self._output = ""
+        self._output = b""
+        self._has_ended = False
 
     def line(self, seconds: float) -> str | None:
         """Return the next line of standard output, or None if the command exited without one.
@@ -33,11 +36,11 @@ class Execution:
             TimedOut: If no line arrives within `seconds`.
         """
         self._read_line(seconds)
-        line, newline, rest = self._output.partition("\n")
+        line, newline, rest = self._output.partition(b"\n")
         if not newline:
             return None
         self._output = rest
-        return line
+        return line.decode(errors="replace")
 
     def close(self) -> None:
         """Close the connection. This does not terminate the command."""
@@ -45,24 +48,22 @@ class Execution:
 
     def _read_line(self, seconds: float) -> None:
         """Receive output until it has a complete line or the connection closes."""
+        from websocket import ABNF, WebSocketException, WebSocketTimeoutException
+
         end = time.monotonic() + seconds
-        while True:
-            self._receive(0)
-            if "\n" in self._output or not self._socket.is_open():
-                return
-            if (left := end - time.monotonic()) <= 0:
+        while b"\n" not in self._output and not self._has_ended:
+            try:
+                self._socket.settimeout(max(end - time.monotonic(), _MIN_WAIT_SECONDS))
+                opcode, frame = self._socket.recv_data(control_frame=True)
+            except WebSocketTimeoutException:
+                opcode, frame = None, b""
+            except (WebSocketException, OSError) as error:
+                raise errors.Unreachable(f"the connection to the pod was lost: {error}") from error
+            self._has_ended = opcode == ABNF.OPCODE_CLOSE
+            if opcode in (ABNF.OPCODE_BINARY, ABNF.OPCODE_TEXT) and frame[:1] == bytes([STDOUT]):
+                self._output += frame[1:]
+            elif opcode is None or (opcode == ABNF.OPCODE_PING and time.monotonic() > end):
                 raise errors.TimedOut(f"the command in the pod did not respond within {seconds:.0f} s")
-            self._receive(left)
-
-    def _receive(self, seconds: float) -> None:
-        """Buffer the available output, waiting at most `seconds` for some to arrive."""
-        from websocket import WebSocketException
-
-        try:
-            self._socket.update(timeout=seconds)
-            self._output += self._socket.read_channel(STDOUT)
-        except (WebSocketException, OSError) as error:
-            raise errors.Unreachable(f"the connection to the pod was lost: {error}") from error
 
 
 class ExecPipe:
@@ -118,47 +119,6 @@ class ExecPipe:
             yield
         except (WebSocketException, OSError) as error:
             raise errors.Unreachable(f"the connection to the pod was lost: {error}") from error
-
-
-def start(
-    configuration: Any, url: str, headers: Mapping[str, str], command: Sequence[str], container: str
-) -> Execution:
-    """Start a command in a container.
-
-    Raises:
-        Refused: If the API server rejects the request.
-        Unreachable: If the API server does not respond.
-    """
-    from kubernetes.stream.ws_client import WSClient, get_websocket_url
-
-    query = [("container", container), ("stdout", "true"), ("stderr", "true"), ("command", list(command))]
-    target = get_websocket_url(url, query)  # type: ignore[no-untyped-call]
-    with _convert_handshake_errors(configuration):
-        return Execution(WSClient(configuration, target, dict(headers), capture_all=False))  # type: ignore[no-untyped-call]
-
-
-def open_pipe(
-    configuration: Any, url: str, headers: Mapping[str, str], command: Sequence[str], container: str
-) -> ExecPipe:
-    """Start a command in a container, and connect to its standard input and output. Raises the errors of `start`."""
-    from kubernetes.stream.ws_client import create_websocket, get_websocket_url
-
-    streams = [(name, "true") for name in ("stdin", "stdout", "stderr")]
-    target = get_websocket_url(url, [("container", container), *streams, ("command", list(command))])  # type: ignore[no-untyped-call]
-    with _convert_handshake_errors(configuration):
-        return ExecPipe(create_websocket(configuration, target, dict(headers)))  # type: ignore[no-untyped-call]
-
-
-@contextmanager
-def _convert_handshake_errors(configuration: Any) -> Iterator[None]:
-    from websocket import WebSocketBadStatusException, WebSocketException
-
-    try:
-        yield
-    except WebSocketBadStatusException as error:
-        raise errors.from_status(error.status_code, _decode_body(error.resp_body)) from error
-    except (WebSocketException, OSError) as error:
-        raise errors.Unreachable(f"the API server at {configuration.host} does not respond: {error}") from error
 
 
 def _decode_body(data: bytes | None) -> Any:
