@@ -51,7 +51,7 @@ def run_locally(
     if options.resume_job is not None and output_dir is not None:
         raise BadInput("--resume and --output-dir both name the directory of a local run", hint="remove one of them")
     from disttrain.local import adapt, directory, runner
-    from disttrain.local.environment import list_gpus
+    from disttrain.local.environment import expand_references, list_gpus
     from disttrain.local.options import adapt_options
 
     local_options = adapt_options(options, list_gpus(os.environ), detach=detach)
@@ -70,13 +70,14 @@ def run_locally(
         output_dir = directory.create_default_directory(job["metadata"]["name"], session.now())
     output_dir = output_dir.resolve()
     local_job = adapt.adapt_job(job, objects, output_dir, os.environ)
+    local_job.create_link(output_dir)
     dashboard = f"to see its curves and failures: {session.prog()} dashboard {shlex.quote(str(output_dir))}"
     for notice in (f"the output directory is {output_dir}", dashboard, *local_job.notices):
         view.show_notice(notice)
     result = runner.run_job(local_job, output_dir, view)
     final = Job(result.job)
     if final.succeeded and final.storage_url:
-        literal = {v["name"]: v["value"] for v in final.spec.get("env") or () if "value" in v}
+        literal = {v["name"]: expand_references(v["value"], {}) for v in final.spec.get("env") or () if "value" in v}
         os.environ.update({**literal, **local_job.referenced_env})  # The job may have the bucket's credentials.
         _download_results(final.storage_url, output_dir / "bucket-copy", view)
     view.show_summary(final, output_dir)

@@ -14,7 +14,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from disttrain.local import mount_paths
 from disttrain.local.directory import get_source_mount, get_volumes_path
+from disttrain.local.mount_paths import POD_JOB_DIR, PathReplacer
 from disttrain.sdk.check import check
 from disttrain.sdk.errors import BadInput
 from disttrain_contract import names, paths
@@ -31,9 +33,6 @@ _REMOVED_FIELDS = ("runtimeRef", "suspend", "managedBy", "ttlSecondsAfterFinishe
 _GRACE = "terminationGracePeriodSeconds"
 _KEY_REFERENCES = {"configMapKeyRef": "ConfigMap", "secretKeyRef": "Secret"}
 _KEY = re.compile(r"(?!\.\.?$)[-._a-zA-Z0-9]+")
-_POD_JOB_DIR = Path(f"$({JOB_DIR})")
-"""Stands for a job directory that differs between pods."""
-_SHELL_SCRIPT = re.compile(rb"#!.*\b(ba|da|z)?sh\b")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,12 +44,19 @@ class LocalJob:
         files: The content of each file of its volumes. None stands for a directory.
         referenced_env: The values of the variables that come from a ConfigMap or a Secret.
         notices: The differences from a run on a cluster, for the user.
+        link: The link to the output directory through which the job's text names it, if it has one.
     """
 
     manifest: Manifest
     files: Mapping[Path, bytes | None]
     referenced_env: Mapping[str, str]
     notices: tuple[str, ...]
+    link: Path | None = None
+
+    def create_link(self, output_dir: Path) -> None:
+        """Create the link, if the job has one. Raises BadInput if that is not possible."""
+        if self.link is not None:
+            mount_paths.create_link(self.link, output_dir)
 
 
 def adapt_job(
@@ -76,17 +82,19 @@ def adapt_job(
     spec = {name: value for name, value in flat.items() if name not in _REMOVED_FIELDS}
     sources = {(o["kind"], _get_name(o)): _read_data(o) for o in objects if o.get("kind") in _KEY_REFERENCES.values()}
     notices = list(_describe_ignored(flat, dropped, objects))
+    link = mount_paths.choose_link(spec, output_dir, environment)
+    named_dir = link or output_dir
     moved: dict[str, Path] = {}
     files: dict[Path, bytes | None] = {}
     if spec.get("checkpoint"):
-        job_dir = output_dir if spec["checkpoint"].get("volume") else _POD_JOB_DIR
+        job_dir = named_dir if spec["checkpoint"].get("volume") else POD_JOB_DIR
         moved[str(paths.job_dir(paths.CHECKPOINT_MOUNT, job["metadata"]["name"]))] = job_dir
         moved[str(paths.CHECKPOINT_MOUNT)] = job_dir
         # Local checkpoints belong to their output directory, so two directories must not share their copies.
         if (remote := spec["checkpoint"].get("remote")) and output_dir.name != job["metadata"]["name"]:
             remote = f"{remote.rstrip('/')}/{re.sub(r'[^A-Za-z0-9._-]', '_', output_dir.name)}"
             spec["checkpoint"] = spec["checkpoint"] | {"remote": remote}
-        if job_dir == _POD_JOB_DIR:
+        if job_dir == POD_JOB_DIR:
             url = f"{remote.rstrip('/')}/{job['metadata'].get('namespace', 'default')}/{job['metadata']['name']}"
             notices.append(f"each worker has its own temporary ${JOB_DIR}, whose files are uploaded to {url}")
             if not spec.get("source") and not spec.get("workingDir"):
@@ -98,7 +106,7 @@ def adapt_job(
         if data is not None:
             root = get_volumes_path(output_dir) / volume["name"]
             files |= {root: None} | {root / key: content for key, content in data.items()}
-            moved[mount.rstrip("/")] = root / entry.get("subPath", "")
+            moved[mount.rstrip("/")] = get_volumes_path(named_dir) / volume["name"] / entry.get("subPath", "")
             notices.append(f"{description} is in {root}, which replaces {mount} in the command and the environment")
         elif exists(Path(mount)):
             notices.append(f"{mount} on this machine is used in place of {description}")
@@ -108,20 +116,39 @@ def adapt_job(
                 hint=f"put the files in {mount}, or remove the volume and use a local path. A ConfigMap or a Secret "
                 "can also be added to the job's file",
             )
-    spec = _replace_spec_paths(_expand_env_from(spec, sources), moved)
+    replacer = PathReplacer(moved, link if link in moved.values() else None, exists)
+    spec = replacer.replace_in_spec(_expand_env_from(spec, sources))
+    files = {path: replacer.replace_in_file(path, content) for path, content in files.items()}
+    notices += replacer.list_notices()
+    link = _check_link(link, spec, files, output_dir)
     working_dir = spec.get("workingDir")
     is_in_source = working_dir and spec.get("source") and not Path(working_dir).is_absolute()
-    if working_dir and not is_in_source and not _is_available(working_dir, output_dir, exists):
+    if working_dir and not is_in_source and not _is_available(working_dir, named_dir, exists):
         del spec["workingDir"]
         default = "the copy of spec.source" if spec.get("source") else "the current directory"
         notices.append(f"spec.workingDir {working_dir} does not exist here, so {default} is used")
     return LocalJob(
         manifest=job | {"spec": spec},
-        files={path: _replace_script_paths(path, content, moved) for path, content in files.items()}
-        | _list_source_files(spec.get("source") or {}, sources, get_source_mount(output_dir)),
+        files=files | _list_source_files(spec.get("source") or {}, sources, get_source_mount(output_dir)),
         referenced_env=dict(_resolve_references(spec, sources, environment)),
         notices=tuple(notices),
+        link=link,
     )
+
+
+def _check_link(link: Path | None, spec: Manifest, files: Mapping[Path, bytes | None], output_dir: Path) -> Path | None:
+    """Return the link if the job uses it. Raises BadInput if a shell would still split the output directory's path."""
+    if link is None:
+        return None
+    words = [*(spec.get("command") or ()), *(spec.get("args") or ())]
+    mounted = {path.name: content.decode(errors="replace") for path, content in files.items() if content}
+    if spec.get("checkpoint") and re.search(r"[\s*?\[]", str(output_dir)):
+        scripts = {name: text for name, text in mounted.items() if name.endswith(".sh")}
+        scripts["the command"] = "\n".join(word for word in words if " " in word)
+        mount_paths.check_scripts(scripts | mount_paths.read_shell_scripts(spec), output_dir)
+    if str(link) in str(spec) or any(str(link) in text for text in mounted.values()):
+        return link
+    return None
 
 
 def _flatten_template(job: Manifest) -> tuple[Manifest, list[str]]:
@@ -256,36 +283,6 @@ def _select_items(source: Mapping[str, Any], data: dict[str, bytes] | None) -> d
     if invalid := [path for path in items if not all(map(_KEY.fullmatch, path.split("/")))]:
         raise BadInput(f"a volume has an item with the path {invalid[0]!r}", hint="use a relative path without '..'")
     return {path: data[key] for path, key in items.items() if key in data}
-
-
-def replace_paths(text: str, moved: Mapping[str, Path]) -> str:
-    """Replace each mount path where it is a complete absolute path or the beginning of one."""
-    if not moved:
-        return text
-    alternatives = "|".join(re.escape(path) for path in sorted(moved, key=len, reverse=True))
-    return re.sub(
-        rf"(?<![\w./~)}}*-])(?<![\w)}}]\")({alternatives})(?![\w.-])", lambda match: str(moved[match[1]]), text
-    )
-
-
-def _replace_spec_paths(spec: Manifest, moved: Mapping[str, Path]) -> Manifest:
-    replaced: Manifest = {}
-    for name in ("command", "args"):
-        if spec.get(name):
-            replaced[name] = [replace_paths(word, moved) for word in spec[name]]
-    if spec.get("workingDir"):
-        replaced["workingDir"] = replace_paths(spec["workingDir"], moved)
-    if spec.get("env"):
-        replaced["env"] = [v | {"value": replace_paths(v["value"], moved)} if "value" in v else v for v in spec["env"]]
-    return spec | replaced
-
-
-def _replace_script_paths(path: Path, content: bytes | None, moved: Mapping[str, Path]) -> bytes | None:
-    """Replace the mount paths in a shell script, which is part of the command. Other files remain as they are."""
-    if content is None or not (path.suffix == ".sh" or _SHELL_SCRIPT.match(content)):
-        return content
-    moved = {mount: Path(f"${{{JOB_DIR}}}") if new == _POD_JOB_DIR else new for mount, new in moved.items()}
-    return replace_paths(content.decode(errors="surrogateescape"), moved).encode(errors="surrogateescape")
 
 
 def _resolve_references(

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from disttrain.local.adapt import LocalJob, adapt_job, replace_paths
+from disttrain.local.adapt import LocalJob, adapt_job
 from disttrain.local.environment import WorkerEnvironment, divide_gpus, expand_references
+from disttrain.local.mount_paths import PathReplacer, create_link
 from disttrain.local.source import hash_scripts
 from disttrain.sdk.check import with_defaults
 from disttrain.sdk.errors import BadInput
@@ -26,7 +28,7 @@ TOKEN = {"name": "TOKEN", "valueFrom": {"secretKeyRef": {"name": "hub", "key": "
 SECRET = {"kind": "Secret", "metadata": {"name": "hub"}, "data": {"token": "c2VjcmV0"}}
 
 
-def adapt(*objects: dict[str, Any], user: dict[str, str] | None = None, **spec: Any) -> LocalJob:
+def adapt(*objects: dict[str, Any], user: dict[str, str] | None = None, out: Path = OUT, **spec: Any) -> LocalJob:
     spec = {"image": "local", "command": ["python", "train.py"], "checkpoint": {"volume": {"size": "1Gi"}}} | spec
     job = {
         "apiVersion": "disttrain.dev/v1alpha1",
@@ -34,7 +36,7 @@ def adapt(*objects: dict[str, Any], user: dict[str, str] | None = None, **spec: 
         "metadata": {"name": "mnist", "namespace": "default"},
         "spec": spec,
     }
-    return adapt_job(job, objects, OUT, user or {}, exists=lambda path: path == Path("/data"))
+    return adapt_job(job, objects, out, user or {}, exists=lambda path: str(path) in ("/data", "/checkpoints/base"))
 
 
 def make_config_map(**data: object) -> dict[str, Any]:
@@ -86,7 +88,7 @@ def test_config_map_becomes_a_directory() -> None:
     ],
 )
 def test_only_whole_paths_are_replaced(text: str, expected: str | None) -> None:
-    assert replace_paths(text, {"/job": Path("/new")}) == (expected or text)
+    assert PathReplacer({"/job": Path("/new")}, None, Path.exists).replace(text) == (expected or text)
 
 
 @pytest.mark.parametrize("data", [{"../escape": ""}, {"..": ""}, {"a": 1}])
@@ -173,3 +175,43 @@ def test_template_supplies_variables_and_files() -> None:
     assert found["HUB_token"] == "secret" and job.files[Path(found["SCRIPT"])] == b"text"
     assert "DISTTRAIN_HOST_NETWORK" not in found
     assert job.notices[0].endswith("ignores spec.template.spec.hostNetwork, spec.template.spec.containers[proxy]")
+
+
+def test_existing_checkpoints_folder_stays() -> None:
+    job = adapt(args=["--init=/checkpoints/base/model-*", "/checkpoints/new"])
+    assert job.manifest["spec"]["args"] == ["--init=/checkpoints/base/model-*", f"{OUT}/new"]
+    assert "replaces /checkpoints in" in job.notices[0] and "/checkpoints/base exists" in job.notices[1]
+
+
+@pytest.mark.parametrize("name", ["my run", "it's $HOME; (1)"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "touch /checkpoints/out",
+        "OUT=/checkpoints/out; touch $OUT",
+        "sh -c 'touch \"/checkpoints/out\"'",
+        "touch $DISTTRAIN_JOB_DIR/out",
+        "touch $(DISTTRAIN_JOB_DIR)/out",
+    ],
+)
+def test_shell_writes_only_to_output_directory(tmp_path: Path, name: str, text: str) -> None:
+    (out := tmp_path / name).mkdir()
+    job = adapt(command=["sh", "-c", text], out=out, user={"XDG_STATE_HOME": str(tmp_path / "state")})
+    for _ in range(2):
+        create_link(job.link, out)
+    subprocess.run(job.manifest["spec"]["command"], cwd=tmp_path, check=True)
+    assert (out / "out").exists() and {path.name for path in tmp_path.iterdir()} == {name, "state"}
+
+
+def test_python_gets_path_with_space_as_it_is() -> None:
+    job = adapt(args=["/checkpoints/a"], out=Path("/my run"))
+    assert job.manifest["spec"]["args"] == ["/my run/a"] and job.link is None
+
+
+def test_script_that_would_split_job_directory_is_refused(tmp_path: Path) -> None:
+    script = tmp_path / "run.sh"
+    script.write_text('OUT=$DISTTRAIN_JOB_DIR/a  # not $OUT\nmkdir "$OUT"\n')
+    assert adapt(command=["bash", str(script)], out=Path("/my run")).link is None
+    script.write_text('OUT="$DISTTRAIN_JOB_DIR/a"\nrm -r ${OUT}\n')
+    with pytest.raises(BadInput, match=r"run.sh uses \$OUT without quotes"):
+        adapt(command=["bash", str(script)], out=Path("/my run"))
