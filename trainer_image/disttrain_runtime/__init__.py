@@ -38,20 +38,11 @@ _MODULES = {
     "log_metrics": "instrumentation.loops.marks",
     "register_state": "recovery.tracking.adapters",
 }
-_REMOVED = {
-    "TrainingContext": "Write a plain training loop, and either put it inside disttrain_runtime.protect() or "
-    "run it with --resume-loops (spec.recovery.resumeLoops). See docs/scripts.md",
-    "init_process_group": "Call torch.distributed.init_process_group() instead",
-    "resumable": "Remove the call, and either put the loop inside disttrain_runtime.protect() or run the script with "
-    "--resume-loops (spec.recovery.resumeLoops). See docs/scripts.md",
-}
 
 add_fallback_packages()
 
 
 def _import_name(name: str) -> Any:
-    if name in _REMOVED:  # A `from` import would replace the message of an AttributeError.
-        raise ImportError(f"{__name__}.{name} has been removed. {_REMOVED[name]}")
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name != "log_metrics":  # Importing torch attaches the runtime, which must find none of its modules half loaded.

@@ -19,5 +19,5 @@ def main() -> None:
 def report_missing_package(error: ModuleNotFoundError) -> int:
     """Print how to install the dependencies of the CLI, and return the exit code."""
     print(f"error: the disttrain command needs the extra `cli`, but {error.name} is not installed", file=sys.stderr)
-    print("  → pip install '.[cli]' in a checkout", file=sys.stderr)
+    print("  → repeat the installation with that extra, as in pip install 'PATH_OF_THE_WHEEL[cli]'", file=sys.stderr)
     return CliExitCode.REFUSED

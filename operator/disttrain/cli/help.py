@@ -14,6 +14,7 @@ COMMAND_GROUPS = {
     "Get results": ("ls", "cp", "export", "checkpoints"),
     "Control jobs": ("suspend", "resume", "delete"),
     "Check a script, a job file or a cluster": ("verify", "explain", "doctor", "nodes"),
+    "Install the operator": ("unpack",),
 }
 OPTION_GROUPS = {
     "Workers": ("workers", "gpus", "cpus", "memory", "processes-per-worker", "runtime", "queue", "preflight"),

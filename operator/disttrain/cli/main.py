@@ -23,6 +23,7 @@ from disttrain.cli import (
     session,
     submit,
     tune,
+    unpack,
     verify,
 )
 from disttrain.cli import run as run_command
@@ -73,6 +74,7 @@ app.command("verify", cls=GroupedOptions, context_settings=run_command.CONTEXT_S
 app.command("doctor")(doctor.doctor)
 app.command("nodes")(nodes.nodes)
 app.command("tune")(tune.tune)
+app.command("unpack")(unpack.unpack)
 
 
 @app.callback(invoke_without_command=True)

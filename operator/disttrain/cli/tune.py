@@ -47,7 +47,7 @@ def tune(
     try:
         from disttrain.sdk.tune import Trials, Tuner, read
     except ModuleNotFoundError as error:
-        raise BadInput(f"{error.name} is not installed", hint="pip install '.[tune]' in a checkout") from None
+        raise BadInput(f"{error.name} is not installed", hint="pip install optuna") from None
 
     search = read(filename, local=local)
     job_namespace = (search.job.get("metadata") or {}).get("namespace")

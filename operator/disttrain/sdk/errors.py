@@ -146,8 +146,8 @@ class Invalid(Refused):
 
 
 NOT_INSTALLED = (
-    "install the operator: helm install disttrain ./helm/disttrain -n disttrain-system --create-namespace "
-    "--set image.repository=REGISTRY/disttrain/operator (docs/admin/install.md)"
+    "install the operator: disttrain unpack && helm install disttrain ./chart -n disttrain-system --create-namespace "
+    "--set image.repository=REGISTRY/operator"
 )
 SKIPPED_RULES = "some validation rules were not checked"
 """The API server's note that validation stopped early. It does not describe an error in the job."""

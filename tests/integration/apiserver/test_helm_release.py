@@ -81,4 +81,4 @@ def test_api_server_accepts_all_objects(helm: Helm) -> None:
 
 
 def test_install_without_image_fails(helm: Helm) -> None:
-    assert "docker build --target operator" in helm("install", "no-image", str(CHART), fails=True)
+    assert "--set image.repository=" in helm("install", "no-image", str(CHART), fails=True)

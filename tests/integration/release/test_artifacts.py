@@ -78,6 +78,12 @@ def test_wheel_has_every_file_of_packages(wheel: Path) -> None:
     }
     assert {"disttrain/cli/main.py", "disttrain_runtime/instrumentation/site/sitecustomize.py"} <= expected
     assert "disttrain_runtime/py.typed" in expected
+    expected |= {
+        f"disttrain_files/{file.relative_to(REPOSITORY / 'helm').as_posix()}"
+        for folder in ("disttrain", "example")
+        for file in (REPOSITORY / "helm" / folder).rglob("*")
+        if file.is_file() and "__pycache__" not in file.parts
+    }
     with zipfile.ZipFile(wheel) as archive:
         assert {name for name in archive.namelist() if ".dist-info/" not in name} == expected
 
@@ -120,10 +126,11 @@ def test_public_names_have_types(runtime_venv: Path) -> None:
 @pytest.mark.more
 def test_command_names_missing_extra(runtime_venv: Path) -> None:
     process = run_in(runtime_venv, "disttrain", "list")
-    assert process.returncode == 2 and "pip install '.[cli]'" in process.stderr and "Traceback" not in process.stderr
+    assert process.returncode == 2 and "[cli]'" in process.stderr and "Traceback" not in process.stderr
 
 
 @pytest.mark.more
+@pytest.mark.server
 def test_installed_cli_works_without_checkout(wheel: Path, tmp_path: Path) -> None:
     install(f"{wheel}[cli]", venv := tmp_path / "venv")
 
@@ -134,9 +141,9 @@ def test_installed_cli_works_without_checkout(wheel: Path, tmp_path: Path) -> No
 
     assert run("kubectl-disttrain", "--version") == f"disttrain {VERSION}\n"
     assert "disttrain.cli.explain" in run("python", "-c", IMPORT_ALL).split()
-    assert "digits" in run(
-        "disttrain", "explain", "--offline", "-f", str(REPOSITORY / "examples" / "digits" / "job.yaml")
-    )
+    run("disttrain", "unpack")
+    assert "kind: CustomResourceDefinition" in run(str(require_helm()), "template", "disttrain", "./chart")
+    assert "is valid" in run("disttrain", "explain", "--offline", "-f", "example/job.yaml")
     job = json.loads(run("disttrain", "run", "--local", "-o", "json", "--", "sh", "-c", "true"))
     assert job["status"]["state"] == "Succeeded"
 

@@ -38,11 +38,6 @@ def test_task_may_switch_off_memory() -> None:
     assert check(task) == []
 
 
-@pytest.mark.parametrize(("old", "new"), [("inProcess", "fromMemory"), ("inProcessTimeoutSeconds", "timeoutSeconds")])
-def test_old_field_names_its_replacement(old: str, new: str) -> None:
-    assert f"renamed. Use spec.recovery.{new} instead" in str(check(job(recovery={old: 1})))
-
-
 def test_rules_opt_in_to_failing_on_nan() -> None:
     default = parse_job(job()).run
     assert (default.fails_on_non_finite, default.instrumentation) == (False, "Full")

@@ -32,7 +32,7 @@ def test_help_fits_80_columns(cli: Cli, command: str) -> None:
     assert all(len(line) <= 80 for line in done.out.splitlines())
 
 
-@pytest.mark.parametrize("command", [c for c in COMMANDS if c != "explain"])
+@pytest.mark.parametrize("command", [c for c in COMMANDS if c not in ("explain", "unpack")])
 def test_connection_flags(cli: Cli, command: str) -> None:
     output = cli(command, "--help").out
     assert all(flag in output for flag in ("--namespace", "--context", "--kubeconfig"))
@@ -69,7 +69,7 @@ def test_unreachable_server(api: FakeApi, cli: Cli) -> None:
 
 def test_missing_crd_suggests_install(api: FakeApi, cli: Cli) -> None:
     api.installed = False
-    assert "→ install the operator: helm install" in cli("list").err
+    assert "→ install the operator: disttrain unpack && helm install" in cli("list").err
 
 
 def test_internal_error_exits_70(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -30,7 +30,7 @@ MIN_KUBERNETES = (1, 29)
 RESPONSE_TIME = timedelta(minutes=2)
 """How long a job may lack a status, or a claim a volume. It allows for a difference between the clocks."""
 NVIDIA_GPU = "nvidia.com/gpu"
-_UPGRADE = "upgrade the operator's chart, which includes the CRD (docs/admin/install.md)"
+_UPGRADE = "upgrade the operator's chart, which includes the CRD (disttrain unpack writes the chart of this version)"
 _GPU_LABELS = (
     "nvidia.com/gpu.present", "feature.node.kubernetes.io/pci-10de.present", "cloud.google.com/gke-accelerator",
     "k8s.amazonaws.com/accelerator", "kubernetes.azure.com/accelerator", "karpenter.k8s.aws/instance-gpu-count",
