@@ -42,7 +42,7 @@ def test_suspend_saves_and_resume_restores(cluster: Cluster) -> None:
     checkpoint = {"volume": {"size": "256Mi"}, "everySteps": 100000}
     train = create_endless_job(cluster, "pause", workers=2, checkpoint=checkpoint, recovery=SLOW_HANG_DETECTION)
     train.wait("Running")
-    train.wait_logs(0, "[rank 0] step ")  # The first step is logged at once, but the status lags by seconds.
+    train.wait_logs(0, "disttrain: step ")  # The first step is logged at once, but the status lags by seconds.
     train.patch({"suspend": True})
     train.wait("Suspended")
     assert train.pods() == {}

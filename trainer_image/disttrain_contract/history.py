@@ -19,6 +19,10 @@ MAX_HISTORY_BYTES = 2 * 1024 * 1024
 """The size at which the file is downsampled to half. It holds about 10,000 records."""
 LOSS, SAMPLES_PER_SECOND, STEPS_PER_SECOND = "loss", "samplesPerSecond", "stepsPerSecond"
 """The names of the values that a progress report has besides the program's metrics."""
+MAIN_METRIC_VARIABLE = "DISTTRAIN_MAIN_METRIC"
+"""Passes the job's annotation `labels.MAIN_METRIC` to the ranks."""
+PROGRESS_LINE_PREFIX = "disttrain: "
+"""Marks the runtime's progress lines in a job's log, which the CLI omits because it shows the status."""
 SENT_BYTES_METRIC = "sentBytesPerStep"
 """The metric that shows how much traffic compression and infrequent synchronization save."""
 

@@ -28,6 +28,8 @@ BARRED_NODES = f"{GROUP}/barred-nodes"
 """Annotation with the nodes that a pod may not use because of recent failures, separated by spaces."""
 EXCLUDED_NODES = f"{GROUP}/excluded-nodes"
 """Annotation with the unhealthy nodes that a pod may not use, separated by spaces."""
+MAIN_METRIC = f"{GROUP}/main-metric"
+"""Annotation of a job with a metric that its status keeps even if there are too many, such as that of a search."""
 
 EXCLUDE_FROM_BACKUP = "velero.io/exclude-from-backup"
 """Label on objects that the operator creates again, and whose restored copies would have no owner to delete them."""

@@ -65,8 +65,8 @@ def test_exception_group_is_not_held_back() -> None:
 
 
 def test_lines_that_the_status_repeats_are_omitted() -> None:
-    own = ["step 3/9  loss 0.5  1.0 s", "rank 1 failed: no"]
-    repeated = ["step 3/9  epoch 0  mean loss 0.5  4 samples/s", "[agent] rank 1 failed: out of memory"]
+    own = ["step 5  mean loss 0.31", "rank 1 failed: no"]
+    repeated = ["disttrain: step 3/9  epoch 0  mean loss 0.5  4 samples/s", "[agent] rank 1 failed: out of memory"]
     assert filter_lines(own + repeated) == own
 
 

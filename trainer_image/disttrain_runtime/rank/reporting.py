@@ -15,7 +15,7 @@ from dataclasses import replace
 
 from typing_extensions import override
 
-from disttrain_contract.history import SENT_BYTES_METRIC
+from disttrain_contract.history import PROGRESS_LINE_PREFIX, SENT_BYTES_METRIC
 from disttrain_contract.messages import (
     BODY_TYPES,
     MAX_METRICS,
@@ -35,6 +35,7 @@ from disttrain_contract.messages import (
     merge_not_recoverable,
 )  # fmt: skip
 from disttrain_contract.step_times import RankTimes
+from disttrain_runtime.rank.metric_limits import MetricSelector, shorten_name
 
 logger = logging.getLogger(__name__)
 _package_logger = logging.getLogger("disttrain_runtime")
@@ -51,24 +52,26 @@ class Reporter:
         self._clock = clock
         self._lock = threading.RLock()
         self._logged_at = -math.inf
+        self._metrics = MetricSelector()
 
     def report_progress(self, progress: Progress, *, is_final: bool = False) -> None:
         """Report the step, the loss and the metrics."""
-        self._send(RankEvent.PROGRESS, _drop_non_finite(progress))
+        self._send(RankEvent.PROGRESS, self._fit_progress(progress))
         if is_final or self._fd is None or self._clock() - self._logged_at >= LOG_INTERVAL_SECONDS:
             self._logged_at = self._clock()
-            logger.info("%s", format_progress(progress))
+            prefix = "" if self._fd is None else PROGRESS_LINE_PREFIX
+            logger.info("%s%s", prefix, format_progress(progress))
         if is_final and progress.ended is not None:
             logger.info("training ends early: %s", progress.ended.message)
 
     def report_metrics(self, step: int, values: Mapping[str, float]) -> None:
         """Report values that belong to exactly this step, for the job's history. Rank zero only."""
-        if finite := [(name, value) for name, value in values.items() if math.isfinite(value)]:
-            self._send(RankEvent.METRICS, LoggedMetrics(step=step, values=dict(finite[:MAX_METRICS])))
+        if selected := self._metrics.select(values):
+            self._send(RankEvent.METRICS, LoggedMetrics(step=step, values=selected))
 
     def report_evaluation(self, step: int, values: Mapping[str, float]) -> None:
         """Report all metrics of a task's evaluation, for the job's history. Rank zero only."""
-        finite = [(name, value) for name, value in values.items() if math.isfinite(value)]
+        finite = [(shorten_name(name), value) for name, value in values.items() if math.isfinite(value)]
         for start in range(0, len(finite), MAX_METRICS):
             part = dict(finite[start : start + MAX_METRICS])
             self._send(RankEvent.METRICS, LoggedMetrics(step=step, values=part, is_evaluation=True))
@@ -134,6 +137,13 @@ class Reporter:
         """Report the error with which this rank is about to exit."""
         self._send(RankEvent.FAILURE, failure)
 
+    def _fit_progress(self, progress: Progress) -> Progress:
+        """Drop what the job's status cannot hold: NaN, infinite values and too many metrics."""
+        loss = progress.loss if progress.loss is not None and math.isfinite(progress.loss) else None
+        best = progress.best if progress.best is not None and math.isfinite(progress.best.value) else None
+        metrics = self._metrics.select(progress.metrics, best.metric if best else None)
+        return replace(progress, loss=loss, metrics=metrics, best=best)
+
     def _send(self, event: RankEvent, body: RankBody) -> None:
         if (fd := self._fd) is None:
             return
@@ -187,11 +197,3 @@ def format_progress(progress: Progress) -> str:
     return "  ".join(
         parts + [f"{name} {value:.4g}" for name, value in progress.metrics.items() if name != SENT_BYTES_METRIC]
     )
-
-
-def _drop_non_finite(progress: Progress) -> Progress:
-    """Drop NaN and infinite values, which JSON and therefore the job's status cannot hold."""
-    metrics = {name: value for name, value in list(progress.metrics.items())[:MAX_METRICS] if math.isfinite(value)}
-    loss = progress.loss if progress.loss is not None and math.isfinite(progress.loss) else None
-    best = progress.best if progress.best is not None and math.isfinite(progress.best.value) else None
-    return replace(progress, loss=loss, metrics=metrics, best=best)

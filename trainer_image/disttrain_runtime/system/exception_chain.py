@@ -16,6 +16,8 @@ _LINK = re.compile(
     r"|During handling of the above exception, another exception occurred:"
     r"|(\+-)?\+-{16} \d+ -{16}"
 )
+_KEPT_START = 1000
+_KEPT_END = 300
 _GROUP_HEADER = f"Exception Group {HEADER}"
 _GROUP_MARGIN = re.compile(r" +(\| ?|\+ |(?=\+-))")
 
@@ -44,3 +46,10 @@ def list_exceptions(chain: str) -> list[str]:
         elif (previous.endswith(HEADER) or is_link(previous)) and line != HEADER:
             exceptions.append(line)
     return list(dict.fromkeys(exceptions))
+
+
+def shorten_message(text: str) -> str:
+    """Return the start and the end of a long message, so that it does not push the frames out of a traceback."""
+    if len(text) <= _KEPT_START + _KEPT_END:
+        return text
+    return f"{text[:_KEPT_START]} ... {text[-_KEPT_END:]}"

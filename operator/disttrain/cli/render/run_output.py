@@ -6,6 +6,8 @@ import re
 from collections import deque
 from typing import Generic, TypeVar
 
+from disttrain_contract.history import PROGRESS_LINE_PREFIX
+
 Source = TypeVar("Source")
 
 HEADER = "Traceback (most recent call last):"
@@ -21,7 +23,7 @@ _NO_PROGRAM = re.compile(
 """The errors that the interpreter of each rank prints without a traceback."""
 _OMITTED = re.compile(
     # The job's status has the progress and the cause of a failure, and is printed as well.
-    r"step \d+(/\d+)?(  epoch \d+)?  (mean loss \S+|[\d.]+ samples/s)(  |$)|\[agent\] rank \d+ failed: "
+    rf"{PROGRESS_LINE_PREFIX}step \d+(/\d+)?(  |$)|\[agent\] rank \d+ failed: "
     r"|\[agent\] rank \d+ has a communication error: "
 )
 

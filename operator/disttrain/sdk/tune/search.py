@@ -190,6 +190,7 @@ class Search(ApiModel):
         metadata["name"] = self.job_name(number)
         metadata["labels"] = {**(metadata.get("labels") or {}), STUDY: self.name, TRIAL: str(number)}
         metadata["annotations"] = {**(metadata.get("annotations") or {}), STUDY_ID: study_id}
+        metadata["annotations"][labels.MAIN_METRIC] = self.metric
         spec["args"] = [*(spec.get("args") or []), *arguments]
         if isinstance(checkpoint := spec.get("checkpoint"), dict) and not checkpoint.get("resume"):
             # An earlier search of the same name may have left checkpoints under this trial's name.

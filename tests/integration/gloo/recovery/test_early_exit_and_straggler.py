@@ -39,7 +39,7 @@ async def test_early_exit_with_code_zero_is_a_failure(
 async def test_throttled_rank_is_reported_as_straggler(start: StartAgent, rig: Rig) -> None:
     agent = start("--steps=1000000", url=f"wss://localhost:{rig.port}", ca=rig.certificates.ca)
     await until(lambda: rig.hub.assign(UID, assignment(1)), "the agent")
-    await until(lambda: "] step 1/" in agent.output, "the first step", seconds=90)
+    await until(lambda: "disttrain: step 1/" in agent.output, "the first step", seconds=90)
     slow = rank_processes(agent)[1]
     with temporary_cgroup() as group:
         group.enter(slow)

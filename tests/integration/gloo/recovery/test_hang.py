@@ -83,7 +83,7 @@ async def test_hung_rank_is_reported_with_its_stack(
 @pytest.mark.more
 async def test_stopped_rank_is_blamed(start: StartAgent, rig: Rig, tmp_path: Path) -> None:
     agent = await start_group(start, rig, "--pause=0.01")
-    await until(lambda: "] step 1/" in agent.output, "the first step", seconds=90)
+    await until(lambda: "disttrain: step 1/" in agent.output, "the first step", seconds=90)
     os.kill(rank_processes(agent)[2], signal.SIGSTOP)
     stall = await wait_for_hang(rig)
     assert stall.rank == 2 and stall.stopped
@@ -117,7 +117,7 @@ async def test_busy_rank_is_blamed_under_tensor_parallelism(start: StartAgent, r
 @pytest.mark.more
 async def test_rank_with_stuck_loader_is_blamed(start: StartAgent, rig: Rig) -> None:
     agent = await start_group(start, rig, "--loaders=1", "--pause=0.01", timeout=3.0)
-    await until(lambda: "] step 1/" in agent.output, "the first step", seconds=90)
+    await until(lambda: "disttrain: step 1/" in agent.output, "the first step", seconds=90)
     await asyncio.sleep(4.0)  # Until a step has been timed, the default limits apply.
     os.kill(find_loader(rank_processes(agent)[2]), signal.SIGSTOP)
     stall = await wait_for_hang(rig)
@@ -127,7 +127,7 @@ async def test_rank_with_stuck_loader_is_blamed(start: StartAgent, rig: Rig) -> 
 @pytest.mark.more
 async def test_killed_loader_fails_its_rank(start: StartAgent) -> None:
     agent = start("--loaders=1", "--pause=0.01")
-    await until(lambda: "] step 1/" in agent.output, "the first step", seconds=90)
+    await until(lambda: "disttrain: step 1/" in agent.output, "the first step", seconds=90)
     loader = find_loader(rank_processes(agent)[1])
     os.kill(loader, signal.SIGKILL)
     await until(lambda: "failed: " in agent.output, "a failure", seconds=90)

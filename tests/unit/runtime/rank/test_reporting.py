@@ -56,7 +56,7 @@ def test_progress_is_logged_every_ten_seconds_and_at_the_end(caplog: pytest.LogC
     for second in range(25):
         now[0] = float(second)
         reporter.report_progress(Progress(step=second), is_final=second == 24)
-    assert [line.split()[1] for line in caplog.messages] == ["0", "10", "20", "24"]
+    assert [line.split()[2] for line in caplog.messages] == ["0", "10", "20", "24"]
     assert len(pipe.read_messages()) == 25
 
 
@@ -102,3 +102,17 @@ def test_evaluation_reports_every_finite_metric() -> None:
     Reporter(pipe.writer, lambda: 0.0).report_evaluation(5, values | {"f1": math.nan})
     first, second = pipe.read_messages()
     assert first.is_evaluation and second.is_evaluation and {**first.values, **second.values} == values
+
+
+def test_main_metric_is_kept_among_too_many(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DISTTRAIN_MAIN_METRIC", "m39")
+    pipe = AgentPipe()
+    reporter = Reporter(pipe.writer, clock=lambda: 0.0)
+    values = {name: 1.0 for name in ("x" * 64 + "a", "x" * 64 + "b", *(f"m{number}" for number in range(40)))}
+    reporter.report_progress(Progress(step=1, metrics=values))
+    reporter.report_metrics(1, values)
+    progress, logged = pipe.read_messages()
+    assert progress.metrics == logged.values and "m39" in logged.values
+    assert len({name[:64] for name in logged.values}) == MAX_METRICS
+    (warning,) = (record.message for record in caplog.records if record.levelno == logging.WARNING)
+    assert "at most 32 metrics" in warning and "m29, m30, m31, m32, m33 and 5 more" in warning

@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
-from disttrain_runtime.system.exception_chain import HEADER, flatten_groups, is_link
+from disttrain_runtime.system.exception_chain import HEADER, flatten_groups, is_link, shorten_message
 
 _RANK_PREFIX = re.compile(r"^(?:\[(?:default|rank)?\d+\]: ?)+")
 """torch's exception hook prefixes each traceback line with `[rank0]: `, and torchrun's tee adds `[default0]:`."""
@@ -81,7 +81,8 @@ def _parse_traceback(lines: list[str]) -> ParsedTraceback | None:
             if _CHECKPOINT_ERROR in line and (cause := _parse_traceback(lines[i + 1 :])) is not None:
                 return ParsedTraceback("\n".join([*lines[: i + 1], cause.text]), cause.message)
             details = _NCCL_DETAILS.match("\n".join(["", *lines[i + 1 : i + 4]]))
-            return ParsedTraceback("\n".join(lines[: i + 1]) + (details[0] if details else ""), line)
+            text = "\n".join([*lines[:i], shorten_message(line)])
+            return ParsedTraceback(text + (details[0] if details else ""), line)
     return None
 
 

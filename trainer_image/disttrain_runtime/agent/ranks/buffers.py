@@ -5,10 +5,16 @@ Pipes deliver bytes in arbitrary chunks, and a rank may print anything, so every
 
 from __future__ import annotations
 
+import math
+
 from disttrain_contract.messages import MAX_MESSAGE_BYTES, RankBody, RankEvent, decode_rank_message
+from disttrain_runtime.system.exception_chain import HEADER
 
 MAX_LINE_BYTES = 16 * 1024
 """Longer lines are split, as the container runtime would do anyway."""
+MAX_TRACEBACK_SECONDS = 10.0
+"""Python prints an exception at once. If output continues for longer, the program has survived that exception."""
+_MIN_KEPT_PART = 100
 
 
 class LineBuffer:
@@ -57,6 +63,46 @@ class TailBuffer:
     def text(self) -> str:
         """Return the stored bytes as text."""
         return self._data[-self._limit :].decode("utf-8", "replace")
+
+
+class StderrBuffer:
+    """Stores the last `limit` bytes of stderr, and the start of a traceback whose long message has pushed it out."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._tail = TailBuffer(limit)
+        self._overlap = b""
+        """The end of the last chunk, in which a header may begin."""
+        self._start = b""
+        self._bytes_since_header = 0
+        self._header_time = -math.inf
+
+    def feed(self, data: bytes, now: float) -> None:
+        """Add bytes that have arrived at `now`, in seconds."""
+        self._tail.feed(data)
+        window = self._overlap + data
+        self._overlap = window[1 - len(HEADER) :]
+        if (header := window.rfind(HEADER.encode())) >= 0:
+            data = window[header:]
+            self._start = b""
+            self._bytes_since_header = 0
+            self._header_time = now
+        if now - self._header_time > MAX_TRACEBACK_SECONDS:
+            self._start = b""
+            return
+        self._start += data[: self._limit - len(self._start)]
+        self._bytes_since_header += len(data)
+
+    def text(self) -> str:
+        """Return the stored bytes as text."""
+        if not self._start or self._bytes_since_header <= self._limit:
+            return self._tail.text()
+        start = self._start.decode("utf-8", "replace")
+        whole_lines, _, last = start.rpartition("\n")
+        if len(last) < _MIN_KEPT_PART:  # A piece of a frame's prefix would be taken for the exception.
+            start = whole_lines
+        rest = self._tail.text().partition("\n")[2]
+        return f"{start}\n  ...\n{rest}"
 
 
 class MessageBuffer:

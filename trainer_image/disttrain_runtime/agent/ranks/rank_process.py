@@ -19,7 +19,7 @@ from disttrain_contract.messages import RankBody, RankEvent
 from disttrain_contract.stall import Phase
 from disttrain_runtime.agent.launching.execute import Launcher, RankDescriptors
 from disttrain_runtime.agent.launching.launch import RankSpec
-from disttrain_runtime.agent.ranks.buffers import LineBuffer, MessageBuffer, TailBuffer
+from disttrain_runtime.agent.ranks.buffers import LineBuffer, MessageBuffer, StderrBuffer
 from disttrain_runtime.agent.ranks.cleanup import kill_process_group
 from disttrain_runtime.rank.heartbeat import HeartbeatPage
 from disttrain_runtime.system import procfs
@@ -72,7 +72,7 @@ class RankProcess:
         """The number of bytes that it has written to stdout and stderr."""
         self._listener = listener
         self._loop = loop
-        self._stderr = TailBuffer(STDERR_TAIL_BYTES)
+        self._stderr = StderrBuffer(STDERR_TAIL_BYTES)
         self._messages = MessageBuffer()
         self._piped_messages = MessageBuffer()
         self.heartbeat_page = HeartbeatPage()
@@ -217,7 +217,7 @@ class RankProcess:
         data = self._read(fd)
         self.output_bytes += len(data)
         if fd == self._err:
-            self._stderr.feed(data)
+            self._stderr.feed(data, self._loop.time())
         if complete_lines := lines.feed(data):
             self._emit(fd, complete_lines)
         return len(data)

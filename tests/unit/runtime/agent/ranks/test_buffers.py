@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from disttrain_contract.messages import MAX_MESSAGE_BYTES, Progress, RankEvent, encode_rank_message
-from disttrain_runtime.agent.ranks.buffers import LineBuffer, MessageBuffer, TailBuffer
+from disttrain_runtime.agent.diagnosis.tracebacks import find_last_traceback
+from disttrain_runtime.agent.ranks.buffers import LineBuffer, MessageBuffer, StderrBuffer, TailBuffer
 
 CHUNKS = st.lists(st.binary(max_size=12) | st.sampled_from([b"\n", b"a\nb", b"\n\n"]), max_size=20)
 ONE = encode_rank_message(RankEvent.PROGRESS, Progress(step=1))
@@ -67,3 +69,16 @@ def test_overlong_line_is_discarded() -> None:
     assert len(buffer._rest) <= MAX_MESSAGE_BYTES
     assert steps(buffer.feed(b"still junk\n" + TWO)) == [2]
     assert buffer.invalid_lines == 1
+
+
+@pytest.mark.parametrize("piece", ["key, ", "key\n", "\n\tkey"])
+@pytest.mark.parametrize("size", [7, 4096])
+def test_long_exception_keeps_its_start(piece: str, size: int) -> None:
+    start = 'Traceback (most recent call last):\n  File "train.py", line 5\nRuntimeError: wrong keys: '
+    data, buffer = f"a warning\n{start}{piece * 5000}\n".encode(), StderrBuffer(8000)
+    for offset in range(0, len(data), size):
+        buffer.feed(data[offset : offset + size], 0.0)
+    trace = find_last_traceback(buffer.text())
+    assert trace.text.startswith(start.strip()) and len(trace.text) < 2000
+    buffer.feed(b"training continues\n", 60.0)
+    assert find_last_traceback(buffer.text()) is None
