@@ -39,6 +39,12 @@ _WORDS: dict[str, bool | None] = {
     for word in words.split(" ")
     for spelling in (word, word.title(), word.upper())
 }
+_PASTED = {
+    b"```": "remove the lines with ``` that Markdown puts around code",
+    "\N{NO-BREAK SPACE}".encode(): "the file has no-break spaces, as from a web page; replace them with plain spaces",
+    b"\t": "YAML is indented with spaces, not with tabs",
+}
+"""The likely causes of a syntax error that are hard to see."""
 # A PyYAML that was built without libyaml differs only in that it refuses some tabs.
 _Parser: Any = getattr(yaml, "CBaseLoader", yaml.BaseLoader)
 
@@ -74,9 +80,7 @@ def load_all(data: bytes, name: str, *, as_text: bool = False) -> list[Any]:
     except yaml.reader.ReaderError as error:
         raise describe_encoding_error(name, data, error.position) from error
     except yaml.MarkedYAMLError as error:
-        hint = ""
-        if b"\t" in data:
-            hint = "YAML is indented with spaces, not with tabs"
+        hint = next((hint for mistake, hint in _PASTED.items() if mistake in data), "")
         raise BadInput(f"{name} is not valid YAML: {_locate(error.problem_mark)}{error.problem}", hint=hint) from error
     except UnicodeDecodeError as error:
         raise BadInput(f"{name} is not valid YAML: a tag has an invalid escape sequence") from error

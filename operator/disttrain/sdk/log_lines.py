@@ -10,7 +10,7 @@ from disttrain.sdk.errors import BadInput
 
 _RANK = re.compile(r"^\[rank (\d+)\] ?")
 _TIME = re.compile(r"\d{4}-\d\d-\d\dT")
-_RANGE = re.compile(r"^(\d+)(?:-(\d+))?$")
+_RANGE = re.compile(r"^(\d{1,9})(?:-(\d{1,9}))?$")
 MAX_RANK = 1024 * 64
 
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from decimal import Decimal
 
-_PATTERN = re.compile(r"^([+-]?[0-9.]+)(?:([KMGTPE]i)|([numkMGTPE])|([eE][+-]?[0-9]+))?$")
+_PATTERN = re.compile(r"^([+-]?[0-9.]+)(?:([KMGTPE]i)|([numkMGTPE])|([eE][+-]?[0-9]{1,30}))?$")
 _BINARY: dict[str, int] = {f"{prefix}i": 1 << (10 * power) for power, prefix in enumerate("KMGTPE", start=1)}
 _MAX_EXPONENT = 18
 """The largest exponent of a Kubernetes quantity."""

@@ -5,7 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from disttrain.api.crd import crd, runtime_crd
@@ -18,7 +18,6 @@ from disttrain.sdk.run.packages import add_packages
 from disttrain.sdk.user_files import MAX_BYTES, read_bytes
 from support.api_objects import job
 
-SEEDED = settings(derandomize=True, database=None, deadline=None, max_examples=100)
 LOOKALIKES = st.text("0123456789._-+eExXoObB:nNyY~<=", max_size=5) | st.sampled_from(["no", "Off", "null", ".inf"])
 TEXT = LOOKALIKES | st.text(st.characters(exclude_categories=["Cs"]), max_size=8)
 VALUES = st.recursive(
@@ -33,7 +32,6 @@ def load(text):
     return load_all(text.encode(), "job.yaml")
 
 
-@SEEDED
 @given(VALUES, st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]), st.sampled_from(["\n", "\r\n"]))
 def test_saved_document_reads_back(value, encoding, newline):
     document = {"value": value}
@@ -41,7 +39,6 @@ def test_saved_document_reads_back(value, encoding, newline):
         assert load_all(text.replace("\n", newline).encode(encoding), "job.yaml") == [document]
 
 
-@SEEDED
 @given(st.binary(max_size=20) | st.lists(st.sampled_from(PIECES), max_size=12).map("".join).map(str.encode))
 def test_any_file_gives_json_or_names_itself(data):
     try:
@@ -52,7 +49,6 @@ def test_any_file_gives_json_or_names_itself(data):
         assert json.loads(json.dumps(documents, allow_nan=False)) == documents
 
 
-@SEEDED
 @given(
     st.sampled_from(
         sorted(crd()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"])
@@ -156,9 +152,17 @@ def test_requirements_are_included_once(tmp_path: Path):
     assert list_packages(tmp_path / "0.txt") == ["peft"]
 
 
-@SEEDED
 @given(st.lists(st.sampled_from([*"a# \t\\\n\r\0é", "-r ", "all.txt", "# coding: x"]), max_size=10).map("".join))
 def test_any_requirements_give_lines_or_bad_input(tmp_path_factory, text):
     (path := tmp_path_factory.getbasetemp() / "all.txt").write_bytes(text.encode("latin-1"))
     with suppress(BadInput):
         assert all(line and "\n" not in line and not line.startswith("#") for line in list_packages(path) or ())
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"), [("```\na: 1", "Markdown"), ("a:\n\tb: 1", "tabs"), ("a:\xa01\nb: 2", "no-break")]
+)
+def test_pasted_text_gets_hint(text, cause):
+    with pytest.raises(BadInput) as refused:
+        load(text)
+    assert cause in refused.value.hint

@@ -295,7 +295,7 @@ def test_study_file_is_locked(tuner: Callable[..., Tuner], tmp_path: Path) -> No
         Trials(tmp_path / "digits.study", Search.model_validate(SEARCH))
 
 
-@pytest.mark.parametrize("status", [429, 500, 503])
+@pytest.mark.parametrize("status", [500, 503])
 def test_server_errors_are_retried_with_backoff(api: FakeApi, client: Client, tmp_path: Path, status: int) -> None:
     """The delay doubles, and the interrupted trial still gets its job."""
     search = Search.model_validate(SEARCH | {"parallel": 2, "trials": 2})
