@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from disttrain.cli.run import parse_size
 from disttrain.sdk import log_lines
 from disttrain.sdk.check import check
 from disttrain.sdk.errors import BadInput
@@ -64,6 +65,8 @@ def test_stored_record(kind, data):
 @given(join(*"-,. e+", "Gi", "G", "m"))
 def test_sizes_and_ranks(text):
     assert (amount := quantity.parse(text)) is None or amount.is_finite()
+    with suppress(BadInput):
+        assert parse_size("--memory", text) >= 0
     with suppress(BadInput):
         assert min(log_lines.parse_ranks(text)) >= 0
 

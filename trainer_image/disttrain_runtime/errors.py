@@ -15,6 +15,7 @@ from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import MAX_TRACEBACK
 from disttrain_contract.rollback import IncompleteState, Repetition
+from disttrain_runtime.system.exception_chain import shorten_message
 from disttrain_runtime.system.gpu_errors import GpuError, find_gpu_error
 from disttrain_runtime.system.outages import classify_external_error, find_external_cause
 from disttrain_runtime.system.wording import choose_wording
@@ -257,7 +258,7 @@ def classify_failure(error: BaseException) -> ClassifiedFailure:
     if isinstance(error, WorkerError) and not _needs_traceback(error):
         fenced_by = error.fenced_by if isinstance(error, FencedError) else None
         return ClassifiedFailure(failure_class, exit_code, str(error), "", fenced_by)
-    message = str(error) if isinstance(error, WorkerError) else _format_last_line(cause)
+    message = str(error) if isinstance(error, WorkerError) else _summarize(cause)
     if (gpu := _find_gpu_error(error)) is not None:
         failure_class = gpu.kind.failure_class
         exit_code = FAILED
@@ -265,9 +266,8 @@ def classify_failure(error: BaseException) -> ClassifiedFailure:
     # An error from a loader process has that process's traceback before its message.
     if isinstance(error, WorkerError) and message.startswith("Caught "):
         message = message.rpartition(f"{type(error).__name__}: ")[2].strip()
-    return ClassifiedFailure(
-        failure_class, exit_code, message, "".join(traceback.format_exception(error))[-MAX_TRACEBACK:]
-    )
+    text = "".join(map(shorten_message, traceback.format_exception(error)))
+    return ClassifiedFailure(failure_class, exit_code, message, text[-MAX_TRACEBACK:])
 
 
 def unwrap_checkpoint_error(error: BaseException) -> BaseException:
@@ -347,6 +347,17 @@ def _classify_external(error: BaseException) -> FailureClass | None:
     """Classify an outage of an external service, also if the error only wraps it."""
     cause = find_external_cause("".join(traceback.format_exception(error)))
     return classify_external_error(_format_last_line(error)) or classify_external_error(cause)
+
+
+def _summarize(error: BaseException) -> str:
+    """Return one line with the type of an exception and the first and the last words of its message."""
+    first, *others = "".join(traceback.format_exception_only(error)).strip().splitlines()
+    if not others:
+        return first
+    # A syntax error, and an error from a loader process, end with the line that a plain exception would have.
+    if f"{type(error).__name__}: " in others[-1][:200]:
+        return others[-1]
+    return f"{first[:300]} ... {others[-1].strip()}"
 
 
 def _format_last_line(error: BaseException) -> str:

@@ -70,7 +70,6 @@ def run_locally(
         output_dir = directory.create_default_directory(job["metadata"]["name"], session.now())
     output_dir = output_dir.resolve()
     local_job = adapt.adapt_job(job, objects, output_dir, os.environ)
-    local_job.create_link(output_dir)
     dashboard = f"to see its curves and failures: {session.prog()} dashboard {shlex.quote(str(output_dir))}"
     for notice in (f"the output directory is {output_dir}", dashboard, *local_job.notices):
         view.show_notice(notice)

@@ -389,7 +389,7 @@ def parse_size(option: str, text: str) -> int:
     """Return the bytes in a quantity such as `500Mi` or `2G`."""
     from disttrain.sdk.errors import BadInput
 
-    match = re.fullmatch(r"(\d+(?:\.\d+)?)([kMGT]|[KMGT]i)", text)
+    match = re.fullmatch(r"(\d{1,20}(?:\.\d+)?)([kMGT]|[KMGT]i)", text)
     if match is None:  # Kubernetes would take 16 for 16 bytes, and 16m for a fraction of one.
         raise BadInput(f"{option} {text} is not a size with a unit", hint="write, for example, 500Mi or 16Gi")
     base = 1024 if match[2].endswith("i") else 1000

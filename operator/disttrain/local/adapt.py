@@ -44,7 +44,7 @@ class LocalJob:
         files: The content of each file of its volumes. None stands for a directory.
         referenced_env: The values of the variables that come from a ConfigMap or a Secret.
         notices: The differences from a run on a cluster, for the user.
-        link: The link to the output directory through which the job's text names it, if it has one.
+        link: The link to the output directory through which the job's text names it, which the run creates.
     """
 
     manifest: Manifest
@@ -52,11 +52,6 @@ class LocalJob:
     referenced_env: Mapping[str, str]
     notices: tuple[str, ...]
     link: Path | None = None
-
-    def create_link(self, output_dir: Path) -> None:
-        """Create the link, if the job has one. Raises BadInput if that is not possible."""
-        if self.link is not None:
-            mount_paths.create_link(self.link, output_dir)
 
 
 def adapt_job(

@@ -18,6 +18,7 @@ from disttrain.local.directory import OutputDirectory, get_volumes_path
 from disttrain.local.environment import LOOPBACK, WorkerEnvironment, divide_gpus, list_gpus
 from disttrain.local.interpreter import link_packages, select_interpreter
 from disttrain.local.kubelet import Kubelet, PodLauncher
+from disttrain.local.mount_paths import create_link
 from disttrain.local.source import hash_scripts
 from disttrain.sdk.check import with_defaults
 from disttrain.sdk.errors import BadInput
@@ -64,6 +65,9 @@ def run_job(job: LocalJob, output_dir: Path, listener: RunListener, timeout: flo
     with ExitStack() as stack:
         directory = stack.enter_context(closing(OutputDirectory(output_dir)))
         directory.write_volumes(job.files)
+        if job.link is not None:
+            create_link(job.link, output_dir)
+            listener.show_notice(f"the command reaches the output directory through {job.link}, which needs no quotes")
         kubelet = stack.enter_context(closing(Kubelet(_build_launcher(job, directory, listener))))
         # Agents that connect before the server has started wait in the socket's backlog.
         server_socket = stack.enter_context(socket.create_server((LOOPBACK, 0)))
@@ -106,6 +110,11 @@ def _build_launcher(job: LocalJob, directory: OutputDirectory, listener: RunList
     if interpreter.packages or "PYTHONPATH" in requested:
         prefixes["PYTHONPATH"] = get_volumes_path(directory.path) / ".python"
         link_packages(prefixes["PYTHONPATH"], interpreter.packages)
+    if os.pathsep in str(directory.path) and ("PYTHONPATH" in prefixes or spec.get("source") or spec.get("pip")):
+        raise BadInput(
+            f"the workers import code from the output directory {directory.path}, but PYTHONPATH cannot hold its ':'",
+            hint="choose another --output-dir",
+        )
     environment = WorkerEnvironment(
         job=job,
         output_dir=directory.path,

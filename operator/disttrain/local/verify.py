@@ -66,7 +66,6 @@ class LocalVerifier:
             with tempfile.TemporaryDirectory() as temporary, (directory / LOG_FILE).open("ab", buffering=0) as log:
                 job = apply_options(apply_plan(self._job, plan), JobOptions(env=(f"TMPDIR={temporary}",)))
                 local_job = adapt.adapt_job(job, self._objects, directory, os.environ)
-                local_job.create_link(directory)
                 result = runner.run_job(local_job, directory, _LogWriter(log), timeout=self._timeout)
         finally:
             for name in (paths.CHECKPOINTS, paths.PACKAGES, paths.SOURCES, paths.WORK):

@@ -14,6 +14,7 @@ from disttrain.local.mount_paths import PathReplacer, create_link
 from disttrain.local.source import hash_scripts
 from disttrain.sdk.check import with_defaults
 from disttrain.sdk.errors import BadInput
+from disttrain.sdk.run.options import JobOptions, apply_options
 from disttrain_contract.env import WorkerEnv
 from disttrain_operator.kube.observe import parse_job
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
@@ -215,3 +216,10 @@ def test_script_that_would_split_job_directory_is_refused(tmp_path: Path) -> Non
     script.write_text('OUT="$DISTTRAIN_JOB_DIR/a"\nrm -r ${OUT}\n')
     with pytest.raises(BadInput, match=r"run.sh uses \$OUT without quotes"):
         adapt(command=["bash", str(script)], out=Path("/my run"))
+
+
+@pytest.mark.parametrize("value", ["a$$b", "$", "$$$", "$$$$x", "$A $(date)", "$$("])
+def test_value_of_option_stays_text(value: str) -> None:
+    spec = apply_options({"spec": {}}, JobOptions(env=(f"A={value}", "B=$(DISTTRAIN_JOB_DIR)/b")))["spec"]
+    found = build_environment(adapt(workers=2, **spec), {})
+    assert (found["A"], found["B"]) == (value, f"{OUT}/b")

@@ -101,5 +101,14 @@ def test_long_traceback_keeps_its_end() -> None:
     with pytest.raises(ValueError, match="bottom") as caught:
         recurse(400)
     text = classify_failure(ValueError("x" * 2 * MAX_TRACEBACK)).traceback
-    assert len(text) == MAX_TRACEBACK
+    assert len(text) <= MAX_TRACEBACK
     assert classify_failure(caught.value).traceback.rstrip().endswith("ValueError: at the bottom of it")
+
+
+@pytest.mark.parametrize("separator", [", ", "\n"])
+def test_long_error_keeps_its_start(separator: str) -> None:
+    with pytest.raises(RuntimeError) as raised:
+        raise RuntimeError("wrong keys: " + separator.join(map(str, range(20000))))
+    failure = classify_failure(raised.value)
+    assert failure.message.startswith("RuntimeError: wrong keys: 0")
+    assert failure.traceback.startswith("Traceback") and "\nRuntimeError: wrong keys: 0" in failure.traceback

@@ -17,8 +17,8 @@ from disttrain_operator.core.pod_problems import INVALID_POD, POD_NOT_ALLOWED
 from disttrain_operator.core.scheduling import PODS_RELEASED
 
 NO_STATUS = "the job has no status yet; check that the operator is running: disttrain doctor"
-EXACTNESS_GUIDE = "docs/recovery.md"
-LAUNCH_ADVICE = "the command did not form one process group; correct it as the message says (docs/jobs.md)"
+EXACTNESS_GUIDE = "the manual's page on recovery"
+LAUNCH_ADVICE = "the command did not form one process group; correct it as the message says"
 MAX_COMMUNICATION_SHARE = 1 / 3
 RESULTS_DIRECTORY = "disttrain-runs"
 """Where the suggested download goes. The next run does not upload it."""
@@ -52,7 +52,7 @@ def _suggest_strategy(job: Job) -> Iterator[str]:
     if len(shares) > 1 and min(shares) > MAX_COMMUNICATION_SHARE and not (has_method or job.failed):
         yield (
             f"every rank spends at least {min(shares):.0%} of a step on communication; with DDP, --compression "
-            "powerSGD (spec.strategy) sends far less, but changes the result (docs/training/synchronization.md)"
+            "powerSGD (spec.strategy) sends far less, but changes the result"
         )
 
 
@@ -94,12 +94,12 @@ def _script_advice(job: Job) -> Iterator[str]:
     elif job.is_recovery_exact is False:
         yield (
             "a recovery was not exact, so the result may differ from an undisturbed run; to fail such a "
-            f"job, use --require-exact or spec.recovery.requireExact ({EXACTNESS_GUIDE})"
+            f"job, use --require-exact or spec.recovery.requireExact (see {EXACTNESS_GUIDE})"
         )
     elif (tested := job.condition("Recoverable")) is not None and tested.reason == "StateNotCarried":
         yield (
             "a recovery would lose state, so a failure may send the job back or stop it; apply the fix that the "
-            f"condition Recoverable names ({EXACTNESS_GUIDE})"
+            f"condition Recoverable names (see {EXACTNESS_GUIDE})"
         )
     if _would_gain_from_resume_loops(job):
         yield (

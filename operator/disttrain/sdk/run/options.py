@@ -362,7 +362,12 @@ def _apply_program(spec: Manifest, options: JobOptions) -> Manifest:
 def _parse_env(assignments: Sequence[str]) -> dict[str, str]:
     if malformed := [text for text in assignments if "=" not in text]:
         raise BadInput(f"--env {malformed[0]} has no value", hint=f"write --env {malformed[0]}=VALUE")
-    return {name: value for name, _, value in (text.partition("=") for text in assignments)}
+    return {name: _escape_value(value) for name, _, value in (text.partition("=") for text in assignments)}
+
+
+def _escape_value(value: str) -> str:
+    """Keep the kubelet from turning `$$` into `$`. As in an argument, `$(NAME)` is a reference and `$$(NAME)` text."""
+    return re.sub(r"\$\$(?!\([A-Za-z_][\w.-]*\))", "$$$$", value)
 
 
 def _choose_name(options: JobOptions) -> str:
