@@ -191,14 +191,14 @@ def test_pretrained_vit_resumes_exactly(tmp_path):
 
 
 @pytest.mark.more
-def test_hook_state_fails_require_exact_before_any_fault(tmp_path):
+def test_late_hook_state_fails_require_exact_before_any_fault(tmp_path):
     command = ["python", SCRIPTS / RECIPES, "--output-dir", OUT, "power-sgd"]
     env = {"FAULTS": "1:on_step_begin:9"}
     with LocalRun(tmp_path, command, env=env, recovery={"requireExact": True}, snapshot_steps=1, **ONE_POD) as run:
         job = run.wait()
     assert find_condition(job, "Succeeded")["reason"] == "InexactRecovery"
     assert job["status"]["incarnation"] == 1
-    assert "the state of DDP's communication hook would be lost" in find_condition(job, "Recoverable")["message"]
+    assert "the hooks of DDP's communication would be lost" in find_condition(job, "Recoverable")["message"]
 
 
 @pytest.mark.release

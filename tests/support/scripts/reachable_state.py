@@ -2,6 +2,10 @@
 
 import argparse
 import hashlib
+import itertools
+import operator
+import tempfile
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -9,6 +13,7 @@ from flat_library import NoisyShift
 from planned_faults import reach
 from torch import nn
 from torch.utils.data import DataLoader
+from tqdm import tqdm
 
 
 class Signum(torch.optim.Optimizer):
@@ -24,6 +29,14 @@ class Signum(torch.optim.Optimizer):
     def step(self):
         for parameter in self.param_groups[0]["params"]:
             self.update(parameter)
+
+
+class Meter:
+    def __init__(self, bar):
+        self.bar, self.total = bar, 0.0
+
+
+take = operator.methodcaller("__next__")
 
 
 def compute_errors(inputs):
@@ -42,6 +55,23 @@ def train(optimizer, compute=compute_errors):
             reach(step)
             compute(batch).mean().backward()
             if optimizer is not None:
+                optimizer.step()
+                optimizer.zero_grad()
+
+
+def train_on_file(optimizer):
+    """Read the batches from an open file, and count in a long list, in a loop that has a meter with a progress bar."""
+    with tempfile.NamedTemporaryFile() as written, Path(written.name).open("rb") as file:
+        Path(written.name).write_bytes(torch.randn(84, 3).numpy().tobytes())
+        records, numbers = [{"uses": 1} for _ in range(300)], itertools.count(1)
+        for _ in range(3):
+            meter = Meter(tqdm(range(7), disable=True))
+            for _ in meter.bar:
+                reach(take(numbers))
+                errors = compute_errors(torch.frombuffer(bytearray(file.read(48)), dtype=torch.float32).view(4, 3))
+                records[-1]["uses"] += 1
+                meter.total += errors.mean().item()
+                (errors.mean() * meter.total / records[-1]["uses"]).backward()
                 optimizer.step()
                 optimizer.zero_grad()
 
@@ -106,12 +136,20 @@ model = layers = nn.Sequential(nn.Linear(3, 8), nn.Tanh(), nn.Linear(8, 3))
 if case == "library_state":
     torch.compiler.set_stance("force_eager")  # Only the wrapper matters.
     layers.append(torch.compile(NoisyShift(), backend="eager"))
-if not updates_in_backward and case != "periodic_averaging":
+if case == "power_sgd":
+    from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
+
+    model = nn.parallel.DistributedDataParallel(layers)
+    hook_state = powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=2, min_compression_rate=1)
+    model.register_comm_hook(hook_state, powerSGD_hook.powerSGD_hook)
+elif not updates_in_backward and case != "periodic_averaging":
     model = nn.parallel.DistributedDataParallel(layers)
 torch.manual_seed(0 if updates_in_backward else rank)
 rows = torch.randn(28, 3)
 if case in ("simulator", "prioritized_replay"):
     train(build_optimizer(), build_simulator() if case == "simulator" else build_replay())
+elif case == "open_file":
+    train_on_file(build_optimizer())
 else:
     train(build_optimizer())
 digest = hashlib.sha256(str([parameter.tolist() for parameter in model.parameters()]).encode()).hexdigest()

@@ -266,12 +266,6 @@ class Reviewer:
         if not checks.has_stream_without_state:
             data_obstacle = client.describe_data_obstacle()
         self._status.report_restart_obstacle(script_files.current.describe_set_up_obstacle() or data_obstacle)
-        is_first_review = self._num_reported < 0
-        if is_first_review and _has_stateful_hook(client):
-            lost = "the state of DDP's communication hook"
-            self._status.add_problem(lost, "Use a hook without state, such as bf16_compress_hook")
-            if checks.is_pending:  # This process has restored a state, so the loss has already happened.
-                checks.add_not_restored(lost)
         with reuse_lookups():
             found = {self._status.add_problem(*problem) for problem in self._state.find_problems(step)}
         self._tested |= found

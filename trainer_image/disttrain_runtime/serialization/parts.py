@@ -34,7 +34,7 @@ def list_dense_parts(tensor: Tensor) -> list[Tensor]:
     if type(tensor) is torch.nn.Parameter:
         tensor = tensor.detach()
     is_plain = type(tensor) is Tensor and tensor.layout is torch.strided and not tensor.requires_grad
-    if is_plain and not (tensor.is_quantized or tensor.is_meta or tensor.is_conj()):  # The common case is kept fast.
+    if is_plain and not (tensor.is_quantized or tensor.is_meta or tensor.is_conj() or tensor.is_neg()):  # The common case.
         return [tensor] if _has_values(tensor) else []
     if torch.nn.parameter.is_lazy(tensor) or tensor.is_meta:
         return []
@@ -47,7 +47,7 @@ def list_dense_parts(tensor: Tensor) -> list[Tensor]:
         return [*list_dense_parts(values.indices()), *list_dense_parts(values.values())]
     if values.is_quantized:
         values = values.int_repr()
-    return [values.resolve_conj()] if _has_values(values) else []
+    return [values.resolve_conj().resolve_neg()] if _has_values(values) else []
 
 
 def list_parts_of_each(tensors: Iterable[Tensor]) -> list[list[Tensor]]:
@@ -66,7 +66,8 @@ def list_all_parts(tensors: Iterable[Tensor]) -> list[Tensor]:
 def _are_dense(tensors: Sequence[Tensor]) -> bool:
     if not {Tensor, torch.nn.Parameter}.issuperset(map(type, tensors)) or not all(map(has_storage, tensors)):
         return False
-    if any(any(map(is_odd, tensors)) for is_odd in (attrgetter("is_quantized"), attrgetter("is_meta"), Tensor.is_conj)):
+    oddities = attrgetter("is_quantized"), attrgetter("is_meta"), Tensor.is_conj, Tensor.is_neg
+    if any(any(map(is_odd, tensors)) for is_odd in oddities):
         return False
     sizes = map(torch.UntypedStorage.nbytes, map(Tensor.untyped_storage, tensors))
     return all(map(Tensor.numel, tensors)) and all(sizes)
@@ -101,10 +102,15 @@ def identify_view(tensor: Tensor) -> Hashable | None:
     """Return a key that only tensors with the same memory and layout share, or None for a tensor without memory."""
     if tensor.layout != torch.strided or not tensor.numel() or not tensor.data_ptr():
         return None
-    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+    return tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride(), _read_signs(tensor)
 
 
 def identify_bytes(tensor: Tensor) -> Hashable | None:
     """Return a key like `identify_view` that contiguous views of the same memory share, whatever their shape."""
     view = identify_view(tensor)
-    return (tensor.device, tensor.data_ptr(), tensor.nbytes) if view and tensor.is_contiguous() else view
+    return (tensor.device, tensor.data_ptr(), tensor.nbytes, _read_signs(tensor)) if view and tensor.is_contiguous() else view
+
+
+def _read_signs(tensor: Tensor) -> tuple[bool, bool]:
+    """Return the flags with which a lazy view, such as the result of `conj`, has other values than its memory."""
+    return tensor.is_conj(), tensor.is_neg()

@@ -173,9 +173,29 @@ def replace_buckets(ddp: DistributedDataParallel, layout: BucketLayout) -> None:
 
 def has_hook_state(model: nn.Module) -> bool:
     """Return whether a communication hook anywhere in `model` keeps state between steps, as PowerSGD does."""
-    wrappers = (module for module in model.modules() if isinstance(module, DistributedDataParallel))
-    states = (state for ddp in wrappers for _, state in getattr(ddp, "_comm_hooks", ()))
-    return any(state is not None and not isinstance(state, dist.ProcessGroup) for state in states)
+    wrappers = [module for module in model.modules() if isinstance(module, DistributedDataParallel)]
+    return bool(list_hook_states(list_communication_hooks(wrappers)))
+
+
+def list_communication_hooks(objects: Iterable[object]) -> list[tuple[Any, Any]]:
+    """Return each communication hook with its state, for the DDP wrappers among some objects."""
+    wrappers = {id(ddp): ddp for each in objects if issubclass(type(each), nn.Module) and (ddp := find_ddp(each))}  # type: ignore[arg-type]
+    return [hook for ddp in wrappers.values() for hook in getattr(ddp, "_comm_hooks", ())]
+
+
+def list_hook_states(hooks: Iterable[tuple[Any, Any]]) -> list[Any]:
+    """Return the states in a result of `list_communication_hooks` that can change."""
+    constant = dist.ProcessGroup | int | float | str | None
+    return [state for _, state in hooks if not isinstance(state, constant)]
+
+
+def read_needed_layouts(wrappers: Sequence[DistributedDataParallel], world_size: int) -> list[BucketLayout | None]:
+    """Do `read_bucket_layout` for the wrappers if a new process needs their buckets to compute the same. Collective.
+
+    With two ranks, a sum does not depend on the order. A communication hook keeps its state by bucket.
+    """
+    is_needed = world_size > 2 or list_hook_states(list_communication_hooks(wrappers))
+    return list(map(read_bucket_layout, wrappers)) if is_needed else []
 
 
 def find_attach_obstacle(ddp: DistributedDataParallel) -> str | None:
@@ -184,7 +204,6 @@ def find_attach_obstacle(ddp: DistributedDataParallel) -> str | None:
         "uses mixed_precision": ddp.mixed_precision is not None,
         "uses delay_all_reduce_named_params": bool(ddp._delay_all_reduce_params),
         "uses the Python reducer": ddp._use_python_reducer,
-        "has a communication hook with state": any(s is not None for _, s in getattr(ddp, "_comm_hooks", ())),
     }
     return next((f"a DDP wrapper {name}" for name, applies in obstacles.items() if applies), None)
 

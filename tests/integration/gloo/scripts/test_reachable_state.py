@@ -18,7 +18,9 @@ def recover(folder, case):
     return job, run_plain(folder, command)
 
 
-@pytest.mark.parametrize("case", ["library_state", "only_in_backward", "periodic_averaging", "second_optimizer"])
+@pytest.mark.parametrize(
+    "case", ["library_state", "only_in_backward", "periodic_averaging", "second_optimizer", "open_file", "power_sgd"]
+)
 def test_loop_is_exact(case, tmp_path):
     job, control = recover(tmp_path, case)
     assert job.digests == control.digests and job.not_recoverable == ()

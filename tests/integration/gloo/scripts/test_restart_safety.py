@@ -34,9 +34,13 @@ for step in range(12):
     train_step(torch.full((4,), float(open(f"item-{step}").read())))
     os.remove(f"item-{step}")
 """,
-    "the while loop": """
-while model.bias.item() < 0.6:
-    train_step(torch.zeros(4))
+    "from a queue": """
+import queue
+items = queue.Queue()
+for step in range(12):
+    items.put(step)
+while not items.empty():
+    train_step(torch.full((4,), float(items.get())))
 """,
     "come from no DataLoader": """
 for rows in (torch.ones(4) for _ in range(12)):

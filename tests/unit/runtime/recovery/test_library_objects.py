@@ -50,7 +50,7 @@ class MetricsLogger(Thing):
 
 class Stream(Thing):
     def __init__(self):
-        super().__init__(numbers=itertools.count(), taken=[])
+        super().__init__(numbers=map(int, itertools.count()), taken=[])
 
     def advance(self):
         super().advance()
@@ -71,7 +71,7 @@ def track(value, **options):
 def export(tracker):
     tracker.find_changes(is_full=True)
     entries, failures = tracker.encode()
-    return copy.deepcopy(entries), failures + tracker.list_untracked()
+    return copy.deepcopy(entries), list(failures | tracker.list_untracked())
 
 
 def restart(create, advance=lambda value: value.advance()):
@@ -80,7 +80,7 @@ def restart(create, advance=lambda value: value.advance()):
     for _ in range(2):
         advance(old)
     entries, problems = export(tracker)
-    return (new := create()), problems + track(new).load(entries, {})
+    return (new := create()), [*problems, *track(new).load(entries, {})]
 
 
 def create_socket():
@@ -158,7 +158,7 @@ def test_state_dict_that_is_copied_can_be_loaded_twice(monkeypatch):
     old.advance()
     entries, _ = export(tracker)
     tracker = track(new := create())
-    assert [tracker.load(entries, {}) for _ in range(2)] == [[], []]
+    assert [tracker.load(entries, {}) for _ in range(2)] == [{}, {}]
     assert (new.count, new.scale.tolist()) == (1, [1.0, 1.0])
 
 
@@ -176,7 +176,7 @@ def test_global_numpy_generator_is_left_to_the_client():
     np.random.random()
     entries, _ = export(tracker)
     drawn = np.random.random()
-    assert tracker.load(entries, {}) == []
+    assert tracker.load(entries, {}) == {}
     assert np.random.random() != drawn
 
 

@@ -326,7 +326,7 @@ def open_once(c):
 @pytest.mark.parametrize(
     ("create", "advance"),
     [
-        (lambda _: itertools.count(), lambda c: next(c.value)),
+        (lambda _: map(int, itertools.count()), lambda c: next(c.value)),
         (lambda _: None, lambda c: assign(c, "value", StandardScaler(copy=[np.zeros(1), io.StringIO()])).with_mean),
         (lambda _: None, lambda c: assign(c, "value", lambda: 1)()),
         (lambda _: False, open_once),

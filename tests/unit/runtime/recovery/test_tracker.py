@@ -55,7 +55,7 @@ def test_change_reaches_another_process(change):
     other.load_state_dict(model.state_dict())
     CHANGES[change](model[1].eval().requires_grad_(change == "attribute"))
     tracker.begin_review(1)
-    assert other_tracker.load(tracker.encode()[0], {}) == []
+    assert other_tracker.load(tracker.encode()[0], {}) == {}
     assert describe(other[1]) == describe(model[1])
 
 
@@ -83,5 +83,5 @@ def test_reference_to_wrapper_is_restored_unless_it_was_prepared(is_prepared):
     if is_prepared:
         wrapper.max_length = 8
     tracker.begin_review(1)
-    assert other_tracker.load(tracker.encode()[0], {}) == []
+    assert other_tracker.load(tracker.encode()[0], {}) == {}
     assert other_loss.model is (None if is_prepared else other_wrapper)

@@ -44,6 +44,8 @@ def find_state_roots(package: ModuleType, trainer: Any, **objects: object) -> St
         "model.lr_schedulers()": [config.scheduler for config in trainer.lr_scheduler_configs],
     }.items():
         excluded |= {f"{name}[{index}]": value for index, value in enumerate(values)}
+    # That callback replaces the scheduler, and does so again in a new process.
+    has_swa = any(isinstance(each, package.callbacks.StochasticWeightAveraging) for each in trainer.callbacks)
     kinds = package.strategies
     is_deepspeed = isinstance(strategy, kinds.DeepSpeedStrategy)
     is_sharded = is_deepspeed or not isinstance(strategy, kinds.DDPStrategy | kinds.SingleDeviceStrategy)
@@ -51,6 +53,8 @@ def find_state_roots(package: ModuleType, trainer: Any, **objects: object) -> St
         models={_MODEL: model},
         objects=objects,
         get_optimizers=lambda: [] if is_deepspeed else trainer.optimizers,
+        get_schedulers=lambda: [] if has_swa else [config.scheduler for config in trainer.lr_scheduler_configs],
+        get_wrappers=lambda: [strategy.model],
         excluded=excluded,
         ignored=ignored,
         finds_optimizers=True,

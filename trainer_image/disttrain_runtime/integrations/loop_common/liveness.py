@@ -33,13 +33,25 @@ class _Exits:
 
 def find_live_variables(tree: ast.Module) -> dict[int, Names]:
     """Return for each line the variables that may be read from then on. A loop's header runs in each iteration."""
-    lines: dict[int, Names] = {}
+    return _analyze(tree).lines
+
+
+def find_overwritten_variables(tree: ast.Module) -> dict[int, Names]:
+    """Return for the header of each loop the live variables that only the code after the loop may read.
+
+    Each further iteration assigns to them first, as to the last batch that a script shows after an epoch.
+    """
+    return _analyze(tree).overwritten
+
+
+def _analyze(tree: ast.Module) -> _Analysis:
+    analysis = _Analysis()
     for scope in ast.walk(tree):  # An inner function comes later, and replaces the lines of its definition.
         if isinstance(scope, ast.Module | _Function):
             shared = (n.names for n in ast.walk(scope) if isinstance(n, ast.Global | ast.Nonlocal))
             kept = frozenset(name for names in shared for name in names)
-            _Analysis(lines).visit_block(scope.body, kept, _Exits(on_error=kept))
-    return lines
+            analysis.visit_block(scope.body, kept, _Exits(on_error=kept))
+    return analysis
 
 
 def _list_reads(*nodes: ast.AST | None) -> Names:
@@ -71,8 +83,9 @@ def _list_targets(*targets: ast.AST | None) -> Names:
 
 
 class _Analysis:
-    def __init__(self, lines: dict[int, Names]) -> None:
-        self._lines = lines
+    def __init__(self) -> None:
+        self.lines: dict[int, Names] = {}
+        self.overwritten: dict[int, Names] = {}
 
     def visit_block(self, block: Sequence[ast.stmt], after: Names, exits: _Exits) -> Names:
         """Return the variables that are live before a block, given the variables that are live after it."""
@@ -82,7 +95,7 @@ class _Analysis:
 
     def _mark(self, statement: ast.stmt, live: Names, body: Sequence[ast.stmt] = ()) -> Names:
         last = max(statement.lineno, body[0].lineno - 1) if body else statement.end_lineno or statement.lineno
-        self._lines.update(dict.fromkeys(range(statement.lineno, last + 1), live))
+        self.lines.update(dict.fromkeys(range(statement.lineno, last + 1), live))
         return live
 
     def _visit(self, node: ast.stmt, after: Names, exits: _Exits) -> Names:
@@ -124,6 +137,8 @@ class _Analysis:
         while True:
             body = self.visit_block(node.body, at_header, replace(exits, on_break=after, on_continue=at_header))
             if (new := at_header | (body - _list_targets(target))) == at_header:
+                unread = at_header - _list_reads(header, target) - (body - _list_targets(target))
+                self.overwritten.update(dict.fromkeys(range(node.lineno, node.body[0].lineno), unread))
                 return self._mark(node, at_header, node.body)
             at_header = new
 

@@ -193,6 +193,7 @@ class LoopObjects:
             models=self.models,
             objects=objects,
             get_optimizers=lambda: self.optimizers,
+            get_wrappers=lambda: self.ddp_wrappers,
             get_partitions=lambda model: zero.list_partitions() if (zero := self.find_zero(model)) else None,
             excluded={
                 # A model keeps its saved name, which may be the name of its wrapper now.

@@ -20,13 +20,22 @@ from types import FrameType, ModuleType, SimpleNamespace
 from typing import Any
 
 from disttrain_runtime.integrations.frames import read_frame, write_frame
-from disttrain_runtime.integrations.loop_common.liveness import Names, find_live_variables
+from disttrain_runtime.integrations.loop_common.liveness import Names, find_live_variables, find_overwritten_variables
+from disttrain_runtime.recovery.tracking import positions
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify, is_script_module
+
+POSITION = ":position"
+"""Follows the name of a variable with a file or a simple iterator, in the key of its position."""
 
 
 @functools.cache
 def _analyze_file(path: str) -> Mapping[int, Names]:
     return find_live_variables(ast.parse("".join(linecache.getlines(path))))
+
+
+@functools.cache
+def _find_overwritten(path: str) -> Mapping[int, Names]:
+    return find_overwritten_variables(ast.parse("".join(linecache.getlines(path))))
 
 
 def list_live_names(frame: FrameType) -> Names:
@@ -63,12 +72,17 @@ class FrameVariables:
         self.namespace = SimpleNamespace()
         self.iterators: dict[str, object] = {}
         self.functions: dict[str, str] = {}
+        self._lines: list[tuple[str, str, int]] = []
 
     def _list_values(self, frames: Sequence[FrameType]) -> Iterator[tuple[str, Any]]:
         for index, (prefix, frame) in enumerate(_name_frames(frames)):
             names = list_live_names(frame)
             for name, value in read_frame(frame, names).items():
-                if (kind := classify(value)) is Kind.ITERATOR:
+                kind = classify(value)
+                if _has_position(value, kind):  # A variable that the loop assigns to may hold another file by now.
+                    identity = positions.identify(value) if index or name in self._assigned else ""
+                    yield prefix + name + POSITION, (identity, positions.read_progress(value))
+                elif kind is Kind.ITERATOR:
                     self.iterators[prefix + name] = value
                 elif kind is Kind.FUNCTION:
                     self.functions[prefix + name] = str(getattr(value, "__qualname__", type(value).__name__))
@@ -81,6 +95,14 @@ class FrameVariables:
         """Put the variables that the frames may still read into `namespace`."""
         self.clear()
         vars(self.namespace).update(self._list_values(frames))
+        self._lines = [(prefix, frame.f_code.co_filename, frame.f_lineno) for prefix, frame in _name_frames(frames)]
+
+    def is_overwritten(self, key: str) -> bool:
+        """Return whether the next iteration after the last `read` assigns to a variable before it reads that."""
+        return any(
+            key.startswith(prefix) and key.removeprefix(prefix) in _find_overwritten(path).get(line, ())
+            for prefix, path, line in self._lines
+        )
 
     def find_other_functions(self, frames: Sequence[FrameType], recorded: Mapping[str, str]) -> list[str]:
         """Return the variables whose function differs from that in an earlier value of `functions`."""
@@ -96,7 +118,7 @@ class FrameVariables:
             for code in [frame.f_code]
             for name in (*code.co_names, *code.co_varnames, *code.co_cellvars, *code.co_freevars)
         }
-        return [key.removeprefix("__main__.") for key in vars(self.namespace) if key not in known]
+        return [key.removeprefix("__main__.") for key in self._read_loaded() if key not in known]
 
     def keep_settings(
         self, frames: Sequence[FrameType], assigned: Collection[str], wrappers: Collection[int], *, only_arguments: bool
@@ -116,9 +138,39 @@ class FrameVariables:
 
     def write(self, frames: Sequence[FrameType]) -> None:
         """Assign the values that have been loaded into `namespace` to the variables of these frames."""
-        items = vars(self.namespace).items()
+        items = self._read_loaded().items()
         for prefix, frame in _name_frames(frames):
             write_frame(frame, {key.removeprefix(prefix): value for key, value in items if key.startswith(prefix)})
+
+    def _read_loaded(self) -> dict[str, Any]:
+        return {key: value for key, value in vars(self.namespace).items() if not key.endswith(POSITION)}
+
+    def seek(self, frames: Sequence[FrameType]) -> list[str]:
+        """Move the files and simple iterators to their loaded positions, and return the ones that cannot get there."""
+        lost = []
+        for prefix, frame in _name_frames(frames):
+            for key, saved in vars(self.namespace).items():
+                if key.startswith(prefix) and key.endswith(POSITION):
+                    name = key.removeprefix(prefix).removesuffix(POSITION)
+                    is_moved = _move(read_frame(frame, [name]).get(name), *saved)
+                    lost += [] if is_moved or self.is_overwritten(prefix + name) else [name]
+        return lost
+
+
+def _has_position(value: Any, kind: Kind) -> bool:
+    if kind is Kind.ITERATOR:
+        return type(positions.read_progress(value)) is int
+    return kind is Kind.RESOURCE and positions.is_input_file(value)
+
+
+def _move(value: Any, identity: str, progress: object) -> bool:
+    if identity not in ("", positions.identify(value)):
+        return False
+    try:
+        positions.write_progress(value, progress)
+    except ValueError:
+        return False
+    return True
 
 
 def read_scalars(frame: FrameType) -> dict[str, Any]:

@@ -452,9 +452,7 @@ class LoopCall(LoopClient):
             return STREAM_OBSTACLE
         if any(each.has_loaders or streams.has_stream(each.iterator) for each in cursors):
             return ""
-        if step_loop.cursor is None:
-            return f"the while loop in line {step_loop.loop.line} has no DataLoader, so its data has no known position"
-        for each in [step_loop.cursor, *named]:
+        for each in filter(None, [step_loop.cursor, *named]):
             if not each.counts_upward and list_layers(each.iterator):
                 return f"the items of {each.name} come from no DataLoader, and may not be available a second time"
         return self._outside_input.describe()

@@ -299,10 +299,13 @@ class Resume:
         """Load and check all state where the loops are now. Collective."""
         session, state = self._session, self._state
         self._prepare_load()
+        state.variables.read(self._nest.list_frames())  # The load keeps the log files and the like in their values.
         session.restore()
         state.inference.restore(self.position.schedules)
         self._report_edit()
         self._write_variables()
+        if self.is_seeking and (names := state.variables.seek(self._nest.list_frames())):
+            session.checks.add_not_restored(f"the position of {summarize_names(names)}", Check.DATA_POSITION)
         state.variables.clear()
         if self._list_newer_values is not None and (names := self._list_newer_values()):
             session.checks.add_unchecked(f"the values that the script's own resume has set ({summarize_names(names)})")

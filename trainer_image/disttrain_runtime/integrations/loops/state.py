@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry
 from disttrain_runtime.integrations.loop_common.pipelines import ShapeInference
@@ -66,9 +67,10 @@ class LoopState:
         with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
             self._initial_values = initial_values.record_values(loop.frame, self.objects)
         sources, namespace = self.sources, self.variables.namespace
-        self._session.track_state(
-            self.objects.build_roots(loop.frame, namespace, self._is_positioned, lambda: sources.live, loop.assigned)
+        roots = self.objects.build_roots(
+            loop.frame, namespace, self._is_positioned, lambda: sources.live, loop.assigned
         )
+        self._session.track_state(replace(roots, is_overwritten=self.variables.is_overwritten))
 
     def add_header_values(self, *values: object) -> None:
         """Record the iterable and the iterator of the outermost loop, whose position is known even after its end."""
@@ -84,7 +86,7 @@ class LoopState:
         self.variables.read(frames)
         self.sources.locate(frames, self._nest.list_loop_cursors())
         for name, iterator in self.variables.iterators.items():
-            if not self._is_positioned(iterator):
+            if not self._is_positioned(iterator) and not self.variables.is_overwritten(name):
                 self.report_loss(
                     f"the position of the iterator {name}",
                     "Advance it with next() in the loop's own file",
@@ -116,9 +118,8 @@ class LoopState:
 
     def read_layouts(self) -> None:
         """Record the gradient buckets of DDP, unless they are known. Collective."""
-        if self._layouts is None:  # With two ranks, a sum does not depend on the order.
-            wrappers = self.objects.ddp_wrappers if self._session.group.world_size > 2 else ()
-            self._layouts = list(map(ddp_compat.read_bucket_layout, wrappers))
+        if self._layouts is None:
+            self._layouts = ddp_compat.read_needed_layouts(self.objects.ddp_wrappers, self._session.group.world_size)
 
     def impose_layouts(self, layouts: Sequence[ddp_compat.BucketLayout | None]) -> None:
         """Give DDP the gradient buckets of an earlier process."""

@@ -334,9 +334,8 @@ class ProtectCall(LoopClient):
         return current.is_over or not self._needs_request
 
     def _read_layouts(self) -> None:
-        if self._layouts is None:  # With two ranks, a sum does not depend on the order.
-            wrappers = self._objects.ddp_wrappers if self._session.group.world_size > 2 else ()
-            self._layouts = list(map(ddp_compat.read_bucket_layout, wrappers))
+        if self._layouts is None:
+            self._layouts = ddp_compat.read_needed_layouts(self._objects.ddp_wrappers, self._session.group.world_size)
 
     def _run_sync_point(self, *, is_at_request: bool, postpones: bool = False) -> None:
         self._synced_step, self._is_at_request = self.step, is_at_request

@@ -67,6 +67,7 @@ def find_state_roots(trainer: Any, *, is_sharded: bool) -> StateRoots:
         models={"model": trainer.model},
         objects=objects,
         get_optimizers=lambda: [] if trainer.is_deepspeed_enabled else [trainer.optimizer],
+        get_schedulers=lambda: [trainer.lr_scheduler],
         excluded=excluded,
         ignored={"trainer": _BASE_ATTRIBUTES | _SERVER_ATTRIBUTES | methods},
         is_sharded=is_sharded,

@@ -8,12 +8,17 @@ the weights, a teacher, a queue of negatives, a counter. Read the modules in thi
 - `carried`: `CarriedState`, which exports and loads the tracked state.
 - `tracker`: finds the entries that change.
 - `watchers`: notice changes without copying unchanged values.
+- `items`: does the same inside containers with very many items. `mapped` finds the data that is not read.
+- `positions`: the position of a file or of a simple iterator.
+- `outputs`: log files and the like inside an entry. `script_code` tells what depends on them.
 - `encoding`: an entry as JSON and tensors, without pickle.
 - `storage`: lets tensors that shared memory share it again.
 - `library_generators`: random number generators in the global variables of imported modules.
 - `graph`: walks the objects, and names each by a path that is the same in every process.
-- `kinds`: which objects hold training state, and how their contents are read and written.
+- `kinds`: which objects hold training state.
+- `contents`: reads and writes an object of any kind.
 - `classes`: the facts that a library's class reveals about its instances, such as that they are clients.
 - `other_optimizers`: optimizers that step although no root leads to them.
+- `hooks` and `schedules`: the parts of a set-up that training has replaced, which no load restores.
 - `adapters`: state that is reached through methods instead of attributes, including `register_state`.
 """

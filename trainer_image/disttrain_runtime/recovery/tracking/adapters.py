@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import compress, count
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
@@ -162,21 +163,26 @@ class ModuleExtraState(Adapter):
 
 
 class Modes(Adapter):
-    """Whether each module is in training mode, and which parameters training has frozen or unfrozen."""
+    """Whether each module is in training mode, which parameters training has frozen or unfrozen, and their new strides."""
 
     def __init__(self, modules: Sequence[nn.Module], parameters: Sequence[Tensor]) -> None:
         self._modules = modules
         self._parameters = parameters
         self._initial = list(map(_get_requires_grad, parameters))
+        self._dense = [p for p in parameters if type(p) is nn.Parameter and p.layout is torch.strided]
+        self._strides = list(map(Tensor.stride, self._dense))
 
     @override
     def read(self) -> Any:
+        strides = list(map(Tensor.stride, self._dense))
+        moved = compress(count(), map(operator.ne, strides, self._strides))
         flags = list(map(_get_requires_grad, self._parameters))
         changed = list(compress(count(), map(operator.ne, flags, self._initial)))
         return {
             "training": "".join(["1" if mode else "0" for mode in map(_get_mode, self._modules)]),
             "frozen": [index for index in changed if not flags[index]],
             "unfrozen": [index for index in changed if flags[index]],
+            "strides": [[index, list(self._dense[index].shape), list(strides[index])] for index in moved],
         }
 
     @override
@@ -187,6 +193,10 @@ class Modes(Adapter):
         for index, (parameter, initial) in enumerate(zip(self._parameters, self._initial, strict=True)):
             if parameter.requires_grad != flags.get(index, initial):
                 parameter.requires_grad_(flags.get(index, initial))
+        for index, shape, stride in state.get("strides", ()):  # The layout decides how a product is rounded.
+            weight = self._dense[index]
+            if list(weight.shape) == shape and list(weight.stride()) != stride and 0 not in stride:
+                weight.data = weight.new_empty_strided(shape, stride).copy_(weight.data)
 
 
 class ExternalParameters(Adapter):

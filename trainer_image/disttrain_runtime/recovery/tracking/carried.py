@@ -17,17 +17,19 @@ import xxhash
 from torch import Tensor
 
 from disttrain_runtime.errors import PeerGoneError, RecoveryError
-from disttrain_runtime.rank.checks import Check, RecoveryChecks
+from disttrain_runtime.rank.checks import Check, Deviation, RecoveryChecks
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts
 from disttrain_runtime.recovery.tracking.encoding import Encoded
 from disttrain_runtime.recovery.tracking.library_generators import LibraryGenerators
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
+from disttrain_runtime.recovery.tracking.outputs import OUTPUT_NAME
 from disttrain_runtime.recovery.tracking.storage import SharedStorage
-from disttrain_runtime.recovery.tracking.tracker import StateRoots, StateTracker
+from disttrain_runtime.recovery.tracking.tracker import LARGE_BYTES, POSITION, Losses, StateRoots, StateTracker
 from disttrain_runtime.serialization.digests import compute_checksums, digest_tensor, summarize_names
 from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.serialization.parts import flatten_to_bytes
 from disttrain_runtime.system.buffers import view_bytes
+from disttrain_runtime.torch_compat.ddp import list_hook_states
 from disttrain_runtime.torch_compat.model_plan import list_model_members
 from disttrain_runtime.torch_compat.modules import get_buffer_table
 
@@ -49,6 +51,8 @@ class Export:
         checksums: The checksums of the constants, which are the tensors that training has not changed.
         constants: The values of the smaller constants.
         not_restored: Descriptions of the state that no checkpoint can hold.
+        kinds: The `Deviation` of each of them, by its value. It is None in a record of 0.6.0 or earlier.
+        unchecked: Descriptions of the state that may have changed unnoticed.
         clock: See `StateTracker.clock`.
         storages: The result of `SharedStorage.describe`, as JSON.
         generators: The result of `LibraryGenerators.read` by the rank, as JSON. A rank that a resize adds keeps its own
@@ -59,10 +63,23 @@ class Export:
     checksums: dict[str, str] = field(default_factory=dict)
     constants: dict[str, Encoded] = field(default_factory=dict)
     not_restored: list[str] = field(default_factory=list)
+    kinds: dict[str, str] | None = None
     unchecked: list[str] = field(default_factory=list)
     clock: str = ""
     storages: str = "[]"
     generators: str = "{}"
+
+    @property
+    def losses(self) -> Losses:
+        """The descriptions in `not_restored` with their kinds."""
+        if self.kinds is None:
+            return {description: infer_kind(description) for description in self.not_restored}
+        return {description: Deviation(self.kinds[description]) for description in self.not_restored}
+
+    def add_losses(self, losses: Losses) -> Export:
+        """Return a copy with further losses."""
+        merged = self.losses | losses
+        return replace(self, not_restored=list(merged), kinds={text: kind.value for text, kind in merged.items()})
 
     @property
     def values(self) -> dict[str, Encoded]:
@@ -90,6 +107,15 @@ class Export:
                 key: Encoded(item[0], item[1:]) if item else shared[key] for key, item in state[name].items()
             }
         return cls(**values)
+
+
+def infer_kind(description: str) -> Deviation:
+    """Return the kind of a loss of which only the description is known, as in a record without `kinds`."""
+    if description.startswith("the generator "):
+        return Deviation.RANDOM
+    if (match := re.search(r"\(a (\w+) cannot be copied\)$", description)) and OUTPUT_NAME.search(match[1]):
+        return Deviation.REPORTING
+    return Deviation.INCOMPLETE
 
 
 def checksum_entries(entries: Mapping[str, Encoded]) -> dict[str, str]:
@@ -129,7 +155,11 @@ class CarriedState:
         self._device = device
         self.tracker: StateTracker | None = None
         self._problem = "it is not tracked"
-        self._inherited: list[str] = []
+        self._has_failed = False
+        self._exported: Losses = {}
+        """The losses that only the last `export` has found, because a review leaves out parts of large objects."""
+        self._reviewed: Losses = {}
+        self._inherited: Losses = {}
         """The state that earlier restores have left out.
 
         It stays wrong, also if another failure prevents the report.
@@ -142,7 +172,7 @@ class CarriedState:
         except (RecoveryError, PeerGoneError):
             raise
         except Exception as error:
-            self.tracker = None
+            self.tracker, self._has_failed = None, True
             self._problem = f"tracking it failed with {type(error).__name__}: {str(error)[:200]}"
             logger.warning("state outside the model and the optimizer is no longer tracked", exc_info=error)
 
@@ -158,20 +188,22 @@ class CarriedState:
         tensors = self._optimizers.list_created_tensors() if self._optimizers else {}
         return {f"{name}#created": tensor for name, tensor in tensors.items()}
 
-    def _find_stray_views(self, tracker: StateTracker, entries: Mapping[str, Encoded]) -> list[str]:
+    def _find_stray_views(self, tracker: StateTracker, entries: Mapping[str, Encoded]) -> Losses:
         owned = _list_sources(entry for key, entry in entries.items() if tracker.is_loaded_by_owner(key))
         labels = self._storage.find_stray_views(
             _list_sources(entries.values()), lambda: owned | self._list_optimizer_tensors()
         )
-        return [f"{name} (it is a view of a tensor that cannot be found)" for name in _name_tensors(tracker, labels)]
+        names = _name_tensors(tracker, labels)
+        return {f"{name} (it is a view of a tensor that cannot be found)": Deviation.INCOMPLETE for name in names}
 
     def export(self) -> Export:
         """Return this rank's present state. Tensors are not copied."""
         if (tracker := self.tracker) is not None:
             with self._guard():
-                tracker.find_changes(is_full=True)
+                tracker.find_changes(is_full=True, is_deep=True)
                 entries, failures = tracker.encode()
-                failures += tracker.list_untracked() + self._find_stray_views(tracker, entries)
+                failures |= tracker.list_untracked() | self._find_stray_views(tracker, entries)
+                self._exported = {text: kind for text, kind in failures.items() if text not in self._reviewed}
                 sources = _list_sources(entries.values())
                 checksums = self._list_constants()
                 constants, _ = tracker.encode(keys=self._select_constants(tracker, checksums))
@@ -183,13 +215,17 @@ class CarriedState:
                     clock=tracker.clock,
                     storages=json.dumps(self._storage.describe(sources | self._list_optimizer_tensors(), sources)),
                     generators=json.dumps({os.environ.get("RANK", "0"): self._generators.read()}),
-                    not_restored=list(dict.fromkeys([*self._inherited, *failures])),
-                    unchecked=[f"the attributes of {model}"] if tracker.roots.is_opaque else [],
-                )
-        return Export(unchecked=[f"{Check.OTHER_STATE.value} ({self._problem})"])
+                    unchecked=[f"the attributes of {model}"] * tracker.roots.is_opaque + tracker.list_unchecked(),
+                ).add_losses(self._inherited | failures)
+        if self._has_failed:
+            return Export().add_losses(self._inherited | {self._describe_failure(): Deviation.INCOMPLETE})
+        return Export(unchecked=[self._describe_failure()])
 
-    def find_problems(self, step: int) -> list[str]:
-        """Describe the state that an `export` would leave out now.
+    def _describe_failure(self) -> str:
+        return f"{Check.OTHER_STATE.value} ({self._problem})"
+
+    def find_problems(self, step: int) -> Losses:
+        """Describe the state that an `export` would leave out now, or that an earlier restore has left incomplete.
 
         The smaller entries are also decoded, as a load would.
         """
@@ -197,9 +233,12 @@ class CarriedState:
             with self._guard():
                 tracker.begin_review(step)
                 entries, failures = tracker.encode(abridge=True)
-                failures += self._find_stray_views(tracker, entries)
-                return [*failures, *tracker.find_undecodable(entries), *tracker.list_untracked()]
-        return [f"{Check.OTHER_STATE.value} ({self._problem})"]
+                failures |= self._find_stray_views(tracker, entries)
+                failures |= tracker.find_undecodable(entries)
+                self._reviewed = failures | tracker.list_untracked()
+                inherited = {text: kind for text, kind in self._inherited.items() if kind is Deviation.INCOMPLETE}
+                return inherited | self._exported | self._reviewed
+        return {self._describe_failure(): Deviation.INCOMPLETE}
 
     def _list_constants(self) -> dict[str, str]:
         if (tracker := self.tracker) is None:
@@ -219,21 +258,31 @@ class CarriedState:
             if (room := room - size) >= 0:
                 yield path
 
-    def load(self, export: Export, checks: RecoveryChecks) -> None:
-        """Put the state of another process in place, compare the live objects with it, and record the outcome."""
-        problems = list(export.not_restored)
+    def load(self, export: Export, checks: RecoveryChecks, misfit: Deviation = Deviation.INCOMPLETE) -> None:
+        """Put the state of another process in place, compare the live objects with it, and record the outcome.
+
+        `misfit` is the kind of a saved value for which this process has no place, as after an edit of the script.
+        """
+        problems = export.losses
         if (tracker := self.tracker) is not None:
             with self._guard():
-                if names := self._load_and_compare(tracker, export):
-                    problems.append(summarize_names(names))
+                if export.kinds is None and list_hook_states(tracker.roots.list_communication_hooks()):
+                    problems["the state of DDP's communication hook"] = Deviation.INCOMPLETE
+                lost = self._load_and_compare(tracker, export)
+                for kind in dict.fromkeys(lost.values()):
+                    names = [name for name in lost if lost[name] is kind]
+                    problems[summarize_names(names)] = misfit if kind is Deviation.INCOMPLETE else kind
                 if names := self._generators.write(json.loads(export.generators).get(os.environ.get("RANK", "0"), [])):
-                    problems.append(f"the generator {summarize_names(names)}, whose owner training has created")
+                    lost_generators = f"the generator {summarize_names(names)}, whose owner training has created"
+                    problems[lost_generators] = Deviation.RANDOM
                 if names := tracker.convert_clocks(export.entries, export.clock):
                     checks.add_unchecked(
                         f"{summarize_names(names)}, which may have been read from another node's clock"
                     )
+        if self._has_failed:
+            problems[self._describe_failure()] = Deviation.INCOMPLETE
         self._inherited = problems
-        self.report(replace(export, not_restored=problems), checks)
+        self.report(export.add_losses(problems), checks)
 
     def pack_counters(self) -> bytes:
         """Return the tiny entries as they are now, for `preview`. This may wait for the device."""
@@ -249,22 +298,26 @@ class CarriedState:
         if (tracker := self.tracker) is not None and counters != b"":
             with self._guard():
                 keys, values = _decode_counters(counters) if counters else (set(export.entries), {})
-                tracker.load({key: entry for key, entry in export.entries.items() if key in keys} | values, {})
+                entries = {key: entry for key, entry in export.entries.items() if key in keys} | values
+                # The way to the position may read a file or an iterator again.
+                tracker.load({key: entry for key, entry in entries.items() if not key.endswith(POSITION)}, {})
                 tracker.convert_clocks(keys, export.clock)
 
     def report(self, export: Export, checks: RecoveryChecks) -> None:
         """Record the missing parts of a restored state."""
         unchecked = export.unchecked if self.tracker is not None else self.export().unchecked
-        for problem in export.not_restored:
-            checks.add_not_restored(problem)
+        for problem, kind in export.losses.items():
+            checks.add_not_restored(problem, kind=kind)
         for description in unchecked:
             checks.add_unchecked(description)
         if not export.not_restored and not unchecked:
             checks.add_passed(Check.OTHER_STATE)
 
-    def _load_and_compare(self, tracker: StateTracker, export: Export) -> list[str]:
+    def _load_and_compare(self, tracker: StateTracker, export: Export) -> Losses:
         def list_other_constants() -> list[str]:
             own = self._list_constants()
+            if export.kinds is None:  # Such a record has the checksum of a few elements of a large tensor.
+                own = {path: checksum for path, checksum in own.items() if tracker.count_bytes(path) <= LARGE_BYTES}
             return [path for path, checksum in export.checksums.items() if own.get(path, checksum) != checksum]
 
         def list_created(decoded: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -279,14 +332,15 @@ class CarriedState:
 
         separate: list[str] = []
         constants = {path: export.constants[path] for path in list_other_constants() if path in export.constants}
-        names = tracker.load(export.entries, constants, share_storage)
+        failures = tracker.load(export.entries, constants, share_storage)
         live, _ = tracker.encode(keys=export.entries.keys() & tracker.keys)
         differing = [
             key
             for key, entry in live.items()
             if tracker.is_comparable(key) and not _has_same_tensors(entry, export.entries[key])
         ]
-        return [*names, *map(tracker.describe, [*differing, *list_other_constants()]), *separate]
+        names = [*map(tracker.describe, [*differing, *list_other_constants()]), *separate]
+        return dict.fromkeys(names, Deviation.INCOMPLETE) | failures
 
 
 def _list_initial_tensors(tracker: StateTracker, optimizers: OptimizerState | None) -> dict[str, Tensor]:

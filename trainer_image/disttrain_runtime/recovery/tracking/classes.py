@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import re
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 from torch.optim import Optimizer
@@ -86,6 +86,18 @@ def read_attributes(value: object) -> dict[str, Any]:
     cls: type = type(value)
     slots = {name: getattr(value, name) for name in list_slots(cls) if hasattr(value, name)}
     return {**(vars(value) if cls.__dictoffset__ else {}), **slots}
+
+
+def write_attributes(value: object, attributes: Mapping[str, Any]) -> None:
+    """Load the result of `read_attributes`, without running the object's own code."""
+    slots = list_slots(type(value))
+    if hasattr(value, "__dict__"):
+        table = vars(value)  # It is never empty in between, because a thread may be using the object.
+        table.update({name: item for name, item in attributes.items() if name not in slots})
+        for name in table.keys() - attributes.keys():
+            del table[name]
+    for name in attributes.keys() & slots:
+        object.__setattr__(value, name, attributes[name])
 
 
 def list_caches(value: object) -> set[str]:

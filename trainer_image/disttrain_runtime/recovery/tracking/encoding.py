@@ -10,13 +10,17 @@ from __future__ import annotations
 import datetime
 import enum
 import json
+import logging
 import marshal
 import sys
+import threading
 from bisect import bisect_left
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Hashable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from decimal import Decimal
+from fractions import Fraction
 from functools import cache, cached_property
 from itertools import islice
 from pathlib import Path, PurePath
@@ -35,8 +39,8 @@ from disttrain_runtime.recovery.tracking.classes import (
     has_native_state,
     is_buffer,
     is_service,
-    list_slots,
     read_attributes,
+    write_attributes,
 )
 from disttrain_runtime.recovery.tracking.graph import MISSING, ObjectGraph, is_inside, is_script_function
 from disttrain_runtime.recovery.tracking.kinds import (
@@ -51,6 +55,8 @@ from disttrain_runtime.recovery.tracking.kinds import (
     read_generator,
     replace_items,
 )
+from disttrain_runtime.recovery.tracking.outputs import Placeholder
+from disttrain_runtime.recovery.tracking.positions import identify, is_input_file, read_progress
 from disttrain_runtime.recovery.tracking.storage import Anchors, find_dtype, list_live_parts, make_view
 from disttrain_runtime.recovery.tracking.watchers import list_parts
 from disttrain_runtime.serialization.parts import flatten_to_bytes, list_dense_parts
@@ -71,7 +77,17 @@ _ABRIDGED_ITEMS = 32
 MIN_ADDRESS = 1 << 40
 """A smaller number may be a counter or a 32-bit seed."""
 _COPIED_KINDS = (Kind.CONTAINER, Kind.GENERATOR, Kind.OBJECT, Kind.FOREIGN)
+_OMITTED_KINDS = (Kind.RESOURCE, Kind.OBJECT)
+_TEXT_TAGS = {torch.dtype: "dtype", PurePath: "file", complex: "complex", Decimal: "Decimal", Fraction: "Fraction"}
 _PLACEMENTS = ("Shard", "Replicate", "Partial")
+_CREATED: dict[str, Callable[[], Any]] = {
+    "lock": threading.Lock,
+    "reentrant lock": threading.RLock,
+    "stdout": lambda: sys.stdout,
+    "stderr": lambda: sys.stderr,
+}
+"""The resources that any process can create, by their names in an encoding."""
+_LOCK_NAMES = {type(_CREATED[name]()): name for name in ("lock", "reentrant lock")}
 
 
 class EncodingError(Exception):
@@ -80,6 +96,7 @@ class EncodingError(Exception):
     def __init__(self, value: object) -> None:
         super().__init__(type(value).__name__)
         kind = classify(value)
+        self.cls = type(value)
         self.is_resource = kind is Kind.RESOURCE or (kind is Kind.FUNCTION and not is_script_function(value))
 
 
@@ -93,6 +110,8 @@ class Encoded:
     """Whether parts are left out, so that the value can be compared but not decoded."""
     sources: dict[str, Tensor] = field(default_factory=dict)
     """The live tensors that decoding would create, by their labels. They are not saved."""
+    has_outputs: bool = False
+    """Whether decoding would create a `Placeholder`. This is not saved."""
 
     @property
     def nbytes(self) -> int:
@@ -108,6 +127,9 @@ class Encoder:
         get_anchors: Returns the tensors of the graph whose views are encoded as references.
         abridge: Whether to shorten long containers.
         live: Newer objects that the other process has too, by name. Their contents are encoded if they have any.
+
+    Attributes:
+        is_omitted: Returns whether an object is encoded as a `Placeholder` instead of being refused.
     """
 
     def __init__(
@@ -124,6 +146,7 @@ class Encoder:
         self._read = read
         self._get_anchors = get_anchors
         self._abridge = abridge
+        self.is_omitted: Callable[[Any], bool] | None = None
         self._labels: dict[int, tuple[str, object]] = {}
         """The label of each new object. The reference keeps its ID from being used again."""
 
@@ -175,8 +198,20 @@ class Encoder:
         name = self._live.get(id(value))
         if name is not None and kind not in _COPIED_KINDS:
             return ["live", name]
+        if kind in _OMITTED_KINDS and self.is_omitted is not None and self.is_omitted(value):
+            return self._encode_output(value)
         self._labels[id(value)] = (f"{self._name}#{len(self._labels) - self._first_label}", value)
         return [*(["new"] if name is None else ["into", name]), *self._encode_new(value, kind)]
+
+    def _encode_output(self, value: Any) -> list[Any]:
+        if type(value) in _LOCK_NAMES:
+            return ["resource", _LOCK_NAMES[type(value)]]
+        if value is sys.stdout or value is sys.stderr:
+            return ["resource", "stdout" if value is sys.stdout else "stderr"]
+        if isinstance(value, logging.Logger):
+            return ["logger", value.name]
+        self._result.has_outputs = True
+        return ["output", identify(value), read_progress(value) if is_input_file(value) else None]
 
     def _encode_new(self, value: Any, kind: Kind) -> list[Any]:
         if kind is Kind.TENSOR:
@@ -468,8 +503,8 @@ def _encode_value(value: Any) -> list[Any]:
         return ["class", _name_class(value)]
     if get_package(type(value)) == "numpy":
         return _encode_numpy_value(value)
-    if isinstance(value, datetime.datetime):
-        return ["time", value.isoformat()]
+    if isinstance(value, datetime.date):
+        return ["time" if isinstance(value, datetime.datetime) else "date", value.isoformat()]
     if isinstance(value, datetime.timedelta):
         return ["duration", value.days, value.seconds, value.microseconds]
     if isinstance(value, range):
@@ -478,8 +513,8 @@ def _encode_value(value: Any) -> list[Any]:
         return ["device", value.type]
     if isinstance(value, bytes):
         return ["bytes", value.hex()]
-    if isinstance(value, torch.dtype | PurePath):
-        return ["dtype" if isinstance(value, torch.dtype) else "file", str(value)]
+    if tag := next((tag for cls, tag in _TEXT_TAGS.items() if isinstance(value, cls)), ""):
+        return [tag, str(value)]
     raise EncodingError(value)
 
 
@@ -499,6 +534,9 @@ class Decoder:
     """Decodes the values of one `Encoder`, in the same order. Tensors from a GPU are put on `device`.
 
     The `live` objects get their contents in place, unless `is_trial` is set.
+
+    Attributes:
+        has_outputs: Whether the last value has a `Placeholder`.
     """
 
     def __init__(
@@ -532,6 +570,11 @@ class Decoder:
             "native": self._decode_native,
             "range": range,
             "time": datetime.datetime.fromisoformat,
+            "date": datetime.date.fromisoformat,
+            **{cls.__name__: cls for cls in (complex, Decimal, Fraction)},
+            "resource": lambda name: _CREATED[name](),
+            "logger": logging.getLogger,
+            "output": self._decode_output,
             "duration": datetime.timedelta,
             "device": lambda name: device if name == device.type != "cpu" else torch.device(name),
             "bytes": bytes.fromhex,
@@ -556,6 +599,7 @@ class Decoder:
         self._name = name
         self._tensors = encoded.tensors
         self._num_labels = 0
+        self.has_outputs = False
         self._decoders = self._build_decoders()
         try:
             return self._decode(json.loads(encoded.text))
@@ -568,6 +612,10 @@ class Decoder:
 
     def _decode(self, node: Any) -> Any:
         return self._decoders[node[0]](*node[1:]) if isinstance(node, list) else node
+
+    def _decode_output(self, name: str, progress: int | str | None) -> Placeholder:
+        self.has_outputs = True
+        return Placeholder(name, progress)
 
     def _decode_items(self, items: Any) -> Any:
         if isinstance(items, dict):
@@ -744,15 +792,3 @@ class ExactDecoder(Decoder):
         if describe_shard(like) != shard:
             raise LookupError(shard)
         return wrap_shard(local, like)
-
-
-def write_attributes(value: object, attributes: Mapping[str, Any]) -> None:
-    """Load the result of `read_attributes`, without running the object's own code."""
-    slots = list_slots(type(value))
-    if hasattr(value, "__dict__"):
-        table = vars(value)  # It is never empty in between, because a thread may be using the object.
-        table.update({name: item for name, item in attributes.items() if name not in slots})
-        for name in table.keys() - attributes.keys():
-            del table[name]
-    for name in attributes.keys() & slots:
-        object.__setattr__(value, name, attributes[name])

@@ -47,7 +47,7 @@ _MODULE_INTERNALS = frozenset({*BASE_ATTRIBUTES, "forward", "_original_forward",
 _MAX_ITEMS = 256
 _MAX_TENSOR_ITEMS = 16_384
 _MAX_TOTAL_ITEMS = 50_000
-"""A container beyond these limits holds data. It is not entered, so that the work per step does not grow with it."""
+"""A container beyond these limits holds data. Its items get no paths, and `NestedItems` watches them instead."""
 _MAX_FOREIGN_OBJECTS = 4096
 _MIN_ADDRESS = 1 << 32
 
@@ -108,6 +108,7 @@ class ObjectGraph:
         scopes: The variables of the objects that were entered.
         by_kind: The objects of each kind by their path, without the excluded ones.
         data: The paths of the containers that are too large to be entered.
+        unentered: The objects of libraries that have a path, but are too many to be entered.
         library_paths: The paths of the objects that are attributes of a library's object.
     """
 
@@ -118,6 +119,7 @@ class ObjectGraph:
         self.scopes: dict[str, Scope] = {}
         self.by_kind: dict[Kind, dict[str, Any]] = {kind: {} for kind in Kind}
         self.data: set[str] = set()
+        self.unentered: list[Any] = []
         self.library_paths: set[str] = set()
         self._ignored = ignored
         self._visited: set[object] = set()
@@ -139,6 +141,7 @@ class ObjectGraph:
             foreign += self._walk(first)
         while foreign and len(self.by_kind[Kind.FOREIGN]) < _MAX_FOREIGN_OBJECTS:
             foreign += self._walk(foreign.popleft())
+        self.unentered += [value for _, value, _ in foreign]
 
     def _walk(self, first: tuple[str, Any, Kind]) -> list[tuple[str, Any, Kind]]:
         """Enter the objects that are reachable from an object, and return the library objects at which this stops."""

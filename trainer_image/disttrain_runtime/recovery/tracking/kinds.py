@@ -21,6 +21,8 @@ from collections import UserDict, deque
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import is_dataclass
+from decimal import Decimal
+from fractions import Fraction
 from itertools import islice
 from pathlib import Path, PurePath
 from typing import Any
@@ -196,7 +198,7 @@ def _classify_by_base(cls: type) -> Kind | None:
     rules: list[tuple[Any, Kind]] = [
         ((int, float, str, bytes, type(None), range, type, enum.Enum, PurePath, torch.dtype, torch.device), Kind.VALUE),
         ((DistributedDataParallel, DataLoader, Dataset, Sampler, io.IOBase, random.SystemRandom), Kind.RESOURCE),
-        ((datetime.datetime, datetime.timedelta), Kind.VALUE),
+        ((datetime.date, datetime.timedelta, complex, Decimal, Fraction), Kind.VALUE),
         (types.ModuleType, Kind.RESOURCE),
         (Tensor, Kind.TENSOR),
         ((tuple, frozenset), Kind.TUPLE),
@@ -222,6 +224,8 @@ def _classify_by_origin(cls: type) -> Kind:
     packages = set(map(get_package, cls.__mro__))
     if is_script or packages & _trainer_packages:
         return Kind.RESOURCE if packages & {"threading", "logging", "multiprocessing"} else Kind.OBJECT
+    if cls.__module__.startswith("torch.distributed.algorithms.") and cls.__name__.endswith(("State", "Averager")):
+        return Kind.OBJECT  # The state of a communication hook, or the step of local SGD.
     if package in FRAMEWORKS:
         is_state = cls.__name__.endswith("Config") or (package == "torch" and hasattr(cls, "state_dict"))
         return Kind.OBJECT if is_state else Kind.RESOURCE

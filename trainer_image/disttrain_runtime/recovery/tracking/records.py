@@ -31,9 +31,9 @@ from disttrain_runtime.rank.checks import Check, Deviation, RecoveryChecks
 from disttrain_runtime.recovery.buffers import describe_buffers, describe_lost_buffers
 from disttrain_runtime.recovery.rank_state import from_bytes
 from disttrain_runtime.recovery.snapshots.state_file import StateFile, build_state_file
-from disttrain_runtime.recovery.tracking.carried import CarriedState, Export, checksum_entries
+from disttrain_runtime.recovery.tracking.carried import CarriedState, Export, checksum_entries, infer_kind
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
-from disttrain_runtime.recovery.tracking.tracker import LOST_HOOKS, LOST_PARAMETERS, StateRoots
+from disttrain_runtime.recovery.tracking.tracker import LOST_SET_UP, StateRoots
 from disttrain_runtime.serialization.digests import (
     DEVICE_DIGEST_VERSION,
     digest_state,
@@ -50,7 +50,7 @@ from disttrain_runtime.torch_compat.pytree import tree_leaves
 MIN_FROZEN_BYTES = 16 * 1024 * 1024
 """Fewer frozen weights are copied, because that is cheap and a set-up without a seed would build others."""
 RECORD_VERSION = 1
-"""The version of `StateRecord`. Increase it with any change to its fields, to `Export` or to the saved optimizers."""
+"""The version of `StateRecord`. Increase it with a change to its required fields, `Export` or the optimizers."""
 LOCAL_STEPS_STATE = "the state of local steps"
 """The name under which the state of modelAveraging or diLoCo is tracked in a script."""
 RECORD_FILE = RECORD_PREFIX + "rank_{}"
@@ -102,7 +102,7 @@ class StateRecord:
     @property
     def incomplete(self) -> list[str]:
         """The descriptions of the lost state without which training would compute something else."""
-        return list(self.export.not_restored)
+        return [text for text, kind in self.export.losses.items() if kind is Deviation.INCOMPLETE]
 
     def state_dict(self, shared: Collection[str] = ()) -> dict[str, Any]:
         """Return the record as nested strings and tensors."""
@@ -210,6 +210,8 @@ class CheckedState:
         self._first_test_step = self._next_test_step = 0
         self._omits_frozen = omits_frozen
         self._frozen: dict[str, str] = {}
+        self._misfit = Deviation.INCOMPLETE
+        """The kind of a saved value that the last load could not put in place. The user may have edited the script."""
         self._unchanged: list[str] = []
         self._weights: dict[str, Tensor] = {}
 
@@ -261,18 +263,14 @@ class CheckedState:
             self._next_test_step = 2 * step - self._first_test_step + 1
         in_optimizers = self.optimizers.find_problems(is_full=is_full) if self.is_testable else []
         for_additions = "Add them before training starts, and let them take effect from the step that you choose"
-        problems = [(lost, for_optimizer, Deviation.INCOMPLETE) for lost in in_optimizers]
+        problems = [(lost, for_optimizer, infer_kind(lost)) for lost in in_optimizers]
         if self.is_sharded and not self._adds_optimizers:  # The framework's own loader reads such a checkpoint.
             buffers = describe_buffers(self._roots.models).items()
             if names := [name for name, (old, new) in buffers if old.partition("[")[1:] != new.partition("[")[1:]]:
                 problems.append((*describe_lost_buffers(names), Deviation.INCOMPLETE))
         return problems + [
-            (
-                lost,
-                for_additions if lost.startswith((LOST_HOOKS, LOST_PARAMETERS)) else for_others,
-                Deviation.INCOMPLETE,
-            )
-            for lost in self.carried.find_problems(step)
+            (lost, for_additions if lost.startswith(LOST_SET_UP) else for_others, kind)
+            for lost, kind in self.carried.find_problems(step).items()
         ]
 
     def _take_record(self, *, with_client: bool = True) -> StateRecord:
@@ -283,7 +281,7 @@ class CheckedState:
         """Return the record without the fields that need a pass over the weights, and a function that starts it."""
         export = self.carried.export()
         lost = self.optimizers.find_problems(is_full=is_full) if self.optimizers and self.is_testable else []
-        export = replace(export, not_restored=[*export.not_restored, *lost])
+        export = export.add_losses({text: infer_kind(text) for text in lost})
         tracker = self.carried.tracker
         carried = {id(tracker.get_value(key)) for key in export.entries} if tracker is not None else set()
         weights = {name: tensor for name, tensor in self._roots.list_weights().items() if id(tensor) not in carried}
@@ -384,7 +382,7 @@ class CheckedState:
         export = replace(record.export, checksums={}) if is_resized else record.export
         if allows_changes and record.job_uid != self._job_uid:
             export, can_refuse = replace(export, checksums={}, constants={}), False
-        self._load_record(record, export)
+        self._load_record(record, export, allows_changes=allows_changes)
         self._check_weights(record, record, omitted=record.frozen)
         is_optimizer_equal = self._check_client(record, allows_changes=allows_changes)
         if not is_optimizer_equal and can_refuse and record.is_client_plain and not is_resized:
@@ -393,11 +391,20 @@ class CheckedState:
             problem = f"the optimizer state of {summarize_names(names)}"
             if can_refuse and not record.export.not_restored:
                 raise StateMismatchError(f"{problem} differs after loading")
-            self._checks.add_not_restored(problem, Check.OPTIMIZER)
+            self._checks.add_not_restored(problem, Check.OPTIMIZER, kind=self._classify_optimizer(record))
         elif is_optimizer_equal:
             self._checks.add_passed(Check.OPTIMIZER)
 
-    def _load_record(self, record: StateRecord, export: Export) -> None:
+    def _classify_optimizer(self, record: StateRecord) -> Deviation:
+        """Return the kind of a difference in the optimizers, which the record may have explained already."""
+        if record.is_optimizer_complete or record.incomplete:
+            return self._misfit
+        return Deviation.REPORTING
+
+    def _load_record(self, record: StateRecord, export: Export, *, allows_changes: bool) -> None:
+        self._misfit = Deviation.INCOMPLETE
+        if allows_changes and record.job_uid != self._job_uid:
+            self._misfit = Deviation.CHOSEN
         if LOCAL_STEPS_STATE in export.entries and LOCAL_STEPS_STATE not in self._roots.objects:
             raise EntrypointError(
                 "the saved state is from a run with modelAveraging or diLoCo, whose replicas differ, and DDP would "
@@ -405,7 +412,7 @@ class CheckedState:
                 "new job from its model"
             )
         self._check_buffers(record)
-        self.carried.load(export, self._checks)
+        self.carried.load(export, self._checks, self._misfit)
         self.restored_attempt = record.attempt
         self.restored_file_mark = record.file_mark
         self.restored_lineage = record.lineage
@@ -492,14 +499,15 @@ class CheckedState:
             export = replace(export, checksums={}, constants={})
         if self._roots.is_tracked and (path := find_tensors_file(directory, rank, is_resized=is_resized)) is not None:
             self._load_tensors(StateFile(path, os.O_RDONLY).read())
-        self._load_record(record, export)
+        self._load_record(record, export, allows_changes=allows_changes)
         if record.layout != self._layout:
             self._checks.add_unchecked("the weights and the optimizer state, which were saved in another layout")
             return
         self._check_weights(record, first, is_resized=is_resized)
         is_optimizer_equal = self._check_client(record, allows_changes=allows_changes)
         if names := find_differences(record.optimizer, self._checksum_optimizers()):
-            self._checks.add_not_restored(f"the optimizer state of {summarize_names(names)}")
+            lost = f"the optimizer state of {summarize_names(names)}"
+            self._checks.add_not_restored(lost, kind=self._classify_optimizer(record))
         elif self._roots.is_tracked and self._roots.is_opaque and not record.optimizer:
             self._checks.add_unchecked("the sharded optimizer state")
         elif is_optimizer_equal:
@@ -525,7 +533,7 @@ class CheckedState:
         if wrong := [name for name in names if name.startswith(f"{MODEL_KEY}.")]:
             raise StateMismatchError(f"after loading, the values of {summarize_names(wrong)} are not the saved ones")
         if names:
-            self._checks.add_not_restored(summarize_names(names))
+            self._checks.add_not_restored(summarize_names(names), kind=self._misfit)
         return not any(name.startswith("optimizer.") for name in names)
 
     def _check_buffers(self, record: StateRecord) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import json
 import operator
+import re
 import sys
 from bisect import insort
 from collections import defaultdict
@@ -23,8 +24,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.dtensors import describe_shard, get_local_tensor
-from disttrain_runtime.recovery.tracking import kinds, storage
+from disttrain_runtime.recovery.tracking import kinds, outputs, positions, storage
 from disttrain_runtime.recovery.tracking.adapters import (
     ExternalParameters,
     Modes,
@@ -34,15 +36,20 @@ from disttrain_runtime.recovery.tracking.adapters import (
     has_own_state_dict,
     needs_state_dict,
 )
-from disttrain_runtime.recovery.tracking.classes import is_buffer, is_remote, read_attributes
+from disttrain_runtime.recovery.tracking.classes import (
+    is_buffer,
+    is_remote,
+    is_service,
+    read_attributes,
+)
 from disttrain_runtime.recovery.tracking.clocks import ClockChange, describe_clock
+from disttrain_runtime.recovery.tracking.contents import copy_values, count_bytes, read_contents, write_contents
 from disttrain_runtime.recovery.tracking.encoding import (
     Decoder,
     Encoded,
     Encoder,
     EncodingError,
     read_native_state,
-    write_attributes,
 )
 from disttrain_runtime.recovery.tracking.graph import (
     BASE_ATTRIBUTES,
@@ -54,8 +61,11 @@ from disttrain_runtime.recovery.tracking.graph import (
     is_script_function,
 )
 from disttrain_runtime.recovery.tracking.hooks import HookWatcher
+from disttrain_runtime.recovery.tracking.items import NestedItems
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify
+from disttrain_runtime.recovery.tracking.mapped import is_mapped, is_read_only
 from disttrain_runtime.recovery.tracking.other_optimizers import OtherOptimizers
+from disttrain_runtime.recovery.tracking.schedules import describe_schedule
 from disttrain_runtime.recovery.tracking.watchers import (
     ConstantWatcher,
     ItemWatcher,
@@ -66,25 +76,34 @@ from disttrain_runtime.recovery.tracking.watchers import (
 from disttrain_runtime.serialization.digests import SMALL_BYTES, compute_checksums, summarize_names
 from disttrain_runtime.serialization.parts import flatten_to_bytes, list_dense_parts
 from disttrain_runtime.system.lookups import allow_changes, reusable
+from disttrain_runtime.torch_compat.ddp import list_communication_hooks, list_hook_states
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 from disttrain_runtime.torch_compat.model_plan import list_model_members
 from disttrain_runtime.torch_compat.modules import get_buffer_table, get_parameter_table
 from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED, list_hook_tables
 from disttrain_runtime.torch_compat.zero import get_partition
 
+Losses = dict[str, Deviation]
+"""The kind of each loss, by a noun phrase that describes it."""
 MODES = "training modes"
-LOST_HOOKS, LOST_PARAMETERS = "the hooks of", "the added parameters"
-"""How two descriptions of `list_untracked` begin. A state dict cannot restore these."""
-_MAX_ARRAY_BYTES = 256 * 1024 * 1024
-"""A larger array, or tensor outside a module, is probably data and may be mapped from a file, so it is not read."""
+LOST_SET_UP = _HOOKS, _PARAMETERS, _REPLACED = "the hooks of", "the added parameters", "the replacement of"
+"""How some descriptions of `list_untracked` begin. A state dict cannot restore these."""
+LARGE_BYTES = 256 * 1024 * 1024
+"""A larger array, or tensor outside a module, is probably data, so it is read only once for each save."""
 _SEPARATOR = "="
 """Joins a scope and a variable in the key of an entry."""
 _HANDLE_NAMES = ("fd", "fileno", "pid", "handle")
 """A library's integer with such a name means something else in another process."""
 _STATE_DICT = ".state_dict()"
 """Follows the path of an object in the key of its own state dict."""
-_MAX_NATIVE_BYTES = 4 * 1024 * 1024
-"""A larger object of an extension module is not read again to find out whether it has changed."""
+_ITEMS = ".items()"
+"""Follows the path of a large container in the key of its `NestedItems`."""
+POSITION = ".tell()"
+"""Follows the path of a file or an iterator in the key of its position."""
+_UNENTERED = "the further objects of libraries"
+_LARGE_NATIVE_BYTES = 4 * 1024 * 1024
+"""A larger object of an extension module is likewise read only for a save."""
+_RANDOM_NAME = re.compile(r"Random|R[nN][gG]|^(Bit)?Generator$|^(PCG64|MT19937|Philox|SFC64)|SeedSequence")
 _OPTIMIZER_INTERNALS = ("state", "param_groups", "defaults", "step", HAS_STEPPED)
 
 
@@ -96,6 +115,8 @@ class StateRoots:
         models: The modules whose parameters and persistent buffers the client itself saves and loads, by name.
         objects: Further objects to search, by names that are the same in every process.
         get_optimizers: Returns the optimizers whose state dicts the client itself saves and loads.
+        get_schedulers: Returns the schedulers whose state dicts the client itself saves and loads.
+        get_wrappers: Returns the DDP wrappers, other than the ones in `models` and `excluded`.
         get_partitions: Returns the tensors that the client saves and loads in place of a model's parameters, such as
             the master weights of ZeRO, or None.
         excluded: Objects that the client restores, such as a scheduler or the data. They are not entered.
@@ -105,6 +126,7 @@ class StateRoots:
         has_modes: Whether `module.training` and `requires_grad` are part of the state.
         finds_optimizers: Whether any other optimizer of the process is part of the state once it has stepped.
         is_restored: Returns whether the client restores an iterator.
+        is_overwritten: Returns whether the next step assigns to a variable of a frame before it reads that.
         get_live: Returns objects that each process creates during training and must keep, such as one with a thread,
             by names that are the same in every process. Their contents are loaded in place.
         track_loaders: Returns further objects to search, given the data loaders that were found, by their paths.
@@ -120,6 +142,8 @@ class StateRoots:
     models: Mapping[str, nn.Module]
     objects: Mapping[str, object] = field(default_factory=dict)
     get_optimizers: Callable[[], Sequence[Optimizer]] = tuple
+    get_schedulers: Callable[[], Sequence[object]] = tuple
+    get_wrappers: Callable[[], Sequence[object]] = tuple
     get_partitions: Callable[[nn.Module], Mapping[str, Tensor] | None] = lambda _: None
     excluded: Mapping[str, object] = field(default_factory=dict)
     ignored: Mapping[str, Collection[str]] = field(default_factory=dict)
@@ -128,12 +152,17 @@ class StateRoots:
     has_modes: bool = True
     finds_optimizers: bool = False
     is_restored: Callable[[object], bool] = lambda _: False
+    is_overwritten: Callable[[str], bool] = lambda _: False
     get_live: Callable[[], Mapping[str, object]] = dict
     track_loaders: Callable[[Mapping[str, Any]], Mapping[str, object]] = lambda _: {}
     is_tracked: bool = True
     omits_frozen: bool = True
     read_state: Callable[[], Mapping[str, Any]] = dict
     describe_layout: Callable[[], str] = str
+
+    def list_communication_hooks(self) -> list[tuple[Any, Any]]:
+        """Return each communication hook of DDP with its state."""
+        return list_communication_hooks([*self.models.values(), *self.excluded.values(), *self.get_wrappers()])
 
     @reusable
     def list_weights(self) -> dict[str, Tensor]:
@@ -175,6 +204,8 @@ def build_graph(roots: StateRoots) -> ObjectGraph:
     graph = ObjectGraph(excluded, ignored)
     graph.add({**roots.models, **roots.objects, **late})
     graph.add(registered)
+    hooks = roots.list_communication_hooks()
+    graph.add({f"the communication hook {index}": hook for index, hook in enumerate(hooks)})
     # TorchScript keeps the weights outside its attributes.
     graph.add(replace(roots, get_partitions=lambda _: None).list_weights())
     return graph
@@ -220,6 +251,8 @@ class StateTracker:
         self._watch_tensors()
         self._watch_containers()
         self._watch_objects()
+        self._watch_positions()
+        self._set_up = self._describe_set_up()
         self.clock = describe_clock(item for variables in self._seen.values() for item in variables.items())
 
     def _watch_tensors(self) -> None:
@@ -259,12 +292,17 @@ class StateTracker:
             path: value
             for path, value in (graph.by_kind[Kind.TENSOR] | graph.by_kind[Kind.ARRAY]).items()
             if path not in weights and path not in self._entries and path not in overlapping and _has_own_values(value)
-            if isinstance(value, Tensor) or _count_bytes(value) <= _MAX_ARRAY_BYTES
         }
-        large = {path for path, v in values.items() if id(v) not in members and _count_bytes(v) > _MAX_ARRAY_BYTES}
+        large = {path for path, v in values.items() if id(v) not in members and count_bytes(v) > LARGE_BYTES}
         shapes = {parameter.shape for parameter in parameters if large and not nn.parameter.is_lazy(parameter)}
-        self.constants = ConstantWatcher(values, sampled={path for path in large if values[path].shape not in shapes})
-        self._initial = {path: _copy_values(v) for path, v in values.items() if _count_bytes(v) <= SMALL_BYTES}
+        arrays = large & graph.by_kind[Kind.ARRAY].keys()
+        large = {path for path in large if path in arrays or values[path].shape not in shapes}
+        # The file of a mapped array is its state, or training cannot change it.
+        for path in [path for path in arrays if is_read_only(values[path]) or is_mapped(values[path])]:
+            del values[path]
+        self._sampled = {path for path in large - arrays if is_mapped(values[path])}
+        self.constants = ConstantWatcher(values, large, self._sampled)
+        self._initial = {path: copy_values(v) for path, v in values.items() if count_bytes(v) <= SMALL_BYTES}
 
     def _watch_gaps(self) -> set[str]:
         """Return the paths of the tensors that overlap the weights, and watch the bytes that they have besides."""
@@ -290,7 +328,8 @@ class StateTracker:
         addresses = list_addresses(self._movable)
         if self._anchors is None or addresses != self._anchors[0]:
             tensors = self._parameters | self.list_initial_tensors()
-            arrays = [path for path, v in self._graph.by_kind[Kind.ARRAY].items() if v.nbytes <= _MAX_ARRAY_BYTES]
+            watched = self.constants.checksums.keys() | self._entries.keys()
+            arrays = [p for p, v in self._graph.by_kind[Kind.ARRAY].items() if v.nbytes <= LARGE_BYTES or p in watched]
             self._movable = [tensor for tensor in tensors.values() if storage.is_ordinary(get_local_tensor(tensor))]
             self._anchors = list_addresses(self._movable), storage.Anchors(self._graph.objects, [*tensors, *arrays])
         return self._anchors[1]
@@ -310,6 +349,14 @@ class StateTracker:
         skipped = dict.fromkeys(graph.list_modules(), BASE_ATTRIBUTES)
         self._variables = VariableWatcher(tables, skipped)
         self._items = ItemWatcher({path: value for path, value in containers.items() if path not in graph.data})
+        self._nested: dict[str, NestedItems] = {}
+        large = {path: graph.objects[path] for path in sorted(graph.data)} | {_UNENTERED: graph.unentered}
+        known = graph.paths.keys() - set(map(id, graph.unentered))
+        for path, items in large.items():
+            if not isinstance(items, set | frozenset):  # The order of a set differs between processes.
+                values = dict.values(items) if isinstance(items, dict) else items
+                if not (nested := NestedItems(values, known)).is_empty:
+                    self._nested[path] = nested
 
     def _watch_objects(self) -> None:
         graph = self._graph
@@ -321,14 +368,30 @@ class StateTracker:
         self._covered: list[str] = []
         """The objects whose state dicts the last `encode` has copied. Nothing inside them is reported."""
         native = {path: value for path, value in graph.by_kind[Kind.FOREIGN].items() if kinds.is_native_object(value)}
-        self._native = {path: checksum for path, value in native.items() if (checksum := self._checksum_native(value))}
+        self._native = {path: found for path, value in native.items() if (found := self._checksum_native(value))}
+        self._changed_native: set[str] = set()
 
-    def _checksum_native(self, value: object) -> str:
+    def _checksum_native(self, value: object) -> tuple[int, str] | None:
+        """Return the size and a checksum of the state of an extension module's object, if that can be read."""
         with suppress(EncodingError):
-            encoded = Encoder(self._graph, _read_contents).encode("", read_native_state(value))
-            if encoded.nbytes <= _MAX_NATIVE_BYTES:
-                return f"{hash(encoded.text)} {compute_checksums([encoded.tensors])}"
-        return ""
+            encoded = Encoder(self._graph, read_contents).encode("", read_native_state(value))
+            return encoded.nbytes, f"{hash(encoded.text)} {compute_checksums([encoded.tensors])}"
+        return None
+
+    def _watch_positions(self) -> None:
+        graph = self._graph
+        files = {path: value for path, value in graph.by_kind[Kind.RESOURCE].items() if positions.is_input_file(value)}
+        readers = files | graph.by_kind[Kind.ITERATOR]
+        self._progress = {path: positions.read_progress(value) for path, value in readers.items()}
+        """How far each file and iterator had been read before training."""
+
+    def _describe_set_up(self) -> dict[str, object]:
+        """Return what a state dict does not hold of the client's optimizers and schedulers."""
+        optimizers = [] if self.roots.is_opaque else self.roots.get_optimizers()
+        return {
+            "the optimizer": [type(vars(each).get("optimizer", each)) for each in optimizers if each is not None],
+            "the learning rate scheduler": list(map(describe_schedule, self.roots.get_schedulers())),
+        }
 
     # Finding changes
 
@@ -349,14 +412,19 @@ class StateTracker:
         self._num_reviews += is_new
         self._hooks.accept_library_hooks()
         self._reset_objects, self._reset_variables = {}, {}
-        self.find_changes(is_full=True)
+        self.find_changes(is_full=True, is_deep=is_new and self._num_reviews == 1)
         # Walking all objects again is costly, and initial tensors are usually replaced early.
         if len(self._entries) > self._num_known_entries or (is_new and self._num_reviews.bit_count() == 1):
             self._num_known_entries = len(self._entries)
             self.forget_unreachable()
 
-    def find_changes(self, *, is_full: bool) -> None:
-        """Add an entry for everything but the weights that has changed for the first time."""
+    def find_changes(self, *, is_full: bool, is_deep: bool = False) -> None:
+        """Add an entry for everything but the weights that has changed for the first time.
+
+        Args:
+            is_full: Whether to compare the values of tensors and arrays, and not only their version counters.
+            is_deep: Whether to compare the large ones and the items of large containers too, which a save needs.
+        """
         graph = self._graph
         changed = self._items.find_changed()
         self._polled.update(self._variables.find_changed())
@@ -364,14 +432,31 @@ class StateTracker:
             self._compare_scope(path)
         for path in self._initial.keys() & graph.data:
             now, before = graph.objects[path], self._initial[path]
-            if len(now) != len(before) or (is_full and not have_same_items(now, before)):
+            if len(now) != len(before) or (is_deep and not have_same_items(now, before)):
                 changed.append(path)
         if is_full:  # A flat buffer may hold other state beside the weights.
             changed += [name.rpartition("#")[0] for name in self._gaps.find_changed(is_full=True)]
-        for path in (*changed, *self.constants.find_changed(is_full=is_full)):
+        for path in (*changed, *self.constants.find_changed(is_full=is_full, is_deep=is_deep)):
             self._entries[path] = None
             if (initial := self._initial.pop(path, None)) is not None and not self._num_reviews:
                 self._reset_objects[path] = initial
+        self._find_nested_changes(is_deep=is_deep)
+        self._find_hidden_changes(is_full=is_full, is_deep=is_deep)
+
+    def _find_nested_changes(self, *, is_deep: bool) -> None:
+        for path, nested in list(self._nested.items()):
+            if path in self._entries:  # The container is copied with all that it contains.
+                self._entries.pop(path + _ITEMS, None)
+                if self._num_reviews:
+                    del self._nested[path]
+            elif is_deep and nested.find_changes():
+                self._entries[path + _ITEMS] = None
+
+    def _find_hidden_changes(self, *, is_full: bool, is_deep: bool) -> None:
+        for path, (size, _) in self._native.items():
+            is_read = is_deep or (is_full and size <= _LARGE_NATIVE_BYTES)
+            if is_read and self._checksum_native(self._graph.objects[path]) != self._native[path]:
+                self._changed_native.add(path)
         for path, owner in self._stateful.items():
             is_needed = path + _STATE_DICT not in self._entries and needs_state_dict(owner, self.roots.is_restored)
             if is_needed and not is_inside(path, self._list_state_dict_owners()):
@@ -456,7 +541,7 @@ class StateTracker:
         weights = self.list_paths(self.roots.list_weights().values())
         for path, contents in self._reset_objects.items():
             if path not in weights:
-                _write_contents(self._graph.objects[path], contents)
+                write_contents(self._graph.objects[path], contents)
         for key, value in self._reset_variables.items():
             scope, name = self._parse_variable(key)
             if classify(current := scope.get(name)) is not Kind.RESOURCE or current is MISSING:
@@ -466,50 +551,90 @@ class StateTracker:
 
     def get_value(self, key: str) -> Any:
         """Return the object that an entry stands for now."""
-        entry = self._entries[key]
-        return self._graph.objects[key.removesuffix(_STATE_DICT)] if entry is None else entry[0].get(entry[1])
+        if (entry := self._entries.get(key)) is not None:
+            return entry[0].get(entry[1])
+        if key.endswith(_ITEMS):
+            return self._nested[key.removesuffix(_ITEMS)]
+        return self._graph.objects[key.removesuffix(_STATE_DICT).removesuffix(POSITION)]
 
-    def encode(
-        self, *, abridge: bool = False, keys: Iterable[str] | None = None
-    ) -> tuple[dict[str, Encoded], list[str]]:
-        """Return the entries without copying their tensors, and a description of each that cannot be encoded."""
+    def encode(self, *, abridge: bool = False, keys: Iterable[str] | None = None) -> tuple[dict[str, Encoded], Losses]:
+        """Return the entries without copying their tensors, and the ones that cannot be encoded."""
         get_anchors = functools.cache(self._find_anchors)
-        incomplete = {scope for scope, _ in self._opened_resources}
-        flags: dict[str, Scope] = {}
-        encoder = Encoder(self._graph, _read_contents, get_anchors, abridge=abridge, live=self.roots.get_live())
+        created = set(self._opened_resources)
+        encoder = Encoder(self._graph, read_contents, get_anchors, abridge=abridge, live=self.roots.get_live())
         encoded: dict[str, Encoded] = {}
-        failures = {}
+        failures: dict[str, tuple[str, Deviation]] = {}
         for key in self._sort(keys if keys is not None else self._list_carried_keys()):
             if key.endswith(_STATE_DICT):
                 encoded |= self._encode_state_dict(encoder, key)
                 continue
             scope, name = self._entries.get(key) or (None, "")
-            if scope is None and isinstance(tensor := self._graph.objects[key], Tensor):
+            if scope is None and isinstance(tensor := self.get_value(key), Tensor):
                 parts = list_dense_parts(tensor)
                 layout = _format_layout(*[(part.dtype, part.shape) for part in parts])
                 shard = describe_shard(tensor)
                 encoded[key] = Encoded(f"{layout}@{shard}" if shard else layout, parts)
                 continue
-            value = _read_contents(self._graph.objects[key]) if scope is None else scope.get(name)
-            if scope is not None and self._may_be_flag(scope, name, value):
-                flags[key] = scope
+            value = read_contents(self.get_value(key)) if scope is None else scope.get(name)
+            is_script = scope.is_script if scope else key not in self._graph.library_paths
+            is_anchor = key in self._graph.by_kind[Kind.ARRAY]
+            encoder.is_omitted = self._select_omitted(key, is_script=is_script)
             try:
-                is_anchor = key in self._graph.by_kind[Kind.ARRAY]
                 encoded[key] = (encoder.encode_copy if is_anchor else encoder.encode)(key, value)
+                created.update([(scope, name)] if scope and encoded[key].has_outputs else ())
             except EncodingError as error:
-                is_dispensable = error.is_resource or _is_exhausted(value)
-                if not is_dispensable or (scope.is_script if scope else key not in self._graph.library_paths):
-                    failures[key] = f"a {error} cannot be copied"
-                incomplete.update([scope] if scope and not _is_exhausted(value) else ())
+                if is_script or not (error.is_resource or _is_exhausted(value)):
+                    failures[key] = f"a {error} cannot be copied", self._weigh(key, _classify_failure(value, error))
+                created.update([(scope, name)] if scope and not _is_exhausted(value) else ())
+            encoder.is_omitted = None
         covered = [path for path in self._stateful if path + _STATE_DICT in encoded]
-        # A flag or a counter may say that such an object has been created, which would be wrong in another process.
-        for key in [key for key, scope in flags.items() if scope in incomplete and not is_inside(key, covered)]:
-            del encoded[key]
-            if flags[key].is_script:
-                failures[key] = "its owner has created something that cannot be copied"
+        failures |= self._drop_flags(created, encoded, covered)
         if keys is None:
             self._covered, self._new_optimizers = covered, encoder.list_new_ids(Optimizer)
-        return encoded, [f"{self.describe(k)} ({cause})" for k, cause in failures.items() if not is_inside(k, covered)]
+            encoded |= self._encode_positions()
+        lost = {key: failure for key, failure in failures.items() if not is_inside(key, covered)}
+        return encoded, {f"{self.describe(key)} ({cause})": kind for key, (cause, kind) in lost.items()}
+
+    def _select_omitted(self, key: str, *, is_script: bool) -> Callable[[Any], bool] | None:
+        """Return the test for the parts of an entry that each process has to create itself."""
+        entry = self._entries.get(key)
+        if entry is not None and type(self._find_owner(entry[0])) is SimpleNamespace:  # It has a loop's variables.
+            return outputs.is_resource
+        return outputs.is_output if is_script and not self.is_loaded_by_owner(key) else None
+
+    def _drop_flags(
+        self, created: Iterable[tuple[Scope, str]], encoded: dict[str, Encoded], covered: Collection[str]
+    ) -> dict[str, tuple[str, Deviation]]:
+        """Remove the flags that say that a resource has been created, and return the script's as losses."""
+        failures = {}
+        for scope, name in created:
+            keys = {entry[1]: key for key in encoded if (entry := self._entries.get(key)) and entry[0] is scope}
+            is_foreign = scope.path in self._graph.by_kind[Kind.FOREIGN]
+            for flag, kind in outputs.find_flags(scope, self._find_owner(scope), name, keys, is_foreign).items():
+                if not is_inside(keys[flag], covered):
+                    del encoded[keys[flag]]
+                    if scope.is_script:
+                        failures[keys[flag]] = "its owner has created something that cannot be copied", kind
+        return failures
+
+    def _weigh(self, key: str, kind: Deviation) -> Deviation:
+        """Return the kind of an entry's loss, given its kind if the next step reads the entry."""
+        return Deviation.REPORTING if self.roots.is_overwritten(key.rpartition(_SEPARATOR)[2]) else kind
+
+    def _list_advanced(self) -> dict[str, object]:
+        """Return the progress of the files and iterators that training may have read and nothing else restores."""
+        advanced: dict[str, object] = {}
+        for path, initial in self._progress.items():
+            value = self._graph.objects[path]
+            if not self.roots.is_restored(value) and not is_inside(path, self._covered):
+                progress = positions.read_progress(value)
+                if progress is None or progress not in (initial, positions.CLOSED):
+                    advanced[path] = progress
+        return advanced
+
+    def _encode_positions(self) -> dict[str, Encoded]:
+        advanced = self._list_advanced().items()
+        return {path + POSITION: Encoded(json.dumps(each)) for path, each in advanced if each is not None}
 
     def _encode_state_dict(self, encoder: Encoder, key: str) -> dict[str, Encoded]:
         path = key.removesuffix(_STATE_DICT)
@@ -520,14 +645,8 @@ class StateTracker:
                 return {key: encoder.encode(key, state, owner=path)}
         return {}
 
-    def _may_be_flag(self, scope: Scope, name: str, value: object) -> bool:
-        if scope.is_script:
-            return type(value) in (bool, int)
-        if type(value) is not bool:
-            return False
-        cls = type(self._graph.objects.get(scope.path))
-        is_private = name.startswith("_") and not issubclass(cls, nn.Module | SimpleNamespace)
-        return is_private or scope.path in self._graph.by_kind[Kind.FOREIGN]
+    def _find_owner(self, scope: Scope) -> Any:
+        return self._graph.objects.get(scope.path.partition(":")[0], scope.owner)
 
     def _list_changed_foreign(self) -> dict[str, Any]:
         """Return the objects of libraries that have an entry as one of their attributes."""
@@ -554,26 +673,28 @@ class StateTracker:
 
     def is_loaded_by_owner(self, key: str) -> bool:
         """Return whether an entry is given to a method, which may copy its tensors into other ones."""
-        return key.endswith(_STATE_DICT) or key in self._graph.by_kind[Kind.ADAPTER]
+        return key.endswith((_STATE_DICT, _ITEMS)) or key in self._graph.by_kind[Kind.ADAPTER]
 
     def is_comparable(self, key: str) -> bool:
         """Return whether an entry has the same tensors after a load. `load_state_dict` may copy or share them."""
         return key != MODES and not is_inside(key, self._list_state_dict_owners())
 
-    def find_undecodable(self, entries: Mapping[str, Encoded]) -> list[str]:
+    def find_undecodable(self, entries: Mapping[str, Encoded]) -> Losses:
         """Describe the entries that `load` would refuse. Nothing is changed, and large ones are not tried."""
         decoder = Decoder(self._graph, self._device, self.roots.get_live(), is_trial=True)
-        failures = []
+        failures = {}
         for key in self._sort(entries):
             encoded = entries[key]
-            if kinds.classify_type(type(self._graph.objects.get(key))) in (Kind.TENSOR, Kind.ARRAY):
+            kind = kinds.classify_type(type(self._graph.objects.get(key)))
+            if kind in (Kind.TENSOR, Kind.ARRAY) or key.endswith(POSITION):
                 continue
             if encoded.is_abridged or encoded.nbytes > SMALL_BYTES:
                 break  # Later entries may refer to objects in this one.
             try:
                 decoder.decode(key, encoded)
             except (LookupError, TypeError, ValueError, AttributeError):
-                failures.append(f"{self.describe(key)} (it cannot be built in another process)")
+                lost = f"{self.describe(key)} (it cannot be built in another process)"
+                failures[lost] = self._weigh(key, Deviation.INCOMPLETE)
         return failures
 
     def load(
@@ -581,23 +702,39 @@ class StateTracker:
         entries: Mapping[str, Encoded],
         constants: Mapping[str, Encoded],
         on_loaded: Callable[[Mapping[str, Tensor]], None] = lambda _: None,
-    ) -> list[str]:
-        """Put the entries and constants of another process in place, and return the names of any that do not fit.
+    ) -> Losses:
+        """Put the entries and constants of another process in place, and return any that do not fit.
 
         `on_loaded` gets the tensors that were created, by their labels.
         """
         self.constants.accept(self.list_paths(self.roots.list_weights().values()))  # The client has loaded them.
         # Whatever has changed in this process, such as in a batch that the client has repeated, is not state.
-        self.find_changes(is_full=True)
+        self.find_changes(is_full=True, is_deep=True)
+        current = {key: entry[0].get(entry[1]) for key, entry in self._entries.items() if entry is not None}
+        current |= {
+            key: kinds.copy_items(v) for key, v in self._graph.by_kind[Kind.CONTAINER].items() if key in entries
+        }
         loaded = [(o, list(o.param_groups)) for o in self._graph.by_kind[Kind.OBJECT].values() if _has_groups(o)]
         self._reset()
         decoder = Decoder(self._graph, self._device, self.roots.get_live())
-        failures = []
+        failures: Losses = {}
+
+        def decode(key: str, encoded: Encoded) -> Any:
+            value = decoder.decode(key, encoded)
+            if decoder.has_outputs:
+                own = current[key] if key in current else self._get_variable(key)
+                value, omitted = outputs.fill_placeholders(value, own, self._graph.paths)
+                if omitted := [part for part in omitted if type(part) is not outputs.Placeholder or part.progress]:
+                    is_needed = any(map(outputs.may_affect_training, omitted))
+                    kind = Deviation.INCOMPLETE if is_needed else Deviation.REPORTING
+                    failures[self.describe(key)] = self._weigh(key, kind)
+            return value
+
         for key, encoded in (*constants.items(), *((key, entries[key]) for key in self._sort(entries))):
             try:
-                self._load_entry(key, encoded, decoder, is_constant=key not in entries)
+                self._load_entry(key, encoded, decode, is_constant=key not in entries)
             except (LookupError, TypeError, ValueError, AttributeError):
-                failures.append(self.describe(key))
+                failures[self.describe(key)] = self._weigh(key, Deviation.INCOMPLETE)
         # `load_state_dict` replaces the groups of an inner optimizer, which now has its tracked ones again. The outer
         # one must share these groups, or its scheduler would set learning rates that nothing uses.
         tracked = {id(new): old for o, groups in loaded for new, old in zip(groups, o.param_groups, strict=False)}
@@ -607,7 +744,7 @@ class StateTracker:
         self.constants.remove(self._entries)
         self.constants.accept(constants)
         for path in self._initial.keys() & self.constants.checksums.keys():
-            self._initial[path] = _copy_values(self._graph.objects[path])
+            self._initial[path] = copy_values(self._graph.objects[path])
         self.forget_unreachable()
         return failures
 
@@ -615,20 +752,33 @@ class StateTracker:
         """Convert the readings of another process's clock in loaded entries, and return the names of doubtful ones."""
         change = ClockChange(clock, self.clock)
         if change:
-            for key in self._entries.keys() & keys:
+            for key in [key for key in self._entries.keys() & keys if not key.endswith(_ITEMS)]:
                 value = self.get_value(key)
                 if (entry := self._entries[key]) is not None:
                     scope, name = entry
-                    owner = self._graph.objects.get(scope.path.partition(":")[0], scope.owner)
+                    owner = self._find_owner(scope)
                     variable = self.describe(key).rpartition(".")[2]
                     scope.set(name, change.convert(variable, value, owner))
                 if id(value) not in self._graph.paths or (entry is None and isinstance(value, dict)):
                     change.convert_members(value, self._graph.paths)
         return sorted(set(change.unconverted))
 
-    def _load_entry(self, key: str, encoded: Encoded, decoder: Decoder, *, is_constant: bool) -> None:
+    def _get_variable(self, key: str) -> Any:
+        scope, name = self._parse_variable(key)
+        return scope.get(name)
+
+    def _load_entry(
+        self, key: str, encoded: Encoded, decode: Callable[[str, Encoded], Any], *, is_constant: bool
+    ) -> None:
+        if key.endswith(POSITION) and key.removesuffix(POSITION) in self._graph.objects:
+            positions.write_progress(self.get_value(key), json.loads(encoded.text))
+            return
+        if key.endswith(_ITEMS):
+            self.get_value(key).write(decode(key, encoded))
+            self._entries[key] = None
+            return
         if key.endswith(_STATE_DICT):
-            state = decoder.decode(key, encoded)
+            state = decode(key, encoded)
             try:
                 self._stateful[key.removesuffix(_STATE_DICT)].load_state_dict(state)
             except Exception as error:  # The other entries are still needed.
@@ -637,7 +787,7 @@ class StateTracker:
             return
         if key not in self._graph.objects:
             scope, name = self._parse_variable(key)
-            value = decoder.decode(key, encoded)
+            value = decode(key, encoded)
             scope.set(name, value)
             self._entries[key] = (scope, name)
             return
@@ -651,9 +801,9 @@ class StateTracker:
                 data = flatten_to_bytes(data)
                 aligned = data.clone() if data.storage_offset() else data
                 parts.append(aligned.view(vars(torch)[dtype.removeprefix("torch.")]).view(shape))
-            _write_contents(target, parts)
+            write_contents(target, parts)
         else:
-            _write_contents(target, decoder.decode(key, encoded))
+            write_contents(target, decode(key, encoded))
         if not is_constant:
             self._entries[key] = None
             self._initial.pop(key, None)
@@ -664,6 +814,9 @@ class StateTracker:
 
     def describe(self, key: str) -> str:
         """Return the name of an entry for a message."""
+        if key.endswith((_ITEMS, POSITION)):
+            part = "position" if key.endswith(POSITION) else "items"
+            return f"the {part} of {self.describe(key.rpartition('.')[0])}"
         path, _, name = key.rpartition(_SEPARATOR)
         scope = self._graph.scopes.get(path)
         return (scope.format_path(name) if scope else key.replace(_SEPARATOR, ".")).removeprefix("__main__.")
@@ -674,23 +827,39 @@ class StateTracker:
 
     def count_bytes(self, path: str) -> int:
         """Return the size of a tensor or an array."""
-        return _count_bytes(self._graph.objects[path])
+        return count_bytes(self._graph.objects[path])
 
-    def list_untracked(self) -> list[str]:
+    def list_unchecked(self) -> list[str]:
+        """Describe the objects in which the last deep check would not have noticed every change."""
+        paths = [path for path, nested in self._nested.items() if not nested.is_fully_read]
+        paths += sorted(self._sampled & self.constants.checksums.keys())
+        found = [f"the writes to {self.describe(path)} through .data or NumPy" for path in paths]
+        opened = [(scope, name) for scope, name in self._resource_reviews if scope.is_script]
+        files = [scope.format_path(name) for scope, name in opened if positions.is_input_file(scope.get(name))]
+        # A loop restores the position of a file in one of its variables.
+        files = [path for path in files if not is_inside(path, self._covered) and not path.startswith("__main__.")]
+        return found + [f"the position of the file {path}, which training has opened" for path in files]
+
+    def list_untracked(self) -> Losses:
         """Describe the objects that change during training, but whose state the last `encode` could not read."""
-        graph = self._graph
-        iterators = [path for path, value in graph.by_kind[Kind.ITERATOR].items() if not self.roots.is_restored(value)]
-        lost = {path: f"the position of the iterator {self.describe(path)}" for path in iterators}
-        for path, part in self._find_unreadable().items():
-            lost[path] = f"{self.describe(path)} (a {type(part).__name__} cannot be copied)"
-        found = [text for path, text in lost.items() if not is_inside(path, self._covered)]
+        iterators = [path for path, progress in self._list_advanced().items() if progress is None]
+        found = [f"the position of the iterator {self.describe(path)}" for path in iterators]
+        if any(id(state) not in self._graph.paths for state in list_hook_states(self.roots.list_communication_hooks())):
+            found.append(f"{_HOOKS} DDP's communication")
+        found += [f"{_REPLACED} {name}" for name, now in self._describe_set_up().items() if now != self._set_up[name]]
         if hooked := self._hooks.list_changed():
-            found.append(f"{LOST_HOOKS} {summarize_names(hooked)}")
+            found.append(f"{_HOOKS} {summarize_names(hooked)}")
         if added := self._list_added_parameters():
-            found.append(f"{LOST_PARAMETERS} {summarize_names(added)}")
+            found.append(f"{_PARAMETERS} {summarize_names(added)}")
         if self._other_optimizers is not None:
             found += self._other_optimizers.list_lost(self._is_optimizer_carried)
-        return found
+        unreadable = {
+            path: part for path, part in self._find_unreadable().items() if not is_inside(path, self._covered)
+        }
+        return dict.fromkeys(found, Deviation.INCOMPLETE) | {
+            f"{self.describe(path)} (a {type(part).__name__} cannot be copied)": _classify_part(type(part))
+            for path, part in unreadable.items()
+        }
 
     def _list_added_parameters(self) -> list[str]:
         """Return the trained parameters that the models did not have at first, so that they cannot be loaded."""
@@ -706,8 +875,7 @@ class StateTracker:
     def _find_unreadable(self) -> dict[str, object]:
         """Return, by the path of each library object that has changed, a part of it that cannot be written."""
         graph = self._graph
-        found = {path: graph.objects[path] for path in self._native if not is_inside(path, self._covered)}
-        found = {path: value for path, value in found.items() if self._checksum_native(value) != self._native[path]}
+        found = {path: graph.objects[path] for path in sorted(self._changed_native)}
         if graph.by_kind[Kind.FOREIGN]:
             for path, value in self._list_changed_foreign().items():
                 for part in (value, *map(kinds.get_first_item, read_attributes(value).values())):
@@ -732,6 +900,18 @@ def _name_optimizers(roots: StateRoots) -> dict[str, Optimizer]:
     return {f"optimizers[{index}]": optimizer for index, optimizer in enumerate(optimizers)}
 
 
+def _classify_part(cls: type) -> Deviation:
+    """Return the kind of the loss of an object that cannot be copied."""
+    return Deviation.RANDOM if _RANDOM_NAME.search(cls.__name__) else Deviation.INCOMPLETE
+
+
+def _classify_failure(value: object, error: EncodingError) -> Deviation:
+    """Return the kind of the loss of a value, given the error that a part of it has caused."""
+    if is_service(type(value)) and not is_buffer(type(value)):
+        return Deviation.REPORTING
+    return _classify_part(error.cls) if type(value) is error.cls else Deviation.INCOMPLETE
+
+
 def _has_own_values(value: Any) -> bool:
     return get_partition(value) is None if isinstance(value, Tensor) else value.dtype.kind not in "OT"
 
@@ -753,58 +933,3 @@ def _list_parameters(models: Iterable[nn.Module]) -> list[Tensor]:
 @functools.lru_cache(maxsize=1024)
 def _format_layout(*parts: tuple[torch.dtype, torch.Size]) -> str:
     return json.dumps([[str(dtype), *shape] for dtype, shape in parts])
-
-
-def _read_contents(value: Any) -> Any:
-    """Return the contents of a mutable object, one level deep. Tensors and arrays are not copied."""
-    read: Callable[[Any], Any] = _READERS.get(classify(value), read_attributes)
-    return read(value)
-
-
-_READERS: dict[Kind, Callable[[Any], Any]] = {
-    Kind.TENSOR: list_dense_parts,
-    Kind.ARRAY: lambda array: array.view(),
-    Kind.CONTAINER: kinds.copy_items,
-    Kind.GENERATOR: kinds.read_generator,
-    Kind.ADAPTER: lambda adapter: adapter.read(),
-}
-
-
-def _copy_values(value: Any) -> Any:
-    """Return a copy of the contents of a tensor or an array."""
-    return [part.clone() for part in list_dense_parts(value)] if isinstance(value, Tensor) else value.copy()
-
-
-def _write_contents(value: Any, contents: Any) -> None:
-    kind = classify(value)
-    if kind is Kind.TENSOR:
-        _write_tensor(value, contents)
-    elif kind is Kind.ARRAY:
-        if value.flags.writeable:
-            sys.modules["numpy"].copyto(value, contents)
-    elif kind is Kind.CONTAINER:
-        if not have_same_items(value, contents):
-            kinds.replace_items(value, contents)
-    elif kind is Kind.GENERATOR:
-        kinds.write_generator(value, contents)
-    elif kind is Kind.ADAPTER:
-        value.write(contents)
-    else:
-        write_attributes(value, contents)
-
-
-def _write_tensor(tensor: Tensor, parts: list[Tensor]) -> None:
-    targets = list_dense_parts(tensor)
-    with torch.inference_mode(tensor.is_inference()), torch.no_grad():
-        if [(t.shape, t.dtype) for t in targets] == [(t.shape, t.dtype) for t in parts]:
-            for target, part in zip(targets, parts, strict=True):
-                if 0 not in target.stride() or target.numel() == 1:  # An expanded view cannot be written to.
-                    target.data.copy_(part)
-        elif type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided:  # It was resized.
-            tensor.data = parts[0].to(tensor.device, copy=True) if parts else tensor.new_empty(0)
-        else:
-            raise ValueError("the tensor has another layout")
-
-
-def _count_bytes(value: Any) -> int:
-    return sum(part.nbytes for part in list_dense_parts(value)) if isinstance(value, Tensor) else int(value.nbytes)

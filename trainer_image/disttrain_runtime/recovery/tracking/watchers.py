@@ -1,12 +1,14 @@
 """Notices which objects have changed since training began, without copying the objects that stay the same.
 
 A quick check compares the identity of attributes and the version counters of tensors. A write through `.data` or NumPy
-advances no counter, so the full check of a snapshot or a checkpoint also compares the values.
+advances no counter, so the full check of a snapshot or a checkpoint also compares the values. Those of
+very large objects are compared only for a save, by a *deep* check.
 """
 
 from __future__ import annotations
 
 import operator
+import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, compress, repeat
 from typing import Any
@@ -28,7 +30,19 @@ def list_parts(value: Any) -> list[Tensor]:
     """Return the memory of a tensor or of a NumPy array as dense tensors."""
     if isinstance(value, Tensor):
         return list_dense_parts(value)
-    return [torch.frombuffer(bytearray(value.tobytes()), dtype=torch.uint8)] if value.nbytes else []
+    return view_parts(value.copy())
+
+
+def view_parts(value: Any) -> list[Tensor]:
+    """Return the same as `list_parts`, without copying an ordinary array."""
+    if isinstance(value, Tensor):
+        return list_dense_parts(value)
+    if not value.nbytes:
+        return []
+    if type(value) is not sys.modules["numpy"].ndarray or value.dtype.hasobject:
+        return [torch.frombuffer(bytearray(value.tobytes()), dtype=torch.uint8)]
+    dense = value if value.flags.c_contiguous and value.flags.writeable else value.copy()
+    return [torch.from_numpy(dense.reshape(-1).view("uint8"))]
 
 
 def have_same_items(first: Any, second: Any) -> bool:
@@ -114,6 +128,12 @@ def _select_version_reader(values: Iterable[Any]) -> Callable[[Any], int]:
     return get_version if is_plain else _read_version
 
 
+def read_versions(tensors: Collection[Tensor]) -> Iterator[int]:
+    """Return how often each tensor has been written to, other than through `.data` or NumPy."""
+    is_plain = _PLAIN_TENSORS.issuperset(map(type, tensors)) and not any(map(Tensor.is_inference, tensors))
+    return map(get_version if is_plain else _read_version, tensors)
+
+
 def _read_version(value: Any) -> int:
     if not isinstance(value, Tensor) or value.is_inference():
         return 0
@@ -137,9 +157,16 @@ class ConstantWatcher:
         checksums: The initial checksum of each one that is still watched.
     """
 
-    def __init__(self, values: Mapping[str, Any], sampled: Collection[str] = ()) -> None:
-        """Start watching. The `sampled` tensors are too large to be read, so any write counts as a change."""
+    def __init__(self, values: Mapping[str, Any], large: Collection[str] = (), sampled: Collection[str] = ()) -> None:
+        """Start watching.
+
+        Args:
+            values: The tensors and arrays by their paths.
+            large: The ones that only a check with `is_deep` reads. Any counted write to them counts as a change.
+            sampled: The large tensors of which only a few elements are ever read.
+        """
         self._values = dict(values)
+        self._large = large
         self._sampled = sampled
         self._read_version = _select_version_reader(values.values())
         self._versions = self._read_versions()
@@ -152,25 +179,32 @@ class ConstantWatcher:
         return dict(zip(self._values, map(self._read_version, self._values.values()), strict=True))
 
     def _list_parts(self, path: str) -> list[Tensor]:
-        return [view_samples(self._values[path])] if path in self._sampled else list_parts(self._values[path])
+        value = self._values[path]
+        if path in self._sampled:
+            return [view_samples(value)]
+        if path in self._large and not isinstance(value, Tensor) and value.flags.f_contiguous:
+            value = value.T  # This saves a copy.
+        return view_parts(value)
 
     def _compute_checksums(self, paths: Sequence[str]) -> dict[str, tuple[str, Any]]:
         groups = [self._list_parts(path) for path in paths]
         devices = [group[0].device if group else None for group in groups]
         return dict(zip(paths, zip(compute_checksums(groups), devices, strict=True), strict=True))
 
-    def find_changed(self, *, is_full: bool) -> list[str]:
+    def find_changed(self, *, is_full: bool, is_deep: bool = False) -> list[str]:
         """Return the values that have changed, and stop watching them."""
         versions = self._read_versions()
         written = set(compress(versions, map(operator.ne, versions.values(), self._versions.values())))
         self._versions = versions
-        changed = []
-        for path, (checksum, device) in self._compute_checksums(list(versions) if is_full else sorted(written)).items():
+        changed = sorted(written.intersection(self._large))
+        paths = list(versions) if is_full else sorted(written)
+        paths = [path for path in paths if path not in self._large or (is_deep and path not in written)]
+        for path, (checksum, device) in self._compute_checksums(paths).items():
             expected, previous_device = self._expected[path]
             self._expected[path] = (checksum, device)
             if device != previous_device:  # Moving a teacher to the GPU does not change it.
                 checksum = compute_checksum_as_on(previous_device, self._list_parts(path))
-            if checksum != expected or (path in self._sampled and path in written):
+            if checksum != expected:
                 changed.append(path)
         self.remove(changed)
         return changed

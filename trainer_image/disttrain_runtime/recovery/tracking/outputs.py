@@ -1,0 +1,223 @@
+"""Keeps a log file, a progress bar or a lock from making the object that holds it unrecoverable.
+
+```python
+for epoch in range(10):
+    meter = Meter(tqdm(loader))  # A new process runs this line again, and gets its own bar.
+    for batch in meter.bar:
+        meter.add(train_step(batch))  # The sum is saved. It is loaded around the new bar.
+```
+
+An *output* is an object that only reports or synchronizes. It is encoded as a `Placeholder`, for which a load puts in
+the object that the new process has at the same place.
+"""
+
+from __future__ import annotations
+
+import io
+import re
+from collections import deque
+from collections.abc import Collection
+from concurrent.futures import Future
+from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from disttrain_runtime.rank.checks import Deviation
+from disttrain_runtime.recovery.tracking import positions, script_code
+from disttrain_runtime.recovery.tracking.classes import (
+    get_package,
+    has_finalizer,
+    is_buffer,
+    is_service,
+    read_attributes,
+    write_attributes,
+)
+from disttrain_runtime.recovery.tracking.graph import Scope
+from disttrain_runtime.recovery.tracking.kinds import (
+    SERVICES,
+    Kind,
+    classify,
+    classify_type,
+    is_script_module,
+    list_members,
+    replace_items,
+)
+
+_OUTPUT_PACKAGES = (SERVICES - {"datasets", "deepspeed", "fsspec"}) | {"logging", "csv", "_csv", "contextlib"}
+OUTPUT_NAME = re.compile(
+    r"(Logger|[wW]riter|Reporter|Progress|Bar|tqdm|Timer|Profiler|profile|[lL]ock|Thread|Executor|Event|Stream|Handle"
+    r"|TextIOWrapper|Figure|Axes|Run)$"
+)
+"""Matches the names of the usual classes of outputs."""
+_TIME_NAME = re.compile(r"time|start|began|elapsed|(^|_)(t0|tic)$")
+_ABSENT = object()
+_ENTERED = (Kind.TUPLE, Kind.CONTAINER, Kind.OBJECT, Kind.FOREIGN)
+
+
+@dataclass(frozen=True, slots=True)
+class Placeholder:
+    """Stands for an output, given the result of `identify`. In a loop's variable, it may stand for any resource.
+
+    Attributes:
+        progress: How far the file had been read, if it is an input.
+    """
+
+    name: str
+    progress: int | str | None
+
+
+def is_resource(value: Any) -> bool:
+    """Return whether an object belongs to its process, and has no data that another process would lack."""
+    return is_output(value) or (classify(value) is Kind.RESOURCE and not is_buffer(type(value)))
+
+
+def is_output(value: Any) -> bool:
+    """Return whether an object only reports or synchronizes, so that training cannot depend on its contents."""
+    cls: type = type(value)
+    if (kind := classify_type(cls)) is Kind.OBJECT:  # An object that closes its file when it is freed has no copy.
+        return has_finalizer(cls) and not issubclass(cls, Optimizer) and not may_affect_training(value)
+    if kind not in (Kind.RESOURCE, Kind.FOREIGN):
+        return False
+    if issubclass(cls, io.IOBase):
+        try:
+            return bool(value.closed or value.writable())
+        except ValueError:  # Its buffer has been detached.
+            return True
+    if issubclass(cls, Future):  # It may hold a batch that has been loaded ahead.
+        is_successful = value.done() and not value.cancelled() and value.exception() is None
+        return not is_successful or classify(value.result()) is Kind.VALUE
+    if is_buffer(cls) or issubclass(cls, nn.Module) or classify(value) is not Kind.RESOURCE:
+        return False
+    if any(get_package(base) in _OUTPUT_PACKAGES for base in cls.__mro__) or OUTPUT_NAME.search(cls.__name__):
+        return True
+    # A library's object is a resource only if it holds a service.
+    return kind is Kind.FOREIGN or (is_service(cls) and not cls.__name__.endswith("Cache"))
+
+
+def fill_placeholders(value: Any, current: Any, known: Collection[int]) -> tuple[Any, list[Any]]:
+    """Give a decoded value the outputs of `current`, which is this process's value of the same variable.
+
+    A part whose output this process has not created yet is left out, so that the script creates it when it needs it.
+
+    Args:
+        value: It is changed in place, unless it is a tuple.
+        current: Any object.
+        known: The IDs of the objects that decoding has not created.
+
+    Returns:
+        The value, or `current` if all of it is left out, and the parts that are left out.
+
+    Raises:
+        ValueError: A file cannot get to its position.
+    """
+    results: dict[int, Any] = {}
+    omitted: list[Any] = []
+
+    def fill(item: Any, own: Any) -> Any:
+        if type(item) is Placeholder:
+            if positions.identify(own) != item.name:
+                return _ABSENT
+            if item.progress is not None:
+                positions.write_progress(own, item.progress)
+            return own
+        if id(item) in known or (kind := classify_type(type(item))) not in _ENTERED:
+            return item
+        if id(item) in results:
+            return results[id(item)]
+        results[id(item)] = item
+        is_present = type(own) is type(item) or (kind is Kind.CONTAINER and isinstance(own, type(item)))
+        parts, own_parts = _read_parts(item), _read_parts(own) if is_present else {}
+        filled = {key: fill(part, own_parts.get(key)) for key, part in parts.items()}
+        absent = [key for key, part in filled.items() if part is _ABSENT]
+        if absent and (not is_present or kind is Kind.TUPLE):
+            results[id(item)] = _ABSENT
+        elif any(filled[key] is not part for key, part in parts.items()):
+            omitted.extend(parts[key] for key in absent)
+            filled |= {key: own_parts.get(key, _ABSENT) for key in absent}
+            results[id(item)] = _write_parts(item, {key: part for key, part in filled.items() if part is not _ABSENT})
+        return results[id(item)]
+
+    result = fill(value, current)
+    return (current, [value]) if result is _ABSENT else (result, omitted)
+
+
+def _read_parts(value: Any) -> dict[Any, Any]:
+    if isinstance(value, dict):
+        return dict(value)
+    if isinstance(value, list | tuple | deque | set | frozenset):
+        return dict(enumerate(value))
+    return read_attributes(value)
+
+
+def _write_parts(value: Any, parts: dict[Any, Any]) -> Any:
+    kind = classify_type(type(value))
+    if kind is Kind.TUPLE:
+        return frozenset(parts.values()) if isinstance(value, frozenset) else tuple.__new__(type(value), parts.values())
+    if kind is Kind.CONTAINER:
+        replace_items(value, parts if isinstance(value, dict) else parts.values())
+    else:
+        write_attributes(value, parts)
+    return value
+
+
+def may_affect_training(value: Any) -> bool:
+    """Return whether a value that holds an output also has numbers or tensors that the script may compute with."""
+    cls: type = type(value)
+    if is_service(cls):
+        return False
+    if any(type(member) is Placeholder and member.progress is not None for member in list_members(value)):
+        return True
+    if classify_type(cls) not in _ENTERED:
+        return False
+    names = [str(name) for name, part in _read_parts(value).items() if _has_numbers(str(name), part)]
+    if names and is_script_module(cls.__module__) and not issubclass(cls, nn.Module):
+        return script_code.are_attributes_used(cls, names)
+    return bool(names)
+
+
+def _has_numbers(name: str, value: Any) -> bool:
+    """Return whether a variable holds numbers at any depth, other than the reading of a clock."""
+    if type(value) in (bool, int, float):
+        return type(value) is not float or not _TIME_NAME.search(name)
+    if is_service(type(value)):
+        return False
+    for member in list_members(value):
+        kind = classify_type(type(member))
+        if kind in (Kind.TENSOR, Kind.ARRAY, Kind.GENERATOR) or isinstance(member, nn.Module):
+            return True
+        if kind in _ENTERED and any(type(part) in (bool, int, float) for part in _read_parts(member).values()):
+            return True
+    return False
+
+
+def find_flags(
+    scope: Scope, owner: Any, created: str, changed: Collection[str], is_foreign: bool
+) -> dict[str, Deviation]:
+    """Return the flags that may say that a resource has been created, which would be wrong in a new process.
+
+    Without them, the owner creates the resource again. The kind of each says whether that resets other state too.
+
+    Args:
+        scope: The variables.
+        owner: The object or the class that has them.
+        created: The variable with the resource.
+        changed: The variables that training has changed.
+        is_foreign: Whether the owner is an object of a library that is not known to hold training state.
+    """
+    flags = [name for name in changed if type(scope.get(name)) is bool]
+    cls: type = owner if isinstance(owner, type) else type(owner)
+    if not scope.is_script:
+        has_private = not issubclass(cls, nn.Module | SimpleNamespace)
+        return {name: Deviation.REPORTING for name in flags if is_foreign or (has_private and name.startswith("_"))}
+    guards = script_code.find_guards(cls, created) if changed else {}
+    if guards is None:
+        guards = {name: set(changed) for name in flags}
+    kinds = {}
+    for flag in sorted(guards.keys() & changed):
+        reset = guards[flag].intersection(changed) - {flag, created}
+        has_state = not is_service(cls) and any(_has_numbers(name, scope.get(name)) for name in reset)
+        kinds[flag] = Deviation.INCOMPLETE if has_state else Deviation.REPORTING
+    return kinds

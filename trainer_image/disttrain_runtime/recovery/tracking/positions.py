@@ -1,0 +1,90 @@
+"""Reads and sets the position of a file that training reads, and of the iterators that only count or index."""
+
+from __future__ import annotations
+
+import inspect
+import io
+import itertools
+import operator
+import os
+from collections import deque
+from contextlib import suppress
+from pathlib import PurePath
+from types import GeneratorType
+from typing import Any
+
+CLOSED = "closed"
+_INDEXED = type(iter([0])), type(iter((0,))), type(iter(range(1)))
+
+
+def _read_position(value: Any) -> int | None:
+    """Return a number for `_write_position`, or None if the object has no position that can be set."""
+    if type(value) in _INDEXED:
+        return -operator.length_hint(value)
+    if type(value) is itertools.count:
+        start, _, step = repr(value).removeprefix("count(").removesuffix(")").partition(", ")
+        with suppress(ValueError, ZeroDivisionError):  # It counts in floats, or not at all.
+            return int(start) // int(step or 1)
+    if is_input_file(value):
+        with suppress(OSError, ValueError):  # A text file does not tell its position while `next` reads its lines.
+            return int(value.tell())
+    return None
+
+
+def write_progress(value: Any, progress: object) -> None:
+    """Move a file or an iterator to a result of `read_progress`, unless other code has taken it there.
+
+    Raises:
+        ValueError: It cannot get there.
+    """
+    if read_progress(value) == progress:
+        return
+    if not isinstance(progress, int):
+        raise ValueError("its position cannot be set")
+    _write_position(value, progress)
+
+
+def _write_position(value: Any, position: int) -> None:
+    current = _read_position(value)
+    if is_input_file(value):
+        try:
+            value.seek(position)
+        except OSError as error:
+            raise ValueError("the file cannot seek") from error
+    elif type(value) in _INDEXED[:2] and current is not None and len(state := value.__reduce__()) > 2:
+        value.__setstate__(len(state[1][0]) + position)
+    elif current is not None and current < position:
+        deque(itertools.islice(value, position - current), maxlen=0)
+    else:
+        raise ValueError("the iterator has passed that position")
+
+
+def is_input_file(value: Any) -> bool:
+    """Return whether an object is an open file that can only be read. Another one has the position of its writes."""
+    if not issubclass(type(value), io.IOBase):
+        return False
+    with suppress(OSError, ValueError):
+        return not value.closed and value.seekable() and not value.writable()
+    return False
+
+
+def identify(value: Any) -> str:
+    """Return a text that an object shares with its counterpart in another process, which reads the same file."""
+    name = getattr(value, "name", None) if is_input_file(value) else None
+    return type(value).__name__ + (f" {PurePath(name).name}" if isinstance(name, str) else "")
+
+
+def read_progress(value: Any) -> int | str | None:
+    """Return something that changes when a file or an iterator advances, or None if nothing shows that."""
+    if (position := _read_position(value)) is not None:
+        return position
+    if is_input_file(value):
+        with suppress(OSError, ValueError):
+            return f"lines before byte {os.lseek(value.fileno(), 0, os.SEEK_CUR)}"
+    if issubclass(type(value), io.IOBase):
+        return CLOSED
+    if type(value) is GeneratorType and (state := inspect.getgeneratorstate(value)) != inspect.GEN_SUSPENDED:
+        return CLOSED if state == inspect.GEN_CLOSED else state
+    if type(value).__module__ in ("csv", "_csv"):
+        return f"line {value.line_num}"
+    return None
