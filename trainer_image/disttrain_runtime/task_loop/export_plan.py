@@ -35,6 +35,7 @@ from disttrain_runtime.torch_compat.modules import CHECKPOINTED_MODULE, COMPILED
 logger = logging.getLogger(__name__)
 
 _ADAPTER_CONFIG = "adapter_config.json"
+_LORA_INITIALIZATION = "init_lora_weights"
 _PEFT_PREFIX = "base_model.model."
 _WRAPPED_LAYERS = ("base_layer", "original_module", "token_adapter")
 """The children under which peft's layers keep the module that they replace."""
@@ -173,7 +174,25 @@ def _plan_adapters(model: Any) -> ExportPlan:
     plan.files |= {BASE_FOLDER + path: data for path, data in inner.files.items()}
     plan.weights[BASE_FOLDER + MODEL_WEIGHTS] = {k: prefix + v for k, v in inner.weights[MODEL_WEIGHTS].items()}
     plan.needs_base = origin is None
+    if any(_has_changed_base(model.peft_config[adapter]) for adapter in adapters):
+        _bind_to_exported_base(plan)
     return plan
+
+
+def _has_changed_base(config: Any) -> bool:
+    """Return whether an adapter's initialization may have rewritten the base model's weights, as PiSSA and LoftQ do."""
+    method = getattr(config, _LORA_INITIALIZATION, True)
+    return isinstance(method, str) and method.lower() not in ("gaussian", "eva", "orthogonal")
+
+
+def _bind_to_exported_base(plan: ExportPlan) -> None:
+    """Always export the base model, and keep peft from initializing the adapters, and so rewriting it, once more."""
+    plan.needs_base = True
+    for path in [path for path in plan.files if path.endswith(_ADAPTER_CONFIG)]:
+        config = json.loads(plan.files[path]) | {"base_model_name_or_path": None}
+        if isinstance(config.get(_LORA_INITIALIZATION), str):
+            config[_LORA_INITIALIZATION] = True
+        plan.files[path] = json.dumps(config, indent=2).encode()
 
 
 def _list_adapter_names(model: Any, adapter: str, *, has_embeddings: bool) -> dict[str, str]:

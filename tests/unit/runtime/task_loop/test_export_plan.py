@@ -152,6 +152,15 @@ def test_adapter_loads_onto_its_base(name: str, config: Any, tmp_path: Path) -> 
         assert_same_outputs(peft.PeftModel.from_pretrained(target, result.path), model, name)
 
 
+@pytest.mark.parametrize("method", ["pissa", "olora"])
+def test_adapter_that_rewrites_its_base_is_exported_with_it(method, tmp_path):
+    base = load_from_disk("llama", tmp_path)
+    model = peft.get_peft_model(base, peft.LoraConfig(**LORA, init_lora_weights=method))
+    result = train_and_export(model, tmp_path)
+    exported_base = type(base).from_pretrained(result.path / "base")
+    assert_same_outputs(peft.PeftModel.from_pretrained(exported_base, result.path), model, "llama")
+
+
 def test_adapter_has_resized_embeddings_and_unfrozen_parameters(tmp_path: Path) -> None:
     base = load_from_disk("llama", tmp_path)
     base.resize_token_embeddings(WORDS + 4, mean_resizing=False)
