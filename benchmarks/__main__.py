@@ -55,6 +55,7 @@ BENCHMARKS = {
     "detection": Benchmark("detection", "Wrong recoveries that RecoveryExact misses, and its false alarms"),
     "device-waits": Benchmark("scripts.device_waits", "Added waits for the simulated GPU"),
     "strategies": Benchmark("strategies", "Traffic, memory and accuracy of each strategy"),
+    "splits": Benchmark("splits", "Weights of 200 generated tasks under every parallel plan, against a plain loop"),
     "shard-memory": Benchmark("strategies.shard_memory", "Memory of a sharded rank, against FSDP2 (needs 17 GB)"),
     "scale": Benchmark("scale", "1,000 jobs, against JobSet (needs the tools of `make cluster-up`)"),
     "examples": Benchmark("examples", "Learning curves of the examples (needs root)"),

@@ -42,6 +42,7 @@ COUNTS = {
     "wrong_successes": "Generated scripts that succeeded with a wrong result",
     "needless_stops": "Healthy programs that one kill stopped or sent back too far",
     "wrong_splits": "Generated tasks that a split trained wrongly",
+    "split_share": "Share of those without any coupling that were accepted and matched",
     "jobs_lost_to_services": "Jobs that were lost to passing errors of a bucket",
     "wrong_blames": "Simulated histories, of 2,000, in which a healthy node was blamed",
     "unhealed_histories": "Simulated histories that were not healed",

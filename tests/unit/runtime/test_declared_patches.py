@@ -32,7 +32,7 @@ ALLOWED = {
         "rank/import_hooks.py": "module.__loader__ spec.__class__",
         "recovery/tracking/adapters.py": "module.training",
         "strategies/extra_state.py": "module.get_submodule(path).attribute",
-        "strategies/parallel/trial_pass.py": "module.training",
+        "strategies/trials.py": "module.training",
         "task_loop/evaluate.py": "module.training",
         "torch_compat/groups.py": "distributed_c10d._world.group_count",
         "worker.py": "torch.utils.deterministic.fill_uninitialized_memory",

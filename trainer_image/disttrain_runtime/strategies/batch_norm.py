@@ -26,7 +26,6 @@ class BatchNormCheck:
         self._layers = [m for m in model.modules() if isinstance(m, BatchNormBase) and m.training]
         self._observed = False
         self._has_scalar_channels = False
-        self.has_local_statistics = any(not isinstance(layer, nn.SyncBatchNorm) for layer in self._layers)
         self._hooks = [m.register_forward_pre_hook(self._observe) for m in self._layers]
 
     def _observe(self, norm: nn.Module, inputs: tuple[Any, ...]) -> None:

@@ -6,7 +6,7 @@ whole batch even if the microbatches differ in size or token count.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -83,20 +83,30 @@ def slice_samples(value: Any, first: int, end: int, samples: int) -> Any:
     Raises:
         TaskError: Dimension 0 of a tensor does not have size `samples`.
     """
+    return _take_samples(value, slice(first, end), samples)
+
+
+def select_samples(value: Any, rows: Sequence[int], samples: int) -> Any:
+    """Like `slice_samples`, but copy the given rows, which may repeat."""
+    return _take_samples(value, list(rows), samples)
+
+
+def _take_samples(value: Any, rows: slice | list[int], samples: int) -> Any:
     if isinstance(value, Tensor):
         if value.shape[:1] != (samples,):
             raise TaskError(
                 f"strategy.accumulate and pipelines split batches along dimension 0, but a batch of {samples} samples "
                 f"contains a tensor of shape {tuple(value.shape)}. Collate samples along dimension 0, or remove "
-                "accumulate and pipeline."
+                "accumulate and pipeline.microbatches."
             )
-        return value[first:end]
+        return value[rows]
     if isinstance(value, Mapping):
-        return replace_items(value, {k: slice_samples(v, first, end, samples) for k, v in value.items()})
+        return replace_items(value, {k: _take_samples(v, rows, samples) for k, v in value.items()})
     if isinstance(value, tuple) and hasattr(value, "_fields"):
-        return type(value)(*(slice_samples(v, first, end, samples) for v in value))
+        return type(value)(*(_take_samples(v, rows, samples) for v in value))
     if isinstance(value, (list, tuple)):
         if len(value) == samples and not any(isinstance(v, Tensor) for v in value):
-            return value[first:end]  # A list with one non-tensor value per sample.
-        return type(value)(slice_samples(v, first, end, samples) for v in value)
+            # This is a list with one non-tensor value per sample.
+            return value[rows] if isinstance(rows, slice) else type(value)(value[row] for row in rows)
+        return type(value)(_take_samples(v, rows, samples) for v in value)
     return value

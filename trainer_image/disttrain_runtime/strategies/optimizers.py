@@ -44,11 +44,11 @@ def build_optimizer(task: Task, parameters: Sequence[nn.Parameter]) -> tuple[Opt
         TaskError: The optimizer has unknown parameters, a `step` method needs arguments, or the schedule is too short.
     """
     originals = list(task.model.parameters())
-    optimizer = _create_optimizer(task, originals)
+    optimizer = create_optimizer(task, originals)
     counterparts = dict(zip(map(id, originals), parameters, strict=True))
     _check_known_parameters(optimizer, set(counterparts))
     if optimizer.state:
-        optimizer = _create_optimizer(task, parameters)
+        optimizer = create_optimizer(task, parameters)
         _check_known_parameters(optimizer, set(map(id, parameters)))
     else:
         for group in optimizer.param_groups:
@@ -94,7 +94,7 @@ def gather_whole_matrices() -> Iterator[None]:
         yield
 
 
-def _create_optimizer(task: Task, parameters: Sequence[nn.Parameter]) -> Optimizer:
+def create_optimizer(task: Task, parameters: Sequence[nn.Parameter]) -> Optimizer:
     """Call the task's factory, and combine its optimizers if there are several."""
     created = task.optimizer(parameters)
     optimizers: list[Any] = list(created) if isinstance(created, (list, tuple)) else [created]

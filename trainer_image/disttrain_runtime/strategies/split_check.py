@@ -1,7 +1,6 @@
-"""Finds out by experiment whether a task's loss function depends on how a batch is split.
+"""Finds out by experiment whether a task's loss function is the mean of its samples' own losses, as DP-SGD needs.
 
-A contrastive loss, the root of a mean, and a sum over a fixed batch size all do. The first is often intended, so the
-job only says so.
+A contrastive loss, the root of a mean, and a sum over a fixed batch size are not.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ _TOLERANCE = {True: 3e-2, False: 1e-4}
 
 @torch.no_grad()
 def describe_split_dependence(task: Task, outputs: Any, targets: Any, samples: int, whole: torch.Tensor) -> str:
-    """Return a note for the status unless the loss of a batch, `whole`, is the mean of its samples' own losses."""
+    """Describe the problem, unless the loss of a batch, `whole`, is the mean of its samples' own losses."""
     if task.weight is not None or task.loss is get_model_loss or samples < 2:
         return ""
 

@@ -16,7 +16,7 @@ import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
-from typing import Any, final
+from typing import Any, NoReturn, final
 
 import torch
 from torch import Tensor, nn
@@ -24,7 +24,7 @@ from torch.distributed.tensor.experimental import implicit_replication
 
 from disttrain_contract.checkpoint_files import SHARD_KEY_PREFIX
 from disttrain_contract.stall import Phase
-from disttrain_contract.strategy import SAMPLE, WORKER, StrategyConfig
+from disttrain_contract.strategy import NONE, SAMPLE, WORKER, StrategyConfig
 from disttrain_runtime.checkpoint.manifest import Fingerprint
 from disttrain_runtime.checkpoint.task.lazy import read_tensors
 from disttrain_runtime.config import WorkerConfig
@@ -34,8 +34,10 @@ from disttrain_runtime.errors import TaskError
 from disttrain_runtime.serialization.digests import digest_state
 from disttrain_runtime.serialization.frozen import FrozenTensors, find_frozen_parameters
 from disttrain_runtime.serialization.structure import restore_layouts
-from disttrain_runtime.strategies.combined_optimizer import CombinedOptimizer
+from disttrain_runtime.strategies.combined_optimizer import CombinedOptimizer, list_optimizers
 from disttrain_runtime.strategies.extra_state import EXTRA_STATE, ExtraState
+from disttrain_runtime.strategies.hook_check import refuse_coupling_hooks
+from disttrain_runtime.strategies.optimizer_trial import Coupling, OptimizerTrial
 from disttrain_runtime.strategies.optimizers import gather_whole_matrices, reapply_hyperparameters
 from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, ParallelPlan, ShardedPlan
@@ -96,6 +98,8 @@ class Strategy:
         self.extra_state = ExtraState(plan.shard, plan.device)
         self._finished = 0
         self._overflowed = False
+        self._coupling = Coupling.NONE
+        self._has_checked_hooks = False
         self._state_names = list(unwrap_compiled(plan.model).state_dict())
         self._stashed_params: list[Tensor] = []
         """This replica's parameters while the model holds the global ones for an evaluation."""
@@ -181,10 +185,50 @@ class Strategy:
             (self.privacy or self.plan).warm_up(batch)
         self.sync.discard()
         self.optimizer.zero_grad(set_to_none=True)
+        if self.is_sharded or self.sync.owns_update:
+            self._try_optimizer()
+
+    def _try_optimizer(self) -> None:
+        """Find out how the optimizer may be divided, and refuse one that would get plain parts of what it couples."""
+        is_served = self.sync.owns_update
+        device = torch.device("cpu") if is_served else self.device
+        self._coupling = coupling = OptimizerTrial(self.task, device).find_coupling()
+        parallelism = self.config.parallelism
+        cause = "needs whole matrices" if coupling is Coupling.ELEMENTS else "couples the model's parameters"
+        if coupling is Coupling.UNKNOWN:
+            cause = "cannot be tried on a part of the model"
+        if coupling >= Coupling.PARAMETERS and parallelism.stages > 1:
+            self._refuse_optimizer(f"{cause}, but a pipeline stage has only some of them", "parallelism.pipeline")
+        if coupling and is_served and (parallelism.tensor > 1 or parallelism.shard != NONE):
+            self._refuse_optimizer(
+                f"{cause}, but with parallelism.tensor or shard a parameter server holds only slices",
+                "synchronization.method",
+            )
+
+    def _try_optimizer_on_shards(self) -> None:
+        """Refuse an optimizer that is not element-wise, unless it is right on DTensors. Collective."""
+        parallelism = self.config.parallelism
+        if not self._coupling or (parallelism.tensor == 1 and parallelism.shard == NONE):
+            return
+        problem = OptimizerTrial(self.task, self.device).find_shard_problem()
+        if self.group.all_reduce_max([problem is not None])[0]:
+            self._refuse_optimizer(
+                f"would get shards of the parameters, and {problem or 'it goes wrong on another rank'}",
+                "parallelism.tensor and shard",
+            )
+
+    def _refuse_optimizer(self, cause: str, setting: str) -> NoReturn:
+        names = " or ".join(type(each).__name__ for each in list_optimizers(self.optimizer))
+        raise TaskError(
+            f"Task: {names} {cause}. Use an element-wise optimizer such as SGD or AdamW, with strategy.maxGradNorm "
+            f"if it must clip the gradients, or remove strategy.{setting}"
+        )
 
     def join(self, group: Group) -> None:
         """Attach to the only process group in which this process trains. Collective."""
         self.plan.join(group)
+        if self.is_sharded or self.sync.owns_update:
+            self._coupling = Coupling(group.all_reduce_max([self._coupling])[0])
         self._channel = new_p2p_group() if self._synchronizer_class.uses_channel else None
         self._worker_groups = get_worker_groups(group, self.num_shards) if self.sync.reduces_inside_worker else None
         if self.privacy is not None:
@@ -192,6 +236,7 @@ class Strategy:
         if not self.is_sharded:
             self.plan.shard.join_worker(self._worker_groups)
             self.sync.channel = self._channel
+            self.sync.needs_whole_model = self._coupling >= Coupling.PARAMETERS
             self.sync.join(group)
 
     def broadcast_initial_state(self, *, is_provisional: bool = False) -> None:
@@ -259,6 +304,7 @@ class Strategy:
     def _join_shard(self, shard: ModelShard) -> None:
         assert isinstance(self.plan, ShardedPlan)
         shard.join_worker(self._worker_groups)
+        self._try_optimizer_on_shards()
         sync = self._make_synchronizer(shard)
         sync.channel = self._channel
         sync.join(self.group)
@@ -414,6 +460,7 @@ class Strategy:
                     implicit_replication(),
                     self.plan.watch_task_code(),
                     gather_whole_matrices() if gathers else nullcontext(),
+                    self._check_hooks_once(),
                 ):
                     self.optimizer.step()
             self.precision.update_scale(self._overflowed)
@@ -421,6 +468,13 @@ class Strategy:
             for schedule in self.state.step_schedules:
                 schedule.step()
             self.hooks.after_update(self._finished)
+
+    def _check_hooks_once(self) -> AbstractContextManager[None]:
+        """Return a context for an update, which checks the optimizer's hooks in a pipeline's first one."""
+        if self._has_checked_hooks or self.config.parallelism.stages == 1:
+            return nullcontext()
+        self._has_checked_hooks = True
+        return refuse_coupling_hooks(self.optimizer, "a pipeline stage", "remove strategy.parallelism.pipeline")
 
     # ----- Evaluation and monitoring -----
 
@@ -465,6 +519,11 @@ class Strategy:
     def layout(self) -> Mapping[str, Any]:
         """Return how the model is divided, as JSON-compatible values."""
         return self.state.shard.layout
+
+    def suggest_layout(self, layout: Mapping[str, Any]) -> None:
+        """Make the next load divide the model like the run that saved it, if the job's settings allow that."""
+        if isinstance(self.plan, ShardedPlan) and layout:
+            self.plan.suggest_layout(layout)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state that the replicas of this shard share. Call it at a sync point.

@@ -172,7 +172,11 @@ class TaskTrainer:
         if is_new:
             strategy.broadcast_initial_state()
         self._state.session_loads_optimizers = has_optimizers(start)
-        session.track_state(self._state.build_roots())
+        if strategy.is_sharded and not is_new:
+            # The saved layout decides how the model is partitioned, which replaces its tensors.
+            self._state.call_after_load(lambda: session.track_state(self._state.build_roots()))
+        else:
+            session.track_state(self._state.build_roots())
         session.restore()
         if not (is_new or is_from_memory(start)):
             strategy.reapply_hyperparameters(start.step)
@@ -184,8 +188,8 @@ class TaskTrainer:
         session = self._session
         strategy = self.strategy
         world_size = session.group.world_size
-        if strategy.plan.split_dependence:
-            session.status.add_note(strategy.plan.split_dependence)
+        for note in strategy.plan.list_notes():
+            session.status.add_note(note)
         if strategy.state.shard.worker_groups is not None and strategy.state.shard.num_replicas == 1:
             session.status.add_note(
                 f"{strategy.config.synchronization.method} averages between workers, but the job has only one, whose "

@@ -27,6 +27,7 @@ from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.buffers import list_buffers
 from disttrain_runtime.recovery.client import Capture, SaveReason, SaveRequest, SessionClient, WeightReview
 from disttrain_runtime.recovery.save import CheckpointSaver
+from disttrain_runtime.recovery.tracking.records import read_record
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.recovery.weights import WeightChanges
 from disttrain_runtime.serialization.digests import digest_each, iterate_leaves
@@ -36,6 +37,7 @@ from disttrain_runtime.strategies.strategy import Strategy
 from disttrain_runtime.strategies.train_state import MODEL, OPTIMIZER
 from disttrain_runtime.task.rng import RNG_SCHEME
 from disttrain_runtime.task.sampler import SampleOrder
+from disttrain_runtime.task_loop.attributes import add_attributes
 from disttrain_runtime.task_loop.checkpointing import TaskSaver
 from disttrain_runtime.task_loop.evaluations import Evaluations
 from disttrain_runtime.task_loop.stream import Stream
@@ -55,8 +57,8 @@ class TaskState(SessionClient):
         static_files: Are stored with the checkpoints, once for all of them. A restore ignores them.
 
     Attributes:
-        is_tracked: Whether the session keeps the optimizers, and the state that training changes outside the state
-            dicts. Otherwise the strategy loads all that it has.
+        is_tracked: Whether the session keeps the optimizers and compares the live weights. Otherwise the strategy
+            loads both, and the session keeps only the state that training changes outside the state dicts.
         session_loads_optimizers: The result of `has_optimizers` for the start of the call.
         changes: Whether the weights still change.
         before_review: Called on all ranks before each review, and therefore before each snapshot and checkpoint.
@@ -80,11 +82,11 @@ class TaskState(SessionClient):
         self._fingerprint = strategy.fingerprint()
         self._resizable = set(() if strategy.is_sharded else list_buffers(unwrap_compiled(strategy.model)))
         sync = strategy.sync
-        # With privacy, an attribute may hold activations, which must not leave this rank without noise.
         self.is_tracked = not (strategy.is_sharded or sync.has_local_steps or sync.owns_update or strategy.privacy)
         self.session_loads_optimizers = False
         self.changes = WeightChanges()
         self.before_review: Callable[[], None] = lambda: None
+        self._after_load: Callable[[], None] = lambda: None
         self._built = {} if strategy.is_sharded else digest_each(strategy.frozen_tensors()[MODEL])
         """The digests of the frozen parameters that every process has without loading them."""
 
@@ -106,12 +108,18 @@ class TaskState(SessionClient):
         )
         self._saver = TaskSaver(self.checkpoints, self._strategy, runtime, self._capture_files)
 
+    def call_after_load(self, callback: Callable[[], None]) -> None:
+        """Call a function when the strategy has loaded its state, and so has partitioned the model."""
+        self._after_load = callback
+
     def build_roots(self) -> StateRoots:
         """Return the objects that the session tracks and compares."""
         strategy = self._strategy
         task = strategy.task
+        data = {"train_data": task.train_data, "eval_data": task.eval_data, "schedule": strategy.state.schedule}
+        excluded = data | {f"extra_state[{name!r}]": value for name, value in task.extra_state.items()}
         if not self.is_tracked:
-            return StateRoots(
+            roots = StateRoots(
                 models={},
                 is_sharded=strategy.is_sharded,
                 is_opaque=True,
@@ -119,12 +127,13 @@ class TaskState(SessionClient):
                 read_state=strategy.comparable_state,
                 describe_layout=lambda: json.dumps([strategy.config.synchronization.method, strategy.layout()]),
             )
-        data = {"train_data": task.train_data, "eval_data": task.eval_data, "schedule": strategy.state.schedule}
+            # With privacy, an attribute may hold activations, which must not leave this rank without noise.
+            return roots if strategy.privacy else add_attributes(roots, strategy, excluded)
         return StateRoots(
             models={"model": strategy.model},
             objects={"loss": task.loss},
             get_optimizers=lambda: list_optimizers(strategy.optimizer),
-            excluded=data | {f"extra_state[{name!r}]": value for name, value in task.extra_state.items()},
+            excluded=excluded,
             has_modes=False,
             omits_frozen=False,  # `capture` leaves them out, also if the model is not tracked.
             read_state=lambda: _omit(strategy.state_dict(), MODEL, OPTIMIZER),
@@ -176,6 +185,7 @@ class TaskState(SessionClient):
         if not strategy.is_sharded:
             shared = {**shared, MODEL: {**strategy.frozen_tensors()[MODEL], **shared[MODEL]}}
         strategy.load_state_dict(shared, state[_RANK_LOCAL], is_added=state[_RANK] != strategy.group.rank)
+        self._after_load()
 
     @override
     def load_files(self, directory: Path) -> None:
@@ -186,7 +196,11 @@ class TaskState(SessionClient):
             self._order.load_state_dict(read_tensors(state.pop(_STREAM)))
         if self.is_tracked and self.session_loads_optimizers:
             state = _omit(state, OPTIMIZER)
+        if strategy.config.parallelism.stages > 1:
+            # A pipeline might measure another partition this time, in which the state could not be compared.
+            strategy.suggest_layout(_read_layout(directory))
         strategy.load_checkpoint_state(state)
+        self._after_load()
 
     @override
     def prepare_review(self) -> None:
@@ -244,6 +258,15 @@ class TaskState(SessionClient):
 
     def _get_stream_state(self) -> dict[str, Any]:
         return {_STREAM: self._order.state_dict()} if isinstance(self._order, Stream) else {}
+
+
+def _read_layout(directory: Path) -> Mapping[str, Any]:
+    """Return the layout that `describe_layout` has put into the record of a checkpoint, or an empty one."""
+    record = read_record(directory, 0)
+    if record is None or "[" not in record.layout:
+        return {}
+    (_, layout), _ = json.JSONDecoder().raw_decode(record.layout, record.layout.index("["))
+    return dict(layout)
 
 
 def _omit(state: Mapping[Any, Any], *keys: object) -> dict[Any, Any]:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 import weakref
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from torch.optim import Optimizer
@@ -25,6 +27,8 @@ _BOOKKEEPING = (
     "differentiable",
 )
 STEP_HOOK_TABLES = ("_optimizer_step_pre_hooks", "_optimizer_step_post_hooks")
+FOREACH_PREFIX, FUSED_PREFIX = "_foreach_", "_fused_"
+"""Operations with these names treat each position of their lists of tensors separately."""
 INIT_OPTIMIZER_STATE = "_init_optim_state"
 """The function of `torch.distributed.checkpoint` that steps an optimizer only to create its state."""
 ORTHOGONALIZE = Patch("torch.optim._muon:_zeropower_via_newtonschulz", feature=Feature.STRATEGIES, scope=Scope.BLOCK)
@@ -59,6 +63,24 @@ def list_global_hooks() -> list[Any]:
     return [*_global_optimizer_pre_hooks.values(), *_global_optimizer_post_hooks.values()]
 
 
+@contextmanager
+def suspend_step_hooks(optimizers: Iterable[Optimizer]) -> Iterator[None]:
+    """Suspend the global step hooks, and those of these optimizers and of any inside them."""
+    owners = list(optimizers)
+    for owner in owners:
+        owners += [value for value in vars(owner).values() if isinstance(value, Optimizer) and value not in owners]
+    tables: list[Any] = [_global_optimizer_pre_hooks, _global_optimizer_post_hooks]
+    tables += [vars(owner).get(name, {}) for owner in owners for name in STEP_HOOK_TABLES]
+    saved = [(table, dict(table)) for table in tables]
+    try:
+        for table in tables:
+            table.clear()
+        yield
+    finally:
+        for table, hooks in saved:
+            table.update(hooks)
+
+
 def has_step_hooks(optimizer: Optimizer) -> bool:
     """Return whether the optimizer has a hook before or after its step."""
     return bool(optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
@@ -67,6 +89,11 @@ def has_step_hooks(optimizer: Optimizer) -> bool:
 def has_state_dict_hooks(optimizer: Optimizer) -> bool:
     """Return whether a hook takes part in `state_dict` or `load_state_dict`."""
     return any(vars(optimizer)[key] for key in list_hook_tables(optimizer) if "state_dict" in key)
+
+
+def list_base_attributes(optimizer: Optimizer) -> list[str]:
+    """Return the attributes that an optimizer's state dict covers, or that only serve the present process."""
+    return ["state", "param_groups", "defaults", "step", *_BOOKKEEPING, *list_hook_tables(optimizer)]
 
 
 def is_bookkeeping(name: object) -> bool:

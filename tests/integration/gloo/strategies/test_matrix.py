@@ -520,8 +520,10 @@ def test_job_recovers_from_killed_ranks(tmp_path: Path, failure: Failure) -> Non
     first, (step, source) = list_restores(ranks)
     assert first == (0, "none")
     assert (step, source) == (failure.step, failure.source)
-    assert not ranks.reports.of(RecoveryReport)[-1].not_restored
+    report = ranks.reports.of(RecoveryReport)[-1]
+    assert not report.not_restored
     if config.strategy.synchronization.method != "asyncRing":  # Its result depends on timing.
+        assert not (report.unchecked or report.difference or report.doubt), report
         run_job(tmp_path, "baseline", config, world, env=env)
         assert_bitwise_equal(tmp_path, failure.last_step)
 

@@ -27,6 +27,7 @@ from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.strategies.compression import RESIDUAL
 from disttrain_runtime.strategies.strategy import RANK_KEY_PREFIX
 from disttrain_runtime.strategies.sync.parameter_server.synchronizer import SYNC_EVERY_STEPS
+from disttrain_runtime.task.data import load_example_batch
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios import local_sgd
 from support.scenarios.jobs import (
@@ -215,8 +216,9 @@ def test_restored_servers_follow_current_learning_rate() -> None:
 
 def test_full_matrix_optimizer_is_rejected_with_tensor_parallelism() -> None:
     task = replace(build_deterministic_task(), optimizer=torch.optim.Adafactor)
+    strategy = make_strategy(with_servers(parallelism=Parallelism(tensor=2)), task, CPU)
     with pytest.raises(TaskError, match="Adafactor needs whole matrices"):
-        make_strategy(with_servers(parallelism=Parallelism(tensor=2)), task, CPU)
+        strategy.warm_up(load_example_batch(task, 2, CPU))
 
 
 @pytest.mark.more

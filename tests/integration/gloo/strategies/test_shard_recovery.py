@@ -12,6 +12,8 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig
+from disttrain_contract.messages import RecoveryReport
+from support.cases import more
 from support.harness.gloo_ranks import Ranks, StepGate
 from support.scenarios import local_sgd
 from support.scenarios.jobs import (
@@ -34,6 +36,7 @@ from support.scenarios.jobs import (
     with_pipeline,
 )
 from support.scenarios.sync_references import simulate_diloco
+from support.tasks import parallel
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 
@@ -154,3 +157,55 @@ def test_failed_diloco_replica_keeps_its_progress(tmp_path: Path) -> None:
     assert list_restores(ranks) == [(0, "none"), (12, "memory")]
     expected = simulate_diloco(2, 4, 2, 0.7, 0.9, optimizer="sgd")
     torch.testing.assert_close(local_sgd.weights(tmp_path, "job"), expected, rtol=1e-4, atol=2e-5)
+
+
+class Annealed(torch.nn.Module):
+    """Scales its input by a factor that follows a plain attribute."""
+
+    def __init__(self):
+        super().__init__()
+        self.passes = 0
+
+    def forward(self, x):
+        self.passes += self.training
+        return x * (1 + 1 / (1 + self.passes))
+
+
+class CountingSGD(torch.optim.SGD):
+    """Lowers its rate with a counter that its state dict lacks."""
+
+    count = 0
+
+    def step(self):
+        self.count += 1
+        self.param_groups[0]["lr"] = 0.1 / self.count
+        super().step()
+
+
+def build_with_attributes(**arguments):
+    task = parallel.build(**arguments)
+    task.model.insert(2, Annealed())
+    return replace(task, optimizer=CountingSGD, schedule=None)
+
+
+@pytest.mark.parametrize(
+    ("config", "call", "source"),
+    [
+        (with_pipeline(SNAPSHOT_JOB), 8 * 4, "memory"),
+        *more(
+            (with_pipeline(replace(SNAPSHOT_JOB, recovers_from_memory=False)), 8 * 4, "volume"),
+            (with_parallelism(SNAPSHOT_JOB, shard="full"), 8, "memory"),
+            (with_parallelism(SNAPSHOT_JOB, tensor=2), 8, "memory"),
+        ),
+    ],
+)
+def test_attributes_are_restored_and_confirmed(tmp_path, config, call, source):
+    config = replace(config, entrypoint=f"{__name__}:build_with_attributes", snapshot_every_steps=5)
+    ranks, gate = start_paused(tmp_path, config, 2, call, snapshot_steps=5)
+    kill_and_recover(ranks, gate, 0)
+    assert list_restores(ranks)[1] == (5, source)
+    report = ranks.reports.of(RecoveryReport)[-1]
+    assert report.repeated_steps >= 2, report
+    assert not (report.not_restored or report.unchecked or report.difference or report.doubt), report
+    run_job(tmp_path, "baseline", config, 2)
+    assert_bitwise_equal(tmp_path)

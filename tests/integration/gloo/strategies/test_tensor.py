@@ -35,7 +35,7 @@ def test_sharded_embedding_matches_single_process(tmp_path: Path, by: str) -> No
     ("builder", "argument", "message"),
     [
         ("build_sequences", "--length=3", "sequences of length 3, which cannot be sharded over 2 ranks"),
-        ("build", "--planned=true", "block '1' gets (16, 16)"),
+        ("build", "--planned=true", "block '1' gets (2, 16)"),
     ],
 )
 def test_unsupported_sequence_input_fails_job(tmp_path: Path, builder: str, argument: str, message: str) -> None:

@@ -332,4 +332,4 @@ def test_split_dependence_is_noted(loss: Callable[[Tensor, Tensor], Tensor], dep
     strategy = make_strategy(PLAIN, task, CPU)
     with single_rank_group():
         strategy.warm_up(load_example_batch(task, 2, CPU))
-    assert ("depends on the number of ranks" in strategy.plan.split_dependence) == depends
+    assert bool(strategy.plan.batch_dependence) == depends

@@ -95,6 +95,10 @@ class Materializer:
             _check_no_meta_attributes(task.model)
             self._load_buffers()
 
+    def list_originals(self) -> list[Tensor]:
+        """Return the tensors that the model was built with, which stand for their successors once it is partitioned."""
+        return [tensor.original for tensor in self._tensors if tensor.is_persistent]
+
     def materialize_whole_model(self) -> None:
         """Give all tensors their memory and their initial values on the CPU, for a plan that partitions nothing."""
         cpu = torch.device("cpu")

@@ -16,8 +16,8 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -39,9 +39,13 @@ from disttrain_runtime.strategies.parallel.pass_monitor import PassMonitor
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, PlanContext, ShardedPlan
 from disttrain_runtime.strategies.parallel.reduce_scatter import AllToAllReduceScatter
 from disttrain_runtime.strategies.parallel.shard import ModelShard
+from disttrain_runtime.strategies.parallel.task_guards import watch_tensors
 from disttrain_runtime.strategies.precision import Precision
+from disttrain_runtime.strategies.trials import capture_objects, use_trial_weights
+from disttrain_runtime.task import call_model
 from disttrain_runtime.task.data import Batch
 from disttrain_runtime.torch_compat.modules import ConvBase
+from disttrain_runtime.torch_compat.pytree import tree_map_only
 
 logger = logging.getLogger(__name__)
 
@@ -51,6 +55,14 @@ _AUTOCAST_LAYERS = (nn.Linear, ConvBase, nn.MultiheadAttention)
 
 class FSDP(ShardedPlan):
     """Implements `shard: full` and `shard: hybrid` without a pipeline."""
+
+    _root_blocks: Collection[nn.Module] = ()
+    """The blocks that are gathered with the root, because the model uses their parameters from outside."""
+
+    @override
+    def warm_up(self, batch: Batch) -> None:
+        super().warm_up(batch)
+        self._root_blocks = _find_blocks_used_outside(self.task.model, batch, self.precision)
 
     @property
     @override
@@ -109,6 +121,7 @@ class FSDP(ShardedPlan):
             output_dtype=torch.float32 if policy.param_dtype else None,
             reshard_after_forward=True,
             cast=make_half_cast(self.config) if self.reduces_gradients else None,
+            root_blocks=self._root_blocks,
         )
         self.materialize(model.modules())
         self._monitor = PassMonitor(model)
@@ -157,6 +170,7 @@ def apply_fsdp(
     output_dtype: torch.dtype | None = None,
     reshard_after_forward: bool,
     cast: HalfCast | None,
+    root_blocks: Collection[nn.Module] = (),
 ) -> None:
     """Shard a model in place: first each block, then the remaining parameters.
 
@@ -167,6 +181,7 @@ def apply_fsdp(
         output_dtype: The dtype to which the model's output is converted.
         reshard_after_forward: If false, gathered parameters are kept until the gradients are reduced.
         cast: Converts gradients before they are sent.
+        root_blocks: Blocks that are sharded together with the remaining parameters.
 
     Raises:
         TaskError: The model has a scalar parameter, or a block trains parameters of different dtypes.
@@ -178,7 +193,8 @@ def apply_fsdp(
         )
     reduce_scatter = AllToAllReduceScatter(cast) if cast is not None or mesh.device_type == "cpu" else None
     assigned: set[nn.Module] = set()
-    for block in (*_find_independent_blocks(model), model):
+    blocks = [block for block in _find_independent_blocks(model) if block not in root_blocks]
+    for block in (*blocks, model):
         _check_uniform_dtype(module for module in block.modules() if module not in assigned)
         assigned.update(block.modules())
         block_policy = replace(policy, output_dtype=output_dtype) if block is model else policy
@@ -259,6 +275,37 @@ def _find_independent_blocks(model: nn.Module) -> Iterator[nn.Module]:
         members = set(block.modules())
         if block is not model and all(owners[id(p)] <= members and uses[id(p)] == 1 for p in block.parameters()):
             yield block
+
+
+def _find_blocks_used_outside(model: nn.Module, batch: Batch, precision: Precision) -> set[nn.Module]:
+    """Try which blocks have a parameter that a forward pass uses outside the block, where it is not gathered."""
+    blocks = [block for block in _unpack_containers(find_blocks(model)) if block is not model]
+    running: list[nn.Module] = []
+    found: set[nn.Module] = set()
+    owners: dict[str, nn.Module] = {}
+
+    def leave(block: nn.Module, *_: Any) -> None:
+        running.remove(block)
+
+    def note_use(name: str) -> None:
+        if owners[name] not in running:
+            found.add(owners[name])
+
+    # If training has the same error, its first step reports it with a traceback.
+    with suppress(Exception), use_trial_weights(model, precision.device):
+        params = {}
+        for index, block in enumerate(blocks):
+            block.register_forward_pre_hook(lambda block, _: running.append(block), prepend=True)
+            block.register_forward_hook(leave)
+            for name, param in block.named_parameters(str(index)):
+                owners[name], params[name] = block, param
+        restore = capture_objects(model)
+        try:
+            with torch.no_grad(), precision.autocast(), watch_tensors(params.items(), note_use):
+                call_model(model, tree_map_only(Tensor, torch.clone, batch.inputs))
+        finally:
+            restore()
+    return found
 
 
 def _unpack_containers(blocks: Iterable[nn.Module]) -> Iterator[nn.Module]:

@@ -8,11 +8,11 @@ optimizer or about how replicas synchronize. The plans are `Replicated`, `FSDP`,
 from __future__ import annotations
 
 import gc
-import logging
 from abc import ABCMeta, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -27,23 +27,23 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.mesh import DP_SHARD
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.batch_norm import BatchNormCheck
+from disttrain_runtime.strategies.batch_trial import BatchDependence, find_batch_dependence
 from disttrain_runtime.strategies.hooks import StrategyHooks
 from disttrain_runtime.strategies.materialize.materializer import Materializer
 from disttrain_runtime.strategies.microbatch import Microbatch, split_batch
 from disttrain_runtime.strategies.parallel.shard import ModelShard, persistent_buffers
 from disttrain_runtime.strategies.parallel.task_guards import PartitionGuard
 from disttrain_runtime.strategies.parallel.tensor_sharder import TensorSharder
+from disttrain_runtime.strategies.parallel.trial_pass import TrialPart
 from disttrain_runtime.strategies.precision import Precision
-from disttrain_runtime.strategies.split_check import describe_split_dependence
+from disttrain_runtime.strategies.trials import is_large
 from disttrain_runtime.system.allocator import map_large_allocations, release_free_memory
 from disttrain_runtime.task import Task, call_model
 from disttrain_runtime.task.data import Batch
 from disttrain_runtime.task.loss import MeanCheck, compute_loss
 from disttrain_runtime.torch_compat.c10d import GradBucket
 
-logger = logging.getLogger(__name__)
-
-_LARGE_MODEL_BYTES, _LARGE_ALLOCATION_BYTES = 128 << 20, 1 << 20
+_LARGE_ALLOCATION_BYTES = 1 << 20
 """Gathering and freeing the blocks of a large model fragments the heap until it is larger than a whole replica."""
 
 
@@ -106,7 +106,7 @@ class ParallelPlan(metaclass=ABCMeta):
     Attributes:
         shard: This rank's piece of the model.
         precision: Autocast and loss scaling.
-        split_dependence: A note if the warm-up has shown that the loss depends on how a batch is split.
+        batch_dependence: Whether the gradient depends on how a batch is split. After `join`, all ranks agree on it.
     """
 
     shard: ModelShard
@@ -119,8 +119,8 @@ class ParallelPlan(metaclass=ABCMeta):
         self.hooks = ctx.hooks
         self.precision = Precision(ctx.config.precision, ctx.device)
         self.group = Group(0, 1, ctx.device)
-        self._is_autotuning = self.tests_split = False
-        self.split_dependence = ""
+        self._is_autotuning = False
+        self.batch_dependence = BatchDependence.NONE
         for function in (ctx.task.loss, *ctx.task.metrics.values()):
             if isinstance(function, nn.Module):  # It may hold tensors, such as class weights.
                 function.to(ctx.device)
@@ -159,21 +159,49 @@ class ParallelPlan(metaclass=ABCMeta):
         """Return how many samples `warm_up` needs. A whole global batch might not fit on one rank."""
         return 2
 
-    def warm_up(self, batch: Batch) -> None:  # noqa: B027 - Most sharded plans need a group for everything.
+    def warm_up(self, batch: Batch) -> None:
         """Do the one-time work that needs no peers. Called inside `single_rank_group()`; may change only buffers."""
+        self.batch_dependence = find_batch_dependence(self.ctx.task, batch, self.precision)
 
     def join(self, group: Group) -> None:
         """Attach to the process group. Collective.
 
         Raises:
-            TaskError: A batch normalization layer would get a single sample in some step.
+            TaskError: A batch normalization layer or a loss that compares samples would get a single sample.
         """
-        dp_size = group.world_size // self.config.parallelism.tensor
-        self._batch_norm_check.validate(self.task, dp_size, self.config.accumulate)
-        is_split = dp_size > self.config.parallelism.stages or self.config.accumulate > 1
-        if self._batch_norm_check.has_local_statistics and is_split and group.is_rank_zero:
-            logger.info("batch normalization uses the statistics of each replica and microbatch, not of a whole batch")
         self.group = group
+        self._check_batch_norm()
+        self.batch_dependence = BatchDependence(group.all_reduce_max([self.batch_dependence])[0])
+        parts = self._dp_size * self.num_microbatches
+        if self.batch_dependence is BatchDependence.TOTAL and self.task.batch_size <= parts:
+            raise TaskError(
+                f"Task: the loss compares the samples of a batch and is 0 for a single one, but batch_size "
+                f"{self.task.batch_size} is split over {self._describe_parts()}, so nothing would be learned. Raise "
+                "batch_size, use fewer workers, or remove strategy.accumulate and pipeline.microbatches"
+            )
+
+    @property
+    def _dp_size(self) -> int:
+        parallelism = self.config.parallelism
+        return max(1, self.group.world_size // (parallelism.tensor * parallelism.stages))
+
+    def _check_batch_norm(self) -> None:
+        self._batch_norm_check.validate(self.task, self._dp_size, self.config.accumulate)
+
+    def _describe_parts(self) -> str:
+        """Name the parts into which a global batch is split, or return an empty string if it stays whole."""
+        counts = {"data-parallel ranks": self._dp_size, "microbatches": self.num_microbatches}
+        return " and ".join(f"{count} {noun}" for noun, count in counts.items() if count > 1)
+
+    def list_notes(self) -> list[str]:
+        """Return what the status must say about how this plan splits a batch. Call it after `join`."""
+        if self.batch_dependence is BatchDependence.NONE or not (parts := self._describe_parts()):
+            return []
+        if self.batch_dependence is BatchDependence.UNKNOWN:
+            finding = "a trial could not tell whether the loss depends on how a batch is split"
+        else:
+            finding = "the loss depends on how a batch is split, as with a contrastive loss or batch normalization"
+        return [f"{finding}. As under DDP, each part has its own loss, and this job has {parts}"]
 
     def verify(self) -> None:  # noqa: B027 - Optional.
         """Check that the loaded model computes the same as the task's model, or raise `TaskError`. Collective."""
@@ -234,8 +262,6 @@ class ParallelPlan(metaclass=ABCMeta):
         """Return the mean loss of the model's outputs, after checking the terms of its mean."""
         loss = compute_loss(self.task, outputs, batch.targets, empty=batch.empty)
         self._mean_check.validate(loss, outputs, batch.targets, batch.samples, batch.terms)
-        if self.tests_split:
-            self.split_dependence = describe_split_dependence(self.task, outputs, batch.targets, batch.samples, loss)
         return loss
 
     @property
@@ -301,7 +327,7 @@ class ShardedPlan(ParallelPlan):
         self.materializer = ctx.materializer
         self._guard = PartitionGuard(ctx.task.model)
         self.task = self._guard.wrap_functions(ctx.task)
-        self._is_large = sum(param.nbytes for param in ctx.task.model.parameters()) >= _LARGE_MODEL_BYTES
+        self._is_large = is_large(ctx.task.model)
         if self._is_large and ctx.device.type == "cpu":
             map_large_allocations(_LARGE_ALLOCATION_BYTES)
 
@@ -324,14 +350,18 @@ class ShardedPlan(ParallelPlan):
 
     @override
     def warm_up(self, batch: Batch) -> None:
-        if self.tensor_sharder is not None and self.config.parallelism.stages == 1:
-            self._trial_batch = batch
+        super().warm_up(batch)
+        self._trial_batch = batch
 
     @override
     def verify(self) -> None:
-        if self.tensor_sharder is not None and self._trial_batch is not None:
-            with self.preserve_buffers():
-                self.tensor_sharder.verify(self.shard, self.precision, self._trial_batch)
+        if self.tensor_sharder is not None and (batch := self._trial_batch) is not None:
+            self.tensor_sharder.verify(self.shard, self.precision, partial(self._prepare_trial, batch.inputs))
+        self._trial_batch = None
+
+    def _prepare_trial(self, inputs: Any, training: bool) -> Sequence[TrialPart]:
+        """Return the parts of a forward pass in this mode that this rank runs."""
+        return [TrialPart(partial(call_model, self.model), inputs)]
 
     def adopt_layout(self, layout: Mapping[str, Any]) -> None:
         """Make the next `apply` reproduce the layout of an earlier group, if the plan has a choice."""

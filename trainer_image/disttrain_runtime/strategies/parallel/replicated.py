@@ -26,7 +26,6 @@ from disttrain_runtime.strategies.microbatch import Microbatch
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, GradHook, ParallelPlan, PlanContext
 from disttrain_runtime.strategies.parallel.shard import ModelShard, persistent_buffers
 from disttrain_runtime.strategies.parallel.unused import GradientCompleter
-from disttrain_runtime.system.patching import override_value
 from disttrain_runtime.task.data import Batch
 from disttrain_runtime.torch_compat.ddp import attach_ddp, discard_gradient_order, exclude_from_ddp, rebuild_buckets
 from disttrain_runtime.torch_compat.modules import get_non_persistent_names
@@ -102,10 +101,10 @@ class Replicated(ParallelPlan):
         depends on a value's position in its bucket. Without this pass, the first step after a restart would differ in
         the last bits from the same step of an uninterrupted run.
         """
+        super().warm_up(batch)
         if self.reduces_gradients:
             self._wrap_in_ddp()
-        with override_value(self, "tests_split", True):
-            self._run_trial_pass(batch)
+        self._run_trial_pass(batch)
         if self.config.synchronization.static_graph:
             # With a static graph DDP records the model's order first, and the true order only in its next group.
             attach_ddp(self.ddp)

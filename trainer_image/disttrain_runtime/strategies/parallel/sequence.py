@@ -13,112 +13,92 @@ in each direction. Outside its sharded layers, a block must treat every position
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
-import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Replicate, Shard
-from torch.distributed.tensor.parallel import (
-    ColwiseParallel,
-    PrepareModuleInput,
-    PrepareModuleOutput,
-    RowwiseParallel,
-    SequenceParallel,
-    parallelize_module,
-)
-from torch.distributed.tensor.parallel.style import ParallelStyle
 
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.strategies.parallel.shard import all_reduce_gradients
 from disttrain_runtime.strategies.parallel.tensor_plan import COLUMN, ROW
 
 SEQUENCE_DIM = 1
 _NORMS = (nn.LayerNorm, nn.RMSNorm)
 
 
-def apply_sequence_parallel(chain: Sequence[tuple[str, nn.Module]], plan: Mapping[str, str], mesh: DeviceMesh) -> None:
-    """Apply tensor and sequence parallelism to a chain of layers in place.
+def apply_sequence_parallel(
+    chain: Sequence[tuple[str, nn.Module]], plan: Mapping[str, str], mesh: DeviceMesh, is_active: Callable[[], bool]
+) -> list[nn.Module]:
+    """Shard the positions around each region of blocks. `TensorSharder` shards the layers inside them.
 
     Args:
         chain: Named modules, each of which feeds the next.
         plan: `COLUMN` or `ROW` for each layer to shard, by qualified name.
         mesh: The one-dimensional tensor-parallel mesh.
+        is_active: Returns whether a pass shards the positions. The reference pass of the check does not.
+
+    Returns:
+        The norms of the blocks, of whose gradients each rank computes only its positions' contribution.
 
     Raises:
         TaskError: A block is not supported.
     """
     is_block = [any(_is_inside(layer, name) for layer in plan) for name, _ in chain]
-    if not any(is_block):
-        return
+    norms = []
     for index, (name, block) in enumerate(chain):
         if not is_block[index]:
             continue
-        parallelize_module(block, mesh, get_parallel_styles(name, block, plan), src_data_rank=None)
+        norms += list_norms(name, block, plan)
         if index == 0 or not is_block[index - 1]:
-            _shard_input(name, block, mesh)
+            block.register_forward_pre_hook(partial(_shard_input, name, mesh, is_active))
         if index + 1 == len(chain) or not is_block[index + 1]:
-            _gather_output(block, mesh)
+            block.register_forward_hook(partial(_gather_output, mesh, is_active))
+    return norms
 
 
-def get_parallel_styles(name: str, block: nn.Module, plan: Mapping[str, str]) -> dict[str, ParallelStyle]:
-    """Return the parallel style of each submodule of a block, by its name within the block.
+def list_norms(name: str, block: nn.Module, plan: Mapping[str, str]) -> list[nn.Module]:
+    """Return the norms of a block.
 
     Raises:
         TaskError: The block contains a module that may not treat positions independently, or that cannot be sharded.
     """
-    styles: dict[str, ParallelStyle] = {}
+    norms: list[nn.Module] = []
     for local_name, module in block.named_modules():
         full_name = f"{name}.{local_name}" if local_name else name
         if full_name in plan:
             _check_nested_linear(local_name, full_name, module, plan[full_name])
-            styles[local_name] = (
-                ColwiseParallel(input_layouts=Shard(SEQUENCE_DIM))
-                if plan[full_name] == COLUMN
-                else RowwiseParallel(output_layouts=Shard(SEQUENCE_DIM))
-            )
         elif isinstance(module, _NORMS):
             _check_norm_shape(full_name, module)
-            if any(True for _ in module.parameters()):
-                styles[local_name] = SequenceParallel(sequence_dim=SEQUENCE_DIM, use_local_output=True)
+            norms.append(module)
         elif any(True for _ in module.parameters(recurse=False)):
             raise TaskError(
                 f"Task: parallelism.sequence does not support {full_name!r} ({type(module).__name__}). "
                 "Besides the layers in tensor_plan, a block may contain only nn.LayerNorm and nn.RMSNorm. "
                 "Add the layer to tensor_plan, or remove parallelism.sequence."
             )
-    return styles
+    return norms
 
 
-def reduce_partial_gradients(parameters: Iterable[nn.Parameter], group: dist.ProcessGroup) -> None:
-    """Sum the gradients of norm layers, of which each rank has only its positions' contribution. Collective."""
-    partial_params = [p for p in parameters if _is_partial(p.grad)]
-    all_reduce_gradients(partial_params, group)
-    for parameter in partial_params:
-        assert isinstance(parameter, DTensor) and isinstance(parameter.grad, DTensor), "see _is_partial"
-        full = parameter.grad.to_local()
-        parameter.grad = DTensor.from_local(full, parameter.device_mesh, parameter.placements, run_check=False)
-
-
-def _shard_input(name: str, block: nn.Module, mesh: DeviceMesh) -> None:
+def _shard_input(
+    name: str, mesh: DeviceMesh, is_active: Callable[[], bool], block: nn.Module, inputs: tuple[Any, ...]
+) -> tuple[Any, ...]:
     """Validate and shard the input of the first block of a region."""
-    scatter = PrepareModuleInput(
-        input_layouts=(Replicate(),), desired_input_layouts=(Shard(SEQUENCE_DIM),), use_local_output=True
-    )
-    parallelize_module(block, mesh, scatter, src_data_rank=None)
-
-    def check(_: nn.Module, inputs: tuple[Any, ...]) -> None:
-        check_sequence_input(name, inputs, mesh.size())
-
-    block.register_forward_pre_hook(check, prepend=True)
+    check_sequence_input(name, inputs, mesh.size())
+    if not is_active():
+        return inputs
+    whole = DTensor.from_local(inputs[0], mesh, [Replicate()], run_check=False)
+    return (whole.redistribute(placements=[Shard(SEQUENCE_DIM)]).to_local(),)
 
 
-def _gather_output(block: nn.Module, mesh: DeviceMesh) -> None:
+def _gather_output(
+    mesh: DeviceMesh, is_active: Callable[[], bool], block: nn.Module, inputs: tuple[Any, ...], output: Tensor
+) -> Tensor:
     """Gather the output of a region's last block, and clone it because a pipeline stage may not return a view."""
-    gather = PrepareModuleOutput(output_layouts=Shard(SEQUENCE_DIM), desired_output_layouts=Replicate())
-    parallelize_module(block, mesh, gather, src_data_rank=None)
-    block.register_forward_hook(lambda _, inputs, full: full.clone())
+    if not is_active():
+        return output
+    return DTensor.from_local(output, mesh, [Shard(SEQUENCE_DIM)], run_check=False).full_tensor().clone()
 
 
 def check_sequence_input(name: str, inputs: Sequence[Any], ranks: int) -> None:
@@ -134,10 +114,6 @@ def check_sequence_input(name: str, inputs: Sequence[Any], ranks: int) -> None:
             f"Task: block {name!r} gets sequences of length {inputs[0].shape[SEQUENCE_DIM]}, which cannot be sharded "
             f"over {ranks} ranks. Pad them to a multiple of {ranks} in collate, or remove parallelism.sequence."
         )
-
-
-def _is_partial(gradient: Tensor | None) -> bool:
-    return isinstance(gradient, DTensor) and any(placement.is_partial() for placement in gradient.placements)
 
 
 def _is_inside(layer: str, block: str) -> bool:

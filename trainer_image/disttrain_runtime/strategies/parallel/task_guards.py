@@ -184,7 +184,7 @@ def _make_remote_class(base: type) -> type[nn.Module]:
 class _TensorGuard(TorchFunctionMode):
     """Calls `refuse` with a tensor's name if the current thread uses its values inside the block."""
 
-    def __init__(self, tensors: Iterable[tuple[str, Tensor]], refuse: Callable[[str], NoReturn]) -> None:
+    def __init__(self, tensors: Iterable[tuple[str, Tensor]], refuse: Callable[[str], None]) -> None:
         super().__init__()
         self._tensors = {id(tensor): (name, tensor) for name, tensor in tensors}
         self._refuse = refuse
@@ -198,6 +198,11 @@ class _TensorGuard(TorchFunctionMode):
             if id(tensor) in self._tensors:
                 self._refuse(self._tensors[id(tensor)][0])
         return func(*args, **kwargs)
+
+
+def watch_tensors(tensors: Iterable[tuple[str, Tensor]], on_use: Callable[[str], None]) -> TorchFunctionMode:
+    """Return a context that calls `on_use` with the name of each of these tensors whose values an operation uses."""
+    return _TensorGuard(tensors, on_use)
 
 
 def make_server_update_guard(model: nn.Module) -> TorchFunctionMode:

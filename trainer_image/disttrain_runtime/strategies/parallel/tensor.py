@@ -18,7 +18,6 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.mesh import DATA, TENSOR, Mesh
 from disttrain_runtime.strategies.blocks import apply_activation_checkpointing, find_blocks
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, ShardedPlan
-from disttrain_runtime.strategies.parallel.sequence import reduce_partial_gradients
 from disttrain_runtime.strategies.parallel.shard import ModelShard
 
 
@@ -60,8 +59,3 @@ class TensorParallel(ShardedPlan):
             apply_activation_checkpointing(find_blocks(model))
         groups = {TENSOR: self._mesh.get_group(TENSOR)}
         return self._make_shard(model, replica_group=self._mesh.get_group(DATA), shard_groups=groups)
-
-    @override
-    def finish_backward(self) -> None:
-        if self.config.parallelism.sequence:
-            reduce_partial_gradients(self.model.parameters(), self._mesh.get_group(TENSOR))

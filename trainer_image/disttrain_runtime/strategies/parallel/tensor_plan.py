@@ -45,6 +45,7 @@ _COMMON_PAIRS = (
     ("q_lin k_lin v_lin", "out_lin"),
     ("self.query self.key self.value", "output.dense"),
     ("attention.query attention.key attention.value", "output.dense"),
+    ("to_q to_k to_v", "to_out.0"),
     ("gate_proj up_proj", "down_proj"),
     ("wi_0 wi_1", "wo"),
     ("wi", "wo"),
@@ -61,11 +62,12 @@ _COMMON_PAIRS = (
 _FUSED_ATTENTION = (("c_attn", "c_proj"), ("qkv", "proj"), ("query_key_value", "dense"))
 """Here one layer computes query, key and value, so a slice of its output is not a set of whole heads."""
 
-_QUERIES = ("q_proj", "q", "q_lin", "query", "wq")
-_KEYS_AND_VALUES = ("k_proj", "v_proj", "k", "v", "k_lin", "v_lin", "key", "value", "wk", "wv")
+_QUERIES = ("q_proj", "q", "q_lin", "query", "wq", "to_q")
+_KEYS_AND_VALUES = ("k_proj", "v_proj", "k", "v", "k_lin", "v_lin", "key", "value", "wk", "wv", "to_k", "to_v")
 _HEAD_SIZES = ("head_dim", "head_size", "attention_head_size", "key_value_proj_dim")
 _HEAD_COUNTS = (
     "num_heads", "n_heads", "n_head", "num_attention_heads", "num_key_value_heads", "n_kv_heads", "all_head_size",
+    "heads",
 )  # fmt: skip
 _HEAD_NORMS = ("q_norm", "k_norm", "q_layernorm", "k_layernorm")
 
@@ -83,14 +85,12 @@ class TensorPlan:
             their values in the unsharded model. A rank that computes some of the heads must divide them.
         is_explicit: Whether the task named the layers.
         is_guessed: Whether nobody has stated that the pairs compute the same as the unsharded model.
-        needs_check: False if they are certain to.
     """
 
     styles: Mapping[str, str]
     head_counts: Mapping[tuple[str, str], int]
     is_explicit: bool
     is_guessed: bool
-    needs_check: bool
 
 
 def resolve_tensor_plan(
@@ -108,14 +108,13 @@ def resolve_tensor_plan(
         TaskError: The plan does not fit the model, or no layer would be sharded.
     """
     is_guessed = False
-    needs_check = True
     if patterns:
         styles = _match_task_plan(model, patterns)
     else:
         styles, is_guessed = _match_model_plan(model)
         if not any(style in (ROW, SPLIT_ROW) and _is_linear(model, name) for name, style in styles.items()):
             styles |= dict(_find_common_pairs(model))
-            is_guessed = needs_check = bool(styles)
+            is_guessed = bool(styles)
             styles = dict(_find_sequential_pairs(model)) | styles
     head_counts: dict[tuple[str, str], int] = {}
     for name, attention, head_size in list(_find_split_attention(model, styles)):
@@ -130,8 +129,7 @@ def resolve_tensor_plan(
             "not shard convolutions. Use parallelism.shard: full instead, or name the layers, for example with "
             "tensor_plan={'blocks.*.up': 'colwise', 'blocks.*.down': 'rowwise'}."
         )
-    needs_check = needs_check and not {COLUMN, ROW}.isdisjoint(styles.values())
-    return TensorPlan(styles, head_counts, bool(patterns), is_guessed, needs_check)
+    return TensorPlan(styles, head_counts, bool(patterns), is_guessed)
 
 
 def get_placement(layer: nn.Module, parameter: str, style: str) -> Shard | Replicate:
@@ -193,6 +191,8 @@ def _match_model_plan(model: nn.Module) -> tuple[dict[str, str], bool]:
     is_incomplete = False
     styles: dict[str, str] = {}
     owners: list[str] = []
+    names = [*layers, *dict(model.named_parameters())]
+    unsupported: list[str] = []
     for name, module in model.named_modules():
         # peft forwards attributes to the model that it wraps, whose names have another prefix.
         patterns = inspect.getattr_static(module, "_tp_plan", None)
@@ -204,6 +204,14 @@ def _match_model_plan(model: nn.Module) -> tuple[dict[str, str], bool]:
             matches = _match(layers, _join(name, pattern), style) if style else {}
             styles |= matches
             is_incomplete = is_incomplete or not matches
+            if style is None and any(fnmatchcase(each, _join(name, pattern)) for each in names):
+                unsupported.append(pattern)
+    if unsupported:
+        logger.warning(
+            "Tensor parallelism leaves %s whole on every rank, because it does not support their style in the model's "
+            "plan. If they take too much memory, add parallelism.shard: full.",
+            ", ".join(map(repr, unsupported)),
+        )
     return styles, is_incomplete
 
 
@@ -270,7 +278,9 @@ def _find_split_attention(model: nn.Module, styles: Mapping[str, str]) -> Iterat
         path, _, key = name.rpartition(".")
         if style == COLUMN and key in _QUERIES:
             attention = model.get_submodule(path)
-            sizes = (getattr(attention, attribute, None) for attribute in _HEAD_SIZES)
+            sizes = [getattr(attention, attribute, None) for attribute in _HEAD_SIZES]
+            if isinstance(heads := getattr(attention, "heads", None), int) and heads:  # diffusers keeps no head size.
+                sizes.append(_count_features(_unwrap(attention.get_submodule(key)), COLUMN) // heads)
             if head_size := next((size for size in sizes if isinstance(size, int)), None):
                 yield path, attention, head_size
 

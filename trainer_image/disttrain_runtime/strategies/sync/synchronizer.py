@@ -124,6 +124,8 @@ class Synchronizer:
         exchanges_between_steps: Whether parameters from other replicas arrive between sync points.
         uses_channel: Whether the method sends messages from background threads, and so needs `channel`.
         channel: A gloo group of all ranks for this method alone. `Strategy` sets it before `join`.
+        needs_whole_model: Whether a method that owns the update must give one optimizer all parameters, because it
+            couples them. `Strategy` sets it before `join`.
         noise_placement: Where DP-SGD adds noise, or None if the method does not support it.
         shares_optimizer_state: Whether the optimizer state and the loss scale are identical on all replicas at a sync
             point. If not, `Strategy` saves them per rank.
@@ -144,6 +146,7 @@ class Synchronizer:
     noise_placement: ClassVar[NoisePlacement | None] = None
 
     channel: ProcessGroup | None = None
+    needs_whole_model = False
     shares_optimizer_state = True
     has_rank_local_state = False
     replicas_drift = False

@@ -8,13 +8,12 @@ pytest.importorskip("torch")
 
 import torch
 from torch import nn
-from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, SequenceParallel
 
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.parallel.sequence import (
     apply_sequence_parallel,
     check_sequence_input,
-    get_parallel_styles,
+    list_norms,
 )
 from support.tasks.parallel import PLAN, Attention, Block
 
@@ -28,16 +27,10 @@ def test_input_must_be_one_3d_tensor() -> None:
             check_sequence_input("block", inputs, 2)
 
 
-def test_styles_of_attention_block() -> None:
+def test_norms_of_attention_block() -> None:
     block = Attention(8)
     block.value = nn.Identity()
-    styles = get_parallel_styles("3", block, {"3.query": "colwise", "3.key": "colwise", "3.out": "rowwise"})
-    assert {name: type(style) for name, style in styles.items()} == {
-        "norm": SequenceParallel,
-        "query": ColwiseParallel,
-        "key": ColwiseParallel,
-        "out": RowwiseParallel,
-    }
+    assert list_norms("3", block, {"3.query": "colwise", "3.key": "colwise", "3.out": "rowwise"}) == [block.norm]
 
 
 class BlockWithParameter(Block):
@@ -68,10 +61,10 @@ MLP_PLAN = {"0.up": "colwise", "0.down": "rowwise"}
 )
 def test_unsupported_block_is_rejected(block: nn.Module, plan: dict[str, str], message: str) -> None:
     with pytest.raises(TaskError, match=message):
-        get_parallel_styles("0", block, plan)
+        list_norms("0", block, plan)
 
 
 def test_stage_without_sharded_layers_is_unchanged() -> None:
     layer = nn.Linear(4, 4)
-    apply_sequence_parallel([("0", layer)], PLAN, None)  # type: ignore[arg-type]
+    apply_sequence_parallel([("0", layer)], PLAN, None, bool)  # type: ignore[arg-type]
     assert not layer._forward_pre_hooks

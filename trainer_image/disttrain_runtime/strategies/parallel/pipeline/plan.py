@@ -12,7 +12,6 @@ before the first microbatch, and the gradients are reduce-scattered after the la
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -30,6 +29,7 @@ from disttrain_contract.strategy import NONE
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.mesh import DATA, DP_SHARD, STAGE, TENSOR, Mesh, get_coordinate
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.strategies.batch_trial import BatchDependence, count_trial_samples
 from disttrain_runtime.strategies.blocks import apply_activation_checkpointing
 from disttrain_runtime.strategies.compression import make_half_cast
 from disttrain_runtime.strategies.microbatch import Microbatch, split_batch
@@ -66,14 +66,12 @@ from disttrain_runtime.strategies.parallel.pipeline.segment import (
 from disttrain_runtime.strategies.parallel.pipeline.stage import PrefetchingStage, Stage, StepState, VirtualStage
 from disttrain_runtime.strategies.parallel.pipeline.trace import Trace, Tracer
 from disttrain_runtime.strategies.parallel.plan import DataParallelInfo, PlanContext, ShardedPlan
-from disttrain_runtime.strategies.parallel.sequence import reduce_partial_gradients
 from disttrain_runtime.strategies.parallel.shard import ModelShard, unwrap_compiled
 from disttrain_runtime.strategies.parallel.tensor_plan import find_stage_starts
-from disttrain_runtime.task import Task, zero_loss
+from disttrain_runtime.strategies.parallel.trial_pass import TrialPart
+from disttrain_runtime.task import zero_loss
 from disttrain_runtime.task.data import Batch
 from disttrain_runtime.torch_compat.modules import BatchNormBase
-
-logger = logging.getLogger(__name__)
 
 _MAX_SCHEDULES = 16
 """With padding to the longest sample, most steps have a new shape, and a schedule may keep its receive buffers."""
@@ -122,7 +120,24 @@ class Pipeline(ShardedPlan):
     @property
     @override
     def num_microbatches(self) -> int:
+        if self._keeps_batch_whole:
+            return 1
         return self._options.microbatches or _DEFAULT_MICROBATCHES_PER_STAGE * self._options.stages
+
+    @property
+    def _keeps_batch_whole(self) -> bool:
+        """Whether microbatches could change the result, and the job has not asked for them."""
+        return not self._options.microbatches and self.batch_dependence is not BatchDependence.NONE
+
+    @override
+    def list_notes(self) -> list[str]:
+        notes = super().list_notes()
+        if self._keeps_batch_whole:
+            notes.append(
+                "microbatches could change the loss, so the pipeline uses none, and its stages wait for each other. "
+                "Set pipeline.microbatches if each of them may have its own loss"
+            )
+        return notes
 
     @property
     @override
@@ -149,12 +164,13 @@ class Pipeline(ShardedPlan):
 
     @override
     def warm_up_batch_size(self, batch_size: int) -> int:
-        """Return the size of the largest possible microbatch."""
-        return -(-batch_size // self.num_microbatches)
+        """Return the size of the largest possible microbatch, or the size that the trial needs if that is larger."""
+        return max(-(-batch_size // self.num_microbatches), count_trial_samples(self.task.model))
 
     @override
     def warm_up(self, batch: Batch) -> None:
         """Trace the model, and measure the time that each layer takes unless the job names the split points."""
+        super().warm_up(batch)
         self._tracer = Tracer(self._root, self._layers, self.precision)
         self._example = batch.inputs
         self._set_layer_order([call.name for call in self._tracer.trace(batch.inputs, training=True).calls])
@@ -179,17 +195,53 @@ class Pipeline(ShardedPlan):
 
     @override
     def join(self, group: Group) -> None:
-        self.group = group
         stages = self._options.stages
         tp_size = self._options.tensor
         shard = self._options.shard
         dp_shard_size = get_hybrid_shard_size(group, tp_size) // tp_size if shard == "hybrid" else 1
-        position = get_coordinate(group.rank, group.world_size, stages, tp_size, dp_shard_size)
-        # This comes before the first collective, so that every rank reports the error itself.
-        _check_batch_norm(self.task, position.dp_size, self.num_microbatches, warn=group.is_rank_zero)
+        # This checks the number of ranks before the first collective, so that every rank reports the error itself.
+        get_coordinate(group.rank, group.world_size, stages, tp_size, dp_shard_size)
+        super().join(group)
         self._mesh = Mesh(group, stages, tp_size, dp_shard_size)
         hybrid_axes = (DATA, DP_SHARD) if self.reduces_gradients else (DP_SHARD,)
         self._fsdp_axes = {NONE: (), "full": (DATA,), "hybrid": hybrid_axes}[shard]
+
+    @override
+    def _check_batch_norm(self) -> None:
+        """Reject batch normalization if a microbatch would have too few samples to take statistics from."""
+        if not any(isinstance(module, BatchNormBase) and module.training for module in self.task.model.modules()):
+            return
+        if (smallest := self.task.smallest_batch_size // self._dp_size) < 2 * self.num_microbatches:
+            raise TaskError(
+                "Task: batch normalization in a pipeline needs at least 2 samples in each of the "
+                f"{self.num_microbatches} microbatches, but in some step a replica gets only {smallest}. Lower "
+                "pipeline.microbatches, choose a batch_size that leaves more samples for the last batch of an epoch, "
+                "or use layer normalization"
+            )
+
+    @override
+    def _prepare_trial(self, inputs: Any, training: bool) -> Sequence[TrialPart]:
+        """Return this rank's chunks, each with the activations that the earlier chunks of a stand-in send it."""
+        tracer = self._tracer
+        segments = self._get_segments(inputs, training=training)
+        received: list[Any] = [()]
+        with tracer.use_stand_in(training=training) as model, torch.no_grad():
+            runner = SegmentRunner(model, self._layers, self.device)
+            for segment in segments[: max(self.chunks)]:
+                received.append(runner.run(segment, inputs, received[-1], key=0))
+
+        def run_chunk(index: int, values: Sequence[Tensor]) -> Any:
+            self.chunks[index].step_state = StepState([inputs], [segments[index]], torch.initial_seed())
+            return self.chunks[index](*values)
+
+        return [
+            TrialPart(
+                partial(run_chunk, index),
+                [value.detach().requires_grad_(value.is_floating_point()) for value in received[index]],
+                chunk,
+            )
+            for index, chunk in self.chunks.items()
+        ]
 
     @override
     def adopt_layout(self, layout: Mapping[str, Any]) -> None:
@@ -318,14 +370,7 @@ class Pipeline(ShardedPlan):
         weights = [m.loss_fraction * batch.loss_weight / total if total else 0.0 for m in microbatches]
         self._run_schedule(microbatches, weights)
         loss = _sum_weighted(self._losses) if self._losses else torch.zeros((), device=self.device)
-        self.finish_backward()
         return loss * (total / batch.loss_weight) if batch.loss_weight else loss
-
-    @override
-    def finish_backward(self) -> None:
-        if self._options.sequence:
-            local = (param for param in self.model.parameters() if not param.is_meta)
-            reduce_partial_gradients(local, self._mesh.get_group(TENSOR))
 
     @override
     def finish_reduction(self) -> None:
@@ -356,9 +401,10 @@ class Pipeline(ShardedPlan):
         for index, chunk in self.chunks.items():
             own = [segments[m.samples][index] for m in microbatches]
             # PyTorch finds the weight gradients of a split pass only along the paths from one input to one output.
-            can_split = self._layers.is_chain or (
+            has_one_path = self._layers.is_chain or (
                 len(own[0].received) <= 1 and len(own[0].sent) <= 1 and not self._placement.outer_parameters[index]
             )
+            can_split = has_one_path and self._options.schedule == "zeroBubble"
             chunk.step_state = StepState(inputs, own, seed, loss, weights, can_split)
         self._losses = []
         schedule.step(arg_mbs=[()] * self.num_microbatches, target_mbs=microbatches, return_outputs=False)
@@ -423,21 +469,3 @@ class Pipeline(ShardedPlan):
 def _sum_weighted(losses: Sequence[tuple[Tensor, float]]) -> Tensor:
     values = torch.stack([loss for loss, _ in losses])
     return (values * values.new_tensor([weight for _, weight in losses])).sum()
-
-
-def _check_batch_norm(task: Task, dp_size: int, num_microbatches: int, *, warn: bool) -> None:
-    """Reject batch normalization if a microbatch would have too few samples to take statistics from."""
-    if not any(isinstance(module, BatchNormBase) and module.training for module in task.model.modules()):
-        return
-    if (smallest := task.smallest_batch_size // dp_size) < 2 * num_microbatches:
-        raise TaskError(
-            f"Task: batch normalization in a pipeline needs at least 2 samples in each of the {num_microbatches} "
-            f"microbatches, but in some step a replica gets only {smallest}. Lower pipeline.microbatches, choose a "
-            "batch_size that leaves more samples for the last batch of an epoch, or use layer normalization"
-        )
-    if warn and num_microbatches > 1:
-        logger.warning(
-            "Batch normalization in a pipeline takes its statistics from each of the %d microbatches, as with gradient "
-            "accumulation, so the result differs from that of whole batches.",
-            num_microbatches,
-        )

@@ -45,6 +45,8 @@ def make_schedule(name: str, stages: Sequence[PipelineStage], microbatches: int)
     Raises:
         EntrypointError: The schedule does not support this number of microbatches.
     """
+    if name == "1f1b" and microbatches == 1:  # PyTorch refuses this, although the two schedules are then the same.
+        name = "gpipe"
     for stage in stages:
         if isinstance(stage, PrefetchingStage):
             # Prefetch no more microbatches than the schedule stores activations for anyway.

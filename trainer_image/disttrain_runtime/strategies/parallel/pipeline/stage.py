@@ -13,6 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
 from torch.distributed.pipelining import PipelineStage
 from torch.nn import functional
 from typing_extensions import override
@@ -46,8 +47,7 @@ class StepState:
         loss_weights: Weight of each microbatch's loss. Only the last virtual stage reads them.
         allow_split_backward: Whether a schedule may compute input and weight gradients in separate passes.
         microbatch: Index of the microbatch that is being computed.
-        inputs_require_grad: Whether any input of a microbatch requires a gradient. PyTorch records this too, but
-            under a private name that differs between versions.
+        is_splittable: Whether the backward pass of each microbatch may be split, given its graph.
     """
 
     inputs: Sequence[Any] = ()
@@ -55,9 +55,9 @@ class StepState:
     seed: int = 0
     compute_loss: Callable[[Any, int], Tensor] | None = None
     loss_weights: Sequence[float] = ()
-    allow_split_backward: bool = True
+    allow_split_backward: bool = False
     microbatch: int = 0
-    inputs_require_grad: dict[int, bool] = field(default_factory=dict)
+    is_splittable: dict[int, bool] = field(default_factory=dict)
 
 
 class VirtualStage(nn.ModuleList):
@@ -76,8 +76,13 @@ class VirtualStage(nn.ModuleList):
     @override
     def forward(self, *values: Tensor) -> Any:
         state = self.step_state
+        outputs = self._compute(values)
+        state.is_splittable[state.microbatch] = state.allow_split_backward and _can_split_backward(values, outputs)
+        return outputs
+
+    def _compute(self, values: Sequence[Tensor]) -> Any:
+        state = self.step_state
         index = state.microbatch
-        state.inputs_require_grad[index] = any(value.requires_grad for value in values)
         segment = state.segments[index]
         largest = state.segments[0]
         if segment is not largest:
@@ -87,6 +92,32 @@ class VirtualStage(nn.ModuleList):
         if segment.end is None:
             return outputs if state.compute_loss is None else state.compute_loss(outputs, index)
         return outputs if segment is largest else _pad_all(outputs, largest.trace.describe(largest.sent))
+
+
+def _can_split_backward(inputs: Sequence[Tensor], outputs: Any) -> bool:
+    """Return whether PyTorch can compute the gradients of a stage's inputs and weights in separate passes.
+
+    It collects the weight pass while it traverses the graph to the inputs, so some input must require a gradient. It
+    then starts once from each node at which a weight joins that path, which fails if a weight joins it twice.
+    """
+    sources = {get_gradient_edge(value).node for value in inputs if value.requires_grad}
+    if not sources:
+        return False
+    nodes = [value.grad_fn for value in as_tuple(outputs) if value.grad_fn is not None]
+    users: dict[Any, list[Any]] = {node: [] for node in nodes}
+    for node in nodes:
+        for source, _ in () if node in sources else node.next_functions:
+            if source is not None:
+                if source not in users:
+                    nodes.append(source)
+                users.setdefault(source, []).append(node)
+    path = [node for node in sources if node in users]
+    on_path = set(path)
+    for node in path:
+        added = set(users[node]) - on_path
+        path += added
+        on_path |= added
+    return all(len(set(users[node])) < 2 for node in users.keys() - on_path)
 
 
 def _pad_all(values: Sequence[Tensor], buffers: Sequence[Tensor]) -> tuple[Tensor, ...]:
@@ -177,17 +208,10 @@ class Stage(PipelineStage):
 
     @override
     def backward_one_chunk(self, bwd_chunk_id: int, *args: Any, full_backward: bool = True, **kwargs: Any) -> Any:
-        """Run a backward pass, unsplit if no input requires a gradient.
-
-        PyTorch collects the weight pass while it traverses the graph to the inputs, so it cannot split that case.
-        """
+        """Run a backward pass, unsplit unless PyTorch can split its graph."""
         step_state = self._chunk.step_state
         step_state.microbatch = bwd_chunk_id
-        if not (
-            full_backward
-            or self.is_first
-            or (step_state.inputs_require_grad[bwd_chunk_id] and step_state.allow_split_backward)
-        ):
+        if not (full_backward or self.is_first or step_state.is_splittable[bwd_chunk_id]):
             self._unsplit_microbatches.add(bwd_chunk_id)
             full_backward = True
         return self._run_in_phase(

@@ -90,10 +90,14 @@ class SyncInterval:
         self._partitions = topology.split(topology.params)
         self._formats = [(sum(t.numel() for t in params), get_common_dtype(params)) for params in self._partitions]
         """For each server, the size and dtype of its flat parameters."""
-        self._gradient_formats = [
+        payloads = [
             (size, dtype) if compressor is None else (compressor.payload_size(index, dtype), torch.uint8)
             for index, (size, dtype) in enumerate(self._formats)
         ]
+        self._gradient_formats = [
+            (size + len(params), dtype) for (size, dtype), params in zip(payloads, self._partitions, strict=True)
+        ]
+        """For each server, the size and dtype of a gradient's message. It ends with a flag for each used parameter."""
         self._pushed = 0
         self._versions = [0] * len(self._partitions)
         """For each server, the number of updates in the newest parameters that have arrived."""
@@ -117,12 +121,12 @@ class SyncInterval:
         """Wait for parameters within the staleness bound, copy them into the model, and return their staleness."""
         return self._pull(self._staleness)
 
-    def push(self, gradients: Sequence[Tensor]) -> None:
+    def push(self, gradients: Sequence[Tensor], is_used: Sequence[bool]) -> None:
         """Start sending one local gradient per parameter to the servers, after the previous push has completed."""
         self._wait_until(lambda: self._completed_pushes == self._pushed)
         sends = []
         for index, partition in enumerate(self._topology.split(gradients)):
-            message = self._encode(partition, index)
+            message = self._encode(partition, [is_used[i] for i in self._topology.partitions[index]], index)
             if index == self._index:
                 self._local_gradients.put(message)
             else:
@@ -168,13 +172,16 @@ class SyncInterval:
                     message.release()
         return self._pushed - min(targets, default=required)
 
-    def _encode(self, gradients: Sequence[Tensor], index: int) -> Message:
+    def _encode(self, gradients: Sequence[Tensor], is_used: Sequence[bool], index: int) -> Message:
+        payload = self._pool.acquire(*self._gradient_formats[index])
+        values, flags = payload.values[: -len(is_used)], payload.values[-len(is_used) :]
+        flags.copy_(torch.tensor(is_used))
+        if self._compressor is None:
+            flatten(gradients, values)
+            return payload
         flat = self._pool.acquire(*self._formats[index])
         flatten(gradients, flat.values)
-        if self._compressor is None:
-            return flat
-        payload = self._pool.acquire(*self._gradient_formats[index])
-        payload.values.copy_(self._compressor.encode(index, flat.values))
+        values.copy_(self._compressor.encode(index, flat.values))
         flat.release()
         return payload
 
@@ -182,7 +189,9 @@ class SyncInterval:
         if self._compressor is None:
             return payload
         flat = self._pool.acquire(*self._formats[self._index])
-        self._compressor.decode_add(self._index, flat.values.zero_(), payload.values)
+        self._compressor.decode_add(
+            self._index, flat.values.zero_(), payload.values[: -len(self._partitions[self._index])]
+        )
         payload.release()
         return flat
 
@@ -197,8 +206,9 @@ class SyncInterval:
             gradients: list[Message] = []
             for rank in ranks:
                 payload = self._local_gradients.get() if rank == own_rank else _wait(posted[rank].popleft())
+                is_used = (payload.values[-len(self._partitions[self._index]) :] != 0).tolist()
                 gradients.append(self._decode(payload))
-                server.add_gradient(gradients[-1].values)
+                server.add_gradient(gradients[-1].values[: self._formats[self._index][0]], is_used)
                 if len(gradients) > 1:  # The first one is the accumulator.
                     gradients.pop().release()
                 if rank != own_rank and step + self._staleness + 1 < self._length:

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import reduce
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
+from disttrain_runtime.strategies.hook_check import refuse_coupling_hooks
 from disttrain_runtime.strategies.optimizers import build_optimizer
 from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.strategies.parallel.task_guards import make_server_update_guard
@@ -77,9 +79,19 @@ class Server:
         ordered = [p for group in self._optimizer.param_groups for p in group["params"]]
         self._state_indices = frozenset(i for i, p in enumerate(ordered) if not p.is_meta)
         self._gradient_sum: Tensor | None = None
+        self._used: set[int] = set()
+        self._must_check_hooks = any(
+            isinstance(param, DTensor) or id(param) not in served for param in model.parameters() if param.requires_grad
+        )
 
-    def add_gradient(self, gradient: Tensor) -> None:
-        """Add one replica's flat gradient. The first tensor of a step is used as the accumulator until `update`."""
+    def add_gradient(self, gradient: Tensor, is_used: Sequence[bool] | None = None) -> None:
+        """Add one replica's flat gradient. The first tensor of a step is used as the accumulator until `update`.
+
+        Args:
+            gradient: The gradients of the partition, with zeros for the parameters that the replica has not used.
+            is_used: Whether it has used each parameter. The default is all. One that no replica has used is skipped.
+        """
+        self._used.update(index for index in range(len(self._parameters)) if is_used is None or is_used[index])
         self._gradient_sum = gradient if self._gradient_sum is None else self._gradient_sum.add_(gradient)
 
     def update(self, replicas: int, sum_over_servers: Callable[[float], float], out: Tensor) -> None:
@@ -100,10 +112,11 @@ class Server:
             norm = sum_over_servers(sum(squares)) ** 0.5
         if self._max_norm is not None:
             gradient *= min(1.0, self._max_norm / (norm + _CLIP_EPSILON))
-        for parameter, value in zip(self._parameters, gradients, strict=True):
-            parameter.grad = value.to(parameter.dtype)
+        for index in self._used:
+            self._parameters[index].grad = gradients[index].to(self._parameters[index].dtype)
+        self._used = set()
         if math.isfinite(norm) or not self._skip_overflow:
-            with self._guard if _runs_task_code(self._optimizer) else nullcontext():
+            with self._guard if _runs_task_code(self._optimizer) else nullcontext(), self._check_hooks_once():
                 self._optimizer.step()
         if self._schedule is not None:
             with self._guard:
@@ -111,6 +124,13 @@ class Server:
         for parameter in self._parameters:
             parameter.grad = None
         flatten(self._parameters, out)
+
+    def _check_hooks_once(self) -> AbstractContextManager[None]:
+        if not self._must_check_hooks:
+            return nullcontext()
+        self._must_check_hooks = False
+        remedy = "set synchronization.servers to 1 without strategy.parallelism"
+        return refuse_coupling_hooks(self._optimizer, "a parameter server", remedy)
 
     def get_optimizer_state(self) -> dict[str, Any]:
         """Return the optimizer's state dict, with live tensors."""

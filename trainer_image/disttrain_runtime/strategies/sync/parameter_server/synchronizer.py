@@ -28,15 +28,12 @@ from collections.abc import Mapping, Sequence
 from copy import deepcopy
 from typing import Any
 
-import torch
 from typing_extensions import override
 
 from disttrain_contract.stall import Phase
-from disttrain_contract.strategy import NONE
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.mesh import TENSOR
 from disttrain_runtime.distributed.state_transfer import broadcast_state, recv_state, send_state
-from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies.compression import Compressor, is_stateful, make_compressor
 from disttrain_runtime.strategies.parallel.dtensor import is_sharded
 from disttrain_runtime.strategies.parallel.shard import unwrap_compiled
@@ -53,8 +50,6 @@ from disttrain_runtime.strategies.train_state import OPTIMIZER
 
 SYNC_EVERY_STEPS = 16
 """Steps between sync points. The optimizer state is sent this often."""
-_FULL_MATRIX_OPTIMIZERS = (torch.optim.Adafactor, torch.optim.Muon)
-"""PyTorch optimizers whose update of a slice of a matrix depends on the rest of the matrix."""
 
 
 class ParameterServer(Synchronizer):
@@ -62,9 +57,6 @@ class ParameterServer(Synchronizer):
 
     The rank's own optimizer never steps. It only holds the servers' state as of the last sync point, from which
     snapshots and checkpoints are made and new servers start.
-
-    Raises:
-        TaskError: The optimizer needs whole matrices, but the plan shards them.
     """
 
     loss_scope = LossScope.GLOBAL_MEAN
@@ -75,14 +67,6 @@ class ParameterServer(Synchronizer):
 
     def __init__(self, ctx: SyncContext) -> None:
         super().__init__(ctx)
-        parallelism = self.config.parallelism
-        optimizer = self.state.optimizer
-        if isinstance(optimizer, _FULL_MATRIX_OPTIMIZERS) and (parallelism.tensor > 1 or parallelism.shard != NONE):
-            raise TaskError(
-                f"Task: {type(optimizer).__name__} needs whole matrices, but with parallelism.tensor or shard a "
-                "parameter server holds only slices. Use an elementwise optimizer (SGD, AdamW), or choose another "
-                "synchronization.method."
-            )
         self.is_asynchronous = bool(self.config.synchronization.max_staleness) and not self.shard.is_sharded
         self.has_rank_local_state = is_stateful(self.config.compression)
         self._compressor: Compressor | None = None
@@ -97,6 +81,8 @@ class ParameterServer(Synchronizer):
         params = {name: value for name, value in shard.params.items() if value.numel()}
         self._names = list(params)
         serving_replicas = -(-(self.config.synchronization.servers or group.world_size) // shard.count)
+        if self.needs_whole_model:
+            serving_replicas = 1
         partitions = partition_parameters(
             [value.numel() for value in params.values()], min(serving_replicas, shard.num_replicas)
         )
@@ -140,8 +126,9 @@ class ParameterServer(Synchronizer):
     def before_optimizer_step(self, step: StepInfo, *, overflowed: bool) -> None:
         assert self._interval is not None
         self.hooks.enter(Phase.SYNCHRONIZING)
+        is_used = [self.shard.trainable[name].grad is not None for name in self._names]
         gradients = self.shard.materialize_gradients()
-        self._interval.push([gradients[name] for name in self._names])
+        self._interval.push([gradients[name] for name in self._names], is_used)
         if self._compressor is not None:
             self._compressor.discard() if overflowed else self._compressor.commit()
 

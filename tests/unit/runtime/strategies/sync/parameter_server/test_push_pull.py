@@ -29,7 +29,7 @@ def test_lost_send_does_not_hide_error(monkeypatch):
         rank=1, replica_ranks=[0, 1], all_servers=[0], channel=None, params=[torch.zeros(2)], partitions=[[0]]
     )
     interval = SyncInterval(topology, None, None, length=1, staleness=1, exact_staleness=False)
-    interval.push([torch.ones(2)])
+    interval.push([torch.ones(2)], [True])
     has_died.set()
     with ThreadPoolExecutor() as pool:
         try:
