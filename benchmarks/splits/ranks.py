@@ -38,6 +38,7 @@ _LAZY_MODULES = (
     "disttrain_runtime.strategies.parallel.pipeline.plan",
     "disttrain_runtime.strategies.parallel.replicated",
     "disttrain_runtime.strategies.parallel.tensor",
+    "disttrain_runtime.strategies.sync.all_reduce",
     "disttrain_runtime.strategies.sync.parameter_server.synchronizer",
 )
 """Each forked process would otherwise import these."""
@@ -65,6 +66,7 @@ class Outcome:
 
 def run_cases(cases: Sequence[Case], context: BaseContext) -> list[Outcome]:
     """Start the ranks in a multiprocessing context, and return the outcome of each case."""
+    _import_lazy_modules()  # Ranks that are forked from this process then have them.
     with TemporaryDirectory() as folder, ProcessPoolExecutor(WORLD_SIZE, context) as executor:
         by_rank = list(executor.map(partial(_run_rank, cases, folder), range(WORLD_SIZE)))
     # If one rank refuses a case, the others see a failure of that peer.
@@ -78,8 +80,7 @@ def _run_rank(cases: Sequence[Case], folder: str, rank: int) -> list[Outcome]:
     """
     logging.disable(logging.WARNING)
     warnings.simplefilter("ignore")
-    for module in _LAZY_MODULES:
-        importlib.import_module(module)
+    _import_lazy_modules()
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     gc.freeze()  # Otherwise each collection scans all of torch.
     outcomes: list[Outcome] = []
@@ -87,15 +88,21 @@ def _run_rank(cases: Sequence[Case], folder: str, rank: int) -> list[Outcome]:
         with multiprocessing.get_context("fork").Pool(1) as pool:
             for case in cases[len(outcomes) :]:
                 outcomes.append(pool.apply(_run_case, (case, f"{folder}/{len(outcomes)}", rank)))
-                if rank == 0:
-                    print(f"seed {case.seed}: {outcomes[-1].verdict.name} on rank 0", flush=True)
+                if rank == 0 or outcomes[-1].verdict is Verdict.WRONG:
+                    last = outcomes[-1]
+                    print(f"seed {case.seed}, rank {rank}: {last.verdict.name} {last.detail[:120]}", flush=True)
                 if outcomes[-1].verdict >= Verdict.FAILED:
                     break
     return outcomes
 
 
+def _import_lazy_modules() -> None:
+    for module in _LAZY_MODULES:
+        importlib.import_module(module)
+
+
 def _join_group(store: str, rank: int) -> Group:
-    dist.init_process_group("gloo", f"file://{store}", timedelta(seconds=60), WORLD_SIZE, rank)
+    dist.init_process_group("gloo", f"file://{store}", timedelta(seconds=180), WORLD_SIZE, rank)
     return Group(rank, WORLD_SIZE, _CPU, local_world_size=PER_WORKER)
 
 
