@@ -68,7 +68,8 @@ def _run_workload(folder: Path, trial: Trial) -> tuple[dict[str, Any], list[Reco
     spec: dict[str, Any] = (
         {"entrypoint": "benchmarks.detection.task:build"} if is_task else {"command": ["python", script]}
     )
-    spec["recovery"] = {"resumeLoops": trial.client == "loop"}
+    # The benchmark measures what the first repetition detects, so the job must not go back.
+    spec["recovery"] = {"resumeLoops": trial.client == "loop", "allowIncomplete": True}
     return _run_job(folder, trial, {}, snapshot_steps=SNAPSHOT_STEPS, **spec).job, read_recoveries(folder, trial)
 
 
@@ -79,7 +80,8 @@ def _run_megatron(folder: Path, trial: Trial) -> tuple[dict[str, Any], list[Reco
     restored = _MEGATRON_SNAPSHOT_STEPS
     command = with_fault("kill", 1, restored + REPEATED_STEPS, *script)
     command.insert(1, str(Path(__file__).with_name("megatron_script.py")))
-    run = _run_job(folder, trial, env, command=command, snapshot_steps=restored, recovery={"resumeLoops": True})
+    recovery = {"resumeLoops": True, "allowIncomplete": True}
+    run = _run_job(folder, trial, env, command=command, snapshot_steps=restored, recovery=recovery)
     return run.job, [Recovery(restored, run.digests != reference_digests(*script, env=env), [])]
 
 

@@ -90,9 +90,8 @@ JOBS = {
     "Task": {"entrypoint": "with_task:build", "workingDir": "/code"},
 }
 CONFIRMED = ("True", "ChecksPassed")
-UNCONFIRMED = ("Unknown", "NoRepeatedSteps")
 EVENTS = [
-    Event(drain, 9, "Node", "memory", resumed_step=None, repeated_steps=0, kept_pods=1, verdict=UNCONFIRMED),
+    Event(drain, 9, "Node", "memory", resumed_step=None, repeated_steps=2, kept_pods=1, verdict=CONFIRMED),
     Event(kill_rank, 25, "Signal", "memory", resumed_step=21, repeated_steps=4, kept_pods=2, verdict=CONFIRMED),
     # The snapshot of step 35 is lost with the pods.
     Event(lose_all_pods, 38, "PodLost", "volume", resumed_step=32, repeated_steps=6, kept_pods=0, verdict=CONFIRMED),
@@ -139,7 +138,7 @@ def read_state(train: Job) -> tuple[object, ...]:
 def assert_recovered(train: Job, event: Event, next_pause: int) -> None:
     """Assert that both the program's own log and the status show the expected recovery."""
     incarnations = read_logged_steps(train)
-    resumed = incarnations[-2][-1] if event.resumed_step is None else event.resumed_step
+    resumed = incarnations[-2][-1] - event.repeated_steps if event.resumed_step is None else event.resumed_step
     assert incarnations[-1] == list(range(resumed + 1, next_pause + 1))
     expected = (event.cause, event.source, resumed, event.repeated_steps, event.verdict)
     train.cluster.until(f"the status shows {expected}", lambda: read_state(train) == expected, 120)

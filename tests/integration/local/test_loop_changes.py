@@ -19,9 +19,9 @@ ELASTIC = {
 }
 
 
-def start(folder, *, kind="", ranks=2, snapshot_steps=None, allows_batch_change=False, **spec):
+def start(folder, *, kind="", ranks=2, snapshot_steps=None, allows_batch_change=False, allows_incomplete=False, **spec):
     recovery = {"resumeLoops": True, "rules": [{"onReason": "CodeError", "action": "Fail"}]}
-    recovery["allowBatchChange"] = allows_batch_change
+    recovery |= {"allowBatchChange": allows_batch_change, "allowIncomplete": allows_incomplete}
     spec = {"workers": 1, "processesPerWorker": ranks, **spec}
     command = ["python", SCRIPT, f"--kind={kind}"]
     return LocalRun(folder, command, recovery=recovery, snapshot_steps=snapshot_steps, **spec)
@@ -40,9 +40,19 @@ def assert_epoch_restarted(run, cause):
 
 
 @pytest.mark.more
-def test_lost_position_keeps_the_snapshot(tmp_path):
+def test_lost_position_starts_over(tmp_path):
+    with start(tmp_path, kind="fails-to-seek", env={"FAULTS": "1@16"}, snapshot_steps=13) as run:
+        run.wait()
+    assert "ZeroDivisionError" in run.status["recovery"]["rollbacks"][0]["cause"]
+    assert run.digests == reference_digests(SCRIPT)
+
+
+@pytest.mark.more
+def test_lost_position_keeps_the_snapshot_if_allowed(tmp_path):
     faults = {"FAULTS": "1@16 - - 1@29"}
-    with start(tmp_path, kind="fails-to-seek", checkpoint=None, env=faults, snapshot_steps=13) as run:
+    with start(
+        tmp_path, kind="fails-to-seek", checkpoint=None, env=faults, snapshot_steps=13, allows_incomplete=True
+    ) as run:
         run.wait()
     first, second = *run.status["recovery"]["history"], run.status["recovery"]["last"]
     assert (first["source"], first["restoredStep"], first["plainResume"]) == ("memory", 13, True)

@@ -1,4 +1,4 @@
-"""Tests a recovery that loses state which no search can find, with `--require-exact`."""
+"""Tests a recovery that loses state which no search can find, with and without `--require-exact`."""
 
 from __future__ import annotations
 
@@ -37,6 +37,17 @@ def test_first_different_step_is_named(tmp_path: Path) -> None:
     assert "repeated step 7 on rank 1" in exact["message"] and "5.0e-01" in exact["message"]
     assert "register_state" in exact["message"]
     assert job["status"]["incarnation"] == 2, "a difference alone discards no training"
+
+
+def test_steps_that_differ_twice_start_training_over(tmp_path: Path) -> None:
+    (tmp_path / "train.py").write_text(LOSES_STATE)
+    line = ["--resume-loops", "--processes-per-worker", "2", "--", "python", "train.py"]
+    with LocalRun(tmp_path, cli=line, snapshot_steps=5) as run:
+        status = run.wait()["status"]
+    recovery = status["recovery"]
+    assert (status["state"], status["incarnation"], recovery["count"]) == ("Succeeded", 4, 1)
+    assert (recovery["last"]["source"], recovery["rollbacks"][0]["unnamed"]) == ("none", True)
+    assert "repeated step 7 on rank 1" in run.warning("Restart")["message"]
 
 
 CHANGES_AFTER_RECOVERY = """

@@ -43,7 +43,12 @@ def run_with_handle(folder: Path, script: str, updates: int) -> LocalRun:
     """Kill all ranks of a script that fails once its tracked state is restored."""
     python, *arguments = with_fault("kill", ALL_RANKS, updates, script)
     with LocalRun(
-        folder, [python, SCRIPTS / "with_handle.py", *arguments], env=SLOW_STEPS, snapshot_steps=1, **ONE_POD
+        folder,
+        [python, SCRIPTS / "with_handle.py", *arguments],
+        env=SLOW_STEPS,
+        snapshot_steps=1,
+        recovery={"allowIncomplete": True},
+        **ONE_POD,
     ) as run:
         run.wait()
     return run

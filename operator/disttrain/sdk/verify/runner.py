@@ -192,6 +192,8 @@ def apply_plan(job: Manifest, plan: VerificationPlan) -> Manifest:
     recovery = {name: value for name, value in (spec.get("recovery") or {}).items() if name != "budget"}
     if recovery.get("fromMemory") is not False:
         recovery["snapshotEverySteps"] = _NEVER
+    if not recovery.get("requireExact"):  # The report must show what a recovery loses, which going back would hide.
+        recovery["allowIncomplete"] = True
     checkpoint["async"] = False  # Shards are otherwise committed during some later step.
     options = JobOptions(env=(f"{PLAN_VARIABLE}={plan.encode()}",), every_steps=_NEVER)
     return apply_options(job | {"spec": spec | {"checkpoint": checkpoint, "recovery": recovery}}, options)

@@ -60,13 +60,11 @@ def test_restart_skips_checkpoint_that_one_rank_loads_wrongly(tmp_path: Path, st
 
 
 @pytest.mark.more
-def test_optimizer_state_that_a_checkpoint_does_not_restore_is_reported(tmp_path: Path) -> None:
+def test_optimizer_state_that_a_checkpoint_does_not_restore_is_given_up(tmp_path: Path) -> None:
     """The model is sharded, because only then does a load call the optimizer's faulty `load_state_dict`."""
     config = replace(with_args(LOSSY, "--fault=optimizer"), strategy=SHARDED)
     run_job(tmp_path, "job", config, 2)
-    report = run_job(tmp_path, "job", config, 2, incarnation=2).reports.of(RecoveryReport)[-1]
-    assert "optimizer state" not in report.checked
-    assert "optimizer.state.0.exp_avg" in report.not_restored[0]
+    assert "optimizer.state.0.exp_avg" in restart_and_fail(tmp_path, config, 2).incomplete.cause
 
 
 @pytest.mark.more

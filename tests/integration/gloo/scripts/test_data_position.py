@@ -20,7 +20,7 @@ def describe_program(arguments):
     return {"command": command, "framework": None if loop == "loop" else loop}
 
 
-def run_with_faults(folder, arguments, faults, *, snapshot_steps, loses_memory=False):
+def run_with_faults(folder, arguments, faults, *, snapshot_steps, loses_memory=False, **settings):
     """Run a job to its end. With `loses_memory`, the snapshots are lost at the last fault."""
     job = ScriptJob(
         folder,
@@ -29,6 +29,7 @@ def run_with_faults(folder, arguments, faults, *, snapshot_steps, loses_memory=F
         snapshot_every_steps=snapshot_steps,
         resume_loops=arguments.startswith("loop"),
         **describe_program(arguments),
+        **settings,
     )
     for _ in faults.split():
         assert not job.start()
@@ -91,6 +92,6 @@ def test_workers_of_an_unfinished_evaluation_are_reported(tmp_path):
     [("trainer", "clock", 48, "the data position"), ("loop", "shrinking", 32, "epoch 2 had no batches")],
 )
 def test_difference_is_reported(tmp_path, loop, source, step, message):
-    job = run_with_faults(tmp_path, f"{loop} {source} --plain", "1:22", snapshot_steps=1)
+    job = run_with_faults(tmp_path, f"{loop} {source} --plain", "1:22", snapshot_steps=1, allow_incomplete=True)
     assert job.reports.progress.step == step
     assert message in str(job.recovery.not_restored)

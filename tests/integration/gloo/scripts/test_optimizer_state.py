@@ -67,7 +67,7 @@ def test_own_state_of_each_rank_is_exact(tmp_path):
 
 
 def test_step_that_is_repeated_differently_is_named(tmp_path):
-    job = run_job(tmp_path, [*TOY, "other_rate"], "1,2,3@13", ranks=4, snapshot_every_steps=5)
+    job = run_job(tmp_path, [*TOY, "other_rate"], "1,2,3@13", ranks=4, snapshot_every_steps=5, allow_incomplete=True)
     assert job.digests != run_plain(tmp_path, [*TOY, "other_rate"], ranks=4).digests
     assert "repeated step 11 on rank 0 has the learning rate" in job.recovery.difference
 

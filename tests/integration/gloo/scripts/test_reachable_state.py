@@ -10,10 +10,10 @@ from support.harness.script_job import ScriptJob, run_plain
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 
 
-def recover(folder, case):
+def recover(folder, case, **settings):
     """Return a job that has failed in step 19, and its control."""
     command = ["python", SCRIPTS / "reachable_state.py", "--output-dir", OUT, case]
-    job = ScriptJob(folder, command, env={"FAULTS": "0@19"}, resume_loops=True, snapshot_every_steps=5)
+    job = ScriptJob(folder, command, env={"FAULTS": "0@19"}, resume_loops=True, snapshot_every_steps=5, **settings)
     assert job.run(failures=1).restores == ["memory 15"]
     return job, run_plain(folder, command)
 
@@ -28,7 +28,7 @@ def test_loop_is_exact(case, tmp_path):
 
 
 def test_lost_state_is_reported(tmp_path):
-    job, control = recover(tmp_path, "second_hook")
+    job, control = recover(tmp_path, "second_hook", allow_incomplete=True)
     assert job.digests != control.digests, "the case has become exact"
     assert job.recovery.not_restored or job.recovery.difference
     assert re.search("after a failure, .*the hooks of", job.log)

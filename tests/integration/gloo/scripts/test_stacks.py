@@ -43,10 +43,11 @@ def test_lightning_cli_schedule(tmp_path):
     assert list_versions(job) == ["version_0", "version_1"], "a folder with files of the script is not reused"
 
 
-def test_wrong_schedule_is_not_exact(tmp_path):
+def test_wrong_schedule_is_given_up(tmp_path):
     command = with_fault("kill", ALL_RANKS, 17, CLI, "--schedule=lossy")
-    job = ScriptJob(tmp_path, command, framework="lightning", **NO_SNAPSHOTS).run(failures=1)
-    assert "the learning rate schedule (schedulers.0." in str(job.recovery.not_restored)
+    job = ScriptJob(tmp_path, command, framework="lightning", **NO_SNAPSHOTS)
+    assert not job.start() and not job.start()
+    assert "the learning rate schedule (schedulers.0." in job.rules.rollbacks[0].cause
 
 
 def test_muon_with_adamw(tmp_path):

@@ -50,6 +50,7 @@ from disttrain_runtime.integrations.loops.position import IterationStart, LoopPo
 from disttrain_runtime.integrations.loops.resume import Resume
 from disttrain_runtime.integrations.loops.state import LoopState
 from disttrain_runtime.integrations.loops.updates import GradientWatcher, StepPart, UpdateCounter
+from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.rank.connection import report_fixed_workers
 from disttrain_runtime.rank.losses import LossSource
 from disttrain_runtime.recovery.client import Finished, Fresh, FromScript, SaveReason, Start, is_from_memory
@@ -152,9 +153,9 @@ class LoopCall(LoopClient):
         session = self._session
         if (saved := session.read_position()) is None:
             if isinstance(start, FromScript) and start.is_plain:  # Going to the position has failed.
-                session.checks.add_not_restored("whatever the script's own resume leaves out")
+                session.checks.add_not_restored("whatever the script's own resume leaves out", kind=Deviation.CHOSEN)
             elif own_step and get_incarnation() > 1:  # It usually loses the random state, and nothing can prove that.
-                session.checks.add_not_restored(_OWN_RESUME)
+                session.checks.add_not_restored(_OWN_RESUME, kind=Deviation.CHOSEN)
             elif own_step:
                 session.checks.add_unchecked(_OWN_RESUME)
             return
