@@ -142,6 +142,11 @@ class Feature(str, Enum):
         "Flushes logs, takes a snapshot after a save, and lets a repeated step remove or create the same path again.",
         "A repeated step may fail on the files of its first attempt, and logs may lose rows",
     )  # fmt: skip
+    FILE_LOOKUPS = (
+        "file-lookups", "the record of missed files",
+        "Records the paths that a script looks for and how it writes them, if its pods share only a bucket.",
+        "A rank can miss another pod's file unnoticed, and a table that several pods write always fails the job",
+    )  # fmt: skip
     SEEDS = (
         "seeds", "repeating the script's seeds",
         "Gives each start of a rank the same seeds where its set-up sets none.",

@@ -87,7 +87,7 @@ UNCHANGED_STEPS_THRESHOLD = 100
 A few such steps are normal: learning rate warm-up starts at 0, and finding a loss scale takes about 15 steps.
 """
 FIRST_STEPS = 8
-"""A NaN that is found within this many steps of a script's model is the program's, as from a rate that is too high."""
+"""A script's NaN that returns within this many steps is the program's, as from a rate that is too high."""
 MIN_STEPS_BEFORE_SPIKE = 20
 """The number of losses that the ranks must have seen since their start to report a `LossSpike`."""
 
@@ -168,6 +168,8 @@ class Progress:
     """Whether these processes have been compared for long enough to say that none of them is a straggler."""
     verified_step: int = 0
     """The last step after which these processes have checked their state without a `Finding`."""
+    has_equal_replicas: bool = False
+    """Whether these processes have compared their replicas, and the last comparison has found no difference."""
     unchanged_since: int | None = None
     """The step since which the parameters are bitwise unchanged. Set after UNCHANGED_STEPS_THRESHOLD steps."""
     parameters_changed: bool = False
@@ -213,10 +215,14 @@ class CheckpointProblem:
 
     step: int
     reason: str
-    """DiskFull, ReadOnly, IOError or NotVerified."""
+    """DiskFull, ReadOnly, IOError, NotVerified or `RESULT_NOT_STORED`."""
     message: str
     needed_bytes: int = 0
     """For DiskFull, an estimate of the volume size that the job needs, or 0 if there is none."""
+
+
+RESULT_NOT_STORED = "ResultNotStored"
+"""The reason of a `CheckpointProblem` after the last step of a script that has not saved its result itself either."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -240,6 +246,23 @@ class FileWarning:
 
     reason: str
     message: str
+
+
+OUTPUTS_CONFLICT, OUTPUTS_ROLLED_BACK = LOST_OUTPUT_REASONS = ("OutputsConflict", "OutputsRolledBack")
+"""The reasons of a `FileWarning` about a result that is known to differ. Only a pod that has finished reports them."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Trials:
+    """The separate trainings that one process of a rank has begun, as in a sweep. Only the agent receives this."""
+
+    script: str
+    """See `Training.script`."""
+    pid: int
+    count: int
+    """With `spec.independentWorkers`, each other rank counts as one too."""
+    has_finite: bool = False
+    """Whether one of them has ended with finite weights."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -431,7 +454,12 @@ class Finding:
     follows_rising_loss: bool = False
     """Whether the mean loss was diverging before a NON_FINITE finding."""
     is_resolved: bool = False
-    """Set by a rank whose state is finite again. The agent then drops the finding, so no report has this set."""
+    """Set by a rank whose state is intact again. The agent then drops the finding, so no report has this set."""
+
+    @property
+    def order(self) -> tuple[bool, bool, bool, int]:
+        """Sorts first the finding for which ranks wait, then NaN, then differing replicas, each by its step."""
+        return not self.is_waiting, self.may_be_harmless, self.failure_class is not FailureClass.NON_FINITE, self.step
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -616,6 +644,8 @@ class Report:
     has_snapshot: bool = False
     """Whether the agent's memory holds a part of a snapshot. Only the next ranks can tell whether that is complete."""
     finding: Finding | None = None
+    has_finite_trial: bool = False
+    """Whether the program is a sweep, of which a trial has ended with finite weights. See `Trials`."""
     rank_times: tuple[RankTimes, ...] = ()
     """Set only for a script that is only observed."""
     launch: LaunchState | None = None
@@ -717,6 +747,7 @@ class RankEvent(StrEnum):
     INSTRUMENTATION = "instrumentation"
     FINDING = "finding"
     TIMES = "times"
+    TRIALS = "trials"
     FAILURE = "failure"
     """The rank cannot continue and is about to exit."""
 
@@ -732,6 +763,7 @@ RankBody = (
     | Instrumentation
     | Finding
     | RankTimes
+    | Trials
     | Failure
 )
 
@@ -746,6 +778,7 @@ BODY_TYPES: dict[RankEvent, type[RankBody]] = {
     RankEvent.INSTRUMENTATION: Instrumentation,
     RankEvent.FINDING: Finding,
     RankEvent.TIMES: RankTimes,
+    RankEvent.TRIALS: Trials,
     RankEvent.FAILURE: Failure,
 }
 
@@ -758,6 +791,12 @@ def encode(message: Report | Assignment) -> str:
 def _get_fields(value: Any) -> dict[str, Any]:
     """Return the fields of a dataclass. `asdict` copies every value, which is too slow for a thousand assignments."""
     return {f.name: getattr(value, f.name) for f in fields(value)}
+
+
+def _get_changed_fields(value: Any) -> dict[str, Any]:
+    """Leave out the fields that are None, False or empty by default, because the receiver restores them."""
+    pairs = ((f, getattr(value, f.name)) for f in fields(value))
+    return {f.name: content for f, content in pairs if content or content != f.default}
 
 
 def encode_rank_message(event: RankEvent, body: RankBody) -> bytes:
@@ -922,7 +961,7 @@ def encode_within(report: Report, limit: int) -> str:
     """
     text = ""
     for candidate in _shrink_report(truncate_report(report)):
-        text = encode(candidate)
+        text = json.dumps(candidate, separators=(",", ":"), default=_get_changed_fields)
         if len(text) <= limit:  # The JSON is ASCII, so each character is one byte.
             break
     return text
@@ -941,7 +980,7 @@ def _shrink_report(report: Report) -> Iterator[Report]:
         report = replace(report, instrumentation=replace(attached, not_recoverable=None))
         yield report
     reduced = report
-    for keep in (1500, 500, 0):
+    for keep in (1500, 1000, 500, 0):
         if report.failure is not None:
             traceback = report.failure.traceback[-keep:] if keep else ""
             reduced = replace(report, failure=replace(report.failure, traceback=traceback))
@@ -961,6 +1000,8 @@ def _shrink_report(report: Report) -> Iterator[Report]:
         recovery=reduced.recovery,
         failure=reduced.failure,
         finding=report.finding if reduced.failure is None else None,
+        has_finite_trial=report.has_finite_trial,
+        checkpoint_problem=report.checkpoint_problem if reduced.failure is None else None,
         file_warning=report.file_warning if reduced.failure is None else None,
         terminating=report.terminating,
         runtime_digest=report.runtime_digest,
@@ -969,7 +1010,18 @@ def _shrink_report(report: Report) -> Iterator[Report]:
     if reduced.failure is not None:
         reduced = replace(reduced, failure=replace(reduced.failure, message=reduced.failure.message[:100]))
         yield reduced
-    yield replace(reduced, recovery=None)
+    reduced = replace(reduced, recovery=None)
+    yield reduced
+    yield replace(
+        reduced,
+        finding=_shorten(reduced.finding),
+        checkpoint_problem=_shorten(reduced.checkpoint_problem),
+        file_warning=_shorten(reduced.file_warning),
+    )
+
+
+def _shorten(body: Any) -> Any:
+    return body and replace(body, message=body.message[:200])
 
 
 def _truncate_checkpoint(checkpoint: Checkpoint | None) -> Checkpoint | None:

@@ -23,8 +23,8 @@ SOURCE_MOUNT = PurePosixPath("/var/run/disttrain-source")
 """The ConfigMap of `spec.source.configMap`, or the Secret of `spec.source.git`."""
 SHARED_MEMORY = PurePosixPath("/dev/shm")
 TERMINATION_LOG = PurePosixPath("/dev/termination-log")
-TERMINATION_LOG_BYTES = 4096
-"""The kubelet truncates a termination message to this size."""
+TERMINATION_LOG_BYTES = 1536
+"""The kubelet divides 12 KiB among the termination messages of a pod's containers. This leaves room for eight."""
 
 FENCE = "fence.json"
 CHECKPOINTS = "checkpoints"

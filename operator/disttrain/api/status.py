@@ -150,10 +150,11 @@ class ProgressStatus(ApiModel):
 
 
 class ImageStatus(ApiModel):
-    """The image with which the job started. The Image warning reports a worker that runs another digest."""
+    """The image with which the job started, and which all of its pods run."""
 
     name: str = Field(description="The trainer's image as the spec or the runtime names it.")
     digest: str = Field(description="The digest that the first worker's node reported for it.")
+    pinned: bool | None = Field(None, description="Whether the digest is a registry's, so that later pods name it.")
 
 
 class SourceStatus(ApiModel):
@@ -489,6 +490,11 @@ class RecoveryStatus(ApiModel):
         None, description="FromMemory, FilesVerified or StartedFresh. Absent if the latest restore caused a warning."
     )
     restore_message: Text | None = Field(None, description="The step and the source of that restore.")
+    finite_trial: bool | None = Field(
+        None,
+        description="Whether the program is a sweep of which a trial has ended with finite weights, so that NaN in "
+        "another trial does not fail the job.",
+    )
     last: RecoveryEvent | None = Field(None, description="The most recent failure.")
     history: list[RecoveryEvent] | None = Field(
         None,

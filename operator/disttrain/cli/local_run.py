@@ -24,6 +24,8 @@ from disttrain.sdk.job import Event, Job
 from disttrain.sdk.run.options import JobOptions, apply_options, build_base_job, fill_cluster_fields
 from disttrain.sdk.run.packages import add_packages
 from disttrain.sdk.updates import EventOccurred, JobUpdated
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import LOST_OUTPUT_REASONS
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -75,7 +77,8 @@ def run_locally(
         view.show_notice(notice)
     result = runner.run_job(local_job, output_dir, view)
     final = Job(result.job)
-    if final.succeeded and final.storage_url:
+    has_wrong_result = (failed := final.condition("Failed")) is not None and failed.reason in _WRONG_RESULTS
+    if (final.succeeded or has_wrong_result) and final.storage_url:
         literal = {v["name"]: expand_references(v["value"], {}) for v in final.spec.get("env") or () if "value" in v}
         os.environ.update({**literal, **local_job.referenced_env})  # The job may have the bucket's credentials.
         _download_results(final.storage_url, output_dir / "bucket-copy", view)
@@ -83,6 +86,10 @@ def run_locally(
     if output is not None:
         session.print_object(result.job, output)
     return _get_exit_code(final, result.stop_signal)
+
+
+_WRONG_RESULTS = (*LOST_OUTPUT_REASONS, FailureClass.STALE_FILE, "NonFiniteWeights", "ReplicaDamaged")
+"""The reasons for which a job fails although its files may be of use."""
 
 
 def _download_results(url: str, destination: Path, view: LocalRunView) -> None:

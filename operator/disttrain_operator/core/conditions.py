@@ -100,11 +100,9 @@ def is_problem(kind: str, status: str, reason: str) -> bool:
     match kind:
         case ConditionType.FAILED:
             return status == "True"
-        case ConditionType.SUCCEEDED:
-            return reason == "NonFiniteWeights"
         case ConditionType.RUNNING:
             return reason in RESTART_REASONS
-        case ConditionType.SUSPENDED:
+        case ConditionType.SUSPENDED | ConditionType.SUCCEEDED:
             return False
         case _:
             return (status == "False" and reason not in _ORDINARY_WAITS) or reason in _PROBLEM_REASONS

@@ -19,6 +19,7 @@ from types import MappingProxyType
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import (
+    AgentState,
     Checkpoint,
     Instrumentation,
     Progress,
@@ -595,6 +596,8 @@ class ImageVersion:
 
     name: str
     digest: str
+    is_pinned: bool = False
+    """Whether a registry has the digest, so that later pods can name it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -638,6 +641,8 @@ class Status:
     """The history of the faults that training has not got past yet. See `faults`."""
     replacement: Replacement | None = None
     tolerances: tuple[Tolerance, ...] = ()
+    has_finite_trial: bool = False
+    """See `Report.has_finite_trial`. A restarted program may skip that trial."""
     restart_safety: RestartSafety | None = None
     torchrun_fallback: TorchrunFallback | None = None
     rollbacks: tuple[Rollback, ...] = ()
@@ -815,6 +820,10 @@ class Pod:
     """A ResourceClaimTemplate from which the pod's device claim has not been created yet."""
     image_digest: str | None = ""
     """None until the kubelet reports the trainer container's start. Empty if it reports no digest."""
+    has_registry_digest: bool = False
+    """Whether the image can be pulled by `image_digest`, which is otherwise an ID on the node."""
+    is_image_pinned: bool = False
+    """Whether the pod names its image by digest."""
     former_job_uid: str | None = None
     """The job for which the pod was created, if the pod has no owner any more."""
     is_restoring_volumes: bool = False
@@ -836,10 +845,15 @@ class Pod:
 
     @property
     def report(self) -> Report | None:
-        """The agent's latest report, from the termination message or else from its stream."""
-        if self.exit is not None and self.exit.report is not None:
-            return self.exit.report
-        return self.agent.report if self.agent is not None else None
+        """The agent's latest report. The termination message lacks details, so it counts only if it is newer."""
+        streamed = self.agent.report if self.agent is not None else None
+        if self.exit is None or (final := self.exit.report) is None:
+            return streamed
+        if streamed is None or final.state not in (AgentState.FAILED, AgentState.FINISHED):
+            return final
+        if (streamed.incarnation, streamed.state) != (final.incarnation, final.state):
+            return final
+        return streamed
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -9,7 +9,7 @@ priority. A typical job goes through them like this:
    sends each one its group rank and the rendezvous address, and they start their ranks.
 3. When a member fails, `_handle_failures` finds the root cause, and `restart` records the next incarnation or fails
    the job. Step 2 then replaces dead pods and forms the new group. Healthy pods are reused.
-4. When all members have finished, `finish` marks the job as succeeded and later cleans up.
+4. When all members have finished, `finish` judges the result and later cleans up.
 
 Intent is recorded first. A plan that starts a new incarnation or ends the job has no actions; it only changes the
 status and requeues the job. The next plan acts on the written status. The operator can therefore crash at any point
@@ -61,6 +61,7 @@ from disttrain_operator.core.recovery import (
     preflight,
     replacement,
     restart,
+    same_image,
     upgrade,
 )
 from disttrain_operator.core.reporting import goodput, recoverable
@@ -152,7 +153,12 @@ def _decide(observed: ObservedJob, now: datetime) -> Plan:
         return finish.fail(observed, progress.apply_reports(observed, now), now, "DeadlineExceeded", message)
     if (pod := etcd_rollback.find_pod_ahead(observed)) is not None:
         return etcd_rollback.skip_incarnations(observed, pod, now)
-    return _recover(observed, now) or upgrade.replace_older_pods(observed, now) or _reconcile_group(observed, now)
+    return (
+        _recover(observed, now)
+        or same_image.enforce_first_image(observed, now)
+        or upgrade.replace_older_pods(observed, now)
+        or _reconcile_group(observed, now)
+    )
 
 
 def _resume(observed: ObservedJob, now: datetime) -> Plan | None:
@@ -242,7 +248,7 @@ def _reconcile_group(observed: ObservedJob, now: datetime, *, observe_only: bool
     status = gang.update_timeout(observed, update_conditions(observed, status, now), now)
 
     if len(status.finished) == len(member_indices(job)):
-        return finish.succeed(observed, exactness.update_exactness(observed, status, now), now)
+        return finish.conclude(observed, exactness.update_exactness(observed, status, now), now)
     wait = replacement.Wait() if observe_only else replacement.advance(observed, status, now)
     if isinstance(wait, Plan):
         return wait

@@ -31,6 +31,7 @@ from disttrain_operator.core.actions import (
     describe,
 )
 from disttrain_operator.core.model import ClaimSpec, Job
+from disttrain_operator.core.workers import images
 from disttrain_operator.kube.cache import Cache
 from disttrain_operator.kube.errors import AlreadyExists, ClusterError, Conflict, NotFound, Rejected
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, SERVICES, Api, Raw
@@ -195,6 +196,8 @@ class Applier:
         index = request.index
         try:
             body = pod.build_pod(job, index, request.incarnation, self.get_endpoint(), request.avoid)
+            if (digest := images.get_pinned_digest(job)) is not None:
+                body = pod.pin_image(body, digest)
             body = workload.place_pod(body, request.placement) if request.placement is not None else body
             body = pod.exclude_nodes(body, request.excluded) if request.excluded else body
             body = pod.prefer_node(body, request.preferred) if request.preferred else body

@@ -52,6 +52,8 @@ def parse_pod(obj: Raw) -> Pod:
     has_worker_name = index is not None and name == names.pod_name(raw.text(pod_labels, labels.JOB) or "", index)
     is_orphan = has_worker_name and not meta.get("ownerReferences")
     waiting = (_check_kueue_gate(obj) or _parse_waiting(obj)) if terminated is None else None
+    containers = raw.objects(raw.obj(obj, "spec"), "containers")
+    image = next((raw.text(c, "image") or "" for c in containers if c.get("name") == names.CONTAINER), "")
     return Pod(
         name=name,
         uid=raw.text(meta, "uid") or "",
@@ -80,6 +82,8 @@ def parse_pod(obj: Raw) -> Pod:
         pending_claim_template=_find_pending_claim_template(obj),
         running_seconds=0.0 if "running" in raw.obj(_get_trainer_status(status), "state") else None,
         image_digest=_read_image_digest(_get_trainer_status(status)),
+        has_registry_digest=_has_registry_digest(image, raw.text(_get_trainer_status(status), "imageID") or ""),
+        is_image_pinned="@" in image,
         ca_hash=hash(ca) if ca else None,
         former_job_uid=raw.text(raw.obj(meta, "annotations"), labels.JOB_UID) if is_orphan else None,
         is_restoring_volumes=is_orphan and _is_restoring_volumes(obj),
@@ -123,6 +127,13 @@ def _read_image_digest(container: Raw) -> str | None:
     if match := _DIGEST.search(raw.text(container, "imageID") or ""):
         return match[0]
     return None if "waiting" in raw.obj(container, "state") else ""
+
+
+def _has_registry_digest(image: str, image_id: str) -> bool:
+    """An image that was loaded onto a node has an ID without a repository, or with one that its import has made up."""
+    repository = re.sub(r":[^:/]*$", "", image.partition("@")[0])
+    reported, separator, _ = image_id.rpartition("@")
+    return bool(repository and separator) and f"/{reported}".endswith(f"/{repository}")
 
 
 def _list_init_containers(status: Raw) -> Iterator[tuple[str, Raw]]:

@@ -276,6 +276,17 @@ def exclude_nodes(pod: Manifest, excluded: Sequence[str], annotation: str = labe
     return {**pod, "metadata": metadata, "spec": pod["spec"] | {"affinity": affinity}}
 
 
+def pin_image(pod: Manifest, digest: str) -> Manifest:
+    """Return the pod with a digest after the trainer's image name, also in other containers of that image."""
+    name = pod["spec"]["containers"][0]["image"]
+    pinned = {
+        kind: [each | {"image": f"{name}@{digest}"} if each.get("image") == name else each for each in containers]
+        for kind, containers in pod["spec"].items()
+        if kind in ("containers", "initContainers")
+    }
+    return {**pod, "spec": pod["spec"] | pinned}
+
+
 def prefer_node(pod: Manifest, node: str) -> Manifest:
     """Return the pod with a preference of the highest weight for a node."""
     affinity = raw.obj(pod["spec"], "affinity")

@@ -155,6 +155,7 @@ _LAYOUTS: Layouts = {
         "occurrences": _IN_RECOVERY,
         "replacement": _IN_RECOVERY,
         "tolerances": _IN_RECOVERY,
+        "has_finite_trial": Field("finiteTrial", parent="recovery"),
         "restart_safety": _IN_RECOVERY,
         "torchrun_fallback": _IN_RECOVERY,
         "rollbacks": _IN_RECOVERY,
@@ -171,12 +172,12 @@ _LAYOUTS: Layouts = {
     WorkerCounts: dict.fromkeys(("desired", "ready", "active"), _ALWAYS),
     StandbyFailures: {"cause": _MAY_BE_EMPTY},
     GangStatus: {"releases": Field(read=lambda v: max(0, v) if type(v) is int else None)},
-    ImageVersion: {"name": _MAY_BE_EMPTY},
+    ImageVersion: {"name": _MAY_BE_EMPTY, "is_pinned": Field("pinned")},
     Progress: {
         "loss_spike": None,
         "metrics": Field(read=_read_metrics, write=_write_metrics),
         **dict.fromkeys(("straggler", "unchanged_since", "parameters_changed", "evaluated", "snapshot"), None),
-        **dict.fromkeys(("is_balanced", "verified_step"), None),
+        **dict.fromkeys(("is_balanced", "verified_step", "has_equal_replicas"), None),
     },
     Instrumentation: dict.fromkeys(
         ("not_recoverable", "is_incomplete", "is_unprotected", "restart_obstacle", "own_resume_step", "awaits_workers"),

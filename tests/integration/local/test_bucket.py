@@ -194,11 +194,11 @@ def test_evicted_pod_loses_no_output(bucket: Bucket) -> None:
 
 
 @pytest.mark.more
-def test_conflicting_files_are_reported(bucket: Bucket) -> None:
+def test_conflicting_files_fail_the_job(bucket: Bucket) -> None:
     script = APPENDING_LOOP.replace("steps-{rank}", "steps").replace("print(step,", "print(rank,")
     with bucket.start_script(script, recovery={"resumeLoops": True}, snapshot_steps=1) as run:
         assert run.wait()["status"]["checkpoint"]["uploaded"]
-    assert run.warning("Files")["reason"] == "ConflictingFiles"
+    assert run.condition("Failed")["reason"] == "OutputsConflict"
 
 
 @pytest.mark.more
@@ -248,7 +248,8 @@ def test_job_waits_until_its_result_is_stored(bucket: Bucket, server: S3Server) 
 
 @pytest.mark.more
 def test_read_only_credentials_fail_once(bucket: Bucket) -> None:
-    with bucket.start(["echo", "started"], workers=1, env={"AWS_ACCESS_KEY_ID": "reader"}, snapshot_steps=1) as run:
+    env = {"AWS_ACCESS_KEY_ID": "reader", "_DISTTRAIN_DENIAL_SECONDS": "0"}
+    with bucket.start(["echo", "started"], workers=1, env=env, snapshot_steps=1) as run:
         assert run.wait()["status"]["incarnation"] == 1
     assert "AccessDenied" in run.condition("Failed")["message"]
     assert "] started" not in run.log

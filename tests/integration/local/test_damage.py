@@ -34,11 +34,11 @@ def list_failures(job):
     return [(each["class"], each.get("rank")) for each in failures]
 
 
-def run_odd_loop(folder, env):
+def run_odd_loop(folder, env, state="Succeeded"):
     command = ["python", SCRIPTS / "odd_numerics.py", "--output-dir", OUT]
     spec = {"recovery": {"resumeLoops": True}, "checkpoint": {"everySteps": 7}, **ONE_POD}
     with LocalRun(folder, command, snapshot_steps=7, env=env, **spec) as run:
-        assert run.wait()["status"]["state"] == "Succeeded"
+        assert run.wait()["status"]["state"] == state
     return run
 
 
@@ -50,9 +50,9 @@ def test_nan_and_flip_in_last_step_are_healed(tmp_path):
 
 
 @pytest.mark.more
-def test_nan_of_the_program_is_tolerated(tmp_path):
-    run = run_odd_loop(tmp_path, {"NAN_STEP": "25", "ALWAYS": "1"})
-    assert run.condition("Succeeded")["reason"] == "NonFiniteWeights" and "IOError" not in run.log
+def test_nan_of_the_program_fails_the_job_at_its_end(tmp_path):
+    run = run_odd_loop(tmp_path, {"NAN_STEP": "25", "ALWAYS": "1"}, "Failed")
+    assert run.condition("Failed")["reason"] == "NonFiniteWeights" and "IOError" not in run.log
     assert [each["class"] for each in run.status["recovery"]["tolerances"]] == ["NonFinite"]
     assert run.status["checkpoint"]["lastCommitted"]["step"] < 24
 
@@ -61,4 +61,3 @@ def test_nan_of_the_program_is_tolerated(tmp_path):
 def test_nan_after_tolerated_mask_is_healed(tmp_path):
     run = run_odd_loop(tmp_path, {"MASK_STEP": "12", "NAN_STEP": "33"})
     assert list_failures(run.job) == [("NonFinite", None)] * 2
-    assert run.condition("Succeeded")["reason"] != "NonFiniteWeights"

@@ -39,6 +39,7 @@ def build():
         optimizer=torch.optim.SGD, on_step=on_step,
     )
 """
+NO_PATIENCE = {"_DISTTRAIN_DENIAL_SECONDS": "0"}
 NO_BUDGET = {"budget": {"failures": 0}}
 
 
@@ -61,7 +62,7 @@ def start(folder: Path, url: str | None, workers: int = 1, **env: str) -> LocalR
     return LocalRun(
         folder,
         entrypoint="train:build",
-        env=env,
+        env=env | NO_PATIENCE,
         workers=workers,
         checkpoint=checkpoint,
         recovery=NO_BUDGET,
@@ -139,7 +140,7 @@ trainer.save_model()
 
 @pytest.mark.more
 def test_expired_credentials_lose_nothing(tmp_path: Path, server: S3Server) -> None:
-    env = dict(server.env)
+    env = server.env | NO_PATIENCE
     profile = "[default]\naws_access_key_id={}\naws_secret_access_key={}\n"
     valid = profile.format(env.pop("AWS_ACCESS_KEY_ID"), env.pop("AWS_SECRET_ACCESS_KEY"))
     credentials = tmp_path / "credentials"

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from disttrain_contract import labels
-from disttrain_runtime.checkpoint.fence import file_lock
+from disttrain_runtime.checkpoint.locks import file_lock
 from support.harness.local_run import LocalRun, find_condition
 from support.sources import GitRepository, build_wheel, write_files
 

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import os
+import resource
 import signal
+
+CORE_DUMPS = "DISTTRAIN_CORE_DUMPS"
+"""Set to 1, it keeps the container's limit on core dumps."""
 
 
 def main() -> None:
@@ -13,6 +17,9 @@ def main() -> None:
     """
     early_signals: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, _: early_signals.append(number))
+    if os.environ.get(CORE_DUMPS) != "1":
+        # containerd sets no limit, NCCL ends a rank by aborting it, and the dump may land on the job's volume.
+        resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
     from disttrain_runtime.agent.app import PodPaths
     from disttrain_runtime.agent.entry import run_agent
 

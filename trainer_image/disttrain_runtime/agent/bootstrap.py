@@ -23,6 +23,7 @@ from disttrain_contract.exits import ExitCode
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.agent import __main__ as agent
 from disttrain_runtime.bundle import packages
+from disttrain_runtime.system.devices import DRIVER_PATH
 from disttrain_runtime.system.versions import describe_old_torch
 
 _TRAINER_IMAGE_RUNTIME = Path("/opt/disttrain")
@@ -107,6 +108,7 @@ def _write_python_wrapper(bundle: Path) -> None:
     """Write a command that runs the agent's Python with the runtime, because `kubectl exec` skips this bootstrap."""
     wrapper = bundle / "bin" / "python"
     variable = f"PYTHONPATH={shlex.quote(str(bundle / 'lib'))}${{PYTHONPATH:+:$PYTHONPATH}}"
+    variable += f' LD_LIBRARY_PATH="${{LD_LIBRARY_PATH:+$LD_LIBRARY_PATH:}}{DRIVER_PATH}"'
     wrapper.write_text(f'#!{bundle}/bin/sh\nexport {variable}\nexec {shlex.quote(sys.executable)} "$@"\n')
     wrapper.chmod(0o755)
 

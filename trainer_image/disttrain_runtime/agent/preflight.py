@@ -31,7 +31,7 @@ from disttrain_contract.topology import rank_env
 from disttrain_runtime.agent.launching.execute import detach_popen
 from disttrain_runtime.agent.launching.host_network import bind_port
 from disttrain_runtime.agent.launching.launch import build_default_environment
-from disttrain_runtime.system.devices import count_visible_gpus
+from disttrain_runtime.system.devices import add_driver_path, count_visible_gpus
 from disttrain_runtime.system.memory import MemoryMonitor
 from disttrain_runtime.system.process import kill_on_parent_exit, set_oom_preference
 
@@ -57,7 +57,7 @@ class PreflightRunner:
         self.report: PreflightReport | None = None
         self._interpreter = interpreter
         self._gpus = count_visible_gpus(environment)
-        self._environment = build_default_environment(self._gpus) | dict(environment)
+        self._environment = build_default_environment(self._gpus) | dict(environment) | add_driver_path(environment)
         self._memory = memory
         self._on_change = on_change
         self._request: PreflightRequest | None = None

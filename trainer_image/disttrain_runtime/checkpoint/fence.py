@@ -8,9 +8,6 @@ replace nothing, so for them the incarnation decides. The *holder* of a fence is
 
 from __future__ import annotations
 
-import errno
-import fcntl
-import os
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,6 +16,7 @@ from pathlib import Path
 
 from disttrain_contract.formats import encode_versioned, parse_versioned
 from disttrain_contract.paths import FENCE
+from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.errors import FencedError
 from disttrain_runtime.system.durable import replace_file
 
@@ -51,33 +49,6 @@ def make_fenced_error(holder: FenceHolder, current: FenceHolder | None) -> Fence
         f"the checkpoint directory now belongs to {owner}",
         fenced_by=same_job.incarnation if same_job is not None else None,
     )
-
-
-@contextmanager
-def file_lock(path: Path, mode: int = 0o644, *, wait: bool = True) -> Iterator[None]:
-    """Hold an exclusive lock across processes. The kernel releases it if the process dies.
-
-    Raises:
-        BlockingIOError: `wait` is false and the lock is taken.
-    """
-    flags = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
-    try:
-        path.lstat()  # On a frozen file system, `open` may block if it has O_CREAT or must look the name up.
-        fd = os.open(path, flags)
-    except FileNotFoundError:
-        fd = os.open(path, flags | os.O_CREAT, mode)
-    try:
-        try:
-            fcntl.flock(fd, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
-        except PermissionError as error:  # SMB reports a contended lock this way.
-            raise BlockingIOError(errno.EAGAIN, error.strerror) from error
-        try:
-            yield
-        finally:
-            # Closing is not enough, because a data loader process forked in the meantime shares the lock.
-            fcntl.flock(fd, fcntl.LOCK_UN)
-    finally:
-        os.close(fd)
 
 
 class Fence:

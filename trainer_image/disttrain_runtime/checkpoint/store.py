@@ -25,8 +25,9 @@ from disttrain_contract.paths import MANIFEST
 from disttrain_contract.rollback import Rollback, identify_call
 from disttrain_runtime.checkpoint import chosen_step, script_saves, space, stored_snapshots
 from disttrain_runtime.checkpoint.commit import convert_os_errors, describe_os_error
-from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, file_lock
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.interval import MAX_SAVE_FRACTION, FailureHistory, choose_interval
+from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.checkpoint.manifest import (
     ExpectedCheckpoint,
     FileEntry,
@@ -45,16 +46,10 @@ from disttrain_runtime.checkpoint.previous_run import (
     write_record,
 )
 from disttrain_runtime.checkpoint.read_back import mark_verified
-from disttrain_runtime.checkpoint.remote.mirror import (
-    MISTAKES,
-    OUTAGES,
-    FileUpload,
-    Mirror,
-    MirrorProcess,
-    make_remote_error,
-)
+from disttrain_runtime.checkpoint.remote.mirror import FileUpload, Mirror, MirrorProcess, make_remote_error
 from disttrain_runtime.checkpoint.remote.mirror_request import ChosenStepAction, MirrorRequest, MirrorResponse
 from disttrain_runtime.checkpoint.remote.objects import SMALL_FILE_BYTES
+from disttrain_runtime.checkpoint.remote.patience import DENIED, MISTAKES, OUTAGES, may_pass
 from disttrain_runtime.checkpoint.rollback import IncompleteError
 from disttrain_runtime.checkpoint.search import (
     SearchResult,
@@ -72,7 +67,7 @@ from disttrain_runtime.run_record import Action, RunRecord, build_record
 from disttrain_runtime.system.durable import replace_file, sync_directory
 from disttrain_runtime.system.mounts import find_mount
 from disttrain_runtime.system.schedule import PeriodicSchedule, StepTime
-from disttrain_runtime.system.wording import choose_wording
+from disttrain_runtime.system.wording import choose_wording, is_local_run
 
 logger = logging.getLogger(__name__)
 
@@ -123,6 +118,7 @@ class CheckpointStore:
         self._last_call: str | None = None
         self._last_commit: Checkpoint | None = None
         self._is_from_memory = False
+        self._denied_since: float | None = None
         self.expected_bytes = 0
         self.chosen_step: int | None = None
         self.rollback: Rollback | None = None
@@ -173,6 +169,11 @@ class CheckpointStore:
         job_dir = self.volume.job_dir
         with convert_os_errors(self.volume):
             _refuse_bucket_mount(job_dir)
+            if (
+                self._identity.incarnation == 1
+                and self._config.rank_info.world_size > self._config.rank_info.local_world_size
+            ):
+                _refuse_local_locks(job_dir)
             resume = self._config.run.checkpoint.resume
             action = Action.USE if self.is_remote_only else check_previous_run(job_dir, self._run, resume)
             volume, fence = open_volume(job_dir, self.holder)
@@ -288,7 +289,7 @@ class CheckpointStore:
                 problem = f"that checkpoint cannot be used ({result.skipped[0]}). Choose another step"
             raise chosen_step.make_error(self.chosen_step, problem)
         if mirror is not None and result.source == "volume" and self._identity.incarnation == 1:
-            mirror.check_access(self.fence)
+            self._check_access(mirror, self.fence)
         with convert_os_errors(volume):
             write_record(volume.job_dir, self.fence, self._run)
         skipped = truncate_reasons(result.skipped)
@@ -524,20 +525,35 @@ class CheckpointStore:
         """Download a checkpoint, and wait during an outage. A start at step 0 could supersede existing work."""
         return self._retry_in_outage(partial(mirror.fetch, fence, expected, avoid, after_step, self.chosen_step))
 
+    def _check_access(self, mirror: Mirror, fence: Fence) -> None:
+        """Raise EntrypointError if the store refuses a new job. An outage is no reason to keep it from training."""
+        started = time.monotonic()
+        while (response := mirror.check_access(fence)).reason in MISTAKES:
+            if not self._wait_for_retry(response.reason, started):
+                raise EntrypointError(f"training was not started, because {response.message}")
+
     def _retry_in_outage(self, request: Callable[[], MirrorResponse]) -> MirrorResponse:
+        """Repeat a request while its error may pass. Raises EntrypointError if the store refuses a new job."""
         started = time.monotonic()
         access = RemoteCopy(step=0, url=self._config.run.checkpoint.remote or "")
         response = request()
-        while response.reason in OUTAGES:
+        while response.reason in (*OUTAGES, DENIED):
             self._report_uploads([replace(access, reason=response.reason, message=response.message)])
             if not self._wait_for_retry(response.reason, started):
                 break
             response = request()
+        if response.reason == DENIED and self._identity.incarnation == 1 and self._last_commit is None:
+            raise EntrypointError(f"training was not started, because {response.message}")
         return response
 
     def _wait_for_retry(self, reason: str, started: float) -> bool:
         """Return whether to repeat a failed request, after a pause. Raises PeerGoneError if the group ends."""
-        if reason not in OUTAGES or time.monotonic() - started > OUTAGE_WAIT_SECONDS:
+        now = time.monotonic()
+        if reason != DENIED:
+            self._denied_since = None
+        elif self._denied_since is None or self._denied_since < started:
+            self._denied_since = now
+        if not may_pass(reason, now - (self._denied_since or now)) or now - started > OUTAGE_WAIT_SECONDS:
             return False
         time.sleep(_OUTAGE_RETRY_SECONDS)
         if self._is_cancelled():
@@ -583,6 +599,14 @@ def _refuse_bucket_mount(job_dir: Path) -> None:
         raise EntrypointError(
             f"{job_dir} is in a mounted bucket ({mount.driver}), where locks do not hold across nodes and a saved "
             f"checkpoint may not be stored yet. {fix}"
+        )
+
+
+def _refuse_local_locks(job_dir: Path) -> None:
+    if not is_local_run() and (option := find_mount(job_dir.resolve()).local_lock_option) is not None:
+        raise EntrypointError(
+            f"{job_dir} is mounted with the option {option}, so its locks do not hold across nodes, and two pods could "
+            "overwrite each other's checkpoints. Remove it from the mountOptions of the volume, or use another class"
         )
 
 

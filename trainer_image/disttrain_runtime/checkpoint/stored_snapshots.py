@@ -25,7 +25,8 @@ from pathlib import Path
 
 from disttrain_contract.paths import CALL_PREFIX, MANIFEST
 from disttrain_runtime.checkpoint.drafts import hash_file
-from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, file_lock
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
+from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.checkpoint.manifest import (
     NO_FINGERPRINT,
     NO_SAMPLING,

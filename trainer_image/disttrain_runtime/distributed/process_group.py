@@ -27,6 +27,7 @@ from disttrain_runtime.errors import PeerGoneError
 from disttrain_runtime.system.gloo_threads import batch_scheduled_threads
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.torch_compat.c10d import Store
+from disttrain_runtime.torch_compat.devices import has_cuda_context
 from disttrain_runtime.torch_compat.groups import load_backend_plugins, reset_group_count
 
 _POLL_SECONDS = 0.05
@@ -69,7 +70,11 @@ def init_default_group(
 
     excepthook = sys.excepthook
     try:
-        with _GLOO.apply(connect_gloo), batch_scheduled_threads(), _make_nccl_cancellable(cancelled):
+        with (
+            _GLOO.apply(connect_gloo),
+            batch_scheduled_threads(),
+            _make_nccl_cancellable(cancelled, options.get("device_id")),
+        ):
             dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=timeout, **options)
     except Exception:
         # The counter is part of the store keys. torch counts a failed attempt too, and a new process starts at zero.
@@ -80,13 +85,13 @@ def init_default_group(
 
 
 @contextmanager
-def _make_nccl_cancellable(cancelled: Callable[[], bool]) -> Iterator[None]:
+def _make_nccl_cancellable(cancelled: Callable[[], bool], device_id: torch.device | int | None) -> Iterator[None]:
     """Construct NCCL backends through `_connect`. Since torch 2.15, the constructor connects."""
     plugins = load_backend_plugins()
     if (plugin := plugins.get("NCCL")) is None:
         yield
         return
-    device = torch.cuda.current_device() if torch.cuda.is_initialized() else None  # type: ignore[no-untyped-call]
+    device = _find_selected_device() if device_id is None else device_id
 
     def construct(*args: Any) -> Any:
         if device is not None:
@@ -98,6 +103,16 @@ def _make_nccl_cancellable(cancelled: Callable[[], bool]) -> Iterator[None]:
 
     with _NCCL.replace(lambda _: plugin._replace(creator_fn=connect), owner=plugins):
         yield
+
+
+def _find_selected_device() -> int | None:
+    """Return this thread's GPU if it is in use. Accelerate selects one only after it has formed the group."""
+    if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        return None
+    used = [index for index in range(torch.cuda.device_count()) if has_cuda_context(index)]
+    if used and torch.cuda.current_device() in used:
+        return torch.cuda.current_device()
+    return None
 
 
 def _connect(construct: Callable[[], Any], timeout: timedelta, cancelled: Callable[[], bool]) -> Any:

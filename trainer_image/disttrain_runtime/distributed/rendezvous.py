@@ -50,14 +50,18 @@ def select_device(rank_info: RankInfo) -> torch.device:
     Raises:
         NoGpuError: The pod has GPUs that torch cannot use. Falling back to the CPU could take weeks.
     """
-    device = _get_default_device(rank_info)
-    if device.type == "cpu" and (num_gpus := count_visible_gpus(os.environ)):
+    check_gpus()
+    return _get_default_device(rank_info)
+
+
+def check_gpus() -> None:
+    """Raise NoGpuError if the pod has GPUs that torch cannot use."""
+    if (num_gpus := count_visible_gpus(os.environ)) and not torch.cuda.is_available():
         raise NoGpuError(
             f"this pod has {num_gpus} GPUs, but torch {torch.__version__} can use none of them. Check that the node's "
             "libcuda.so.1 is on LD_LIBRARY_PATH and is new enough for this torch. To train on the CPU, set "
             "CUDA_VISIBLE_DEVICES to -1 in spec.env"
         )
-    return device
 
 
 def _get_default_device(rank_info: RankInfo) -> torch.device:

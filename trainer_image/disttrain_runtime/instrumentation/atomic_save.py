@@ -44,7 +44,7 @@ def install() -> None:
     from disttrain_runtime.checkpoint.script_saves import retry_when_full
     from disttrain_runtime.instrumentation.files import calls
     from disttrain_runtime.instrumentation.files.recorder import RECORDER
-    from disttrain_runtime.instrumentation.observer import check_before_save
+    from disttrain_runtime.instrumentation.observer import check_before_save, note_save
 
     def save(original: Handler, obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
         is_path = isinstance(f, str | os.PathLike)
@@ -69,6 +69,8 @@ def install() -> None:
         else:
             write(f)
         RECORDER.record(path, "done")
+        if path or is_path:
+            note_save()
 
     def serialize(original: Handler, *args: Any, **kwargs: Any) -> Any:
         check_before_save()
@@ -77,6 +79,7 @@ def install() -> None:
         calls.report_write(path, "tensors")
         result = retry_when_full(file, lambda: original(*args, **kwargs))
         RECORDER.record(path, "done")
+        note_save()
         return result
 
     _SAVE.install(save).replace_copies()  # `torch.serialization` has one, and so do the libraries of a forked rank.

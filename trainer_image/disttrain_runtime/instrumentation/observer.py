@@ -23,16 +23,17 @@ from torch.optim import Optimizer
 
 from disttrain_contract import env
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import PROGRESS_SECONDS, Finding, Progress
+from disttrain_contract.messages import PROGRESS_SECONDS, RESULT_NOT_STORED, Finding, Progress, Trials
 from disttrain_contract.stall import Phase
 from disttrain_contract.step_times import MIN_STEPS
 from disttrain_runtime.errors import FAILED
-from disttrain_runtime.instrumentation import activity, records, unprotected, weights
+from disttrain_runtime.instrumentation import activity, gpus, records, trials, unprotected, weights
 from disttrain_runtime.instrumentation.exits import exit_rank, print_message
 from disttrain_runtime.instrumentation.files import repair
 from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.instrumentation.resume import ResumeEvidence, StepRecords, infer_restore
 from disttrain_runtime.instrumentation.steps import PartialUpdates, StepCounter
+from disttrain_runtime.instrumentation.stored_result import has_state_since
 from disttrain_runtime.rank import training_start
 from disttrain_runtime.rank.connection import AgentConnection, connect, get_connection
 from disttrain_runtime.rank.features import guarded, is_enabled
@@ -43,6 +44,7 @@ from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.torch_compat.autograd import is_capturing_graph
 from disttrain_runtime.torch_compat.lazy import has_default_group
 from disttrain_runtime.torch_compat.optimizers import INIT_OPTIMIZER_STATE, record_step
+from disttrain_runtime.torch_compat.tensors import get_version
 from disttrain_runtime.torch_compat.updates import AfterUpdate, BeforeUpdate, add_update_listener
 
 CHECK_SECONDS, MAX_CHECK_FRACTION = 1.0, 0.002
@@ -50,6 +52,8 @@ CHECK_SECONDS, MAX_CHECK_FRACTION = 1.0, 0.002
 MAX_DISCARDED_OPTIMIZERS = 100
 """After this many optimizers are gone, new ones are not checked. Some methods create one in every step."""
 MAX_RECORDED_OPTIMIZERS = 4
+MAX_TRACED_OPTIMIZERS = 100
+"""The number of optimizers that are assigned to trials."""
 TIMES_SECONDS, MAX_TIMES_PER_SECOND = 5.0, 20
 """The shortest interval between two reports of a rank's step times, and the rate of these reports in a large job."""
 TIMED_STEPS = 3 * MIN_STEPS
@@ -65,12 +69,25 @@ class _OptimizerEntry:
 
     number: int
     reference: weakref.ref[Optimizer]
+    span: trials.OptimizerSpan
     masks: frozenset[int] | None = None
     """The IDs of its parameters that had infinite values from the start, or None if its weights are not checked."""
     is_unread: bool = False
     """Whether `masks` is left to the first check, so that its step does not wait for the device."""
     is_stepping: bool = False
     parts: PartialUpdates = field(default_factory=PartialUpdates)
+    parameter: weakref.ref[Tensor] | None = None
+    version: int = 0
+    """The version counter of `parameter`, which is its first, after its last update."""
+
+    def has_own_weights(self) -> bool:
+        """Return whether its parameters exist, and nothing else seems to have changed them since its last update."""
+        parameter = self.parameter() if self.parameter is not None else None
+        return parameter is not None and _read_version(parameter) == self.version
+
+
+def _read_version(parameter: Tensor) -> int:
+    return 0 if parameter.is_inference() else get_version(parameter)
 
 
 class WeightMonitor:
@@ -81,16 +98,22 @@ class WeightMonitor:
         self.is_fatal = is_fatal
         self._broken: weakref.ref[Tensor] | None = None
         """The parameter that was reported."""
+        self._has_reported_nan = False
 
-    def check(self, optimizers: list[tuple[Optimizer, frozenset[int]]]) -> list[str]:
-        """Check optimizers, each given with its `masks`, and return the fingerprints of their weights if finite."""
-        summaries = [(weights.summarize_weights(optimizer), masks) for optimizer, masks in optimizers]
-        broken = [parameter for summary, masks in summaries for parameter in summary.find_non_finite(masks)]
-        if broken and self._broken is None:
-            self._broken = weakref.ref(broken[0])
-            self._report(broken, "NaN" if any(summary.with_nan for summary, _ in summaries) else "infinite")
+    def check(self, optimizers: list[tuple[Optimizer, _OptimizerEntry]]) -> list[str]:
+        """Check optimizers, each given with its entry, and return the fingerprints of their weights if finite."""
+        summaries = [(weights.summarize_weights(optimizer), entry) for optimizer, entry in optimizers]
+        for summary, entry in summaries:
+            # A sweep may have reset the model for its next trial since the optimizer's last update.
+            entry.span.is_broken = bool(summary.with_nan) or (entry.span.is_broken and not entry.has_own_weights())
+        broken = [parameter for summary, entry in summaries for parameter in summary.find_non_finite(entry.masks or ())]
+        with_nan = [parameter for summary, _ in summaries for parameter in summary.with_nan]
+        if (broken and self._broken is None) or (with_nan and not self._has_reported_nan):
+            self._broken = weakref.ref((with_nan or broken)[0])
+            self._has_reported_nan = bool(with_nan)
+            self._report(broken, has_nan=bool(with_nan))
         elif not broken and self._is_repaired():
-            self._broken = None
+            self._broken, self._has_reported_nan = None, False
             step = self._connection.heartbeat.step
             finding = Finding(failure_class=FailureClass.NON_FINITE, step=step, message="", is_resolved=True)
             self._connection.reporter.report_observation(finding)
@@ -102,13 +125,16 @@ class WeightMonitor:
         values = weights.get_local_values(parameter) if parameter is not None else None
         return values is not None and scan_values([[values]])[0].worst is ValueClass.FINITE
 
-    def _report(self, broken: list[Tensor], kind: str) -> None:
+    def _report(self, broken: list[Tensor], *, has_nan: bool) -> None:
+        kind = "NaN" if has_nan else "infinite"
         step = self._connection.heartbeat.step
         reporter = self._connection.reporter
         count = "a parameter" if len(broken) == 1 else f"{len(broken)} parameters, the first"
         rank = records.get_rank()
         message = f"the weights are {kind} after step {step} on rank {rank}: {count} of shape {list(broken[0].shape)}"
-        reporter.report_observation(Finding(failure_class=FailureClass.NON_FINITE, step=step, message=message))
+        reporter.report_observation(
+            Finding(failure_class=FailureClass.NON_FINITE, step=step, message=message, may_be_harmless=not has_nan)
+        )
         # The restart that the rule asks for would come after the script has saved these weights.
         if self.is_fatal and not self._connection.heartbeat.is_tolerated(FailureClass.NON_FINITE):
             exit_rank(FailureClass.NON_FINITE, FAILED, message, step)
@@ -118,7 +144,11 @@ class WeightMonitor:
 class ScriptObserver:
     """The state behind the hooks, in the process that is the rank."""
 
-    def __init__(self, connection: AgentConnection, monitor: WeightMonitor, step_records: StepRecords) -> None:
+    def __init__(
+        self, connection: AgentConnection, monitor: WeightMonitor, step_records: StepRecords, other_trials: int = 0
+    ) -> None:
+        """`other_trials` is the number of ranks that train models of their own."""
+        self._other_trials = other_trials
         self.connection = connection
         connection.on_review = self._check_periodically
         self.update_count = 0
@@ -129,6 +159,11 @@ class ScriptObserver:
         self._entries: dict[int, _OptimizerEntry] = {}
         """By the ID of the optimizer."""
         self._optimizer_count = 0
+        self._history: list[_OptimizerEntry] = []
+        """The first entries, including those of discarded optimizers."""
+        self._trials: Trials | None = None
+        self._updated_at = 0.0
+        self.has_saved_result = False
         self._is_step_absolute = False
         self._has_unsaved_update = False
         self._check_at = 0.0
@@ -159,6 +194,7 @@ class ScriptObserver:
         self._has_unsaved_update = True
         self._sampler.thread_id = threading.get_ident()
         first = next((parameter for group in optimizer.param_groups for parameter in group["params"]), None)
+        self._record_update(entry, first)
         is_continued = entry.parts.continues_update(id(first), map(id, optimizer.state))
         begins_step = not is_continued and self._counter.begins_step(entry.number)
         if begins_step and (self.owns_saves() or RECORDER.is_saving):  # A framework's step also ends the last save.
@@ -176,6 +212,13 @@ class ScriptObserver:
         if not self.connection.is_taken_over:  # The check waits for the device, as only a session's review may.
             self._check_periodically()
 
+    def _record_update(self, entry: _OptimizerEntry, first: Tensor | None) -> None:
+        self.has_saved_result = False
+        self._updated_at = time.time()  # noqa: TID251 - it is compared with the times of files
+        entry.span.last_update = self.update_count
+        if first is not None:
+            entry.parameter, entry.version = weakref.ref(first), _read_version(first)
+
     @guarded(Feature.NAN_DETECTION)
     def check_before_save(self) -> None:
         """Check the weights, and record their step so that a later incarnation recognizes them."""
@@ -192,7 +235,8 @@ class ScriptObserver:
         if (entry := self._entries.pop(id(optimizer), None)) is not None:
             self._counter.forget(entry.number)
             if entry.masks is not None and self._can_check():
-                self._monitor.check([(optimizer, entry.masks)])
+                self._monitor.check([(optimizer, entry)])
+            entry.span.has_ended = True
 
     def finish(self) -> None:
         """Report the last step and check the final weights."""
@@ -200,7 +244,31 @@ class ScriptObserver:
         guarded(Feature.NAN_DETECTION)(self._check_weights)()
         self._entries.clear()
         if not hasattr(sys, "last_value"):  # An uncaught exception sets it.
+            self._report_trials(is_final=True)
+            self._check_result_is_stored()
             RECORDER.record_exit()
+
+    @guarded(Feature.NAN_DETECTION)
+    def _report_trials(self, *, is_final: bool = False) -> None:
+        """Report the trials if they have changed. The agent adds those of the rank's other processes."""
+        found = trials.group_trials(entry.span for entry in self._history)
+        is_final = is_final or any(entry.span.is_broken for entry in self._history[-1:])
+        has_finite = trials.has_finite_trial(found, is_final=is_final)
+        script = identify_training(sys.argv).script
+        message = Trials(script=script, pid=os.getpid(), count=len(found) + self._other_trials, has_finite=has_finite)
+        if message != self._trials:
+            self._trials = message
+            self.connection.reporter.report_observation(message)
+
+    @guarded(Feature.SAVE_PROTECTION)
+    def _check_result_is_stored(self) -> None:
+        """Report if the last checkpoint has failed, and the script has not saved its weights either."""
+        problem, job_dir = self.connection.reporter.checkpoint_problem, os.environ.get(env.JOB_DIR)
+        if problem is None or not job_dir or self.has_saved_result or has_state_since(job_dir, self._updated_at):
+            return
+        message = f"the script has not saved its final weights, and step {problem.step} could not be saved"
+        problem = replace(problem, reason=RESULT_NOT_STORED, message=f"{message} for it: {problem.message}")
+        self.connection.reporter.report_observation(problem)
 
     def report_progress(self) -> None:
         """Report the step if it has changed, and if this rank is the one that reports it."""
@@ -252,8 +320,15 @@ class ScriptObserver:
         return os.environ.get("RANK" if self.connection.has_inherited_socket else "GROUP_RANK", "0") == "0"
 
     def _add_optimizer(self, optimizer: Optimizer) -> _OptimizerEntry:
-        entry = self._entries[id(optimizer)] = _OptimizerEntry(self._optimizer_count, weakref.ref(optimizer))
+        span = trials.OptimizerSpan(first_update=self.update_count, last_update=self.update_count)
+        entry = self._entries[id(optimizer)] = _OptimizerEntry(self._optimizer_count, weakref.ref(optimizer), span)
         self._optimizer_count += 1
+        if len(self._history) < MAX_TRACED_OPTIMIZERS:
+            own = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+            for earlier in self._history:
+                if earlier.parameter is not None and id(earlier.parameter()) in own and earlier.has_own_weights():
+                    span.continues = earlier.span.first_update
+            self._history.append(entry)
         if self.connection.is_taken_over:
             entry.is_unread = True
             return entry
@@ -310,9 +385,11 @@ class ScriptObserver:
             if entry.is_unread and (optimizer := entry.reference()) is not None:
                 entry.is_unread = False
                 self._read_initial_weights(optimizer, entry)
-        entries = [(entry.reference(), entry.masks) for entry in list(self._entries.values())]
-        optimizers = [(optimizer, masks) for optimizer, masks in entries if optimizer is not None and masks is not None]
-        return self._monitor.check(optimizers) if self._can_check() else []
+        entries = [(entry.reference(), entry) for entry in list(self._entries.values()) if entry.masks is not None]
+        optimizers = [(optimizer, entry) for optimizer, entry in entries if optimizer is not None]
+        fingerprints = self._monitor.check(optimizers) if self._can_check() else []
+        self._report_trials()
+        return fingerprints
 
     def _can_check(self) -> bool:
         return not is_capturing_graph()
@@ -337,6 +414,12 @@ def check_before_save() -> None:
     """Check the weights before they are saved. If they are NaN and the job has a rule for that, the process exits."""
     if (observer := _get_observer()) is not None:
         observer.check_before_save()
+
+
+def note_save() -> None:
+    """Record that the script or its framework has written tensors to a file."""
+    if (observer := _get_observer()) is not None:
+        observer.has_saved_result = True
 
 
 @guarded(Feature.STEP_COUNTING)
@@ -380,8 +463,12 @@ def _start_observer() -> ScriptObserver | None:
     if (connection := connect()) is None:
         _is_helper = True
         return None
-    monitor = WeightMonitor(connection, is_fatal=env.run_from_json(os.environ[env.RUN]).fails_on_non_finite)
-    _observer = ScriptObserver(connection, monitor, StepRecords(records.get_records_directory(), records.get_rank()))
+    gpus.exit_without_gpu()
+    run = env.run_from_json(os.environ[env.RUN])
+    monitor = WeightMonitor(connection, is_fatal=run.fails_on_non_finite)
+    step_records = StepRecords(records.get_records_directory(), records.get_rank())
+    other_trials = int(os.environ.get("WORLD_SIZE", "1")) - 1 if run.independent_workers else 0
+    _observer = ScriptObserver(connection, monitor, step_records, other_trials)
     threading.Thread(target=_observer.run_background_work, name="disttrain-observer", daemon=True).start()
     atexit.register(_finish)
     return _observer

@@ -31,6 +31,7 @@ from disttrain_contract.messages import (
     RecoveryReport,
     RemoteCopy,
     Restore,
+    Trials,
     encode_rank_message,
     merge_not_recoverable,
 )  # fmt: skip
@@ -53,6 +54,8 @@ class Reporter:
         self._lock = threading.RLock()
         self._logged_at = -math.inf
         self._metrics = MetricSelector()
+        self.checkpoint_problem: CheckpointProblem | None = None
+        """Why the last checkpoint has failed, or None if it has not."""
 
     def report_progress(self, progress: Progress, *, is_final: bool = False) -> None:
         """Report the step, the loss and the metrics."""
@@ -81,7 +84,7 @@ class Reporter:
         not_recoverable = merge_not_recoverable([instrumentation])  # The agent drops a line that is too long.
         self._send(RankEvent.INSTRUMENTATION, replace(instrumentation, not_recoverable=not_recoverable))
 
-    def report_observation(self, body: Progress | RankTimes | Restore | Finding) -> None:
+    def report_observation(self, body: Progress | RankTimes | Restore | Finding | Trials | CheckpointProblem) -> None:
         """Report an observation of the optimizer hooks or of a review, without adding to the script's output."""
         self._send(next(event for event, kind in BODY_TYPES.items() if isinstance(body, kind)), body)
 
@@ -110,6 +113,7 @@ class Reporter:
 
     def report_checkpoint(self, event: Checkpoint | CheckpointProblem) -> None:
         """Report that a checkpoint was committed or has failed."""
+        self.checkpoint_problem = event if isinstance(event, CheckpointProblem) else None
         if isinstance(event, Checkpoint):
             self._send(RankEvent.CHECKPOINT, event)
             if self._fd is None:

@@ -130,6 +130,8 @@ class Reviewer:
         self.detector = DamageDetector(group, state)
         self._non_finite: Finding | None = None
         """The finding with which training has continued, until the values are finite again."""
+        self._divergence: Finding | None = None
+        """The same until the replicas agree again."""
         self._next_loss_review = self.finding_seconds = 0.0
         self._has_seen_suspect_loss = False
         self.loss_scale = LossScale()
@@ -304,6 +306,7 @@ class Reviewer:
         differing = {name: compared.checksums.get(name) for name in names}
         if (finding := self._find_divergence(client, step, differing, is_final=is_final)) is not None:
             self._report_finding(finding)
+            self._divergence = finding
         self.detector.trace.clear()
         self._record_check(client, compared, finding, is_final=is_final)
         return compared.has_news
@@ -515,6 +518,10 @@ class Reviewer:
         """Remember which parts differ between the replicas, so that each rank saves its own from now on."""
         state, checks = self._state, self._runtime.checks
         state.are_optimizers_equal &= _OPTIMIZER not in differing
+        self._status.has_equal_replicas = differing <= {_OPTIMIZER}
+        if self._divergence is not None and _WEIGHTS not in differing and step > self._divergence.step:
+            self._report_resolved(self._divergence)  # The script may synchronize its replicas now and then.
+            self._divergence = None
         if names := " and ".join(sorted(differing - {_OPTIMIZER})):
             checks.add_failed(Check.REPLICAS)
             # A script may intend this, as in local SGD, and a final hook may change the weights of one rank.

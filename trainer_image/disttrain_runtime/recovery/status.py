@@ -35,6 +35,7 @@ class CallStatus:
         extend: Adds the client's fields to a report, given whether that is the last. It runs on all ranks.
         describe_strategy: Returns the value for `Progress.strategy`.
         verified_step: The value for `Progress.verified_step`.
+        has_equal_replicas: The value for `Progress.has_equal_replicas`.
         problems: The sentences that `add_problem` has made, each with its kind.
     """
 
@@ -50,6 +51,7 @@ class CallStatus:
         self._describe_snapshots = describe_snapshots
         self._sending: BackgroundTransfer | None = None
         self.verified_step = 0
+        self.has_equal_replicas = False
         self.problems: dict[str, Deviation] = {}
         self._connection = connection
         self._runtime = connection.runtime
@@ -201,6 +203,7 @@ class CallStatus:
             known = Progress(
                 step=step,
                 verified_step=self.verified_step,
+                has_equal_replicas=self.has_equal_replicas,
                 total_steps=self._total_steps,
                 epoch=self._epoch,
                 metrics=dict(self._metrics),

@@ -6,6 +6,8 @@ import re
 from collections.abc import Mapping
 from pathlib import Path
 
+DRIVER_PATH = "/usr/local/nvidia/lib64"
+"""GKE mounts the driver here, but leaves it to the image to search there."""
 _DEVICE = re.compile(r"nvidia\d+$")
 _NO_RESTRICTION = frozenset({"", "all", "none", "void"})
 
@@ -31,6 +33,14 @@ def has_assigned_gpu(environment: Mapping[str, str], dev: Path = Path("/dev")) -
     """Return whether the container was given a GPU that the job does not hide, even if its device node is gone."""
     is_named = environment.get("NVIDIA_VISIBLE_DEVICES", "").startswith(("GPU-", "MIG-"))
     return (is_named and "CUDA_VISIBLE_DEVICES" not in environment) or count_visible_gpus(environment, dev) > 0
+
+
+def add_driver_path(environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the variable LD_LIBRARY_PATH with `DRIVER_PATH` after the image's own directories."""
+    path = environment.get("LD_LIBRARY_PATH", "")
+    if DRIVER_PATH not in path.split(":"):
+        path = ":".join(filter(None, [path, DRIVER_PATH]))
+    return {"LD_LIBRARY_PATH": path}
 
 
 def resolve_processes_per_worker(configured: int | None, gpus: int) -> int:

@@ -11,6 +11,7 @@ import fcntl
 import hashlib
 import mmap
 import os
+import shutil
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -61,6 +62,13 @@ def write_file(path: Path, parts: Iterable[bytes | memoryview], mode: int = 0o64
         raise
     os.close(fd)  # Network file systems may report a full disk only on close.
     return size, digest.hexdigest()
+
+
+def copy_with_times(source: Path, target: Path, *, follow_symlinks: bool = False) -> None:
+    """Copy a file, and also its mode and times if that is permitted. On SMB, only the owner of the mount may."""
+    shutil.copyfile(source, target, follow_symlinks=follow_symlinks)
+    with suppress(PermissionError):
+        shutil.copystat(source, target, follow_symlinks=follow_symlinks)
 
 
 def sync_directory(path: Path) -> None:

@@ -35,7 +35,7 @@ class FaultPlacement:
         earliest = {
             PlannedFault.KILL_RANK: 1,
             PlannedFault.HANG: 1,
-            PlannedFault.NAN: FIRST_STEPS + 1 - REPEATED_STEPS,  # An earlier one is not healed.
+            PlannedFault.NAN: FIRST_STEPS + 1 - REPEATED_STEPS,  # An earlier one is handled differently.
             PlannedFault.KILL_ALL: min({latest, *self.saves}),
             PlannedFault.KILL_RANK_ZERO: min({latest, *self.epochs}),
             PlannedFault.SIGTERM: self.limit,

@@ -2288,6 +2288,9 @@ spec:
                   digest:
                     description: The digest that the first worker's node reported for it.
                     type: string
+                  pinned:
+                    type: boolean
+                    description: Whether the digest is a registry's, so that later pods name it.
               source:
                 description: The code that the job runs. Absent until it is unpacked.
                 required:
@@ -2452,6 +2455,10 @@ spec:
                     maxLength: 32768
                     type: string
                     description: The step and the source of that restore.
+                  finiteTrial:
+                    type: boolean
+                    description: Whether the program is a sweep of which a trial has ended with finite weights, so that NaN
+                      in another trial does not fail the job.
                   last:
                     description: The most recent failure.
                     type: object

@@ -94,7 +94,7 @@ def find_reported_damage(observed: ObservedJob) -> Finding | None:
     reports = (pod.report for pod in group.member_pods(observed).values())
     return min(
         (r.finding for r in reports if r is not None and r.incarnation == incarnation and r.finding is not None),
-        key=lambda f: (not f.is_waiting, f.failure_class is not FailureClass.NON_FINITE, f.step),
+        key=lambda finding: finding.order,
         default=None,
     )
 
@@ -147,6 +147,10 @@ def _find_damage_failure(observed: ObservedJob) -> MemberFailure | None:
     if not pods and is_fault and len({pod.node for pod in members}) == 1 and members[0].node:
         pods = members  # Whichever rank is the cause, it is on this node.
     cause = MemberFailure.from_pod((pods or members)[0], finding.failure_class, finding.message)
+    # The settings are the likely cause in the first steps of a script. Without suspects, they get only one restart.
+    is_early_nan = finding.failure_class is FailureClass.NON_FINITE and finding.step <= FIRST_STEPS
+    if is_early_nan and not observed.job.spec.runs_task and not has_rule:
+        pods, places = [], set()
     speed = observed.steps_per_second
     return replace(
         cause if is_located else replace(cause, pod="", node=None),
@@ -183,11 +187,8 @@ def _describe_damage_obstacle(observed: ObservedJob, finding: Finding) -> str | 
     is_new_nan = finding.failure_class is FailureClass.NON_FINITE and not faults.list_history(
         status, finding.failure_class
     )
-    if is_new_nan and not spec.runs_task:
-        if finding.follows_rising_loss:
-            return "its loss had been rising, so training itself has diverged"
-        if finding.step <= FIRST_STEPS:
-            return "its settings are the likely cause in the first steps of a model"
+    if is_new_nan and not spec.runs_task and finding.follows_rising_loss:
+        return "its loss had been rising, so training itself has diverged"
     return restart_safety.find_obstacle(observed, status)
 
 

@@ -1,6 +1,6 @@
 """The transitions that stop a job: success, failure and the cleanup after them, and suspend and resume.
 
-`plan` and `restart` call these functions. `succeed` and `fail` only record the outcome. `clean_up` acts on it in the
+`plan` and `restart` call these functions. `conclude` and `fail` only record the outcome. `clean_up` acts on it in the
 following reconciles.
 """
 
@@ -13,14 +13,10 @@ from datetime import datetime, timedelta
 from disttrain_operator.core import timing
 from disttrain_operator.core.actions import Action, DeleteJob, DeletePod, Plan, StopPod
 from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
+from disttrain_operator.core.lifecycle import result
 from disttrain_operator.core.model import CleanPodPolicy, Job, ObservedJob, Pod, Spec, Status
-from disttrain_operator.core.reporting.status import (
-    NON_FINITE_WEIGHTS,
-    has_non_finite_weights,
-    has_started_over,
-    set_job_condition,
-)
-from disttrain_operator.core.warnings import clear_warnings, find_warning
+from disttrain_operator.core.reporting.status import has_non_finite_weights, has_started_over, set_job_condition
+from disttrain_operator.core.warnings import clear_warnings
 from disttrain_operator.core.wording import format_count
 from disttrain_operator.core.workers import group, program, progress
 from disttrain_operator.core.workers.members import all_member_pods, default_members, member_indices
@@ -37,23 +33,24 @@ def is_finished(status: Status) -> bool:
     return is_true(status.conditions, ConditionType.SUCCEEDED) or is_true(status.conditions, ConditionType.FAILED)
 
 
-def succeed(observed: ObservedJob, status: Status, now: datetime) -> Plan:
-    """Mark the job as succeeded because all members have exited with code 0."""
+def conclude(observed: ObservedJob, status: Status, now: datetime) -> Plan:
+    """End a job whose members have all exited with code 0. It succeeds unless its result is known to be wrong."""
+    if (defect := result.find_defect(observed.job.spec, status)) is not None:
+        return fail(observed, status, now, defect.reason, defect.message)
     last = status.progress
     count = len(member_indices(observed.job))
     workers = {1: "the worker", 2: "both workers"}.get(count, f"all {count} workers")
     step = f" at step {last.step}" if last is not None else ""
     reason = "WorkersFinished"
     message = f"{workers} finished{step} after {_describe_restarts(observed.job.spec, status)}"
-    if has_non_finite_weights(status) and (learning := find_warning(status, WarningType.LEARNING)) is not None:
-        reason = NON_FINITE_WEIGHTS
-        message = f"the model's weights are NaN or infinite ({learning.message}); {message}"
-    elif last is not None and status.inherited_path is not None and last.step == status.inherited_step:
+    if last is not None and status.inherited_path is not None and last.step == status.inherited_step:
         reason = "NothingToTrain"
         message = _describe_nothing_to_train(observed, status)
     elif last is not None and last.ended is not None:
         reason = last.ended.reason if _is_valid_reason(last.ended.reason) else reason
         message = f"{message}: {last.ended.message}"
+    if has_non_finite_weights(status):
+        message += f"; a training has diverged (see the warning {WarningType.LEARNING})"
     if status.checks.difference or status.checks.not_restored:
         message += f"; the result may differ from that of an undisturbed run (see {ConditionType.RECOVERY_EXACT})"
     status = set_job_condition(observed, status, ConditionType.SUCCEEDED, True, reason, message, now)

@@ -13,7 +13,13 @@ from datetime import datetime, timedelta
 
 from disttrain_contract.env import InstrumentationLevel
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import MIN_STEPS_BEFORE_SPIKE, AgentState, Restore
+from disttrain_contract.messages import (
+    LOST_OUTPUT_REASONS,
+    MIN_STEPS_BEFORE_SPIKE,
+    RESULT_NOT_STORED,
+    AgentState,
+    Restore,
+)
 from disttrain_operator.core import admission, timing
 from disttrain_operator.core.actions import Event
 from disttrain_operator.core.conditions import (
@@ -28,13 +34,13 @@ from disttrain_operator.core.conditions import (
     set_condition,
 )
 from disttrain_operator.core.diagnosis import findings, first_step, hangs, standby, volume_hang
-from disttrain_operator.core.model import ImageVersion, ObservedJob, Pod, PreflightState, Status, Verdict
+from disttrain_operator.core.model import ObservedJob, Pod, PreflightState, Status, Verdict
 from disttrain_operator.core.reporting import restore_check
 from disttrain_operator.core.reporting.tracebacks import shorten_traceback
 from disttrain_operator.core.scheduling import ONE_NODE_FIXES, describe_node_shortage
 from disttrain_operator.core.warnings import clear_warnings, find_warning, set_warning
 from disttrain_operator.core.wording import format_count
-from disttrain_operator.core.workers import group, program, progress, relocation, silence, versions
+from disttrain_operator.core.workers import group, images, program, progress, relocation, silence, versions
 from disttrain_operator.core.workers.members import find_remote_copy, list_current_reports, member_indices
 from disttrain_operator.core.workers.stragglers import choose_shown_factor, describe_straggler
 
@@ -59,6 +65,9 @@ STATE_NOT_CARRIED = "StateNotCarried"
 STATUS_STALE = "StatusStale"
 STARTED_OVER = "StartedOver"
 NON_FINITE_WEIGHTS = "NonFiniteWeights"
+NON_FINITE_VALUES = "NonFiniteValues"
+"""See `Finding.may_be_harmless`."""
+REPLICA_DAMAGED = "ReplicaDamaged"
 FORK_SERVER_UNAVAILABLE = "ForkServerUnavailable"
 MAX_STACK_LENGTH = 2500
 """The number of characters at the end of a stack that the Stuck warning shows."""
@@ -118,6 +127,7 @@ def update_conditions(observed: ObservedJob, status: Status, now: datetime) -> S
     status = volume_hang.update_warning(observed, status, now)
     status = _update_stuck(observed, status, now)
     status = _update_straggler(observed, status, now)
+    status = _update_replicas(observed, status, now)
     return _update_learning(observed, status, now)
 
 
@@ -209,7 +219,7 @@ def _compute_running_state(status: Status, running: Condition) -> str:
 
 
 def has_non_finite_weights(status: Status) -> bool:
-    """Return whether a script's weights were NaN or infinite when they were last checked."""
+    """Return whether a script's weights were NaN when they were last checked."""
     learning = find_warning(status, WarningType.LEARNING)
     return learning is not None and learning.reason == NON_FINITE_WEIGHTS
 
@@ -366,26 +376,18 @@ def _update_nodes_healthy(observed: ObservedJob, status: Status, now: datetime) 
 
 
 def _update_same_image(observed: ObservedJob, status: Status, now: datetime) -> Status:
-    """Record the first member's image digest, and report any member that runs another, even long afterwards.
-
-    Later pods are not pinned to that digest, because it cannot always be pulled: the image may have been loaded onto
-    the nodes directly, and registries delete images that have lost their tag.
-    """
+    """Record the first member's image, and report a member with another digest that `same_image` lets run."""
     kind = WarningType.IMAGE
-    name = observed.job.image
-    digests = {pod.name: pod.image_digest for pod in group.member_pods(observed).values() if pod.image_digest}
-    if not digests or not name or observed.is_local:
+    if (first := images.find_first_image(observed)) is None:
         return status
-    first = status.image
-    if first is None or first.name != name:  # The image can be edited while the job is suspended.
-        first = ImageVersion(name=name, digest=next(iter(digests.values())))
+    if first != status.image:
         status = clear_warnings(replace(status, image=first), kind)
-    other = next((pod for pod, digest in digests.items() if digest != first.digest), None)
-    if other is None or "@" in name:  # A node can report another digest of the same content.
+    others = (p for p in images.list_pods_with_other_image(observed, first) if group.is_active(p, status.incarnation))
+    if (other := next(others, None)) is None:
         return status
     message = (
-        f"image {name} is {digests[other]} in pod {other}, but the job started with {first.digest}, so its workers may "
-        "have run different code. Name the image by digest, or use a new tag for each build"
+        f"image {first.name} is {other.image_digest} in pod {other.name}, but the job started with {first.digest}, so "
+        "its workers may have run different code. Name the image by digest, or use a new tag for each build"
     )
     return set_warning(status, kind, "ImagesDiffer", message, now)
 
@@ -723,6 +725,11 @@ def _suggest_resume_loops(observed: ObservedJob, status: Status, purpose: str) -
 def _update_checkpointed(observed: ObservedJob, status: Status, now: datetime) -> Status:
     spec = observed.job.spec
     problem = progress.find_checkpoint_problem(observed)
+    known = find_warning(status, WarningType.CHECKPOINT)
+    if known is not None and known.reason == RESULT_NOT_STORED and not _has_all_findings(observed):
+        return status
+    if problem is not None and problem.reason == RESULT_NOT_STORED:
+        return set_warning(status, WarningType.CHECKPOINT, problem.reason, problem.message, now)
     has_trained = status.progress is not None or bool(status.finished)  # Before that, an integration may still attach.
     if spec.checkpoint_settings and has_trained and not program.is_managed(spec, status):
         fields = ", ".join(f"spec.checkpoint.{name}" for name in spec.checkpoint_settings)
@@ -804,10 +811,12 @@ def _update_remote_copied(observed: ObservedJob, status: Status, now: datetime) 
 
 def _update_files_consistent(observed: ObservedJob, status: Status, now: datetime) -> Status:
     warnings = [report.file_warning for report in list_current_reports(observed) if report.file_warning is not None]
-    if not warnings:
-        return status
-    warning = max(warnings, key=lambda warning: len(warning.message))  # The pod that finishes last knows the most.
     kind = WarningType.FILES
+    known = find_warning(status, kind)
+    if not warnings or (known is not None and known.reason in LOST_OUTPUT_REASONS):
+        return status
+    # The pod that finishes last knows the most.
+    warning = max(warnings, key=lambda warning: (warning.reason in LOST_OUTPUT_REASONS, len(warning.message)))
     return set_warning(status, kind, warning.reason, warning.message, now)
 
 
@@ -926,24 +935,41 @@ def _update_straggler(observed: ObservedJob, status: Status, now: datetime) -> S
     return clear_warnings(status, kind)
 
 
+def _update_replicas(observed: ObservedJob, status: Status, now: datetime) -> Status:
+    """Report replicas that have begun to differ, until they are seen to agree. A restored state may differ too."""
+    kind = WarningType.REPLICAS
+    finding = findings.find_reported_damage(observed)
+    if finding is not None and finding.failure_class is FailureClass.DIVERGENCE:
+        # A difference that names no rank is in most tensors, as when a script lets each replica train on its own.
+        # If two equal sides differ again in the repeated steps, neither is known to be the wrong one.
+        is_repeated_tie = finding.is_ambiguous and status.find_tolerance(FailureClass.DIVERGENCE) is not None
+        reason = REPLICA_DAMAGED if finding.ranks and not is_repeated_tie else "ReplicasDiffer"
+        return set_warning(status, kind, reason, findings.describe_damage(observed, status, finding), now)
+    reported = progress.find_progress(observed)
+    if finding is None and reported is not None and reported.has_equal_replicas and _has_all_findings(observed):
+        return clear_warnings(status, kind)
+    return status
+
+
+def _has_all_findings(observed: ObservedJob) -> bool:
+    """The pod that made a finding may have finished and been removed, or may not have reconnected yet."""
+    return len(list_current_reports(observed)) >= len(member_indices(observed.job))
+
+
 def _update_learning(observed: ObservedJob, status: Status, now: datetime) -> Status:
-    """Report NaN, differing replicas, and steps that do not change the parameters. The job keeps running."""
+    """Report NaN, and steps that do not change the parameters. The job keeps running."""
     kind = WarningType.LEARNING
     reported = progress.find_progress(observed)
-    if (finding := findings.find_reported_damage(observed)) is not None:
-        message = findings.describe_damage(observed, status, finding)
-        if finding.failure_class is FailureClass.NON_FINITE:
-            return set_warning(status, kind, NON_FINITE_WEIGHTS, message, now)
-        status = set_warning(status, WarningType.REPLICAS, "ReplicasDiffer", message, now)
+    finding = findings.find_reported_damage(observed)
+    if finding is not None and finding.failure_class is FailureClass.NON_FINITE:
+        if finding.may_be_harmless and has_non_finite_weights(status) and not _has_all_findings(observed):
+            return status
+        reason = NON_FINITE_VALUES if finding.may_be_harmless else NON_FINITE_WEIGHTS
+        return set_warning(status, kind, reason, findings.describe_damage(observed, status, finding), now)
     if reported is None:
         return status
-    if has_non_finite_weights(status):
-        # The pod that made the finding may have finished and been removed, or may not have reconnected yet.
-        pods = group.member_pods(observed).values()
-        current = sum(pod.report is not None and pod.report.incarnation == status.incarnation for pod in pods)
-        if current < len(member_indices(observed.job)):
-            return status
-        return clear_warnings(status, kind)
+    if (known := find_warning(status, kind)) is not None and known.reason in (NON_FINITE_WEIGHTS, NON_FINITE_VALUES):
+        return clear_warnings(status, kind) if _has_all_findings(observed) else status
     if reported.unchanged_since is not None:
         message = (
             f"the parameters have not changed since step {reported.unchanged_since}. The learning rate or all "

@@ -310,7 +310,9 @@ def build_membership(observed: ObservedJob, completed_launches: int = 0) -> Memb
         return None
     records_run = job.spec.has_storage
     # An agent can connect before the kubelet reports its image. Only the first start waits for that, never a recovery.
-    if records_run and master.image_digest is None and job.status.progress is None and job.status.first_run is None:
+    # The pods of a recovery name the first one's digest.
+    is_first_start = job.status.progress is None and job.status.first_run is None
+    if is_first_start and (records_run or len(members) > 1) and any(p.image_digest is None for p in members.values()):
         return None
     return Membership(
         incarnation=job.status.incarnation,

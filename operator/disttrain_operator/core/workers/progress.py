@@ -50,6 +50,7 @@ def apply_reports(observed: ObservedJob, now: datetime) -> Status:
         instrumentation=program.merge_instrumentation(status, reports, start),
         source=status.source or next((report.source for report in reports if report.source is not None), None),
         checkpoint=_find_newest_checkpoint(observed),
+        has_finite_trial=status.has_finite_trial or any(report.has_finite_trial for report in reports),
     )
     status = replace(status, snapshot=_find_newest_snapshot(status, restore, reported))
     status = replace(status, is_uploaded=_is_uploaded(observed, status.checkpoint))

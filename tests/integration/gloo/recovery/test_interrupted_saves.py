@@ -17,7 +17,8 @@ pytest.importorskip("torch")
 from disttrain_contract.env import HEARTBEAT_FILE, CheckpointConfig, RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, Failure
-from disttrain_runtime.checkpoint.fence import LOCK, file_lock, read_holder
+from disttrain_runtime.checkpoint.fence import LOCK, read_holder
+from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.rank.heartbeat import HeartbeatPage
 from support.cases import more

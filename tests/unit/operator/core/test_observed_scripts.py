@@ -187,14 +187,14 @@ def test_job_opts_in_to_acting_on_hangs(spec: dict[str, Any], state: str) -> Non
     assert not decision.status.warnings
 
 
-def test_success_with_nan_weights_is_reported() -> None:
+def test_nan_in_final_weights_fails_the_job() -> None:
     job = CommandJob()
     job.plan(10, script(0, step=25), finished(1, finding=NAN))
     assert (job.status.state, list_warnings(job)) == ("NonFiniteWeights", ["NonFiniteWeights"])
     job.plan(11, script(0, step=30))  # The finished pod was removed.
     succeeded = condition(job.plan(20, finished(0, step=40)), ConditionType.SUCCEEDED)
-    assert (job.status.state, succeeded.status, succeeded.reason) == ("Succeeded", "True", "NonFiniteWeights")
-    assert succeeded.message.startswith("the model's weights are NaN")
+    assert (job.status.state, succeeded.status, succeeded.reason) == ("Failed", "False", "NonFiniteWeights")
+    assert NAN.message in succeeded.message
 
 
 def test_finite_weights_clear_the_condition() -> None:

@@ -102,7 +102,8 @@ def test_fresh_start_names_the_archive() -> None:
 
 def test_first_start_waits_for_the_image_digest() -> None:
     assert get_assignments(plan_job(starting(), idle(0, image_digest=None), idle(1)))["uid-0"].membership is None
-    assignments = get_assignments(plan_job(starting(), idle(0, image_digest=DIGEST), idle(1, image_digest=None)))
+    assert get_assignments(plan_job(starting(), idle(0), idle(1, image_digest=None)))["uid-0"].membership is None
+    assignments = get_assignments(plan_job(starting(), idle(0, image_digest=DIGEST), idle(1)))
     assert [a.membership.image_digest for a in assignments.values()] == [DIGEST, DIGEST]
 
 

@@ -316,7 +316,7 @@ ENDINGS: dict[str, tuple[str, dict[str, Any], dict[str, Any]]] = {
     # The expected reason: the outcome, fields of the job, and attributes of the simulation.
     "WorkersFinished": ("Succeeded", {}, {"waiting": ("Failed", "a kubelet may give any reason")}),
     "EarlyStop": ("Succeeded", {}, {"ended": EarlyTermination(reason="EarlyStop", message="no improvement")}),
-    "NonFiniteWeights": ("Succeeded", {}, {"finding": NAN}),
+    "NonFiniteWeights": ("Failed", {}, {"finding": NAN}),
     "NonFinite": ("Failed", {"rules": FAIL_ON_NAN}, {"finding": NAN}),
     "BudgetExhausted": ("Failed", {"max_failures": 0}, {"steps": 10**9, "max_faults": 10**9}),
     "DeadlineExceeded": ("Failed", {"active_deadline": timedelta(seconds=20)}, {"steps": 10**9}),

@@ -276,7 +276,7 @@ def test_save_is_restored_whole_or_not_at_all(store: Store, is_uploaded: bool) -
     synchronize(remaining, *[lost] * is_uploaded)
     pods = start(2, remaining, Pod(store, "c"))
     assert [pod.read_outputs() for pod in pods] == [list_shards(1 + is_uploaded)] * 2
-    assert finish(*pods) == ("" if is_uploaded else "FilesRolledBack")
+    assert finish(*pods) == ("" if is_uploaded else "OutputsRolledBack")
     kept = read_bucket(store).get("previous/files-before-first-start-2/latest-0.pt")
     assert kept == (None if is_uploaded else "step 2")
 
@@ -384,7 +384,7 @@ def test_conflicting_writes_are_found(store: Store, readers: int) -> None:
     synchronize(*pods)
     pods[0].files.compare_pods()  # The ranks may still be at different versions.
     with pytest.raises(StaleFileError, match="work/results") if readers == 1 else nullcontext():
-        assert finish(*pods) == "ConflictingFiles"
+        assert finish(*pods) == "OutputsConflict"
 
 
 @pytest.mark.parametrize(

@@ -253,10 +253,10 @@ def test_upload_fenced_midway_is_not_committed(
 def test_fenced_retention_deletes_nothing(job: CheckpointDir, store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     """The next incarnation finds step 30 damaged, resumes from step 10 and uploads step 20."""
     old = upload_steps(job, store, 10, 30)
-    original = store.list_directories
+    original = store.list_contents
 
-    def list_directories(path: str) -> Any:
-        monkeypatch.setattr(store, "list_directories", original)
+    def list_contents(path: str) -> Any:
+        monkeypatch.setattr(store, "list_contents", original)
         store.put(f"checkpoints/{make_directory_name(30, job.fence.claimant)}/model.safetensors", b"damaged")
         fresh, result = download_as(job, store, FenceHolder("uid", 2))
         assert result.step == 10
@@ -264,7 +264,7 @@ def test_fenced_retention_deletes_nothing(job: CheckpointDir, store: Store, monk
         RemoteCheckpoints(store, fresh.fence).copy(fresh.volume, 20, KEEP)
         return original(path)
 
-    monkeypatch.setattr(store, "list_directories", list_directories)
+    monkeypatch.setattr(store, "list_contents", list_contents)
     old._apply_retention(old.claim(), 30, keep=1, best=())
     assert list_remote_steps(store) == [30, 20, 10]
 

@@ -16,7 +16,8 @@ pytest.importorskip("torch")
 
 from disttrain_contract.paths import CACHES
 from disttrain_runtime.checkpoint import stored_snapshots
-from disttrain_runtime.checkpoint.fence import Fence, FenceHolder, file_lock
+from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
+from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.checkpoint.memory_file import TASK_CALL, Label, identify_stage
 from disttrain_runtime.checkpoint.store import open_volume
 from disttrain_runtime.checkpoint.stored_snapshots import SnapshotStore, get_part_path, list_stored, read_version

@@ -8,15 +8,15 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from disttrain_contract.messages import FileWarning
+from disttrain_contract.messages import OUTPUTS_CONFLICT, OUTPUTS_ROLLED_BACK, FileWarning
 from disttrain_runtime.agent.bucket.cut import find_cut, has_one_writer
 from disttrain_runtime.agent.bucket.kinds import is_output, is_record
+from disttrain_runtime.agent.bucket.lost_outputs import find_lost_writes, list_unwritten
+from disttrain_runtime.agent.bucket.missed_files import ORDER_TOLERANCE_NS, find_missed_files, list_paths
 from disttrain_runtime.checkpoint.remote.index import Index, StoredFile
 from disttrain_runtime.errors import StaleFileError
 from disttrain_runtime.instrumentation.files.journal import get_kind
 
-ORDER_TOLERANCE_NS = 10_000_000
-"""A read that seems to precede a change by less than this may have followed it, as after a barrier."""
 MAX_CUT_AGE_NS = 120 * 10**9
 _RANK_LOCAL = re.compile(r".*/rng_state_\d+\.pth")
 """Each rank of a Trainer reads only its own such file, and only after a restart."""
@@ -25,7 +25,8 @@ _SHARED_VOLUME = "use a ReadWriteMany volume (EFS, Filestore or Azure Files)"
 
 def check_reads(base: Index, indexes: Sequence[Index]) -> None:
     """Raise StaleFileError if a pod has read something else than it would have in a shared directory."""
-    for reader, cause in itertools.chain(_find_outdated_copies(base, indexes), _find_outdated_listings(base, indexes)):
+    finders = _find_outdated_copies, _find_outdated_listings, find_missed_files
+    for reader, cause in itertools.chain.from_iterable(find(base, indexes) for find in finders):
         raise StaleFileError(
             f"worker {reader.worker} {cause}, so the result would be wrong. Without a volume, pods do not see each "
             f"other's files. Load the file on the rank that writes it and broadcast it, or {_SHARED_VOLUME}"
@@ -83,9 +84,7 @@ def _list_paths(files: Mapping[str, StoredFile]) -> set[str]:
 
 
 def _list_folders(name: str) -> list[str]:
-    """Return the folders of a file from the innermost to the job's directory, which is the empty string."""
-    parts = name.split("/")
-    return ["/".join(parts[:length]) for length in reversed(range(len(parts)))]
+    return list_paths(name)[1:]
 
 
 def find_conflicts(indexes: Sequence[Index]) -> set[str]:
@@ -108,13 +107,28 @@ def describe_risks(base: Index, indexes: Sequence[Index]) -> FileWarning | None:
 
 
 def _list_risks(base: Index, indexes: Sequence[Index]) -> Iterator[tuple[str, str]]:
-    if base.rolled_back:
+    has_finished = sum(index.has_succeeded for index in indexes) == base.workers
+    conflicts = find_conflicts(indexes)
+    if has_finished and (lost := find_lost_writes(indexes, conflicts) | set(base.conflicts)):
+        yield (
+            OUTPUTS_CONFLICT,
+            f"several pods have written to their own copies of {_join_names(lost)}, so no copy has all contents, and "
+            f"the others are under previous/: put the rank into the file's name, or {_SHARED_VOLUME}",
+        )
+        conflicts -= lost
+    if has_finished and (unwritten := list_unwritten(base.rolled_back, indexes)):
+        yield (
+            OUTPUTS_ROLLED_BACK,
+            f"a pod was lost before it had uploaded its files, so the job went on without the newest version of "
+            f"{_join_names(unwritten)}, and has not written it again. That version is under previous/",
+        )
+    elif base.rolled_back:
         yield (
             "FilesRolledBack",
             f"a pod was lost before it had uploaded its part of a possible save, so the job went on without the newest "
             f"version of {_join_names(base.rolled_back)}, which is kept under previous/",
         )
-    if conflicts := find_conflicts(indexes):
+    if conflicts:
         yield (
             "ConflictingFiles",
             f"several pods have written {_join_names(conflicts)}, and only the last version is kept: write each file "
@@ -130,7 +144,7 @@ def _list_risks(base: Index, indexes: Sequence[Index]) -> Iterator[tuple[str, st
         yield (
             "SharedFolder",
             f"several pods write into {min(folders)}, but they do not see each other's files until all ranks restart. "
-            f"That suits a sharded save. If a rank lists or merges these files, its result is incomplete: gather the "
+            f"That suits a sharded save. If a rank lists and merges these files, the job fails: gather the "
             f"data with torch.distributed, or {_SHARED_VOLUME}",
         )
     if any(index.misses_reads for index in indexes):

@@ -19,7 +19,8 @@ from disttrain_contract.env import WorkerEnv
 from disttrain_contract.messages import Failure, FileWarning, RemoteCopy
 from disttrain_runtime.agent.bucket.job_files import PodFiles
 from disttrain_runtime.agent.launching.launch import get_job_directory
-from disttrain_runtime.checkpoint.remote.mirror import OUTAGES, make_remote_error
+from disttrain_runtime.checkpoint.remote.mirror import make_remote_error
+from disttrain_runtime.checkpoint.remote.patience import DENIED, may_pass
 from disttrain_runtime.checkpoint.remote.store import StoreError, connect
 from disttrain_runtime.errors import FencedError, StaleFileError, StorageError, WorkerError
 from disttrain_runtime.run_record import RunRecord
@@ -85,6 +86,7 @@ class FileSync:
         self.is_prefetching = True
         self.is_closed = False
         self._retry_until = 0.0
+        self._was_denied = False
         threading.Thread(target=self._run, name="file-sync", daemon=True).start()
 
     def join(self, incarnation: int, group_rank: int, workers: int, run: RunRecord, *, needs_files: bool) -> None:
@@ -126,6 +128,7 @@ class FileSync:
 
     def _run(self) -> None:
         failed_attempts = 0
+        denied_since = time.monotonic()
         while not self.is_closed:
             self._wake.clear()
             request = self._request
@@ -135,8 +138,11 @@ class FileSync:
                     self._files.prefetch(is_standby=self._is_standby)
             self.is_prefetching = False
             error = self._attempt(request, is_last=is_last)
-            is_outage = isinstance(error, StoreError) and error.reason in OUTAGES
-            is_patient = is_outage or time.monotonic() < self._retry_until
+            reason = error.reason if isinstance(error, StoreError) else ""
+            if reason != DENIED or not self._was_denied:
+                denied_since = time.monotonic()
+            self._was_denied = reason == DENIED
+            is_patient = may_pass(reason, time.monotonic() - denied_since) or time.monotonic() < self._retry_until
             failed_attempts = failed_attempts + 1 if error is not None and not is_patient else 0
             is_decided = error is None or isinstance(error, WorkerError) or failed_attempts >= _ATTEMPTS
             is_current = request is self._request and self._is_member
@@ -145,7 +151,7 @@ class FileSync:
                 if error is not None or request is self._joined or not self._is_result:
                     self._finish(error)
             elif is_decided and error is not None and request is not None and prevents_training:
-                self.failure = _to_failure(error, "training was not started")
+                self.failure = _to_failure(error, "training was not started", is_first_start=request.incarnation == 1)
                 self.ready_incarnation = request.incarnation
             self._on_change()
             pause = UPLOAD_SECONDS - time.time() % UPLOAD_SECONDS  # noqa: TID251 - other pods have this clock too
@@ -269,10 +275,12 @@ class FileSync:
         self.is_closed = True
 
 
-def _to_failure(error: Exception, consequence: str) -> Failure:
+def _to_failure(error: Exception, consequence: str, *, is_first_start: bool = False) -> Failure:
     message = f"{consequence}, because {error}"
-    if not isinstance(error, WorkerError):
-        error = make_remote_error(error.reason, message) if isinstance(error, StoreError) else StorageError(message)
+    if isinstance(error, StoreError):
+        error = make_remote_error(error.reason, message, is_first_start=is_first_start)
+    elif not isinstance(error, WorkerError):
+        error = StorageError(message)
     return Failure(
         rank=0,
         local_rank=0,

@@ -27,8 +27,9 @@ from disttrain_contract import paths
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.messages import FileWarning
 from disttrain_runtime import run_record
-from disttrain_runtime.agent.bucket import conflicts, kinds
+from disttrain_runtime.agent.bucket import conflicts, kinds, lost_outputs
 from disttrain_runtime.agent.bucket.cut import choose_files, find_cut
+from disttrain_runtime.agent.bucket.missed_files import LookupLog
 from disttrain_runtime.checkpoint.job_success import has_all_marks
 from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError
 from disttrain_runtime.checkpoint.remote.index import (
@@ -120,6 +121,7 @@ class PodFiles:
         self._base = Index()
         self._worker = 0
         self._reads = ReadTracker(job_dir)
+        self._lookups = LookupLog(job_dir)
         self._unscanned = {name for name in (paths.PACKAGES, paths.SOURCES) if (job_dir / name).exists()}
         self._signatures = {name: read_signature(s) for name, s in self._scan().items() if not kinds.is_pod_log(name)}
         """The files as they were when they were last uploaded or downloaded."""
@@ -223,6 +225,7 @@ class PodFiles:
         self._make_transfer_directory()  # Creating it later would look like a change of all files.
         self._scan()  # This watches the new folders before the ranks start.
         self._reads.clear()
+        self._lookups.clear()
 
     def announce_exit(self, *, is_done: bool) -> None:
         """Ask the next incarnation to wait for this pod's last upload. Call this repeatedly, from any thread."""
@@ -257,10 +260,14 @@ class PodFiles:
         assert self._generation is not None
         store, workers = self._connect(), self._base.workers
         if workers == 1:
-            return conflicts.describe_risks(self._base, [])
+            return conflicts.describe_risks(self._base, [self._committed] if self._committed else [])
         indexes = read_index_files(store, [self._generation.locate(f"{LATEST}{n}.json") for n in range(workers)])
         conflicts.check_reads(self._base, indexes)
         if len(indexes) == workers and all(index.has_succeeded for index in indexes):
+            lost = lost_outputs.find_lost_writes(indexes, conflicts.find_conflicts(indexes))
+            if hidden := lost_outputs.name_other_versions(indexes, lost, f"{kinds.ARCHIVE}-{self._job_uid}"):
+                own = next(index for index in indexes if index.worker == self._worker)
+                self._commit(store, self._generation, replace(own, files={**own.files, **hidden}))
             needed = {file.key for file in merge_indexes([self._base, *indexes]).files.values()}
             with suppress(StoreError):
                 replaced = {key for index in indexes for key in _list_replaced(index.snapshots)}
@@ -338,6 +345,7 @@ class PodFiles:
             has_succeeded=has_succeeded,
             reads=self._describe_reads(reads),
             misses_reads=not self._reads.is_complete,
+            lookups=self._lookups.read() if self._base.workers > 1 else {},
         )
         self._commit(store, self._generation, index)
         return True
@@ -626,7 +634,15 @@ def _build_base(store: Store, generation: Generation, run: RunRecord, resume: st
     record = run_record.encode_record(run).decode()
     if run.job_uid in old.job_uids:
         conflicts.check_reads(old, indexes)
-        return replace(old, files=files, run=record, rolled_back=tuple(sorted({*old.rolled_back, *rolled_back})))
+        lost = lost_outputs.find_parallel_updates(indexes)
+        hidden = lost_outputs.name_other_versions(indexes, lost, f"{archive}-start-{generation.incarnation}")
+        return replace(
+            old,
+            files={**files, **hidden},
+            run=record,
+            rolled_back=tuple(sorted({*lost_outputs.list_unwritten(old.rolled_back, indexes), *rolled_back})),
+            conflicts=tuple(sorted({*old.conflicts, *lost})),
+        )
     files = {name: file for name, file in files.items() if not file.is_deleted}
     recorded = run_record.decode_record(old.run.encode())
     has_saved = bool(run.source_digest) and not all(map(kinds.is_record, files))

@@ -23,7 +23,7 @@ from disttrain_contract import paths
 from disttrain_contract.sizes import format_size
 from disttrain_runtime.agent.caches import archives
 from disttrain_runtime.agent.caches.files import LibraryCache, list_files
-from disttrain_runtime.checkpoint.fence import file_lock
+from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.system import procfs
 from disttrain_runtime.system.cache_copies import delete_cache_copies
 from disttrain_runtime.system.durable import Signature

@@ -24,6 +24,7 @@ from disttrain_runtime.agent.launching.python_command import can_fork, parse_pyt
 from disttrain_runtime.instrumentation import SITE_DIRECTORY
 from disttrain_runtime.rank.features import is_enabled
 from disttrain_runtime.system.allocator import DEFAULT_MMAP_THRESHOLD
+from disttrain_runtime.system.devices import add_driver_path
 from disttrain_runtime.torch_compat.lazy import COMPILER_MODULE
 
 WORKER_MODULE = "disttrain_runtime.worker"
@@ -93,6 +94,7 @@ def build_base_environment(worker: WorkerEnv, processes: int, base: Mapping[str,
         build_default_environment(processes)
         | specific
         | dict(base)
+        | add_driver_path(base)
         | _instrumentation_env(worker.run, base)
         | worker.to_env()
     )
@@ -229,7 +231,6 @@ def _job_directory_env(worker: WorkerEnv) -> dict[str, str]:
 def build_default_environment(processes: int) -> dict[str, str]:
     """Return the variables that the user may override."""
     return {
-        "LD_LIBRARY_PATH": "/usr/local/nvidia/lib64",  # GKE mounts the driver here, but does not set the path.
         "ROLE_NAME": "default",  # As torchrun sets it. Cloud providers use the same name.
         "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",  # As torchrun sets it.
         "PYTHONUNBUFFERED": "1",  # Otherwise a crash loses the last output, because stdout is a pipe.

@@ -10,9 +10,8 @@ import os
 import shutil
 import signal
 import tempfile
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
 
@@ -30,7 +29,7 @@ from disttrain_runtime.agent.preparation.reporter import PreparationReporter
 from disttrain_runtime.agent.preparation.work_copy import SourceRecord, WorkCopy
 from disttrain_runtime.agent.reporting.output import PodOutput
 from disttrain_runtime.agent.reporting.termination import build_failed_report
-from disttrain_runtime.checkpoint.fence import file_lock
+from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.run_record import RunRecord, build_record, describe_ways_forward
 from disttrain_runtime.system.durable import ensure_directory
 
@@ -188,13 +187,7 @@ def _identify_run(worker: WorkerEnv, environment: Mapping[str, str]) -> RunRecor
 @contextmanager
 def _lock(directory: Path) -> Iterator[None]:
     ensure_directory(directory)
-    with ExitStack() as stack:
-        while True:
-            try:
-                stack.enter_context(file_lock(directory / "lock", wait=False))
-                break
-            except BlockingIOError:
-                time.sleep(_LOCK_POLL_SECONDS)
+    with file_lock(directory / "lock"):
         yield
 
 

@@ -21,7 +21,7 @@ from typing import TypeVar
 from disttrain_contract import paths
 from disttrain_contract.messages import Preparation
 from disttrain_runtime.agent.preparation.errors import SourceError
-from disttrain_runtime.checkpoint.remote.mirror import OUTAGES
+from disttrain_runtime.checkpoint.remote.patience import DENIED, may_pass
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError, connect
 from disttrain_runtime.system.durable import CHUNK, write_file
 
@@ -107,11 +107,14 @@ class RemotePreparation:
             raise SourceError(f"{self.url}/{key} is missing or damaged. Start the job again with `disttrain run`")
 
     def _retry(self, request: Callable[[Store], T]) -> T:
+        denied_since = time.monotonic()
         while True:
             try:
                 return request(connect(self.url))
             except StoreError as error:
-                if error.reason not in OUTAGES:
+                if error.reason != DENIED:
+                    denied_since = time.monotonic()
+                if not may_pass(error.reason, time.monotonic() - denied_since):
                     raise SourceError(f"the job cannot be prepared, because {error}") from None
                 self.report(Preparation(activity=f"waiting, because {error}"))
             time.sleep(RETRY_SECONDS)

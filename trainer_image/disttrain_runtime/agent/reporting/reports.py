@@ -5,6 +5,7 @@ A report always contains the pod's complete current state, so a lost or repeated
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field, replace
 
 from disttrain_contract.env import LaunchMode, RunConfig
@@ -24,6 +25,7 @@ from disttrain_contract.messages import (
     RemoteCopy,
     Report,
     Restore,
+    Trials,
     merge_findings,
     merge_not_recoverable,
 )
@@ -55,6 +57,8 @@ class RankReports:
     """By local rank and class."""
     times: dict[int, RankTimes] = field(default_factory=dict)
     """By local rank."""
+    trials: dict[tuple[int, int], Trials] = field(default_factory=dict)
+    """By local rank and process."""
     failures: dict[int, Failure] = field(default_factory=dict)
     """The first failure that each local rank has reported."""
     finished_rank: int | None = None
@@ -86,6 +90,8 @@ class RankReports:
                 return self._with_finding(local_rank, body)
             case RankTimes():
                 return replace(self, times={**self.times, local_rank: body})
+            case Trials():
+                return replace(self, trials={**self.trials, (local_rank, body.pid): body})
             case LoggedMetrics():
                 return self
             case Failure():
@@ -95,18 +101,25 @@ class RankReports:
         key = local_rank, finding.failure_class
         if finding.is_resolved:
             return replace(self, findings={other: each for other, each in self.findings.items() if other != key})
-        if key in self.findings and not (finding.is_waiting or self.findings[key].is_waiting):
-            return self  # The first report knows best where the damage began.
+        known = self.findings.get(key)
+        if known is not None and not (finding.is_waiting or known.is_waiting):
+            has_worsened = known.may_be_harmless and not finding.may_be_harmless
+            if not has_worsened:
+                return self  # The first report knows best where the damage began.
         return replace(self, findings={**self.findings, key: finding})
 
     @property
     def finding(self) -> Finding | None:
-        """The finding for which the ranks wait, or else the earliest one. NaN precedes differing replicas."""
-        return min(
-            self.findings.values(),
-            key=lambda each: (not each.is_waiting, each.failure_class is not FailureClass.NON_FINITE, each.step),
-            default=None,
-        )
+        """The most urgent finding."""
+        return min(self.findings.values(), key=lambda each: each.order, default=None)
+
+    @property
+    def has_finite_trial(self) -> bool:
+        """Whether a rank has run several trials of one script, in any processes, of which one has ended finite."""
+        counts: Counter[tuple[int, str]] = Counter()
+        for (local_rank, _), trials in self.trials.items():
+            counts[local_rank, trials.script] += trials.count
+        return any(each.has_finite and counts[rank, each.script] > 1 for (rank, _), each in self.trials.items())
 
     def with_speed(self, previous: Progress | None, now: float) -> RankReports:
         """Return a copy whose progress, which has just replaced `previous`, includes the steps per second."""
@@ -233,6 +246,7 @@ def build_report(
         recovery=rank_reports.recovery,
         failure=failure,
         finding=rank_reports.finding,
+        has_finite_trial=rank_reports.has_finite_trial,
         stall=stall if state is AgentState.RUNNING else None,
         waiting=waiting if state is AgentState.RUNNING else None,
         instrumentation=merged,

@@ -22,6 +22,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -63,6 +64,8 @@ from disttrain_runtime.system.durable import sync_directory, write_file
 
 ABANDONED_MANIFEST = "abandoned.json"
 """The manifest of a checkpoint that `resumeFromStep` has set aside. It is neither restored nor deleted."""
+CONCURRENT_FILES = 4
+_UNCOMMITTED = "uncommitted:"
 _NUMBERED_DIRECTORY = re.compile(rf"{CHECKPOINTS}-([1-9][0-9]{{0,8}})")
 
 
@@ -100,7 +103,7 @@ class RemoteCheckpoints:
     ) -> None:
         """Without `run`, the current directory is used and its record is neither checked nor written.
 
-        `verified` collects the `objects` that were read back, which later uploads of this process need not repeat.
+        `verified` collects the files that were read back, which later uploads of this process need not repeat.
         `root` is the job's directory, if `store` is below it. Only a job without a volume has `locks`.
         """
         self._root = root or store
@@ -294,12 +297,20 @@ class RemoteCheckpoints:
                 if is_shared_file(entry.name) or (self._locks and entry.bytes > objects.SMALL_FILE_BYTES):
                     self._add_object(self._name_holder(decoded, decoded.step), source, entry)
                 else:
-                    _send_and_verify(self._store, f"{remote_dir}/{entry.name}", source, entry)
+                    self._send_once(f"{remote_dir}/{entry.name}", source, entry)
         self._check_claim()
         self._store.put(f"{remote_dir}/{MANIFEST}", manifest)
         if self._store.get(f"{remote_dir}/{MANIFEST}", MAX_BYTES) != manifest:
             raise RejectedError("its manifest differs after the upload")
+        self._verified -= {key for key in self._verified if key.startswith(_UNCOMMITTED)}
         self._check_claim()
+
+    def _send_once(self, key: str, source: BinaryIO, entry: FileEntry) -> None:
+        """Upload a file, unless an attempt that failed later has already done so."""
+        version = f"{_UNCOMMITTED}{key}@{entry.sha256}"
+        if version not in self._verified or self._store.size(key) != entry.bytes:
+            _send_and_verify(self._store, key, source, entry)
+            self._verified.add(version)
 
     def _name_holder(self, save: Manifest | FenceHolder, step: int) -> str:
         return name_holder(f"{self._store.url}/{self._directory}".removeprefix(f"{self._root.url}/"), save, step)
@@ -331,7 +342,12 @@ class RemoteCheckpoints:
         try:
             for entry in manifest.files:
                 (draft / entry.name).parent.mkdir(parents=True, exist_ok=True)
-                self._download_file(*self._locate(name, entry, held), entry, draft / entry.name)
+            with ThreadPoolExecutor(CONCURRENT_FILES) as pool:
+                list(
+                    pool.map(
+                        lambda e: self._download_file(*self._locate(name, e, held), e, draft / e.name), manifest.files
+                    )
+                )
             write_file(draft / MANIFEST, [data])
             sync_directory(draft)
             with self._fence.locked():
@@ -378,11 +394,11 @@ class RemoteCheckpoints:
                 n for n in trusted if parse_step(n) not in expired and parse_revision(n) == revisions[parse_step(n)]
             }
             manifests = [f"{self._directory}/{name}/{MANIFEST}" for name in retained]
-            for name in self._store.list_directories(self._directory):
+            for name, files in self._store.list_contents(self._directory).items():
                 if parse_step(name) is None or name in retained:
                     continue
-                if self._store.exists(abandoned := f"{self._directory}/{name}/{ABANDONED_MANIFEST}"):
-                    manifests.append(abandoned)
+                if ABANDONED_MANIFEST in files:
+                    manifests.append(f"{self._directory}/{name}/{ABANDONED_MANIFEST}")
                 else:
                     self._check_claim()
                     with self._record_retention_problem():
@@ -414,8 +430,8 @@ class RemoteCheckpoints:
         objects.delete_files(self._root, (key for key in unused if unused[key] not in used), self._check_claim)
 
     def _list_complete(self) -> tuple[str, ...]:
-        names = (n for n in self._store.list_directories(self._directory) if parse_step(n) is not None)
-        return tuple(n for n in names if self._store.exists(f"{self._directory}/{n}/{MANIFEST}"))
+        contents = self._store.list_contents(self._directory)
+        return tuple(name for name, files in contents.items() if parse_step(name) is not None and MANIFEST in files)
 
     def _is_uploaded(self, name: str, manifest: bytes) -> bool:
         """Return whether a directory has this manifest and files of the right sizes, verified when uploaded."""

@@ -107,7 +107,9 @@ class Index:
     """The jobs that have worked on this run, with the current one last."""
     workers: int = 0
     rolled_back: tuple[str, ...] = ()
-    """The files whose newest version this job has had to leave out."""
+    """The files whose newest version this job has had to leave out, and has not written again."""
+    conflicts: tuple[str, ...] = ()
+    """The files to which several pods of an earlier incarnation of this job have added."""
 
     # Only in the index of a pod
     worker: int = 0
@@ -118,6 +120,8 @@ class Index:
     has_succeeded: bool = False
     reads: Mapping[str, FileRead] = field(default_factory=dict)
     misses_reads: bool = False
+    lookups: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    """For each `lookups.Kind`, the paths with the time of their last lookup or of their first write."""
 
 
 Listing = Mapping[Generation, list[str]]
@@ -178,7 +182,7 @@ def _decode_index(data: bytes, url: str) -> Index:
         snapshots = body.get("snapshots") or [{"replaced": {}}]
         body["snapshots"] = tuple(Snapshot(**s | {"replaced": decode_files(s["replaced"])}) for s in snapshots)
         body["reads"] = {name: FileRead(**read) for name, read in body["reads"].items() if "time" in read}
-        body |= {name: tuple(body.get(name, ())) for name in ("job_uids", "rolled_back")}
+        body |= {name: tuple(body.get(name, ())) for name in ("job_uids", "rolled_back", "conflicts")}
         body["files"] = decode_files(body["files"])
         return Index(**body)
     except LaterFormatError as error:

@@ -23,6 +23,7 @@ from disttrain_runtime.checkpoint.remote.mirror_request import (
     MirrorResponse,
     decode_response,
 )
+from disttrain_runtime.checkpoint.remote.patience import DENIED, MISTAKES, OUTAGES, may_pass
 from disttrain_runtime.errors import EntrypointError, FencedError, RemoteOutageError, StorageError, WorkerError
 from disttrain_runtime.run_record import RunRecord
 
@@ -37,16 +38,16 @@ FLUSH_TIMEOUT_SECONDS = 240.0
 """How long the end of training waits for an upload to progress. Twice this is below the limit for a hang."""
 CHECK_SECONDS = 20.0
 """How long a job that can start from its volume waits to learn whether its credentials are accepted."""
-OUTAGES = frozenset({"RemoteUnreachable", "RemoteSlow"})
-MISTAKES = frozenset({"RemoteDenied", "RemoteMissing", "RemoteUnsupported"})
-"""The reasons that neither waiting nor a restart can fix."""
 
 
-def make_remote_error(reason: str, message: str) -> WorkerError:
-    """Return the error for a failed request that the job cannot do without. Its class decides about a retry."""
+def make_remote_error(reason: str, message: str, *, is_first_start: bool = False) -> WorkerError:
+    """Return the error for a failed request that the job cannot do without. Its class decides about a retry.
+
+    After its first start, a job has had access to its bucket, so a denial is no mistake in the job.
+    """
     if reason in OUTAGES:
         return RemoteOutageError(message)
-    if reason in MISTAKES:
+    if reason in MISTAKES and (is_first_start or reason != DENIED):
         return EntrypointError(message)
     return FencedError(message) if reason == FENCED else StorageError(message)
 
@@ -129,11 +130,9 @@ class Mirror:
         """Carry out a part of `resumeFromStep`, and wait for it."""
         return self._request(fence, None, (), chosen_step=step, action=action)
 
-    def check_access(self, fence: Fence) -> None:
-        """Raise EntrypointError if the store refuses this job. An outage is not an error."""
-        response = self._request(fence, None, ())
-        if response.reason in MISTAKES:
-            raise EntrypointError(f"training was not started, because {response.message}")
+    def check_access(self, fence: Fence) -> MirrorResponse:
+        """Try the permissions that an upload needs, for a limited time."""
+        return self._request(fence, None, ())
 
     def _request(
         self,
@@ -250,6 +249,7 @@ class FileUpload:
         self._process = process
         self._request = request
         self._is_sent = False
+        self._failing_since: float | None = None
         self.retry_until = retry_until
         self.result = None if request.files else MirrorResponse()
 
@@ -262,8 +262,12 @@ class FileUpload:
             if self.result is None and self._process.has_response(timeout):
                 self._is_sent = False
                 response = decode_response(self._process.read_response())
-                if response.reason not in OUTAGES or time.monotonic() > self.retry_until:
+                now = time.monotonic()
+                self._failing_since = self._failing_since or now
+                if not may_pass(response.reason, now - self._failing_since) or now > self.retry_until:
                     self.result = response
+                elif response.reason == DENIED:  # Unlike an outage, it comes at once.
+                    time.sleep(timeout)
         except (HelperDiedError, OSError) as error:
             self.result = _make_died_response(0, error)
         return self.result

@@ -23,7 +23,7 @@ from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
-from disttrain_runtime.checkpoint.fence import file_lock
+from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError
 from disttrain_runtime.system.durable import CHUNK

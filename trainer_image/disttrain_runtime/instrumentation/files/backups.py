@@ -12,6 +12,7 @@ from disttrain_runtime.instrumentation import records
 from disttrain_runtime.instrumentation.files import journal
 from disttrain_runtime.instrumentation.files.replacement import can_replace, copy_permissions
 from disttrain_runtime.system.cache_copies import free_room_for
+from disttrain_runtime.system.durable import copy_with_times
 
 SMALL_BYTES = 64 * 1024
 """Files up to this size are always copied."""
@@ -95,10 +96,10 @@ def _link(path: Path, backup: Path, replaced: os.stat_result | None) -> None:
 
 
 def copy_file(source: Path, target: Path) -> None:
-    """Copy a file with its times, so that the target is never incomplete."""
+    """Copy a file with its times if possible, so that the target is never incomplete."""
     temporary = target.with_name(f".disttrain-{uuid.uuid4().hex}.tmp")
     try:
-        shutil.copy2(source, temporary, follow_symlinks=False)
+        copy_with_times(source, temporary)
         temporary.replace(target)
     finally:
         temporary.unlink(missing_ok=True)

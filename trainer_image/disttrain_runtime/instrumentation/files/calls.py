@@ -18,7 +18,7 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from disttrain_contract import paths
-from disttrain_runtime.instrumentation.files import backups, journal
+from disttrain_runtime.instrumentation.files import backups, journal, lookups
 from disttrain_runtime.instrumentation.files.cleared import list_files
 from disttrain_runtime.instrumentation.files.history import Change
 from disttrain_runtime.instrumentation.files.recorder import MAX_FILES, RECORDER
@@ -57,6 +57,7 @@ _NATIVE_OPEN = Patch(
 @cache
 def install() -> None:
     """Follow the files of this process. A forked child of a rank, such as a loader's worker, is not followed."""
+    lookups.install()
     _wrap_functions()
     if "LOCAL_RANK" not in os.environ:  # This process may fork the ranks.
         os.register_at_fork(after_in_child=_wrap_functions)
@@ -110,6 +111,7 @@ def _resolve_name(file: object, directory_fd: int | None = None) -> str:
 def report_write(path: str, action: journal.Action = "write", *, is_in_place: bool = False) -> None:
     """Report that the contents of a file are about to be replaced, given the result of `resolve`."""
     if path:
+        lookups.note_write(path, "replaced")
         WATCHER.prepare_write(path, is_in_place=is_in_place)
         RECORDER.record(path, action, is_overwritten=is_in_place)
 
@@ -148,8 +150,18 @@ def _open(original: Handler, /, file: Any, mode: Any = "r", *args: Any, **kwargs
         return original(file, mode, *args, **kwargs)
     if "r" in mode:
         _report_read(file)
-    if ("r" in mode and "+" not in mode) or not (path := resolve(file)):
+    if "r" in mode and "+" not in mode:
+        try:
+            return original(file, mode, *args, **kwargs)
+        except FileNotFoundError:
+            lookups.note_missing_file(file, sys._getframe(), __name__)
+            raise
+    if not (path := resolve(file)):
+        if "w" in mode:
+            lookups.note_write(file, "replaced")
         return original(file, mode, *args, **kwargs)
+    if "a" in mode or "r" in mode:
+        lookups.note_write(path, "updated")
     mode = WATCHER.logs.choose_mode(path, mode)
     call = partial(original, file, mode, *args, **kwargs)
     if "x" in mode:
@@ -184,6 +196,7 @@ def _open_natively(original: Handler, /, *args: Any, **kwargs: Any) -> Any:
         if mode == "w":
             report_write(path, is_in_place=True)
         else:
+            lookups.note_write(path, "updated")
             WATCHER.cleared.note_native_file(path)
             WATCHER.prepare_update(path, Change.WRITTEN)
     return original(*args, **kwargs)

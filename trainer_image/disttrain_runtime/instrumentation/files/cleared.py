@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import Any
 
 from disttrain_contract import env, paths
+from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.instrumentation.files import backups, journal
 from disttrain_runtime.instrumentation.files.history import Change, FileHistory, Position
@@ -387,9 +388,9 @@ def list_files(folder: Path) -> Iterator[Path]:
 def lock_archive(name: str = "cleared") -> Iterator[None]:
     """Keep the other ranks out of the blocks with the same name."""
     records.get_records_directory().mkdir(parents=True, exist_ok=True)
-    with (records.get_records_directory() / f"{name}.lock").open("a") as lock:
+    with ExitStack() as stack:
         with suppress(OSError):  # Some file systems have no locks.
-            fcntl.lockf(lock, fcntl.LOCK_EX)
+            stack.enter_context(file_lock(records.get_records_directory() / f"{name}.lock"))
         yield
 
 

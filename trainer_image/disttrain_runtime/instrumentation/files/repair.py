@@ -7,19 +7,19 @@ another restart, if the script then reads files from both sides of it, or fails 
 from __future__ import annotations
 
 import atexit
-import fcntl
 import os
 import re
 import sys
 import uuid
 from collections.abc import Collection, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
 from disttrain_contract import env
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
+from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.errors import FAILED
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.instrumentation.exits import exit_rank
@@ -96,9 +96,9 @@ def _inspect(last: Save, earlier: list[Save]) -> LoadGuard:
     is_shared = env.JOB_DIR in os.environ or os.environ.get("GROUP_WORLD_SIZE", "1") == "1"
     is_open = not _get_note(last.name, "settled").exists() and (is_shared or _is_undone(last))
     if is_open and _may_need_repair(last, earlier):
-        with suppress(OSError), _get_note(last.name, "lock").open("a") as lock:
+        with suppress(OSError), ExitStack() as stack:
             with suppress(OSError):  # Some file systems have no locks.
-                fcntl.lockf(lock, fcntl.LOCK_EX)
+                stack.enter_context(file_lock(_get_note(last.name, "lock")))
             _undo_what_is_needed(last, earlier)
     guard = LoadGuard(last, earlier, can_fall_back=is_shared)
     if env.has_private_job_dir(os.environ):

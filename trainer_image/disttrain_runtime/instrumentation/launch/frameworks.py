@@ -52,6 +52,10 @@ def default_to_cpu_group(module: ModuleType) -> None:
             if not type(self)._shared_state:
                 has_chosen_cpu = not cpu and _needs_group(options) and self.default_device.type == "cpu"
                 cpu = cpu or has_chosen_cpu
+                if has_chosen_cpu:
+                    from disttrain_runtime.instrumentation.gpus import exit_without_gpu
+
+                    exit_without_gpu()
         initialize_group(self, cpu, *args, **options)
 
     def check_plugins(initialize_plugins: Handler, self: Any, *args: Any, **options: Any) -> None:

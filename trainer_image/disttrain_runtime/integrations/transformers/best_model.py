@@ -57,7 +57,12 @@ class BestModelCopies:
         target = self._directory / checkpoint.name
         try:
             shutil.rmtree(draft, ignore_errors=True)
-            shutil.copytree(checkpoint, draft, ignore=shutil.ignore_patterns("optimizer.*"))
+            # `copytree` fails where it may not set modes and times, as on SMB.
+            for source in checkpoint.rglob("*"):
+                if source.is_file() and not source.match("optimizer.*"):
+                    copy = draft / source.relative_to(checkpoint)
+                    copy.parent.mkdir(parents=True, exist_ok=True)
+                    shutil.copyfile(source, copy)
             shutil.rmtree(target, ignore_errors=True)
             draft.rename(target)
             for path in sorted(self._directory.iterdir(), key=lambda path: path.stat().st_mtime_ns)[:-KEPT_COPIES]:

@@ -38,6 +38,7 @@ _MAX_UPDATE_SECONDS = 2.0
 
 _FREE = Patch("torch:UntypedStorage.resize_", feature=Feature.BACKGROUND_SNAPSHOTS, scope=Scope.BLOCK)
 _RELEASE = Patch("torch.cuda:empty_cache", feature=Feature.BACKGROUND_SNAPSHOTS, scope=Scope.BLOCK)
+_CAPTURE_ANY = Patch("torch.accelerator:Graph.capture_begin", feature=Feature.BACKGROUND_SNAPSHOTS, scope=Scope.BLOCK)
 _CAPTURE = Patch("torch.cuda:CUDAGraph.capture_begin", feature=Feature.BACKGROUND_SNAPSHOTS, scope=Scope.BLOCK)
 
 
@@ -92,6 +93,8 @@ class BackgroundCopy:
             if device.type == "cuda":
                 stack.enter_context(_RELEASE.apply(self._empty_cache))
                 stack.enter_context(_CAPTURE.apply(self._begin_capture))
+                if hasattr(torch.accelerator, "Graph"):
+                    stack.enter_context(_CAPTURE_ANY.apply(self._begin_capture))
             self._thread = BackgroundTransfer([lambda: self._run(write)])
             self._exit = stack.pop_all()
 

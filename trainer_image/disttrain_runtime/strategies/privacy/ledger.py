@@ -15,7 +15,8 @@ from pathlib import Path
 
 from disttrain_contract.formats import encode_versioned, parse_versioned
 from disttrain_contract.paths import PRIVACY
-from disttrain_runtime.checkpoint.fence import FenceHolder, file_lock, make_fenced_error, may_claim
+from disttrain_runtime.checkpoint.fence import FenceHolder, make_fenced_error, may_claim
+from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.errors import EntrypointError, StorageError
 from disttrain_runtime.strategies.privacy.accountant import Span, merge_spans
 from disttrain_runtime.strategies.privacy.keys import SECRET_BYTES

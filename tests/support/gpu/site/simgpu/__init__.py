@@ -25,6 +25,8 @@ host_waits = collections.Counter()
 """How often each line outside torch has made the host wait for the device."""
 _initialized_pid = None
 _deferred = []
+_contexts = set()
+"""The devices that were selected. As with CUDA 12, that creates a context, and the start of CUDA does not."""
 
 
 def _passes_calls_on(module):
@@ -110,6 +112,11 @@ def _is_in_bad_fork():
     return _initialized_pid not in (None, os.getpid())
 
 
+def _is_bf16_supported(*args, **kwargs):
+    _lazy_init()  # CUDA reads the properties of the device.
+    return True
+
+
 def is_initialized():
     return _initialized_pid == os.getpid()
 
@@ -123,6 +130,7 @@ def current_device():
 
 
 def set_device(where):
+    _contexts.add(_resolve_index(where))
     torch.accelerator.set_device_index(_resolve_index(where))
 
 
@@ -198,11 +206,12 @@ max_memory_allocated = _constant(0)
 mem_get_info = _constant((2**36, 2**36))
 memory_reserved = _constant(0)
 is_current_stream_capturing = _constant(False)
-is_bf16_supported = _constant(True)
+is_bf16_supported = _is_bf16_supported
 get_device_name = _constant(NAME)
 get_device_capability = _constant((7, 0))
 get_amp_supported_dtype = _constant([torch.float16, torch.bfloat16])
 
+torch._C._cuda_hasPrimaryContext = _contexts.__contains__
 torch.utils.rename_privateuse1_backend(NAME)
 _library = ctypes.CDLL(os.environ["SIMGPU_HOME"] + "/device.so")
 _library_with_gil = ctypes.PyDLL(_library._name)

@@ -450,8 +450,17 @@ def test_unsafe_restart_needs_a_rule(kind: str, why: str, has_rule: bool) -> Non
     assert has_rule or any(why in each.message and rule in each.message for each in job.status.warnings)
 
 
-@pytest.mark.parametrize("finding", [replace(NAN, follows_rising_loss=True), replace(NAN, step=8, verified_step=4)])
-def test_diverging_script_continues(finding: Finding) -> None:
+@pytest.mark.parametrize("ranks", [(), (1,), (0, 1)])
+def test_early_nan_is_repeated_once(ranks: tuple[int, ...]) -> None:
+    job = LoopJob()
+    job.find(replace(NAN, step=6, verified_step=4, ranks=()))
+    assert job.status.incarnation == 2
+    job.find(replace(NAN, step=6, verified_step=4, ranks=ranks, is_ambiguous=len(ranks) > 1))
+    assert job.status.incarnation == 2 and job.status.find_tolerance(FailureClass.NON_FINITE)
+
+
+def test_diverging_script_continues() -> None:
+    finding = replace(NAN, follows_rising_loss=True)
     script, task = LoopJob(), LoopJob(runs_task=True)
     released = get_assignments(script.find(finding)).values()
     assert [each.tolerated for each in released] == [(FailureClass.NON_FINITE,)] * 2

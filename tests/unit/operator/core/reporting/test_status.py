@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from disttrain_operator.core.conditions import ConditionType, WarningType
+from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import Claim, ClaimSpec, Pod
-from disttrain_operator.core.warnings import find_warning
 from support.snapshots import (
     CommandJob,
     active,
@@ -133,19 +132,3 @@ def test_silent_workers_make_status_stale() -> None:
     job.plan(40, make_pod(0, running_seconds=0))  # The operator has restarted.
     assert job.status.state == "StatusStale" and [e.reason for e in job.events if e.warning] == ["StatusStale"]
     assert job.plan(50, active(0, running_seconds=10)).status.state == "Running"
-
-
-def test_other_digest_is_reported_until_image_is_edited() -> None:
-    job = CommandJob()
-
-    def is_reported(image: str, *digests: str | None) -> bool:
-        job.job = replace(job.job, image=image)
-        job.plan(0, *(active(index, image_digest=digest) for index, digest in enumerate(digests)))
-        return find_warning(job.status, WarningType.IMAGE) is not None
-
-    assert not is_reported("model:main", None, "sha256:a")
-    assert not is_reported("model:main", "sha256:a", "")
-    assert is_reported("model:main", "sha256:b", "sha256:b")
-    assert is_reported("model:main", "sha256:a", "sha256:a")
-    assert not is_reported("model:fixed", "sha256:c", "sha256:c")
-    assert [event.reason for event in job.events if event.warning] == ["ImagesDiffer"]

@@ -49,7 +49,10 @@ def test_gke_driver_path_is_default() -> None:
     def path(base: dict[str, str]) -> str:
         return build_rank_specs(WORKER, MEMBERS, 1, base)[0].environment["LD_LIBRARY_PATH"]
 
-    assert path({}) == "/usr/local/nvidia/lib64" and path({"LD_LIBRARY_PATH": "/cuda"}) == "/cuda"
+    assert (
+        path({}) == "/usr/local/nvidia/lib64" and path({"LD_LIBRARY_PATH": "/cuda"}) == "/cuda:/usr/local/nvidia/lib64"
+    )
+    assert path({"LD_LIBRARY_PATH": "/usr/local/nvidia/lib64:/cuda"}) == "/usr/local/nvidia/lib64:/cuda"
 
 
 def test_preload_includes_only_job_strategy() -> None:

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from disttrain_runtime.agent.ranks.snapshot_memory import PeakMonitor, SnapshotEvictor, SnapshotMemory
-from disttrain_runtime.checkpoint.fence import LOCK, FenceHolder, file_lock
+from disttrain_runtime.checkpoint.fence import LOCK, FenceHolder
+from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.checkpoint.memory_file import TASK_CALL, Label, write_label
 from disttrain_runtime.checkpoint.store import open_volume
 from disttrain_runtime.checkpoint.stored_snapshots import SnapshotStore

@@ -1,0 +1,10 @@
+"""The state of CUDA devices."""
+
+from __future__ import annotations
+
+import torch
+
+
+def has_cuda_context(index: int) -> bool:
+    """Return whether this process has a context on a GPU, without creating one. A context takes some hundred MB."""
+    return bool(torch._C._cuda_hasPrimaryContext(index))
