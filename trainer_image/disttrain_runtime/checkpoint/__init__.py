@@ -13,7 +13,7 @@ incarnations from committing. A job's directory on the volume looks like this:
     checkpoints/spike-<step>      a loss spike, before which retention keeps a checkpoint
     checkpoints/incomplete-<step> the same for the first step whose state is incomplete
     previous/after-step-*/        checkpoints that `resumeFromStep` has set aside (`chosen_step`)
-    previous/before-<job UID>/    an earlier run, archived by `resume: Never`
+    previous/before-<job UID>/    an earlier run, archived by a job that has started from step 0
 
 Start reading at `manager`, which schedules saves and commits them in a background thread (`drafts`, `commit`). It uses
 `store` to claim the directory, to find the newest usable checkpoint (`search`) and to copy commits to object storage

@@ -1,7 +1,8 @@
-"""Applies `resume: Never` to the saves of a program without `spec.source`, which would otherwise load them again.
+"""Applies `resume: Never` to the saves of a program, which would otherwise load them again.
 
-Such a job's directory may also have files that the user has put there, such as data. So only the paths move that the
-instrumentation has seen an earlier job write during or after its training.
+The directory of a job without `spec.source` may also have files that the user has put there, such as data. So only the
+paths move that the instrumentation has seen an earlier job write during or after its training, and the checkpoints
+in the output directories of Trainer and Lightning.
 """
 
 from __future__ import annotations
@@ -10,47 +11,71 @@ from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 from disttrain_contract import paths
+from disttrain_contract.formats import parse_versioned
 from disttrain_runtime.agent.preparation.work_copy import RUNTIME_ENTRIES, set_aside
+from disttrain_runtime.checkpoint.drafts import CALL_RECORD
+from disttrain_runtime.checkpoint.fresh_start import has_started_fresh, record_fresh_start
 from disttrain_runtime.instrumentation.files.history import list_saved_paths
 from disttrain_runtime.instrumentation.files.journal import read_entries
-from disttrain_runtime.system.durable import replace_file
 
-_LAST_JOB = "started-fresh"
-"""The file with the UID of the last job that has moved the saves. Its own restarts must find their saves again."""
+_FRAMEWORK_SAVES = (
+    "checkpoint-*",
+    *(f"{folder}{name}*.ckpt" for folder in ("", "checkpoints/", "*/*/checkpoints/") for name in ("last", "epoch=")),
+)
 
 
-def set_aside_earlier_saves(job_dir: Path, job_uid: str) -> None:
-    """Move the saves of earlier jobs below `previous`, once per job. The caller holds the lock. Raises OSError."""
-    last_job = job_dir / paths.PREPARATION / _LAST_JOB
-    if last_job.exists() and last_job.read_text() == job_uid:
-        return
+def set_aside_earlier_saves(job_dir: Path, job_uid: str, working_dir: Path = Path(), first_job_dir: str = "") -> None:
+    """Move the saves of earlier jobs below `previous`, once per job. The caller holds the lock. Raises OSError.
+
+    Args:
+        job_dir: The job's directory.
+        job_uid: The new job.
+        working_dir: The working directory of the program.
+        first_job_dir: The path that `job_dir` had at first, if it has been renamed or copied.
+    """
     root = job_dir.resolve()
+    if has_started_fresh(root, job_uid) or _has_trained(root, job_uid):
+        return
     records = root / paths.LOGS / paths.SAVE_RECORDS
-    if not _has_started(root, job_uid):
-        for path in _list_saves(root, records):
+    entries = read_entries(records.glob("files/rank-*.jsonl"), str(root))
+    names = list_saved_paths(records) | {entry.path for entry in entries if entry.path and entry.action != "remove"}
+
+    def locate(name: str) -> Path:
+        path = working_dir.absolute() / name
+        if first_job_dir and path.is_relative_to(first_job_dir):
+            return root / path.relative_to(first_job_dir)
+        return path
+
+    saves = set(map(locate, names))
+    for folder in map(locate, _list_output_directories(root)):
+        saves.update(path for pattern in _FRAMEWORK_SAVES for path in folder.resolve().glob(pattern))
+    for path in sorted(saves):  # A folder comes before its contents.
+        if root in path.parents and not _is_ours(root, path):
             set_aside(root, job_uid, path)
             with suppress(OSError):  # A script would take an emptied folder for a checkpoint.
                 for parent in path.relative_to(root).parents[:-1]:
                     (root / parent).rmdir()
-        # They go last, because a repetition after a crash needs them. A repair would put their backups in place.
-        for path in (records / "files", *records.glob("changes-*")):
-            set_aside(root, job_uid, path)
-    replace_file(last_job, job_uid.encode())
+    set_aside(root, job_uid, records / "files")  # The repair of an interrupted save would put its backups in place.
+    record_fresh_start(root, job_uid, (path for path in saves if root not in path.parents))
+    for path in records.glob("changes-*"):
+        set_aside(root, job_uid, path)
 
 
-def _has_started(job_dir: Path, job_uid: str) -> bool:
-    """Return whether the job has run in pods of version 0.6.0 or earlier, which did not write `_LAST_JOB`."""
+def _list_output_directories(job_dir: Path) -> set[str]:
+    """Return the output directory of each call of Trainer or Lightning that has checkpoints."""
+    directories = set()
+    for stage in (job_dir, *job_dir.glob("stages/*")):
+        for record in stage.glob(f"{paths.CHECKPOINTS}/{paths.CALL_PREFIX}*/{CALL_RECORD}"):
+            with suppress(ValueError, KeyError, TypeError):
+                directories.add(str(parse_versioned(record.read_bytes())["identity"]["output_dir"]))
+    return directories - {""}
+
+
+def _has_trained(job_dir: Path, job_uid: str) -> bool:
+    """Return whether the job has trained in pods of version 0.6.0 or earlier, which recorded no fresh start."""
     with suppress(FileNotFoundError):
         return job_uid.encode() in Path(paths.history_file(PurePosixPath(job_dir))).read_bytes()
     return False
-
-
-def _list_saves(job_dir: Path, records: Path) -> list[Path]:
-    """Return the saved files and folders in the job's directory. A folder comes before its contents."""
-    entries = read_entries(records.glob("files/rank-*.jsonl"), str(job_dir))
-    names = list_saved_paths(records) | {entry.path for entry in entries if entry.path and entry.action != "remove"}
-    saves = (Path(name) for name in names)
-    return sorted(path for path in saves if job_dir in path.parents and not _is_ours(job_dir, path))
 
 
 def _is_ours(job_dir: Path, path: Path) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 import time
@@ -38,6 +39,7 @@ from disttrain_runtime.checkpoint.framework.files import (
     read_call_records,
     verify_checkpoint,
 )
+from disttrain_runtime.checkpoint.fresh_start import is_earlier_save
 from disttrain_runtime.checkpoint.manager import CheckpointManager, StartingPoint
 from disttrain_runtime.checkpoint.manifest import (
     NO_FINGERPRINT,
@@ -57,6 +59,8 @@ from disttrain_runtime.rank.identity import identify_training, restore_job_path
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.durable import replace_file, sync_directory, write_file
+
+logger = logging.getLogger(__name__)
 
 
 class FrameworkCheckpoints(CheckpointManager):
@@ -129,6 +133,11 @@ class FrameworkCheckpoints(CheckpointManager):
         skipped = [*_describe_torn_drafts(volume, message.step), *result.skipped]
         if self._store.chosen_step is not None:  # The script may name one of its own saves of the abandoned steps.
             named = None
+        if named is not None and self._config.run.checkpoint.resume == ResumePolicy.NEVER:
+            job_dir = Path(str(volume.job_dir).removesuffix(self._config.run.stage))
+            if is_earlier_save(job_dir, fence.holder.job_uid, named):
+                logger.info("%s is not loaded, because an earlier job has saved it and this one starts fresh", named)
+                named = None
         first = _choose_first_start(recorded, named, fence.holder.job_uid, allow_changes=self._allows_changes)
         if result.verified is not None:
             start = self._make_starting_point(volume, result.verified)
