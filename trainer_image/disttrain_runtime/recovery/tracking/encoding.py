@@ -42,6 +42,7 @@ from disttrain_runtime.recovery.tracking.classes import (
     read_attributes,
     write_attributes,
 )
+from disttrain_runtime.recovery.tracking.credentials import decrypt_credentials, encrypt_credentials
 from disttrain_runtime.recovery.tracking.graph import MISSING, ObjectGraph, is_inside, is_script_function
 from disttrain_runtime.recovery.tracking.kinds import (
     SCALAR_TYPES,
@@ -165,7 +166,7 @@ class Encoder:
         self._first_label = len(self._labels)
         self._result = Encoded()
         try:
-            self._result.text = json.dumps(self._encode(value))
+            self._result.text = json.dumps(encrypt_credentials(self._encode(value), name))
         except (EncodingError, RecursionError) as error:
             self._labels = dict(islice(self._labels.items(), self._first_label))
             raise (error if isinstance(error, EncodingError) else EncodingError(value)) from None
@@ -602,7 +603,7 @@ class Decoder:
         self.has_outputs = False
         self._decoders = self._build_decoders()
         try:
-            return self._decode(json.loads(encoded.text))
+            return self._decode(json.loads(decrypt_credentials(encoded.text)))
         finally:
             del self._decoders  # They refer to this object, so the decoded tensors would wait for a collection.
 

@@ -1,0 +1,87 @@
+"""Encrypts the credentials in an encoded value, such as an access token that a script renews during training.
+
+Under torchrun they would exist only in memory, but a snapshot or a checkpoint may reach a volume and a bucket. The key
+is the job's secret, which is stored nowhere. So the job's own restarts get their credentials back, and a later job
+keeps the values that its own set-up has given them.
+
+The cipher is deterministic, so that equal values have equal encodings: a keyed hash of the text authenticates it and
+selects the key stream, as in SIV (Rogaway and Shrimpton 2006). It needs only the standard library, as any image must.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import json
+import os
+import re
+from functools import cache
+from typing import Any
+
+from disttrain_contract import env
+from disttrain_contract.credentials import find_credential
+
+_MARK = "\0credential "
+_ENCRYPTED = re.compile(r'"\\u0000credential ([0-9a-f]+)"')
+_UNKNOWN = json.dumps(["output", "str", None])
+"""Decodes to the `Placeholder` of a string."""
+_TAG_BYTES = 16
+_MIN_UNNAMED_LENGTH = 10
+"""Most strings are the short tags of the encoding, which this spares the search."""
+_MAX_SEARCHED_ITEMS = 256
+"""The strings of a longer list are searched one by one only if they have a credential when they are joined."""
+
+
+def encrypt_credentials(node: Any, name: str = "") -> Any:
+    """Return the nodes of an `Encoder` with each credential encrypted. `name` is the variable or key of the value."""
+    if type(node) is str:
+        if (name or len(node) >= _MIN_UNNAMED_LENGTH) and find_credential(node, name):
+            return _encrypt(node)
+        return node
+    if type(node) is dict:
+        keys, values = node["keys"], node["values"]
+        if len(keys) != len(values) or str not in set(map(type, values)):  # The two lists may have been abridged.
+            return {"keys": encrypt_credentials(keys), "values": encrypt_credentials(values)}
+        named = [encrypt_credentials(v, k if type(k) is str else "") for k, v in zip(keys, values, strict=True)]
+        return {"keys": encrypt_credentials(keys), "values": named}
+    if type(node) is not list or not (types := set(map(type, node))) & {str, list, dict}:
+        return node
+    if len(node) > _MAX_SEARCHED_ITEMS and types == {str} and not find_credential("\n".join(node)):
+        return node
+    return [encrypt_credentials(item) for item in node]
+
+
+def decrypt_credentials(text: str) -> str:
+    """Invert `encrypt_credentials` in the JSON text of its result. Those of another job become placeholders."""
+    return _ENCRYPTED.sub(lambda match: _decrypt(bytes.fromhex(match[1])), text)
+
+
+def _encrypt(text: str) -> str:
+    data = json.dumps(text).encode()
+    tag = _authenticate(data)
+    return _MARK + (tag + _apply_key_stream(tag, data)).hex()
+
+
+def _decrypt(encrypted: bytes) -> str:
+    tag = encrypted[:_TAG_BYTES]
+    data = _apply_key_stream(tag, encrypted[_TAG_BYTES:])
+    return data.decode() if hmac.compare_digest(tag, _authenticate(data)) else _UNKNOWN
+
+
+def _authenticate(data: bytes) -> bytes:
+    return hmac.digest(_get_key(), b"credential tag " + data, "sha256")[:_TAG_BYTES]
+
+
+def _apply_key_stream(tag: bytes, data: bytes) -> bytes:
+    stream = hashlib.shake_256(hmac.digest(_get_key(), b"credential stream " + tag, "sha256")).digest(len(data))
+    return (int.from_bytes(data, "big") ^ int.from_bytes(stream, "big")).to_bytes(len(data), "big")
+
+
+def _get_key() -> bytes:
+    return os.environ.get(env.JOB_SECRET, "").encode() or _draw_key()
+
+
+@cache
+def _draw_key() -> bytes:
+    """Return the key of a process that no operator has started."""
+    return os.urandom(32)
