@@ -8,7 +8,9 @@ start and in step 9 of the second. STEP_SECONDS makes each forward pass in train
 """
 
 import argparse
+import copy
 import os
+import random
 import signal
 import time
 from pathlib import Path
@@ -31,11 +33,21 @@ parser.add_argument("--stream", action="store_true")
 parser.add_argument("--derived-batch", action="store_true", help="Divide 8 samples by the number of ranks.")
 parser.add_argument("--derived-schedule", action="store_true", help="Compute the warm-up from the number of ranks.")
 parser.add_argument("--own-sampler", action="store_true", help="Create a DistributedSampler only for several ranks.")
+parser.add_argument("--derived-length", action="store_true", help="Compute max_steps and the rate from it.")
+parser.add_argument("--loss", choices=["own", "added", "constant"], help="Compute the loss in the script.")
+parser.add_argument("--noise", action="store_true", help="Multiply each loss by a random number, without a seed.")
+parser.add_argument("--teacher", action="store_true", help="Move a copy of Lightning's model in each batch.")
+parser.add_argument("--own-rate", action="store_true", help="Warm up for Lightning's batches of an epoch.")
+parser.add_argument("--limit-validation", action="store_true")
 ARGS = parser.parse_args()
 RANK, WORLD_SIZE = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 BATCH_SIZE = 8 // WORLD_SIZE if ARGS.derived_batch else 2
 WARM_UP_STEPS = 16 // WORLD_SIZE if ARGS.derived_schedule else 3
 VOCABULARY = 32
+FACTOR = WORLD_SIZE
+RATE = 0.005 * WORLD_SIZE if ARGS.derived_length else 0.01
+if ARGS.derived_length:
+    ARGS.max_steps = 24 // WORLD_SIZE
 
 
 def create_rows(count, seed):
@@ -67,6 +79,15 @@ def sleep(module, _inputs):
         time.sleep(float(os.environ.get("STEP_SECONDS", "0")))
 
 
+def disturb(loss):
+    """Add what the options ask for. A constant hides from the runtime that the loss depends on the number of ranks."""
+    return (
+        loss
+        * (FACTOR if ARGS.loss == "constant" else 1)
+        * (random.SystemRandom().lognormvariate(0, 1) if ARGS.noise else 1)
+    )
+
+
 def flatten(model):
     return torch.cat([getattr(each, "full_tensor", each.clone)().detach().flatten() for each in model.parameters()])
 
@@ -86,6 +107,16 @@ def run_trainer():
         def on_save(self, args, state, control, **_):
             record(f"save {state.global_step}")
 
+    class OwnLossTrainer(Trainer):
+        def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+            if ARGS.loss == "added":
+                loss, outputs = super().compute_loss(model, inputs, True, num_items_in_batch)
+                loss = loss + 10 * outputs.logits.square().mean()
+            else:
+                outputs = model(**inputs)
+                loss = disturb(outputs.loss)
+            return (loss, outputs) if return_outputs else loss
+
     placement = {"use_cpu": True}
     if ARGS.fsdp:  # Accelerate uses FSDP only on accelerators. This makes it take the same path on CPU ranks.
         os.environ["ACCELERATE_USE_CPU"] = "false"
@@ -93,7 +124,7 @@ def run_trainer():
         placement = {"fsdp": True, "accelerator_config": {"use_configured_state": True}, "dataloader_pin_memory": False}
     arguments = TrainingArguments(
         ARGS.output_dir, per_device_train_batch_size=BATCH_SIZE, num_train_epochs=ARGS.epochs,
-        gradient_accumulation_steps=ARGS.accumulation, max_steps=ARGS.max_steps, learning_rate=0.01,
+        gradient_accumulation_steps=ARGS.accumulation, max_steps=ARGS.max_steps, learning_rate=RATE,
         lr_scheduler_type="cosine", warmup_steps=WARM_UP_STEPS, eval_strategy="epoch", save_steps=7,
         dataloader_drop_last=ARGS.drop_last, disable_tqdm=True, report_to="none", **placement,
     )  # fmt: skip
@@ -102,7 +133,8 @@ def run_trainer():
     model.register_forward_pre_hook(sleep)
     initial = flatten(model)
     rows = Stream() if ARGS.stream else create_rows(ARGS.samples, 0)
-    Trainer(model, arguments, train_dataset=rows, eval_dataset=create_rows(32, 1), callbacks=[Recorder()]).train()
+    kind = OwnLossTrainer if ARGS.loss else Trainer
+    kind(model, arguments, train_dataset=rows, eval_dataset=create_rows(32, 1), callbacks=[Recorder()]).train()
     return initial, flatten(model)
 
 
@@ -113,26 +145,36 @@ def run_lightning():
         def __init__(self):
             super().__init__()
             self.layers = nn.Sequential(nn.Embedding(VOCABULARY, 16), nn.Tanh(), nn.Linear(16, VOCABULARY))
+            self.teacher = copy.deepcopy(self.layers).requires_grad_(False) if ARGS.teacher else None
             self.layers.register_forward_pre_hook(sleep)
+
+        def on_train_batch_end(self, *_):
+            if self.teacher is not None:
+                for slow, fast in zip(self.teacher.parameters(), self.layers.parameters(), strict=True):
+                    slow.lerp_(fast.detach(), 0.1)
 
         def training_step(self, batch, _index):
             logits = self.layers(batch["input_ids"][:, :-1])
-            return nn.functional.cross_entropy(logits.transpose(1, 2), batch["labels"][:, 1:])
+            return disturb(nn.functional.cross_entropy(logits.transpose(1, 2), batch["labels"][:, 1:]))
 
         def validation_step(self, batch, index):
             self.log("loss", self.training_step(batch, index), sync_dist=True)
 
         def on_before_optimizer_step(self, optimizer):
             total = self.trainer.estimated_stepping_batches
+            if ARGS.own_rate:
+                optimizer.param_groups[0]["lr"] = RATE * (self.global_step + 1) / self.trainer.num_training_batches
             record(f"step {self.global_step + 1} of {total} lr {optimizer.param_groups[0]['lr']:.6f}")
             begin_step(self.global_step + 1)
 
         def on_validation_end(self):
             record(f"evaluation {self.global_step} epoch {self.current_epoch}")
+            if ARGS.limit_validation:
+                record(f"loss {self.trainer.callback_metrics['loss']:.3f}")
 
         def configure_optimizers(self):
             total = self.trainer.estimated_stepping_batches
-            optimizer = torch.optim.AdamW(self.parameters(), 0.01)
+            optimizer = torch.optim.AdamW(self.layers.parameters(), RATE)
             schedule = torch.optim.lr_scheduler.LambdaLR(
                 optimizer, lambda step: min((step + 1) / WARM_UP_STEPS, 1) * (1 - step / total)
             )
@@ -151,9 +193,10 @@ def run_lightning():
         accelerator="cpu", devices=devices, num_nodes=WORLD_SIZE // devices, default_root_dir=ARGS.output_dir,
         max_epochs=ARGS.epochs, max_steps=ARGS.max_steps, accumulate_grad_batches=ARGS.accumulation, logger=False,
         enable_progress_bar=False, enable_model_summary=False, num_sanity_val_steps=0,
+        limit_val_batches=1 if ARGS.limit_validation else None,
         **(validation or {"val_check_interval": 0.5}),
     )  # fmt: skip
-    trainer.fit(model, loader, DataLoader(create_rows(32, 1), 8))
+    trainer.fit(model, loader, DataLoader(create_rows(32, 1), 1 if ARGS.limit_validation else 8))
     if ARGS.more_epochs:
         trainer.fit_loop.max_epochs += ARGS.more_epochs
         trainer.fit(model, loader)

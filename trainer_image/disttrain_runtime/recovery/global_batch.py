@@ -14,9 +14,6 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NoReturn, TypeVar
 
-from torch.optim.lr_scheduler import LambdaLR
-
-from disttrain_contract.messages import RESIZED
 from disttrain_runtime.errors import InexactRecoveryError, TrainingStopped
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.status import CallStatus
@@ -78,11 +75,15 @@ class GroupSizes:
     Args:
         runtime: The rank.
         status: The status of the call.
+
+    Attributes:
+        obstacle: The argument of `keep_size`, or an empty string.
     """
 
     def __init__(self, runtime: RankRuntime, status: CallStatus) -> None:
-        self._runtime = runtime
-        self._status = status
+        self.runtime = runtime
+        self.status = status
+        self.obstacle = ""
         self._world_size = runtime.config.rank_info.world_size
         self._processes = runtime.config.rank_info.local_world_size
         self._allows_change = runtime.config.identity.allows_batch_change
@@ -93,11 +94,14 @@ class GroupSizes:
         Raises:
             TrainingStopped: The group was too small, and the operator has stopped it to add the other workers.
         """
-        desired = self._runtime.config.identity.desired_workers
+        desired = self.runtime.config.identity.desired_workers
         if self._allows_change or self._world_size >= desired * self._processes:
             return
-        self._status.report_wait("the first step of a training sets its global batch")
-        while not self._runtime.stop_requested:
+        self._wait_for_workers("the first step of a training sets its global batch")
+
+    def _wait_for_workers(self, cause: str) -> NoReturn:
+        self.status.report_wait(cause)
+        while not self.runtime.stop_requested:
             time.sleep(_POLL_SECONDS)
         raise TrainingStopped
 
@@ -120,7 +124,19 @@ class GroupSizes:
             self.refuse(obstacle, saved_world_size)
 
     def refuse(self, cause: str, *world_sizes: int) -> NoReturn:
-        """Raise `InexactRecoveryError` with the sizes at which the saved state can continue."""
+        """End these ranks without saving, given the sizes at which the saved state can continue.
+
+        Raises:
+            TrainingStopped: An elastic job had shrunk, and the operator has stopped it to add the other workers.
+            InexactRecoveryError: The job asks for a size at which it cannot continue.
+        """
+        desired = self.runtime.config.identity.desired_workers * self._processes
+        if self._world_size < desired and desired in world_sizes:
+            self.status.log(f"the job waits for all of its workers, because {cause}")
+            self.status.report_worker_counts(
+                [size // self._processes for size in world_sizes if not size % self._processes], cause
+            )
+            self._wait_for_workers(cause)
         raise InexactRecoveryError(
             f"with a world size of {self._world_size}, the ranks cannot keep the global batch of the saved state, "
             f"because {cause}. The state is kept. Use a world size of {' or '.join(map(str, world_sizes))}, or "
@@ -129,32 +145,16 @@ class GroupSizes:
 
     def report(self, batch: GlobalBatch) -> None:
         """Report the sizes that can keep a batch."""
+        if self.obstacle:
+            return
         counts = [size // self._processes for size in batch.list_world_sizes() if not size % self._processes]
-        self._status.report_worker_counts(counts, "no other number can share the batches of each update evenly")
+        self.status.report_worker_counts(counts, "no other number can share the batches of each update evenly")
 
     def report_obstacle(self, obstacle: str) -> None:
         """Report that only the present size keeps the batch, with a clause that says why."""
-        self._status.report_worker_counts([self._world_size // self._processes], obstacle)
+        self.status.report_worker_counts([self._world_size // self._processes], obstacle)
 
-    def record_resize(self, batch: GlobalBatch, schedulers: Iterable[Any]) -> None:
-        """Record that the restored state continues with its batch in a group of another size.
-
-        Raises:
-            InexactRecoveryError: A scheduler gives other rates in this group.
-        """
-        if not all(map(_has_restored_function, schedulers)):
-            self.refuse("the script computes its learning rate schedule from the number of ranks", batch.world_size)
-        self._runtime.checks.add_unchecked(RESIZED)
-        self._status.log(
-            f"the global batch stays at {batch.batch_size * batch.accumulation * batch.world_size} samples, with a "
-            f"world size of {self._world_size} and a gradient accumulation of "
-            f"{batch.scale(batch.accumulation, self._world_size)}"
-        )
-
-
-def _has_restored_function(scheduler: Any) -> bool:
-    """Return whether a `LambdaLR`, whose state lacks its functions, still gives the rates of its restored step."""
-    if type(scheduler) is not LambdaLR:
-        return True
-    rows = zip(scheduler.base_lrs, scheduler.lr_lambdas, scheduler.get_last_lr(), strict=True)
-    return all(math.isclose(base * factor(scheduler.last_epoch), rate, rel_tol=1e-6) for base, factor, rate in rows)
+    def keep_size(self, obstacle: str) -> None:
+        """Report an obstacle that training has shown, also in place of all later sizes."""
+        self.obstacle = obstacle
+        self.report_obstacle(obstacle)

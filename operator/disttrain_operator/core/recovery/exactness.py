@@ -33,8 +33,8 @@ _CHECK_NODES = (
     "`disttrain verify` to rule out lost state"
 )
 _AFTER_RESIZE = (
-    "another number of ranks has continued with the same samples and learning rate in each update. Rounding, dropout "
-    "masks, batch normalization, losses that compare the samples of a batch, and code that counts batches may differ"
+    "another number of ranks has continued the training. Rounding, dropout masks, batch normalization, losses that "
+    "compare the samples of a batch, and code that counts batches may differ"
 )
 _NOT_CONFIRMED = (
     "the restored state matches, but fewer than two repeated steps could be compared, which is normal after a planned "

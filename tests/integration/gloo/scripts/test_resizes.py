@@ -40,6 +40,10 @@ def list_worker_counts(job):
         pytest.param("trainer", "--fsdp --accumulation 1 --epochs 1", [4, 2], "4", marks=more),
         pytest.param("trainer", "--samples 23", [1, 2], "4", marks=more),
         pytest.param("lightning", "--samples 49 --accumulation 3 --drop-last", [2, 3], "5", marks=more),
+        pytest.param("trainer", "--loss own --samples 64", [2, 1, 4], "5 11", marks=more),
+        pytest.param("trainer", "--derived-schedule", [2, 1], "4", marks=more),
+        pytest.param("trainer", "--loss added", [2, 1], "5", marks=more),
+        pytest.param("lightning", "--limit-validation", [2, 1], "5", marks=more),
     ],
 )
 def test_resize_keeps_updates(tmp_path, framework, options, sizes, stops):
@@ -78,12 +82,66 @@ def test_stream_keeps_its_size(tmp_path, framework, cause):
 
 
 @more
-@pytest.mark.parametrize("framework", FRAMEWORKS)
-def test_schedule_from_world_size_is_refused(tmp_path, framework):
-    job = stop_early(tmp_path, framework, "--derived-schedule", 2, "4")
+def test_schedule_from_world_size_is_refused(tmp_path):
+    job = stop_early(tmp_path, "lightning", "--derived-schedule", 2, "4")
     job.resize(1)
     assert not job.start()
     assert "computes its learning rate schedule from the number of ranks. The state is kept" in job.log
+
+
+@more
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_new_job_keeps_the_settings_of_the_original_size(tmp_path, framework):
+    command = build_command(framework, "--derived-length")
+    first = stop_early(tmp_path, framework, "--derived-length", 2, "5")
+    job = ScriptJob(tmp_path, command, ranks=1, framework=framework).run()
+    plain = run_plain(tmp_path, command, framework=framework)
+    assert list_records(first.log + job.log) == list_records(plain.log)
+    assert measure_weight_error(job.job_dir / "out", plain.job_dir / "out") < 1e-4
+    assert not list_records(ScriptJob(tmp_path, command, framework=framework).run().log), "the result was trained again"
+
+
+@pytest.mark.parametrize(
+    ("framework", "options", "cause"),
+    [
+        ("lightning", "--loss constant", "the loss of an update has changed"),
+        pytest.param("trainer", "--loss constant", "the loss of an update has changed", marks=more),
+        pytest.param("lightning", "--own-rate", "the learning rate of an update has changed", marks=more),
+        pytest.param("lightning", "--teacher --accumulation 1", "changes weights in each batch", marks=more),
+    ],
+)
+def test_other_outcome_is_refused_and_state_is_kept(tmp_path, framework, options, cause):
+    job = stop_early(tmp_path, framework, options, 2, "5")
+    job.resize(1)
+    assert not job.start() and cause in job.log
+    job.resize(2)
+    assert len(set(job.run().restores)) == 1
+    plain = run_plain(tmp_path, build_command(framework, options), framework=framework)
+    assert measure_weight_error(job.job_dir / "out", plain.job_dir / "out") < 1e-4
+
+
+@more
+def test_elastic_job_with_other_outcome_waits_for_its_workers(tmp_path):
+    job = stop_early(tmp_path, "lightning", "--loss constant", 2, "5")
+    job.resize(1)
+    assert not job.start(lambda: job.instrumentation.awaits_workers, desired_workers=2)
+    assert job.instrumentation.awaits_workers and job.instrumentation.worker_counts == (2,)
+
+
+@more
+def test_teacher_that_moves_in_each_batch_keeps_the_size(tmp_path):
+    job = stop_early(tmp_path, "lightning", "--teacher --samples 64", 2, "5")
+    assert job.instrumentation.worker_counts == (1,) and "in each batch" in job.instrumentation.size_limit
+    job.resize(4)
+    assert not job.start() and "changes weights in each batch" in job.log
+
+
+@more
+@pytest.mark.parametrize("framework", FRAMEWORKS)
+def test_noisy_loss_goes_on_unchecked(tmp_path, framework):
+    job = stop_early(tmp_path, framework, "--noise --loss own", 2, "17")
+    job.resize(1)
+    assert any("the loss" in each for each in job.run().recovery.unchecked)
 
 
 @more

@@ -53,6 +53,7 @@ from disttrain_runtime.recovery.client import (
     SessionClient,
     Start,
     TrainingCall,
+    WeightReview,
     get_checkpoint_path,
     get_saved_world_size,
     has_optimizers,
@@ -69,6 +70,7 @@ from disttrain_runtime.recovery.rank_state import (
     load_weights,
     preserve_rng,
 )
+from disttrain_runtime.recovery.resize_proof import ResizeProof
 from disttrain_runtime.recovery.save import Draft
 from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
@@ -214,6 +216,9 @@ class FitCall(SessionClient):
         """The saved global batch, if other ranks have begun the training."""
         self._global_batch: resize.SampledBatch | None = None
         self._batch_obstacle = ""
+        self._proof = ResizeProof(session.group, session.sizes)
+        self._update_loss: Tensor | float = 0.0
+        self._max_steps = self._proof.keep_setting("max_steps", trainer.max_steps, None)
         self._accumulation = trainer.accumulate_grad_batches
         """The script's own setting."""
         self._outer_error = sys.exc_info()[1]
@@ -243,6 +248,7 @@ class FitCall(SessionClient):
         with ExitStack() as patches:
             is_resuming = has_point and not (self._point is not None and self._point.is_end)
             patches.enter_context(self._data.attach(is_resuming=is_resuming or self._is_finished))
+            patches.callback(self._proof.close)
             patches.enter_context(_TRAINER.apply(self._run_stage, owner=trainer, name="_run_stage"))
             # Lightning's handler communicates at whatever point the signal arrives, which can hang.
             patches.enter_context(_SIGNALS.apply(_skip, owner=trainer._signal_connector))
@@ -283,6 +289,10 @@ class FitCall(SessionClient):
     def list_wrappers(self) -> Sequence[torch.nn.Module]:
         """Return the module as the strategy has wrapped it."""
         return [self._trainer.strategy.model]
+
+    @override
+    def check_weights(self, review: WeightReview) -> None:
+        self._proof.check_replicas(review, self._trainer.optimizers)
 
     @override
     def capture(self) -> Capture:
@@ -336,7 +346,8 @@ class FitCall(SessionClient):
 
     def _capture_shared(self) -> snapshot.SharedSnapshot:
         shared = snapshot.capture_shared(self._trainer, self._files)
-        return replace(shared, global_batch=self._global_batch, batch_obstacle=self._batch_obstacle)
+        updates = self._proof.save(snapshot.list_schedulers(self._trainer))
+        return replace(shared, global_batch=self._global_batch, batch_obstacle=self._batch_obstacle, updates=updates)
 
     def _export_weights(self) -> dict[str, Tensor]:
         return export_shard(self._model) if self._is_parallel else export_weights(self._model)
@@ -368,7 +379,7 @@ class FitCall(SessionClient):
             patches.enter_context(_FIT_LOOP.apply(start_training, owner=trainer.fit_loop, name="on_run_start"))
             patches.enter_context(_EPOCH_LOOP.apply(self._start_epoch, owner=loop, name="on_run_start"))
             patches.enter_context(_EPOCH_LOOP.apply(self._advance, owner=loop, name="advance"))
-            validation: dict[str, Handler] = {"setup_data": self._validation_loaders.setup_data, "run": self._validate}
+            validation: dict[str, Handler] = {"setup_data": self._set_up_validation, "run": self._validate}
             patches.enter_context(_VALIDATION.apply_each(validation, owner=loop.val_loop))
             patches.enter_context(_OPTIMIZATION.apply(self._run_batch, owner=loop.automatic_optimization))
             patches.enter_context(_OPTIMIZATION.apply(self._run_batch, owner=loop.manual_optimization))
@@ -432,7 +443,8 @@ class FitCall(SessionClient):
             return
         total = vars(trainer.fit_loop.epoch_loop.batch_progress.total)
         total.update({name: count * point.world_size // trainer.world_size for name, count in total.items()})
-        self._session.sizes.record_resize(saved.batch, [])  # The schedule has become longer.
+        # The schedule has become longer.
+        self._proof.begin_trial(saved.batch, point.world_size, None, self._list_all_weights, begins_epoch=True)
 
     def _end_training(self, on_run_end: Callable[[], None]) -> None:
         self._session.check_last_step(is_final=False)
@@ -551,15 +563,39 @@ class FitCall(SessionClient):
         outputs = run(*args)
         self._is_in_batch = False
         self._record_batch(outputs, args[-1].get("batch"))
+        if self._global_batch is not None:
+            self._update_loss = self._update_loss + outputs.get("loss", 0.0)
         if trainer.global_step != previous_step:  # With manual optimization, a batch can have several steps.
             session.end_step(trainer.global_step)
             if trainer.is_last_batch or 0 < trainer.max_steps <= trainer.global_step:
                 session.end_epoch()
             self._update_status()
             self._outputs = outputs
-            session.sync()
+            if self._check_update():
+                session.sync()
             self._outputs = {}
         return outputs
+
+    def _check_update(self) -> bool:
+        """Return whether the state after an update may be saved, which is in doubt for a moment after a resize."""
+        trainer = self._trainer
+        if self._global_batch is None:
+            return True
+        loss, self._update_loss = self._update_loss, 0.0
+        rate = trainer.optimizers[0].param_groups[0]["lr"] if trainer.optimizers else None
+        scheduled = next((getattr(each, "_last_lr", [None])[0] for each in snapshot.list_schedulers(trainer)), None)
+        is_last = trainer.global_step == self._total_steps
+        may_save = self._proof.end_update(loss, None, rate, scheduled, is_last=is_last)
+        self._proof.probe_weights(trainer.accumulate_grad_batches, self._list_all_weights)
+        return may_save
+
+    def _list_all_weights(self) -> list[Tensor]:
+        return resize.list_all_weights(self._trainer)
+
+    def _set_up_validation(self, set_up: Callable[[], None]) -> None:
+        self._validation_loaders.setup_data(set_up)
+        scaled = None if self._scaled_batch is None else self._scaled_batch.batch
+        resize.keep_validation_samples(self._trainer, self._proof, scaled, self._session.sizes)
 
     def _validate(self, run: Callable[[], Any]) -> Any:
         self._average_replicas()
@@ -636,6 +672,7 @@ class FitCall(SessionClient):
         trainer, sizes = self._trainer, self._session.sizes
         # The state has been arriving while the `setup` hooks ran.
         point = self._point = self._point or self._read_snapshot()
+        self._proof.load(point.shared.updates)
         saved = point.shared.global_batch
         if saved is None:
             # DeepSpeed's load fails with an error of its own.
@@ -644,6 +681,7 @@ class FitCall(SessionClient):
             return point
         if not self._is_finished and sizes.is_scaled(saved.batch, point.world_size):
             self._scaled_batch = saved
+            trainer.fit_loop.epoch_loop.max_steps = self._proof.keep_setting("max_steps", self._max_steps, saved.batch)
             trainer.accumulate_grad_batches = saved.batch.scale(saved.batch.accumulation, trainer.world_size)
         if not saved.batch.world_size == point.world_size == trainer.world_size:  # Its value is for another size.
             point = self._point = replace(point, shared=snapshot.replace_accumulation(trainer, point.shared))
@@ -652,6 +690,7 @@ class FitCall(SessionClient):
     def _undo_scaling(self) -> None:
         if self._scaled_batch is not None:
             self._trainer.accumulate_grad_batches = self._accumulation
+            self._trainer.fit_loop.epoch_loop.max_steps = self._max_steps
 
     def _set_up_data(self, set_up: Callable[[], None]) -> None:
         # A `setup` hook may ask for the length of an epoch before Lightning restores anything.
@@ -718,7 +757,13 @@ class FitCall(SessionClient):
         self._finish_resume()
         snapshot.check_schedule(trainer, point.shared, self._session.checks)
         if self._has_resized and self._global_batch is not None:
-            self._session.sizes.record_resize(self._global_batch.batch, snapshot.list_schedulers(trainer))
+            self._proof.begin_trial(
+                self._global_batch.batch,
+                point.world_size,
+                snapshot.list_schedulers(trainer),
+                self._list_all_weights,
+                begins_epoch=is_last_batch,
+            )
         (point.supplement or {}).clear()
         point.gradients.clear()  # They may be as large as the model, and `point` lives as long as `fit`.
         trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = is_last_batch

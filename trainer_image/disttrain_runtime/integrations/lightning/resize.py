@@ -9,9 +9,18 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Any
 
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, SequentialSampler
+from torch import Tensor, nn
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+)
 
 from disttrain_runtime.recovery.global_batch import GlobalBatch, GroupSizes
+from disttrain_runtime.recovery.resize_proof import ResizeProof
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, override_value
 from disttrain_runtime.torch_compat.data import replace_batch_sampler
 
@@ -114,6 +123,38 @@ def set_up_scaled_data(set_up: Handler, trainer: Any, saved: SampledBatch, sizes
             interval = batch.scale(batch.validation_batches, trainer.world_size)
             changes.enter_context(override_value(trainer, "val_check_interval", interval))
         set_up()
+
+
+def keep_validation_samples(trainer: Any, proof: ResizeProof, scaled: GlobalBatch | None, sizes: GroupSizes) -> None:
+    """Let a number in `limit_val_batches` select the samples of the original ranks, once the loaders are set up.
+
+    Raises:
+        InexactRecoveryError: These ranks cannot share those samples evenly.
+    """
+    loop = trainer.fit_loop.epoch_loop.val_loop
+    if type(trainer.limit_val_batches) is not int or loop._combined_loader is None:
+        return
+    limit = proof.keep_setting("limit_val_batches", trainer.limit_val_batches, scaled)
+    for index, loader in enumerate(loop._combined_loader.flattened):
+        if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset) or not loader.batch_size:
+            continue
+        batch_size = proof.keep_setting(f"validation batch {index}", loader.batch_size, scaled)
+        # Lightning adds no sampler for a single rank. Without one, each of several ranks reads the same samples.
+        is_divided = isinstance(loader.sampler, DistributedSampler) or (
+            trainer.world_size == 1 and trainer._accelerator_connector.use_distributed_sampler
+        )
+        if scaled is not None and is_divided:
+            batches, rest = divmod(limit * batch_size * scaled.world_size, loader.batch_size * trainer.world_size)
+            if rest and batches < len(loader):
+                sizes.refuse("they cannot share the batches of limit_val_batches evenly", scaled.world_size)
+            loop._max_batches[index] = min(batches, len(loader))
+
+
+def list_all_weights(trainer: Any) -> list[Tensor]:
+    """Return the parameters of the module, and of the copies that it or a callback holds, such as a teacher."""
+    owners = (trainer.lightning_module, *trainer.callbacks)
+    held = [value for owner in owners for value in vars(owner).values() if isinstance(value, nn.Module)]
+    return list(dict.fromkeys(weight for module in (trainer.lightning_module, *held) for weight in module.parameters()))
 
 
 @dataclass(frozen=True)

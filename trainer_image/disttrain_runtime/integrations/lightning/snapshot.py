@@ -52,6 +52,7 @@ class SharedSnapshot:
         files: The files in the directories of the `ModelCheckpoint` callbacks.
         global_batch: The division of the data that another number of ranks can keep, or None if none can.
         batch_obstacle: Why none can.
+        updates: The result of `ResizeProof.save`. Checkpoints of 0.6 do not have it.
     """
 
     step: int
@@ -65,6 +66,7 @@ class SharedSnapshot:
     files: frozenset[str]
     global_batch: SampledBatch | None = None
     batch_obstacle: str = ""
+    updates: str = ""
 
 
 @dataclass(kw_only=True)

@@ -547,12 +547,19 @@ class TrainerCall(SessionClient):
         self._is_in_step = False
         if control.should_training_stop or control.should_evaluate or control.should_save:
             self._session.average_replicas()
+        may_save = self._check_update(self._step_loss)
         self._record_progress()
+        if not may_save:
+            return trainer.control
         # This precedes the trainer's evaluation, which may outlast the grace period.
         self._session.sync(
             script_saves=control.should_save and self._can_use_script_checkpoints, is_last=control.should_training_stop
         )
         return trainer.control
+
+    def _check_update(self, loss: Tensor | None) -> bool:
+        """Return whether the state after an update may be saved, which is in doubt for a moment after a resize."""
+        return True
 
     def _evaluate_average(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         """Average the replicas also for an evaluation that a callback starts. Collective, as the evaluation is."""

@@ -16,14 +16,15 @@ from typing import Any
 
 from typing_extensions import override
 
-from disttrain_runtime.integrations.transformers import data, resize
+from disttrain_runtime.integrations.transformers import data, loss_scale, resize
 from disttrain_runtime.integrations.transformers.call import Method, TrainerCall
 from disttrain_runtime.integrations.transformers.data import Batching, EpochPosition
 from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, StepPart
 from disttrain_runtime.rank.checks import Check, Deviation
-from disttrain_runtime.recovery.client import get_saved_world_size
+from disttrain_runtime.recovery.client import WeightReview, get_saved_world_size
 from disttrain_runtime.recovery.data.passes import is_stream
 from disttrain_runtime.recovery.global_batch import UNKNOWN_BATCH
+from disttrain_runtime.recovery.resize_proof import ResizeProof
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.system.patching import Feature, Patch, Scope, override_value
 from disttrain_runtime.torch_compat.ddp import find_ddp, impose_bucket_layout
@@ -38,6 +39,8 @@ _METHODS = Patch(
 _RESUMED_LOADER = Patch(
     "transformers:Trainer.get_resumed_dataloader", feature=Feature.TRAINER, scope=Scope.BLOCK, is_optional=True
 )
+_DERIVED_SETTINGS = ("max_steps", "warmup_steps", "eval_steps", "save_steps", "logging_steps")
+"""The numbers of updates that a script may compute from a global batch that it expects to change with the ranks."""
 
 
 class _Batches:
@@ -57,6 +60,11 @@ class EpochTrainerCall(TrainerCall):
         super().__init__(trainer, session, train, arguments)
         self._is_repeating = False
         self._has_new_batching = False
+        proof = self._proof = ResizeProof(session.group, session.sizes)
+        self._changes.callback(proof.close)
+        self._loop.describe_updates = lambda: proof.save([trainer.lr_scheduler])
+        self._scheduled_rate: Any = None
+        self._rate: Any = None
 
     @override
     def _list_patches(self) -> list[AbstractContextManager[None]]:
@@ -66,7 +74,7 @@ class EpochTrainerCall(TrainerCall):
             "_prepare_for_training": self._wrap_model,
             "_evaluate": self._evaluate,
             "_run_epoch": self._run_epoch,
-            "_get_grad_norm": self._record_grad_norm,
+            "_get_grad_norm": self._prepare_update,
             "_finalize_training": self._finish_before,
         }
         return [*super()._list_patches(), _METHODS.apply_each(hooks, owner=self._trainer)]
@@ -114,21 +122,52 @@ class EpochTrainerCall(TrainerCall):
         if self._is_restored_result:
             return
         batch = self._saved.global_batch if self._saved is not None else None
+        scaled = None
         obstacle = resize.find_obstacle(trainer, loader)
         if batch is not None and sizes.is_scaled(batch, get_saved_world_size(self._start)):
             if obstacle or resize.count_epoch_batches(loader, batch) != batch.epoch_batches:
                 sizes.refuse(obstacle or "the length of the dataset has changed", batch.world_size)
             resize.scale_trainer(self._changes, trainer, loader, batch)
+            if loss_scale.has_unscaled_loss(trainer):
+                ratio = batch.world_size / trainer.args.world_size
+                self._changes.enter_context(loss_scale.keep_loss_scale(trainer, ratio))
+            scaled = batch
         else:
             # DeepSpeed's load fails with an error of its own.
             if self._saved is not None and batch is None and not trainer.is_deepspeed_enabled:
                 sizes.check_unscaled(get_saved_world_size(self._start), obstacle or UNKNOWN_BATCH)
             batch = None if obstacle else resize.describe_batch(trainer, loader)
         self._loop.global_batch = batch
+        if self._saved is not None:
+            self._proof.load(self._saved.common.get("updates", ""))
+        for name in _DERIVED_SETTINGS:
+            own = getattr(trainer.args, name, None)
+            if (kept := self._proof.keep_setting(name, own, scaled)) != own:
+                self._changes.enter_context(override_value(trainer.args, name, kept))
         if batch is None:
             sizes.report_obstacle(obstacle)
         else:
             sizes.report(batch)
+
+    @override
+    def check_weights(self, review: WeightReview) -> None:
+        self._proof.check_replicas(review, [self._trainer.optimizer])
+
+    def _prepare_update(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        self._scheduled_rate = getattr(self._trainer.lr_scheduler, "_last_lr", [None])[0]
+        self._rate = self._trainer.optimizer.param_groups[0]["lr"]
+        return self._record_grad_norm(original, *args, **kwargs)
+
+    @override
+    def _check_update(self, loss: Any) -> bool:
+        loop, control = self._loop, self._trainer.control
+        if loop.global_batch is None:
+            return True
+        is_epoch_over = loop.position.batches >= loop.batching.batches_per_epoch or control.should_epoch_stop
+        is_last = is_epoch_over or control.should_save or control.should_training_stop
+        may_save = self._proof.end_update(loss, loop.grad_norm, self._rate, self._scheduled_rate, is_last=is_last)
+        self._proof.probe_weights(loop.batching.batches_per_step, self.list_weights)
+        return may_save
 
     def _init_state(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         position = original(*args, **kwargs)
@@ -177,7 +216,13 @@ class EpochTrainerCall(TrainerCall):
         trainer = self._trainer
         step_part = self._restore(saved)
         if self._has_new_batching and (batch := self._loop.global_batch) and batch == saved.global_batch:
-            self._session.sizes.record_resize(batch, [trainer.lr_scheduler])
+            self._proof.begin_trial(
+                batch,
+                get_saved_world_size(self._start) or batch.world_size,
+                [trainer.lr_scheduler],
+                self.list_weights,
+                begins_epoch=self._loop.position.batches >= self._loop.batching.batches_per_epoch,
+            )
         batches = self._resume_data()
         self._complete_step(saved, partial(self._log_save_evaluate, loop["start_time"]))
         position = self._loop.position

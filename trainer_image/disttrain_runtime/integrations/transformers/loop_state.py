@@ -11,7 +11,7 @@ from __future__ import annotations
 import copy
 import json
 import struct
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any
@@ -147,6 +147,7 @@ class LoopState:
         loss: The sum of the losses since the last log, as a scalar tensor.
         global_batch: The division of the data that another number of ranks can keep, or None if none can.
         is_resized: Whether earlier steps had another number of samples.
+        describe_updates: Returns the result of `ResizeProof.save`.
         is_exhausted: Whether the current epoch has no more batches.
         is_epoch_ending: Whether `on_epoch_end` has been sent for the current epoch.
     """
@@ -161,6 +162,7 @@ class LoopState:
         self.grad_norm: Tensor | float | None = None
         self.learning_rate: float | None = None
         self.is_resized = False
+        self.describe_updates: Callable[[], str] = str
         self.is_exhausted = False
         self.is_epoch_ending = False
 
@@ -195,6 +197,7 @@ class LoopState:
             "batching": asdict(self.batching),
             "global_batch": self.global_batch and asdict(self.global_batch),
             "is_resized": self.is_resized,
+            "updates": self.describe_updates(),  # Checkpoints of 0.6 do not have it.
             "max_steps": trainer.state.max_steps,
             "control": control,
             "losses": _get_attributes(trainer, _LOSS_ATTRIBUTES),
