@@ -734,6 +734,8 @@ class Job:
     """The few labels that say how Kueue should queue the job."""
     queue_annotations: Mapping[str, str] = field(default_factory=dict)
     """The annotations of the job that name a queue. They have no effect there."""
+    main_metric: str = ""
+    """The metric that the ranks report even if there are too many, from the annotation `labels.MAIN_METRIC`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,7 +15,9 @@ from typing import Any
 
 from disttrain.api.spec import DistTrainJobSpec
 from disttrain_contract import labels
+from disttrain_contract.labels import MAIN_METRIC
 from disttrain_contract.launch_line import find_spec_problem
+from disttrain_contract.messages import MAX_METRIC_NAME
 from disttrain_operator.core.model import (
     Claim,
     Job,
@@ -104,6 +106,7 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
         spec=replace(_limit_sizes(observe_spec.convert_spec(model, spec, template, name), state), queue=queue),
         kueue_labels=kueue_labels,
         queue_annotations=queue_annotations,
+        main_metric=raw.strings(meta, "annotations").get(MAIN_METRIC, "")[:MAX_METRIC_NAME],
         status=state,
         has_unsupported_status=has_unsupported_status,
         deleting="deletionTimestamp" in meta,

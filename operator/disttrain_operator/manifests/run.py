@@ -12,6 +12,7 @@ from typing import Any
 from disttrain_contract import env, paths
 from disttrain_contract.env import WorkerEnv
 from disttrain_contract.features import DISABLE_VARIABLE, describe_mistake
+from disttrain_contract.history import MAIN_METRIC_VARIABLE
 from disttrain_operator.core.model import Job
 from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.errors import SpecError
@@ -63,6 +64,8 @@ def container_env(job: Job, pod_name: str, index: int, *, operator_url: str, ope
         fixed |= {name: _literal(name, value) for name, value in _build_record_env(job).items()}
     if job.template.spec.get("hostNetwork"):
         fixed[env.HOST_NETWORK] = _literal(env.HOST_NETWORK, "1")
+    if job.main_metric:
+        fixed[MAIN_METRIC_VARIABLE] = _literal(MAIN_METRIC_VARIABLE, job.main_metric)
     defaults = HOME_ENV | {"OMP_NUM_THREADS": str(_count_threads(job)), "PYTHONUNBUFFERED": "1"}
     overridden = {variable["name"] for variable in requested}
     if own_caches := sorted(overridden & paths.CACHE_DIRECTORIES.keys()):

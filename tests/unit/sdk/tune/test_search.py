@@ -11,9 +11,12 @@ import yaml
 
 pytest.importorskip("optuna")
 
+from disttrain.sdk.check import with_defaults
 from disttrain.sdk.errors import BadInput
 from disttrain.sdk.tune import Trials, read
 from disttrain.sdk.tune.search import Range
+from disttrain_operator.kube.observe import parse_job
+from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
 
 GOOD: dict[str, Any] = {
     "name": "digits", "metric": "accuracy", "mode": "max", "trials": 3,
@@ -101,3 +104,9 @@ def test_study_with_values_of_choices_continues(tmp_path: Path) -> None:
 def test_mistake_in_range_is_one_error(tmp_path: Path) -> None:
     with pytest.raises(BadInput, match=r"yaml: parameters\.lr\.logs: unknown field$"):
         read(write_search(tmp_path, parameters={"lr": {"low": 0.1, "high": 1, "logs": True}}))
+
+
+def test_ranks_learn_metric_of_search(tmp_path: Path) -> None:
+    job = parse_job(with_defaults(read(write_search(tmp_path)).manifest(0, {}, "")))
+    (container,) = build_pod(job, 0, 1, AgentEndpoint(url=""))["spec"]["containers"]
+    assert {"name": "DISTTRAIN_MAIN_METRIC", "value": "accuracy"} in container["env"]
