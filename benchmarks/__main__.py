@@ -47,6 +47,8 @@ BENCHMARKS = {
     "storm": Benchmark("recovery.storm", "Identical weights after random faults", nodes=3),
     "partition": Benchmark("recovery.partition", "Fencing of a partitioned node", nodes=2),
     "bucket-run-time": Benchmark("scripts.bucket_run_time", "A bucket against a volume", nodes=2),
+    "bucket-restore": Benchmark("services.restore_time", "A restore from a bucket, against one connection and rclone"),
+    "services": Benchmark("services.lost_jobs", "Jobs that passing errors of a bucket and its tokens cost"),
     "local-start": Benchmark("startup.local_start", "Time to the first step of a local run, against torchrun"),
     "save-share": Benchmark("checkpoint.save_share", "The share of a simulated day that default saves take"),
     "rounding": Benchmark("recovery.rounding", "By how much the losses of two correct runs differ"),

@@ -11,6 +11,7 @@ import re
 from pathlib import Path
 
 from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import LOST_OUTPUT_REASONS, RESULT_NOT_STORED
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from support.documentation import DOCS, ROOT
 
@@ -60,6 +61,7 @@ def find_names(path: Path) -> set[str]:
 
 def test_page_lists_exactly_the_reasons_in_the_source() -> None:
     reasons = (set().union(*map(find_names, SOURCES)) - NOT_REASONS) | set(FailureClass) | KUBELET_REASONS
+    reasons |= {*LOST_OUTPUT_REASONS, RESULT_NOT_STORED}
     first_cells = re.findall(r"^\| (`.*?) \|", (DOCS / "troubleshooting.md").read_text(), re.MULTILINE)
     documented = {name for cell in first_cells for name in re.findall(r"`(\w+)`", cell)}
     missing, obsolete = sorted(reasons - documented), sorted(documented - reasons)

@@ -80,6 +80,7 @@ from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, prese
 from disttrain_runtime.recovery.save import Draft
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.serialization.digests import summarize_names
+from disttrain_runtime.system.durable import copy_with_times
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, override_value
 from disttrain_runtime.torch_compat.ddp import BucketLayout, find_ddp, read_bucket_layout
 
@@ -870,5 +871,5 @@ def _break_hard_links(directory: Path) -> None:
         with suppress(OSError):  # The verified checkpoint that shares the file then fails its next verification.
             if path.is_file() and path.stat().st_nlink > 1:
                 copy = path.with_name(f".{path.name}.disttrain")
-                shutil.copy2(path, copy)
+                copy_with_times(path, copy, follow_symlinks=True)
                 copy.replace(path)
