@@ -24,7 +24,7 @@ _FRAMEWORK_SAVES = (
 )
 
 
-def set_aside_earlier_saves(job_dir: Path, job_uid: str, working_dir: Path = Path(), first_job_dir: str = "") -> None:
+def set_aside_earlier_saves(job_dir: Path, job_uid: str, working_dir: Path, first_job_dir: str = "") -> None:
     """Move the saves of earlier jobs below `previous`, once per job. The caller holds the lock. Raises OSError.
 
     Args:
@@ -41,7 +41,7 @@ def set_aside_earlier_saves(job_dir: Path, job_uid: str, working_dir: Path = Pat
     names = list_saved_paths(records) | {entry.path for entry in entries if entry.path and entry.action != "remove"}
 
     def locate(name: str) -> Path:
-        path = working_dir.absolute() / name
+        path = working_dir / name
         if first_job_dir and path.is_relative_to(first_job_dir):
             return root / path.relative_to(first_job_dir)
         return path

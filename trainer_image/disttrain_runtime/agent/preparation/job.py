@@ -134,8 +134,9 @@ def _prepare_directory(
         if run.source is not None:
             record = _prepare_source(worker, run.source, job_dir, environment, report)
             result |= {env.SOURCE_DIGEST: record.digest, env.SOURCE_COMMIT: record.commit}
-        elif run.checkpoint.resume == ResumePolicy.NEVER and not run.checkpoint.is_remote_only:
-            set_aside_earlier_saves(job_dir, worker.job_uid)
+        if run.checkpoint.resume == ResumePolicy.NEVER and not run.checkpoint.is_remote_only:
+            working_dir = find_working_directory(worker, environment) or Path.cwd()
+            set_aside_earlier_saves(job_dir, worker.job_uid, working_dir, environment.get(env.FIRST_JOB_DIR, ""))
         if run.pip is not None:
             from disttrain_runtime.agent.preparation import install  # Its imports would delay other jobs.
 
