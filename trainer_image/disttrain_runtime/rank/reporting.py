@@ -92,7 +92,7 @@ class Reporter:
         """Report the step and the source that this incarnation starts from."""
         self._send(RankEvent.RESTORE, restore)
         if restore.archive_path:
-            logger.info("starting from step 0 (resume: Never); the previous run was moved to %s", restore.archive_path)
+            logger.info("starting from step 0; the previous run was moved to %s", restore.archive_path)
         for reason in restore.skipped:
             logger.warning("checkpoint skipped: %s", reason)
         if restore.source == "memory":
