@@ -350,6 +350,8 @@ class RecoveryReport:
     """Describes the first repeated step that was only close, which may be rounding or lost state."""
     difference: str = ""
     """Describes the first repeated step that differed beyond the tolerance."""
+    is_noisy: bool = False
+    """Whether a second repetition has shown that this is noise."""
 
 
 RESIZED = "the steps after a resize"

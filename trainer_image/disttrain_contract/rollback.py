@@ -77,20 +77,26 @@ class Repetition:
     Attributes:
         call: See `IncompleteState`.
         attempt: Identifies the process group that has repeated the steps, in the ranks' histories of steps.
+        restored_step: The step from which they have started.
         step: The first step that has differed.
         last_step: The last step that was recorded for the next comparison.
         quantity: The kind of value that has differed first.
         size: Its relative difference.
         description: A clause with the step, the rank and the values.
+        is_retry: Whether these steps replace a repetition whose record the ranks could not read.
+        is_noise: Whether the second repetition has shown that the program is noisy.
     """
 
     call: str
     attempt: str
+    restored_step: int = 0
     step: int
     last_step: int
     quantity: Quantity = Quantity.LOSS
     size: float
     description: str
+    is_retry: bool = False
+    is_noise: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -406,11 +406,14 @@ class Repetition(ApiModel):
 
     call: Text = Field(description="The stage of the command, if any, and the number of the training call.")
     attempt: Text = Field(description="Identifies the processes of the first repetition.")
+    restored_step: int | None = Field(None, description="The step from which they have started.")
     step: int = Field(description="The first step that has differed.")
     last_step: int = Field(description="The last step that is compared.")
     quantity: Text | None = Field(None, description="What has differed: LearningRate, Update or, if absent, the loss.")
     size: float = Field(description="The relative difference.")
     description: Text = Field(description="The step, the rank and the values.")
+    retry: bool | None = Field(None, description="Whether the record of an earlier repetition could not be read.")
+    noise: bool | None = Field(None, description="Whether the program has proved noisy, and is not tested again.")
 
 
 class NodeFailure(ApiModel):
@@ -540,7 +543,7 @@ class RecoveryStatus(ApiModel):
     rollbacks: list[Rollback] | None = Field(
         None, max_length=32, description="The training calls that went back because their state was incomplete."
     )
-    repetition: Repetition | None = Field(None, description="Present while steps are repeated a second time.")
+    repetition: Repetition | None = Field(None, description="The latest test of steps that have differed.")
     tolerances: list[Tolerance] | None = Field(
         None, max_length=32, description="Findings on which the operator does not act again."
     )

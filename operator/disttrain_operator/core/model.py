@@ -648,7 +648,7 @@ class Status:
     rollbacks: tuple[Rollback, ...] = ()
     """The training calls whose incomplete states were given up, oldest first. See `rollback`."""
     repetition: Repetition | None = None
-    """The steps that the ranks repeat a second time. It has no meaning once `checks` has a difference."""
+    """The steps that the ranks repeat a second time, or that have shown the job to be noisy."""
     members: tuple[int, ...] = ()
     """The worker index for each group rank. It is empty until the job is admitted."""
     finished: tuple[int, ...] = ()

@@ -14,7 +14,7 @@ from types import MappingProxyType
 from typing import Any
 
 from disttrain_contract.messages import MAX_METRICS, Checkpoint, EarlyTermination, Instrumentation, Progress, Training
-from disttrain_contract.rollback import Rollback
+from disttrain_contract.rollback import Repetition, Rollback
 from disttrain_operator.core.conditions import Condition, Conditions, ConditionType, JobWarning
 from disttrain_operator.core.model import (
     GangStatus,
@@ -183,6 +183,7 @@ _LAYOUTS: Layouts = {
         ("not_recoverable", "is_incomplete", "is_unprotected", "restart_obstacle", "own_resume_step", "awaits_workers"),
         None,
     ),
+    Repetition: {"is_retry": Field("retry"), "is_noise": Field("noise")},
     Rollback: {"is_unnamed": Field("unnamed"), "cause": _MAY_BE_EMPTY},
     RestartSafety: {"is_safe": Field("safe", always=True)},
     Training: {"script": _MAY_BE_EMPTY, "key": _MAY_BE_EMPTY},

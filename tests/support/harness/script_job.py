@@ -252,7 +252,7 @@ class ScriptJob:
             os.kill(self._running[rank].process.pid, number)
 
     def _update_rules(self, message: object) -> None:
-        if isinstance(message, RecoveryReport) and message.difference:
+        if isinstance(message, RecoveryReport) and message.is_noisy:
             self.rules = replace(self.rules, repetition=None, tolerates_differences=True)
         if not isinstance(message, Failure):
             return

@@ -305,7 +305,7 @@ class CheckpointManager(ABC):
         if has_complete_state and start.step >= rollback.earliest_step:
             self._rollback_step = start.step
             return start, message
-        if own.step < rollback.earliest_step:
+        if own.step < rollback.earliest_step and self.is_enabled:  # Without storage, a stop would keep nothing.
             return StartingPoint(step=max(start.step, own.step), refused=rollback), message
         # The states of the runtime that precede the script's own save are complete, and may stay.
         self._rollback_step = min(own.step, rollback.first_step - 1)
@@ -344,12 +344,15 @@ class CheckpointManager(ABC):
         self._store.expected_bytes = size
 
     def confirm_start(self) -> None:
-        """Record that the restored state has led to a new step, and set aside the states that were skipped for it.
+        """Record that the restored state has led to a new step."""
+        self._store.confirm_snapshot()
+
+    def set_aside_skipped_steps(self) -> None:
+        """Move the states that a rollback has skipped out of the way, once the state that it took has passed its tests.
 
         Raises:
             StorageError: The volume or remote storage cannot be used.
         """
-        self._store.confirm_snapshot()
         step, self._rollback_step = self._rollback_step, None
         if step is not None and self.is_enabled:  # A later job knows nothing of the rollback.
             with convert_os_errors(self._store.volume):

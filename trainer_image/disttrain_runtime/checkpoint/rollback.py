@@ -20,6 +20,6 @@ def make_refusal(rollback: Rollback, step: int) -> InexactRecoveryError:
     )
     return InexactRecoveryError(
         f"the state of step {rollback.step} is incomplete, because it lacks {rollback.cause}. Going back to step "
-        f"{step} could repeat more than ten minutes and more than a tenth of the training, so the job has stopped, and "
-        f"all state is kept. To continue from that state anyway, {setting}"
+        f"{step} could repeat more than ten minutes and more than a tenth of the training, so the job has stopped and "
+        f"keeps all that it has stored. To continue from its newest stored state anyway, {setting}"
     )

@@ -59,6 +59,7 @@ class _RankOutcomes:
     not_restored: list[str]
     unchecked: list[str]
     is_comparing: bool
+    is_noisy: bool
     repeated_steps: int
     rounding: float
     difference: _DifferentStep | None
@@ -72,6 +73,7 @@ class RecoveryChecks:
         is_pending: Whether state was restored in the current process group, and `publish` has not been called since.
         is_comparing: Whether this rank repeats steps, and has no result for them yet.
         incomplete: The descriptions of the losses of the kind `INCOMPLETE`.
+        was_incomplete: Whether the ranks that saved the restored state knew that a recovery would lose some of it.
         explains_differences: Whether a change or a loss is known with which the repeated steps may differ.
         has_stream_without_state: Whether the data position could only be reached by reading a stream again.
     """
@@ -85,7 +87,7 @@ class RecoveryChecks:
         """Start the checks of a training call, before its state is restored."""
         self.is_pending = self.is_comparing = self.has_stream_without_state = False
         self.incomplete: list[str] = []
-        self.explains_differences = False
+        self.explains_differences = self.was_incomplete = False
         self._noise = ""
         self._checked: set[str] = set()
         self._not_restored: dict[str, Deviation] = {}
@@ -106,6 +108,11 @@ class RecoveryChecks:
     def has_restored(self) -> bool:
         """Whether training in the current process group continues from an earlier state."""
         return self._step > 0
+
+    @property
+    def may_have_lost_problems(self) -> bool:
+        """Whether a problem that is found now may have been part of the restored state, and has not begun since."""
+        return self.is_pending or (self.has_restored and self.was_incomplete)
 
     @property
     def has_news(self) -> bool:
@@ -183,6 +190,7 @@ class RecoveryChecks:
             not_restored=list(self._not_restored),
             unchecked=self._unchecked,
             is_comparing=self.is_comparing,
+            is_noisy=bool(self._noise),
             repeated_steps=self._num_equal,
             rounding=self._rounding,
             difference=_locate_difference(self._difference, group.rank),
@@ -202,6 +210,7 @@ class RecoveryChecks:
             rounding=max(rank.rounding for rank in ranks),
             doubt="" if difference else _describe_first(rank.doubt for rank in ranks),
             difference=difference,
+            is_noisy=any(rank.is_noisy for rank in ranks),
         )
         self.is_pending = False
         self._published = self._summarize()

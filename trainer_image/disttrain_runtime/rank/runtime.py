@@ -134,12 +134,12 @@ class RankRuntime:
         flush_writers()
         os._exit(self.report_failure(error, step))
 
-    def exit_after(self, seconds: float, message: str) -> threading.Timer:
+    def exit_after(self, seconds: float) -> threading.Timer:
         """End a stopping process after some time, even inside a write, unless the returned timer is cancelled."""
 
         def leave() -> None:
             if self.stop_requested:
-                os.write(2, f"{message}\n".encode())
+                os.write(2, b"the grace period has ended, so training continues from the last complete snapshot\n")
                 os._exit(ExitCode.STOPPED)
 
         timer = threading.Timer(seconds, leave)

@@ -229,7 +229,8 @@ class Reviewer:
     @property
     def has_news(self) -> bool:
         """Whether this rank has found something that the status does not say yet."""
-        return len(self._status.problems) > self._num_reported or self._runtime.checks.has_news
+        has_new_problem = len(self._status.problems) > self._num_reported
+        return has_new_problem or self._runtime.checks.has_news or self._guard.has_news
 
     @property
     def has_suspect_loss(self) -> bool:
@@ -549,7 +550,7 @@ class Reviewer:
         problems = tuple(json.loads(merged))
         # An empty list says that all state is recoverable, which is not known of a state that cannot be tested.
         is_conclusive = bool(problems) or self._state.is_testable
-        is_incomplete = bool(problems) and self._guard.agree_on_incomplete_step(self._group)
+        is_incomplete = self._guard.agree_on_incomplete_step(self._group)
         if is_conclusive:
             self._status.set_not_recoverable(problems, is_incomplete=is_incomplete)
         if problems and self._runtime.config.run.require_exact:

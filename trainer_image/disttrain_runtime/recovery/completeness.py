@@ -45,7 +45,7 @@ class CompletenessGuard:
         self._restored = Lineage()
         self._restored_step = self._step = 0
         self._step_ended_at: float | None = None
-        self._timed_steps = 0
+        self._timed_steps = self._agreed_step = 0
         self._timed_seconds = 0.0
         self._total_steps: int | None = None
         self._read_restored: Callable[[], str] | None = None
@@ -78,6 +78,7 @@ class CompletenessGuard:
             incomplete_step=restored.incomplete_step,
             unnamed_loss=restored.unnamed_loss or self.lineage.unnamed_loss,
         )
+        self._runtime.checks.was_incomplete = bool(restored.incomplete_step)
         if restored.unnamed_loss:
             self._runtime.checks.add_not_restored(restored.unnamed_loss)
         if not restored.has_other_program(self.lineage):
@@ -100,8 +101,14 @@ class CompletenessGuard:
         if since != self.lineage.incomplete_step:
             self.lineage = replace(self.lineage, incomplete_step=since)
 
+    @property
+    def has_news(self) -> bool:
+        """Whether the state has become incomplete or complete since `agree_on_incomplete_step`."""
+        return self.lineage.incomplete_step != self._agreed_step
+
     def agree_on_incomplete_step(self, group: Group) -> bool:
         """Return whether any rank's state is incomplete, and keep the last checkpoint before that. Collective."""
+        self._agreed_step = self.lineage.incomplete_step
         since = min(filter(None, group.all_gather_int(self.lineage.incomplete_step)), default=0)
         if since and group.is_rank_zero:
             self._checkpoints.record_incomplete_step(since)

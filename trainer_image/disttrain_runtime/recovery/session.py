@@ -648,6 +648,7 @@ class TrainingSession:
             raise TrainingStopped
 
     def _go_on_alone(self, *, is_final: bool = False) -> None:
+        self._test.decide_alone(self.step)
         if is_final or self._connection.has_separated:  # A faster rank may only have been first to end the last step.
             self.status.add_note(
                 f"{self._lockstep.describe()}, so the rest of this training gets no snapshots and no checkpoints. "

@@ -12,8 +12,6 @@ _SAVE_MARGIN = 1.25
 """How many times longer than the last checkpoint the next one may take."""
 SYNC_POINTS_AFTER_STOP = MIN_EQUAL_STEPS
 _MAX_SECONDS_AFTER_STOP = 60.0
-_SLACK_FACTOR, _SLACK_SECONDS = 3, 5.0
-"""The steps after a stop may be this much slower than expected. An evaluation among them is not waited for."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,8 +37,8 @@ class StopPlan:
     takes_snapshot: bool
 
 
-def measure_time_for_steps(seconds_left: float, save_seconds: float, step_seconds: float) -> float:
-    """Return for how long the ranks may go on after they have saved for a stop, or 0 if they must end at once.
+def has_time_for_steps(seconds_left: float, save_seconds: float, step_seconds: float) -> bool:
+    """Return whether the ranks may make a few more steps after they have saved for a stop.
 
     The next processes repeat these steps, which shows whether the saved state was complete.
 
@@ -52,9 +50,7 @@ def measure_time_for_steps(seconds_left: float, save_seconds: float, step_second
     """
     expected = SYNC_POINTS_AFTER_STOP * step_seconds
     available = seconds_left / 2 - _SAVE_MARGIN * save_seconds
-    if math.isinf(seconds_left) or expected > min(available, _MAX_SECONDS_AFTER_STOP):
-        return 0.0
-    return min(available, _SLACK_FACTOR * expected + _SLACK_SECONDS)
+    return math.isfinite(seconds_left) and expected <= min(available, _MAX_SECONDS_AFTER_STOP)
 
 
 def plan_stop(

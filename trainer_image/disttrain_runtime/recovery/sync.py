@@ -26,7 +26,6 @@ from __future__ import annotations
 
 import logging
 import math
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -50,7 +49,7 @@ from disttrain_runtime.recovery.repeats.difference import DifferenceTest
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft, TakenSnapshot
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.status import CallStatus
-from disttrain_runtime.recovery.stop import SYNC_POINTS_AFTER_STOP, StopPlan, measure_time_for_steps, plan_stop
+from disttrain_runtime.recovery.stop import SYNC_POINTS_AFTER_STOP, StopPlan, has_time_for_steps, plan_stop
 from disttrain_runtime.serialization.digests import Hashes, reuse_hashes
 from disttrain_runtime.system.lookups import Lookups, reuse_lookups
 from disttrain_runtime.system.volume_state import is_volume_hanging
@@ -106,13 +105,11 @@ class _SavedStop:
         step: The step that was saved.
         last_count: The number of the sync point at which the ranks end.
         signaled_rank: A rank that has received SIGTERM.
-        timer: Ends that rank if the steps take too long.
     """
 
     step: int
     last_count: int
     signaled_rank: int
-    timer: threading.Timer
 
 
 class Request(IntFlag):
@@ -284,7 +281,9 @@ class SyncPoints:
         self.count += 1
         step_seconds = self._step_seconds = self._measure_step()
         if self._saved_stop is not None and not is_last:
-            self._continue_stop(self._saved_stop, script_saves=script_saves, needs_snapshot=needs_snapshot)
+            self._continue_stop(
+                self._saved_stop, script_saves=script_saves, needs_snapshot=needs_snapshot, postpones=postpones
+            )
             return
         self.cancel_stop()
         if runtime.stop_requested:
@@ -458,7 +457,7 @@ class SyncPoints:
         if Request.UPLOADING not in agreed:
             self._saver.commit_shards()
 
-        self._test.advance(self.step, must_decide=is_last or script_saves or needs_snapshot, must_stop=must_stop)
+        self._advance_test(must_decide=is_last or script_saves or needs_snapshot, must_stop=must_stop)
         reviewed = self._update_status(agreed)
         if self._test.forbids_saves:
             self._requests |= agreed & (Request.SNAPSHOT | Request.SAVE)
@@ -490,6 +489,14 @@ class SyncPoints:
         # Snapshots have been turned off, so a checkpoint replaces the last one, whose memory can then be freed.
         if self._has_outdated_snapshot and not is_last:
             self.save(SaveReason.PERIODIC)
+
+    def _advance_test(self, *, must_decide: bool, must_stop: bool = False) -> None:
+        """Compare the repeated steps. Once the restored state has passed, no newer one that was skipped is needed."""
+        test = self._test
+        test.advance(self.step, must_decide=must_decide, must_stop=must_stop)
+        may_save = must_decide or must_stop or not test.postpones_snapshot(self.count)
+        if may_save and not test.forbids_saves:
+            self._checkpoints.set_aside_skipped_steps()
 
     def _update_status(self, agreed: Request) -> _Review | None:
         """Publish the checks of the first step and return its review, or publish the news of a later step."""
@@ -667,7 +674,7 @@ class SyncPoints:
     def _prepare_save(self) -> None:
         """Make sure that the live state may be saved, or else end the process."""
         self.cancel_stop()  # The next sync point stops again.
-        self._test.advance(self.step, must_decide=True)
+        self._advance_test(must_decide=True)
 
     def _write_checkpoint(self, reason: SaveReason, taken: TakenSnapshot | None) -> None:
         """Have the client write a finite state, from the snapshot of this step if one was taken."""
@@ -736,7 +743,7 @@ class SyncPoints:
         """
         if (saved := self._saved_stop) is not None:
             self._end_stop(saved.step, saved.signaled_rank)
-        self._test.advance(self.step, must_stop=True)
+        self._advance_test(must_decide=True, must_stop=True)
         self._begin_stop(may_go_on=False)
         raise AssertionError("the ranks have gone on")
 
@@ -750,55 +757,49 @@ class SyncPoints:
         own = [self._group.rank if runtime.stop_requested else 0, not may_go_on]
         signaled_rank, must_end = self._group.all_reduce_max(own)
         self._status.report(self.step, is_final=True)
-        seconds = 0.0
+        goes_on = False
         try:
             began = runtime.clock()
             plan, is_late = self._save_for_stop()
             if not (must_end or is_late or plan.is_too_slow):
-                seconds = self._agree_on_time_for_steps(plan, runtime.clock() - began)
+                goes_on = self._has_time_for_steps(plan, runtime.clock() - began)
         finally:
             self._snapshots.abort_transfers()  # Their threads must not be inside torch when the interpreter exits.
-        if not seconds:
+        if not goes_on:
             self._end_stop(self.step, signaled_rank)
         self._reviewer.repeats.note_checkpoint(self.step)
         self._requests = _NOTHING
         runtime.heartbeat.is_step_held = True  # These steps are a test, and no progress that the stop loses.
-        self._saved_stop = _SavedStop(
-            step=self.step,
-            last_count=self.count + SYNC_POINTS_AFTER_STOP,
-            signaled_rank=signaled_rank,
-            timer=runtime.exit_after(seconds, f"stopped at step {self.step} after SIGTERM"),
-        )
+        last_count = self.count + SYNC_POINTS_AFTER_STOP
+        self._saved_stop = _SavedStop(step=self.step, last_count=last_count, signaled_rank=signaled_rank)
 
-    def _agree_on_time_for_steps(self, plan: StopPlan, save_seconds: float) -> float:
-        seconds = measure_time_for_steps(plan.seconds - save_seconds, save_seconds, self._step_seconds)
+    def _has_time_for_steps(self, plan: StopPlan, save_seconds: float) -> bool:
+        has_time = has_time_for_steps(plan.seconds - save_seconds, save_seconds, self._step_seconds)
         with suppress(RuntimeError, WorkerError):  # A rank whose transfer was late has ended.
-            return -self._group.all_reduce_max([-math.floor(seconds * 1000)])[0] / 1000
-        return 0.0
+            return not self._is_true_on_any_rank(not has_time)
+        return False
 
-    def _continue_stop(self, saved: _SavedStop, *, script_saves: bool, needs_snapshot: bool) -> None:
+    def _continue_stop(self, saved: _SavedStop, *, script_saves: bool, needs_snapshot: bool, postpones: bool) -> None:
         """Pass a sync point after the state of a stop has been saved."""
         self._reviewer.repeats.read_outcomes(waits=True)
         self.before_barrier()
         # A repetition of this step would find the files that it has written.
         has_written = script_files.current.has_new_saves or bool(self._requests & (Request.SNAPSHOT | Request.SAVE))
-        if self._is_true_on_any_rank(has_written or needs_snapshot):
+        must_save, must_wait = self._group.all_reduce_max([has_written or needs_snapshot, postpones])
+        if must_save and not (must_wait and self.count <= saved.last_count):
             self._begin_stop(may_go_on=False)
-        if script_saves or self.count >= saved.last_count:
+        if not must_save and (script_saves or self.count >= saved.last_count):
             self._end_stop(saved.step, saved.signaled_rank)
         self._runtime.heartbeat.enter(Phase.BETWEEN_STEPS)
 
     def cancel_stop(self) -> None:
         """End the steps that follow a stop, because a newer state is saved next. This does not communicate."""
-        saved, self._saved_stop = self._saved_stop, None
-        if saved is not None:
-            saved.timer.cancel()
+        if self._saved_stop is not None:
+            self._saved_stop = None
             self._runtime.heartbeat.is_step_held = False
 
     def _end_stop(self, step: int, signaled_rank: int) -> NoReturn:
-        if self._saved_stop is not None:  # The script's own handler runs next, and the heartbeat keeps the saved step.
-            self._saved_stop.timer.cancel()
-            self._saved_stop = None
+        self._saved_stop = None  # The heartbeat keeps the saved step.
         self.step = step
         if self._group.is_rank_zero:
             logger.info("stopped at step %d after SIGTERM", step)
@@ -854,8 +855,7 @@ class SyncPoints:
         resumes_from_memory = plan.is_drain and snapshots.is_enabled and snapshots.latest is not None
         if resumes_from_memory:
             snapshots.wait(transfer_deadline - runtime.clock())
-            message = "the grace period has ended, so training continues from the last complete snapshot"
-            timer = runtime.exit_after(deadline - runtime.clock(), message)
+            timer = runtime.exit_after(deadline - runtime.clock())
         self._write_stop_checkpoint(plan, taken)
 
         is_late = False  # A rank whose wait fails has missed a collective, and must not join another one.

@@ -2979,7 +2979,7 @@ spec:
                           type: integer
                           description: The job's count of recoveries at the time.
                   repetition:
-                    description: Present while steps are repeated a second time.
+                    description: The latest test of steps that have differed.
                     required:
                     - call
                     - attempt
@@ -2997,6 +2997,9 @@ spec:
                         description: Identifies the processes of the first repetition.
                         maxLength: 32768
                         type: string
+                      restoredStep:
+                        type: integer
+                        description: The step from which they have started.
                       step:
                         description: The first step that has differed.
                         type: integer
@@ -3014,6 +3017,12 @@ spec:
                         description: The step, the rank and the values.
                         maxLength: 32768
                         type: string
+                      retry:
+                        type: boolean
+                        description: Whether the record of an earlier repetition could not be read.
+                      noise:
+                        type: boolean
+                        description: Whether the program has proved noisy, and is not tested again.
                   tolerances:
                     maxItems: 32
                     type: array

@@ -197,8 +197,9 @@ def describe_stop(observed: ObservedJob) -> str:
     if observed.job.run.require_exact:
         return "The job fails because spec.recovery.requireExact is set"
     return (
-        "Going back has not led to a complete state, so the job has stopped, and all state is kept. To continue from "
-        "the newest state anyway, create the job again with spec.recovery.allowIncomplete: true (--allow-incomplete)"
+        "Going back has not led to a complete state, so the job has stopped and keeps all that it has stored. To "
+        "continue from its newest stored state anyway, create the job again with spec.recovery.allowIncomplete: true "
+        "(--allow-incomplete)"
     )
 
 

@@ -47,8 +47,9 @@ def update_exactness(observed: ObservedJob, status: Status, now: datetime) -> St
     kind = ConditionType.RECOVERY_EXACT
     had_difference = bool(status.checks.difference)
     status = replace(status, checks=_merge_reports(observed, status))
-    if status.checks.difference:  # The second repetition has found noise.
-        status = replace(status, repetition=None)
+    report = progress.find_recovery_report(observed)
+    if status.repetition is not None and report is not None and report.is_noisy:
+        status = replace(status, repetition=replace(status.repetition, is_noise=True))
     has_gone_back = any(each.incarnation >= status.checks.incarnation for each in status.rollbacks)
     if status.torchrun_fallback is not None or has_gone_back:  # The state that has passed these checks is not in use.
         status = replace(status, checks=replace(status.checks, checked=(), repeated_steps=None, pending_step=None))
@@ -56,7 +57,6 @@ def update_exactness(observed: ObservedJob, status: Status, now: datetime) -> St
         status = replace(status, checks=_add_unchecked(status.checks, UNKNOWN_START))
     if status.checks.difference and not (had_difference or status.checks.not_restored):
         status = _suspect_left_node(observed, status, now)
-    report = progress.find_recovery_report(observed)
     is_comparing = report is not None and report.is_comparing and not finish.is_finished(status)
     if (outcome := _describe_checks(status, is_comparing=is_comparing)) is None:
         return replace(status, conditions=remove_condition(status.conditions, kind))

@@ -7,7 +7,7 @@ import pytest
 from disttrain_contract.losses import EMPTY_SAMPLE, Quantity, StepOutcome
 from disttrain_contract.rollback import Repetition
 from disttrain_runtime.recovery.repeats import noise
-from disttrain_runtime.recovery.stop import measure_time_for_steps
+from disttrain_runtime.recovery.stop import has_time_for_steps
 
 pytestmark = pytest.mark.torch
 
@@ -38,6 +38,10 @@ def test_lost_state_shows_through_noise(scale):
     assert is_lost(1.0, first, second)
 
 
+def test_sparse_losses_are_noise():
+    assert not is_lost(1e-6, [0.3, 0.0, 0.8, 0.1], [0.5, 0.2, 0.0, 0.4])
+
+
 def test_one_close_step_is_not_enough():
     assert not is_lost(1.0, [2.0], [2.02])
     assert is_lost(1.0, [2.0], [2.0])
@@ -53,5 +57,4 @@ def test_rate_that_follows_noisy_losses_is_noise():
     [(30, 1, 1, True), (30, 1, 10, False), (30, 12, 1, False), (600, 1, 60, False), (float("inf"), 1, 1, False)],
 )
 def test_stop_leaves_steps_only_with_time(seconds_left, save_seconds, step_seconds, has_time):
-    seconds = measure_time_for_steps(seconds_left, save_seconds, step_seconds)
-    assert bool(seconds) == has_time and seconds <= seconds_left / 2
+    assert has_time_for_steps(seconds_left, save_seconds, step_seconds) == has_time

@@ -183,6 +183,7 @@ def _keep_findings(earlier: RecoveryReport | None, report: RecoveryReport) -> Re
         rounding=max(earlier.rounding, report.rounding),
         doubt=earlier.doubt or report.doubt,
         difference=earlier.difference or report.difference,
+        is_noisy=earlier.is_noisy or report.is_noisy,
     )
 
 

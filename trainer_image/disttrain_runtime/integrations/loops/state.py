@@ -111,9 +111,9 @@ class LoopState:
         self.sources.clear()
 
     def report_loss(self, lost: str, fix: str, *parts: Check) -> None:
-        """Report state that a recovery would lose, and that an earlier recovery therefore has lost."""
+        """Report state that a recovery would lose, and that the last recovery has lost if it existed then."""
         self._session.status.add_problem(lost, fix)
-        if self._session.checks.has_restored:
+        if self._session.checks.may_have_lost_problems:
             self._session.checks.add_not_restored(lost, *parts)
 
     def read_layouts(self) -> None:

@@ -260,7 +260,7 @@ class ProtectCall(LoopClient):
 
     def _report(self, lost: str, fix: str, *parts: Check) -> None:
         self._session.status.add_problem(lost, fix)
-        if self._session.checks.has_restored:
+        if self._session.checks.may_have_lost_problems:
             self._session.checks.add_not_restored(lost, *parts)
 
     @override

@@ -8,6 +8,7 @@ difference until the verdict, nothing is saved, so the restored state remains th
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import NoReturn
@@ -71,16 +72,22 @@ class DifferenceTest:
         self._stage = _Stage.CLOSED
         self._repetition: Repetition | None = None
         self._has_own_resume = False
+        self._restored_step = 0
 
     def begin(self, step: int, *, has_own_resume: bool) -> None:
-        """Start after the guard has begun at the restored step. This does not communicate."""
+        """Start after the guard has begun at the restored step. Collective."""
         rules = self._runtime.config.identity.rules
         self._has_own_resume = has_own_resume
-        if not (self._guard.is_active and self._repeats.is_enabled) or rules.tolerates_differences:
+        self._restored_step = step
+        if not (step and self._repeats.is_enabled) or rules.tolerates_differences:
+            return
+        # Pods that were created at different times may differ in `requireExact`.
+        if self._group.all_reduce_max([not self._guard.is_active])[0]:
             return
         self._stage = _Stage.COMPARING
         self._repeats.withholds_difference = True
-        if (asked := rules.repetition) is not None and asked.call == self._guard.call and step < asked.step:
+        asked = rules.repetition
+        if asked is not None and asked.call == self._guard.call and asked.restored_step <= step < asked.step:
             self._stage, self._repetition = _Stage.REPEATING, asked
             self._repeats.is_second_repetition = True
 
@@ -123,7 +130,7 @@ class DifferenceTest:
         self._repeats.read_outcomes(waits=True)
         self._guard.check()
         if self._stage is _Stage.COMPARING:
-            self._compare(step)
+            self._compare(self._group.all_gather(self._describe_rank()), step)
         if (repetition := self._repetition) is None:
             return
         if must_stop:
@@ -132,10 +139,31 @@ class DifferenceTest:
             return
         if self._stage is _Stage.RECORDING:
             self._ask_for_repetition(repetition, step)
-        self._judge(repetition)
+        gaps = [rank.values for rank in self._group.all_gather(_RankGaps(self._list_gaps(repetition)))]
+        if not any(gaps) and not repetition.is_retry:  # The record is lost, or belongs to a group of another size.
+            self._ask_for_repetition(replace(repetition, is_retry=True), step)
+        self._judge(repetition, gaps)
 
-    def _compare(self, step: int) -> None:
-        ranks = self._group.all_gather(self._describe_rank())
+    def decide_alone(self, step: int) -> None:
+        """End the test with what this rank knows, because the ranks no longer communicate. This may end the process."""
+        if self._stage is _Stage.CLOSED:
+            return
+        self._repeats.read_outcomes(waits=True)
+        if self._stage is _Stage.COMPARING:
+            self._compare([self._describe_rank()], step)
+        if (repetition := self._repetition) is None:
+            return
+        if self._stage is _Stage.RECORDING:
+            self._repeats.write_repetition(repetition.attempt, repetition.step)
+            self._end_for_repetition(repetition, step)
+        if gaps := self._list_gaps(repetition):
+            self._judge(repetition, [gaps])
+        self._close()
+
+    def _list_gaps(self, repetition: Repetition) -> list[float]:
+        return [min(gap, _MAX_SIZE) for gap in self._repeats.list_gaps(repetition)]
+
+    def _compare(self, ranks: Sequence[_RankState], step: int) -> None:
         differing = [rank for rank in ranks if rank.step]
         first = min(differing, key=lambda rank: rank.step, default=None)
         if first is None:
@@ -182,14 +210,17 @@ class DifferenceTest:
 
     def _ask_for_repetition(self, repetition: Repetition, step: int) -> NoReturn:
         # Each process has its own attempt, and the next ones learn only one of them.
-        attempt = self._group.broadcast_bytes(repetition.attempt.encode()).decode()
+        attempt = self._group.broadcast_bytes(self._repeats.attempt.encode()).decode()
         self._repeats.write_repetition(attempt, repetition.step)
         self._group.barrier()  # The first rank that fails ends the others.
-        self._runtime.exit_with_failure(StepsDifferError(replace(repetition, attempt=attempt, last_step=step)), step)
+        self._end_for_repetition(replace(repetition, attempt=attempt), step)
 
-    def _judge(self, repetition: Repetition) -> None:
-        ranks = self._group.all_gather(_RankGaps([min(gap, _MAX_SIZE) for gap in self._repeats.list_gaps(repetition)]))
-        if noise.is_reproduced(repetition, [rank.values for rank in ranks]):
+    def _end_for_repetition(self, repetition: Repetition, step: int) -> NoReturn:
+        repetition = replace(repetition, restored_step=self._restored_step, last_step=step)
+        self._runtime.exit_with_failure(StepsDifferError(repetition), step)
+
+    def _judge(self, repetition: Repetition, gaps_by_rank: Sequence[Sequence[float]]) -> None:
+        if noise.is_reproduced(repetition, gaps_by_rank):
             self._guard.give_up(f"an unknown value ({repetition.description}, in two repetitions)", is_unnamed=True)
         self._runtime.checks.set_noise(
             f"{repetition.description}. A second repetition gave yet other values, so the program is not deterministic"

@@ -45,9 +45,11 @@ def list_gaps(
 def is_reproduced(repetition: Repetition, gaps_by_rank: Sequence[Sequence[float]]) -> bool:
     """Return whether the second repetition has given the values of the first, given `list_gaps` of all ranks.
 
-    Without any gap, as after the loss of all pods, nothing has cleared the state, so the answer is yes.
+    Without any gap, nothing has cleared the state, so the answer is yes.
     """
     ratio = _RATIO
     if max(map(len, gaps_by_rank)) < _ENOUGH_STEPS:
         ratio = _RATIO_OF_FEW_STEPS
-    return all(gap * ratio <= repetition.size for gaps in gaps_by_rank for gap in gaps)
+    # A gap is relative to the larger value, but the first difference is relative to an original that may be tiny.
+    size = min(repetition.size, 1.0)
+    return all(gap * ratio <= size for gaps in gaps_by_rank for gap in gaps)

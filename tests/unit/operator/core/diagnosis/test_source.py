@@ -73,6 +73,22 @@ def test_calls_of_one_recovery_share_the_limit():
     assert (first.incarnation, later.earliest_step) == (2, 0)
 
 
+@pytest.mark.parametrize(("step", "first_step", "earliest"), [(90_000, 89_990, 81_000), (40, 21, 0)])
+def test_state_that_training_has_made_since_gets_its_own_rollback(step, first_step, earliest):
+    resumed = replace(rollback.record_rollback(Status(incarnation=2), HOOK, Source.EARLIER), incarnation=4)
+    state = replace(HOOK, step=step, first_step=first_step)
+    assert rollback.find_earlier_source(resumed, state) is None
+    (recorded,) = rollback.record_rollback(resumed, state, Source.EARLIER).rollbacks
+    assert (recorded.first_step, recorded.earliest_step) == (first_step, earliest)
+
+
+def test_explained_difference_does_not_end_the_tests():
+    job = kill_once()
+    report = RecoveryReport(step=45, difference="after an edit")
+    job.plan(100, train(2, restore=Restore(step=45, source="memory"), step=54, recovery=report), train(2))
+    assert job.status.checks.difference and not _build_restore_rules(job.job).tolerates_differences
+
+
 def train(incarnation, **fields):
     return make_pod(0, make_report(incarnation, instrumentation=LOOP, has_snapshot=True, **fields))
 
@@ -130,9 +146,9 @@ def test_noisy_job_repeats_its_steps_once():
     rules = read_rules(job)
     assert (rules.repetition, rules.tolerates_differences) == (REPETITION, False)
 
-    report = RecoveryReport(step=45, difference="noise")
+    report = RecoveryReport(step=45, difference="noise", is_noisy=True)
     job.plan(400, train(3, restore=Restore(step=45, source="memory"), step=54, recovery=report), train(3))
-    assert job.status.repetition is None
+    assert job.status.repetition.is_noise
     job.plan(410, train(3, step=60), crashed(1, 3, failed("killed", FailureClass.SIGNAL, 137)))
     assert job.status.incarnation == 4 and _build_restore_rules(job.job).tolerates_differences
 
