@@ -53,7 +53,7 @@ def test_succeeded_job_shows_result(losses: tuple[str, ...] | None, is_recoverab
     assert job.succeeded and job.is_recoverable is is_recoverable
     text = render_summaries(job)
     assert ("recoverable" in text) == (losses is not None)
-    assert text.count(LOSS) == text.count("--require-exact") == (2 if losses else 0)
+    assert text.count(LOSS) == text.count("may send the job back") == (2 if losses else 0)
     notices = describe_job(JobEntry(id="", job=job, location=""), [], NOW)["notices"]
     assert [(n["level"], n["reason"]) for n in notices] == ([("warning", "StateNotCarried")] if losses else [])
 
