@@ -19,7 +19,7 @@ OTHER_NAMES = {
     "Lightning": "_AcceleratorConnector _Connector _atomic_save _average_model _data_source "
     "_defer_save_until_validation _early_exit _forward_cache _get_next_version _get_rank _hparams _iterator "
     "_last_checkpoint_saved _last_global_step_saved _latest_update_epoch _latest_update_step _run "
-    "_broadcast_sigterm_tensor",
+    "_broadcast_sigterm_tensor _accelerator_connector _max_batches",
     "multiprocessing": "_multiprocessing _pid _posixshmem _rebuild _resource_tracker _stop",
     "transformers": "_auto_class _checkpoint_conversion_mapping _commit_hash _eval_dataloaders _from_model_config "
     "_hf_peft_config_loaded _init_weights _initial_global_step _inner_training_loop _is_hf_initialized "

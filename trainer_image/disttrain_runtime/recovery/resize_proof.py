@@ -37,6 +37,7 @@ from disttrain_runtime.recovery.resize_evidence import (
     judge_updates,
 )
 from disttrain_runtime.torch_compat.autograd import add_backward_listener, is_backward_running
+from disttrain_runtime.torch_compat.optimizers import list_inner_schedulers
 
 Scalar = Tensor | float | None
 _MOVING_WEIGHTS = "the script changes weights in each batch, as a moving average does, and not once in each update"
@@ -257,7 +258,7 @@ def _list_functions(schedulers: Iterable[Any]) -> list[Any]:
     functions: list[Any] = []
     for scheduler in schedulers:
         functions += getattr(scheduler, "lr_lambdas", [])[:1]
-        functions += _list_functions(getattr(scheduler, "_schedulers", ()))
+        functions += _list_functions(list_inner_schedulers(scheduler))
     return functions
 
 

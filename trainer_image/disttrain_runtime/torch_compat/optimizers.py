@@ -100,3 +100,13 @@ def is_bookkeeping(name: object) -> bool:
     """Return whether an optimizer has an attribute or a default only for the present process or step."""
     is_hook_table = isinstance(name, str) and name.startswith("_optimizer_") and name.endswith("_hooks")
     return is_hook_table or name in _BOOKKEEPING
+
+
+def get_scheduled_rate(scheduler: Any) -> Any:
+    """Return the rate that a scheduler has last set for the first group, or None. `get_last_lr` may raise an error."""
+    return getattr(scheduler, "_last_lr", [None])[0]
+
+
+def list_inner_schedulers(scheduler: Any) -> list[Any]:
+    """Return the parts of a `SequentialLR` or a `ChainedScheduler`."""
+    return list(getattr(scheduler, "_schedulers", ()))

@@ -28,6 +28,7 @@ from disttrain_runtime.recovery.resize_proof import ResizeProof
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.system.patching import Feature, Patch, Scope, override_value
 from disttrain_runtime.torch_compat.ddp import find_ddp, impose_bucket_layout
+from disttrain_runtime.torch_compat.optimizers import get_scheduled_rate
 
 _METHODS = Patch(
     "transformers:Trainer.{set_initial_training_values, _init_training_state, _prepare_for_training, _evaluate, "
@@ -154,7 +155,7 @@ class EpochTrainerCall(TrainerCall):
         self._proof.check_replicas(review, [self._trainer.optimizer])
 
     def _prepare_update(self, original: Method, *args: Any, **kwargs: Any) -> Any:
-        self._scheduled_rate = getattr(self._trainer.lr_scheduler, "_last_lr", [None])[0]
+        self._scheduled_rate = get_scheduled_rate(self._trainer.lr_scheduler)
         self._rate = self._trainer.optimizer.param_groups[0]["lr"]
         return self._record_grad_norm(original, *args, **kwargs)
 
