@@ -23,12 +23,14 @@ CASES = [
     (replace(PIPELINE, layers=("looped",) * 3, schedule="zeroBubble"), MATCHED, ""),
     (replace(BOTH, layers=("pair", "trained activation"), plan_source="model"), MATCHED, ""),
     (replace(PLAIN, plans=("full",), form="reused norm"), MATCHED, ""),
+    (replace(PLAIN, plans=("pipeline", "full"), layers=("experts",) * 2), MATCHED, ""),
     (replace(PLAIN, plans=("server",), layers=("experts",)), MATCHED, ""),
     (replace(PLAIN, plans=("server",), optimizer="global norm"), MATCHED, ""),
     (replace(PIPELINE, optimizer="global norm"), REFUSED, "couples the model's parameters"),
     (replace(PLAIN, plans=("sequence",), layers=("sum over positions",), plan_source="task"), REFUSED, "positions"),
 ]
 MORE_CASES = [
+    (replace(PLAIN, plans=("pipeline", "hybrid"), layers=("experts",) * 3, schedule="zeroBubble"), MATCHED, ""),
     (replace(PIPELINE, loss="contrastive", microbatches=8), REFUSED, "nothing would be learned"),
     (replace(PIPELINE, loss="balancing", microbatches=2), MATCHED, "2 data-parallel ranks and 2 microbatches"),
     (replace(PIPELINE, optimizer="clipping hook"), REFUSED, "maxGradNorm"),

@@ -64,7 +64,9 @@ class PassMonitor:
             if gathered is not shard and gathered.requires_grad:
                 position = self._positions[id(shard)]
                 self._observed[position] = self._is_unused[position] = True
-                gathered.register_post_accumulate_grad_hook(partial(self._mark_used, position))  # type: ignore[no-untyped-call]
+                # A split backward pass of a pipeline accumulates by itself, so no hook would run after that.
+                gathered.register_hook(partial(self._mark_used, position))  # type: ignore[no-untyped-call]
 
-    def _mark_used(self, position: int, _: object) -> None:
-        self._is_unused[position] = False
+    def _mark_used(self, position: int, gradient: object) -> None:
+        if gradient is not None:
+            self._is_unused[position] = False

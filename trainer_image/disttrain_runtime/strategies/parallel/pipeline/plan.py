@@ -20,6 +20,7 @@ from itertools import pairwise
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from typing_extensions import override
@@ -39,6 +40,7 @@ from disttrain_runtime.strategies.parallel.fsdp import (
     get_hybrid_shard_size,
     make_precision_policy,
 )
+from disttrain_runtime.strategies.parallel.pass_monitor import PassMonitor
 from disttrain_runtime.strategies.parallel.pipeline.evaluation import PipelineEvaluator
 from disttrain_runtime.strategies.parallel.pipeline.layers import find_layers
 from disttrain_runtime.strategies.parallel.pipeline.partition import (
@@ -266,6 +268,7 @@ class Pipeline(ShardedPlan):
         self._build_chunks(model, local)
         modules = [self._root.get_submodule(name) for index in local for name in placement.modules[index]]
         self.materialize([*modules, *self.chunks.values()])
+        self._monitor = PassMonitor(nn.ModuleList(self.chunks.values())) if self._fsdp_axes else None
         stages = {
             self._root.get_parameter(name): sorted(set(map(self._get_stage, chunks)))
             for name, chunks in placement.holders.items()
@@ -368,9 +371,21 @@ class Pipeline(ShardedPlan):
         total /= self.num_averaged_ranks
         microbatches = self.split_batch(batch)
         weights = [m.loss_fraction * batch.loss_weight / total if total else 0.0 for m in microbatches]
+        if self._monitor is not None:
+            self._monitor.begin_step()
         self._run_schedule(microbatches, weights)
+        if self._monitor is not None:
+            self._monitor.finish_step(self._reduce_max_in_stage)
         loss = _sum_weighted(self._losses) if self._losses else torch.zeros((), device=self.device)
         return loss * (total / batch.loss_weight) if batch.loss_weight else loss
+
+    def _reduce_max_in_stage(self, values: Sequence[int]) -> list[int]:
+        """Return the element-wise maximum over the ranks whose gradients FSDP averages. Collective among them."""
+        message = torch.tensor(values, dtype=torch.int64, device=self.device)
+        for axis in self._fsdp_axes:
+            dist.all_reduce(message, op=dist.ReduceOp.MAX, group=self._mesh.get_group(axis))
+        maxima: list[int] = message.tolist()
+        return maxima
 
     @override
     def finish_reduction(self) -> None:
