@@ -11,7 +11,7 @@ import shutil
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from pathlib import Path
 
 from benchmarks.no_harm.generated import compatibility
@@ -43,6 +43,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("generated scripts and recipes")
     group.add_argument("--first-seed", type=int, default=FIRST_RECORDED_SEED, help="seeds from 10000 on are recorded")
     group.add_argument("--count", type=int, help="the number of seeds; by default 150, or 30 healthy ones")
+    group.add_argument("--seeds", nargs="+", type=int, help="run these seeds instead of a range, and record nothing")
     group.add_argument("--recipes", nargs="+", metavar="NAME", help="run only these compatibility recipes")
     group.add_argument("--jobs", type=int, default=3, help="the number of scripts that run at once")
     group.add_argument("--commit", help="run the disttrain of this commit instead of the working tree's")
@@ -52,7 +53,8 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 def measure(options: argparse.Namespace, parts: Collection[str]) -> int:
     """Run the scripts that have no verdict for this version yet, and return how many of all have a bad one."""
-    store = VerdictStore(name_version(options.commit), is_recorded=options.first_seed >= FIRST_RECORDED_SEED)
+    is_recorded = options.first_seed >= FIRST_RECORDED_SEED and not options.seeds
+    store = VerdictStore(name_version(options.commit), is_recorded)
     deadline = time.monotonic() + 60 * options.minutes
     bad = 0
     for part in parts:
@@ -62,7 +64,8 @@ def measure(options: argparse.Namespace, parts: Collection[str]) -> int:
             for key, stop in compatibility.kill_recipes(missing, options.commit, deadline):
                 store.write(part, key, {"labels": [NEEDLESS_STOP] * bool(stop.detail), "restarts": [stop.restart]})
         else:
-            recipes = _draw_recipes(part, options.first_seed, options.count or FULL_COUNTS[part])
+            seeds = options.seeds or _list_seeds(options.first_seed, options.count or FULL_COUNTS[part])
+            recipes = _draw_recipes(part, seeds)
             keys = list(recipes)
             missing = [key for key in keys if options.again or key not in store.read(part)]
             _run_scripts([recipes[key] for key in missing], part, store, options, deadline)
@@ -78,8 +81,12 @@ def measure(options: argparse.Namespace, parts: Collection[str]) -> int:
     return bad
 
 
-def _draw_recipes(part: str, first_seed: int, count: int) -> dict[str, Recipe]:
-    return {name_script(recipe): recipe for recipe in map(_DRAW[part], range(first_seed, first_seed + count))}
+def _list_seeds(first_seed: int, count: int) -> range:
+    return range(first_seed, first_seed + count)
+
+
+def _draw_recipes(part: str, seeds: Iterable[int]) -> dict[str, Recipe]:
+    return {name_script(recipe): recipe for recipe in map(_DRAW[part], seeds)}
 
 
 def _run_scripts(
@@ -104,7 +111,7 @@ def _run_scripts(
 
 def _record_harms(store: VerdictStore, first_seed: int) -> None:
     count = FULL_COUNTS["generated"]
-    verdicts = _select(store.read("generated"), _draw_recipes("generated", first_seed, count))
+    verdicts = _select(store.read("generated"), _draw_recipes("generated", _list_seeds(first_seed, count)))
     if len(verdicts) < count:
         print(f"wrong_successes and worse_than_torchrun are recorded once {count} scripts have a verdict.")
         return
@@ -125,7 +132,7 @@ def _record_harms(store: VerdictStore, first_seed: int) -> None:
 
 def _record_needless_stops(store: VerdictStore, first_seed: int, names: Collection[str]) -> None:
     count = FULL_COUNTS["healthy"]
-    scripts = _select(store.read("healthy"), _draw_recipes("healthy", first_seed, count))
+    scripts = _select(store.read("healthy"), _draw_recipes("healthy", _list_seeds(first_seed, count)))
     recipes = _select(store.read("recipes"), names)
     if len(scripts) < count or len(recipes) < len(names):
         print(f"needless_stops is recorded once {count} healthy scripts and all {len(names)} recipes have a verdict.")
@@ -146,7 +153,7 @@ def _record_needless_stops(store: VerdictStore, first_seed: int, names: Collecti
 
 def _read_baseline(part: str) -> list[Verdict]:
     stored = VerdictStore(BASELINE, is_recorded=True).read(part)
-    return _select(stored, [name_script(_DRAW[part](seed)) for seed in {int(key.split("-")[0]) for key in stored}])
+    return _select(stored, _draw_recipes(part, {int(key.split("-")[0]) for key in stored}))
 
 
 def _select(stored: Mapping[str, Verdict], keys: Collection[str]) -> list[Verdict]:
