@@ -211,6 +211,7 @@ def _draw_noisy(rng: random.Random, seed: int) -> Recipe:
     states = _draw_states(rng, recipe, rng.sample(ORDINARY, rng.randint(0, 2)))
     # The guides promise to find what the model refers to, and the variables of a script's own loop.
     place = rng.choice(("local", "model")) if client == "loop" else "model"
+    states = tuple(state for state in states if _is_possible(state.kind, recipe))
     states = tuple(replace(state, place=place, size=KINDS[state.kind].sizes[0]) for state in states)
     return replace(recipe, states=states, has_loader=recipe.has_loader or randomness == "shuffle")
 
