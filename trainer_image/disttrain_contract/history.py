@@ -28,6 +28,8 @@ SENT_BYTES_METRIC = "sentBytesPerStep"
 
 Point = tuple[int, float]
 """A step and a value."""
+AnyPoint = tuple[int, float | str]
+"""A step and a value, which is text if it is not finite."""
 
 
 class RecordKind(StrEnum):
@@ -58,11 +60,14 @@ class HistoryRecord:
     call: int = 0
     """The number of the script's `train()` or `fit()` call, or 0 if the previous record has the same call."""
     values: Mapping[str, float] = field(default_factory=dict)
+    non_finite: Mapping[str, str] = field(default_factory=dict)
+    """The values that JSON cannot hold, as "NaN", "inf" or "-inf"."""
 
 
 def encode_record(record: HistoryRecord) -> bytes:
     """Encode a record as one line, without the fields that have their default."""
-    fields = {name: value for name, value in asdict(record).items() if value or name not in ("call", "values")}
+    optional = ("call", "values", "non_finite")
+    fields = {name: value for name, value in asdict(record).items() if value or name not in optional}
     return json.dumps(fields, separators=(",", ":")).encode() + b"\n"
 
 
@@ -86,7 +91,8 @@ def downsample_history(data: bytes, limit: int) -> bytes:
     for position, record in enumerate(decode_records(data)):
         call = record.call or call
         record = replace(record, call=call)  # The record that has started the call may be dropped.
-        groups[record.kind, frozenset(record.values)].append(_Line(position, record, encode_record(record)))
+        names = frozenset(record.values), frozenset(record.non_finite)
+        groups[record.kind, names].append(_Line(position, record, encode_record(record)))
     kept: list[_Line] = []
     for done, group in enumerate(sorted(groups.values(), key=_count_bytes)):
         lines = _downsample_group(group, limit // (len(groups) - done))
@@ -125,11 +131,14 @@ class Curves:
     call: int
     reported: dict[str, list[Point]] = field(default_factory=dict)
     logged: dict[str, list[Point]] = field(default_factory=dict)
+    non_finite: dict[str, list[tuple[int, str]]] = field(default_factory=dict)
     checkpoints: list[HistoryRecord] = field(default_factory=list)
+    undone: dict[str, list[AnyPoint]] = field(default_factory=dict)
+    """The points that restores have dropped. For each step, they are those of the latest start that has reached it."""
 
     @property
     def series(self) -> dict[str, list[Point]]:
-        """The points of each metric, ordered by step.
+        """The finite points of each metric, ordered by step.
 
         Logged values take precedence, because a report repeats a value until the next one is logged. The loss is new in
         each report, so its curve is the one with more points.
@@ -139,10 +148,31 @@ class Curves:
             series[LOSS] = max(series[LOSS], self.reported.get(LOSS, []), key=len)
         return series
 
+    @property
+    def series_with_non_finite(self) -> dict[str, list[AnyPoint]]:
+        """All points of each metric, ordered by step."""
+        series: dict[str, dict[int, float | str]] = defaultdict(dict)
+        for part in (self.series, self.non_finite):
+            for name, points in part.items():
+                series[name].update(points)
+        return {name: sorted(points.items()) for name, points in series.items() if points}
+
+    @property
+    def undone_series(self) -> dict[str, list[AnyPoint]]:
+        """The dropped points that lie beyond the end of their metric's curve."""
+        ends = {name: points[-1][0] for name, points in self.series_with_non_finite.items()}
+        series = {name: [p for p in points if p[0] > ends.get(name, -1)] for name, points in self.undone.items()}
+        return {name: points for name, points in series.items() if points}
+
     def rewind(self, step: int) -> None:
-        """Drop everything after `step`."""
+        """Move everything after `step` out of the curves."""
+        for name, known in self.series_with_non_finite.items():
+            if dropped := [point for point in known if point[0] > step]:
+                self.undone[name] = dropped + [p for p in self.undone.get(name, ()) if p[0] > dropped[-1][0]]
         for points in (*self.reported.values(), *self.logged.values()):
             _drop_after(points, step)
+        for texts in self.non_finite.values():
+            _drop_after(texts, step)
         self.checkpoints = [record for record in self.checkpoints if record.step <= step]
 
     def add(self, record: HistoryRecord) -> None:
@@ -159,9 +189,13 @@ class Curves:
                 points = series.setdefault(name, [])
                 _drop_after(points, record.step - 1)
                 points.append((record.step, value))
+            for name, text in record.non_finite.items():
+                texts = self.non_finite.setdefault(name, [])
+                _drop_after(texts, record.step - 1)
+                texts.append((record.step, text))
 
 
-def _drop_after(points: list[Point], step: int) -> None:
+def _drop_after(points: list[Point] | list[tuple[int, str]], step: int) -> None:
     while points and points[-1][0] > step:
         points.pop()
 

@@ -17,7 +17,9 @@ from threading import Event, Lock, Thread
 from typing import TYPE_CHECKING, TypeVar
 
 from disttrain.dashboard import views
-from disttrain.dashboard.files import HistoryReader, read_log_file
+from disttrain.dashboard.files import HistoryReader
+from disttrain.dashboard.logs import PODS, LogQuery, describe_log, read_stored_log
+from disttrain.dashboard.text import clean_line
 from disttrain.dashboard.views import JobEntry, Json
 from disttrain.sdk import errors
 from disttrain.sdk.job import Job, Worker
@@ -60,7 +62,7 @@ class VolumeReader:
 
     def list_sizes(self, directory: PurePosixPath) -> Mapping[str, int]:
         found = self._use(lambda files: files.list(f"/{directory}")) or ()
-        return {PurePosixPath(file.path).name: file.size for file in found if file.size is not None}
+        return {PurePosixPath(file.path).name: file.size or 0 for file in found}
 
     def release_if_idle(self) -> None:
         """Delete the pod if no request has used it for `IDLE_SECONDS`. The next request starts another."""
@@ -142,19 +144,21 @@ class ClusterSource:
         )
         return self._histories[job.uid].read(self._get_volume(job), job.uid, version)
 
-    def read_log(self, job_id: str, incarnation: int | None, name: str) -> Json:
+    def read_log(self, job_id: str, query: LogQuery) -> Json:
         entry, workers = self.get_job(job_id)
-        if incarnation is not None and _has_files(entry.job):
-            return read_log_file(self._get_volume(entry.job), incarnation, name)
-        started = {worker.name: worker for worker in workers if worker.started and incarnation is None}
+        if query.source != PODS and _has_files(entry.job):
+            return read_stored_log(self._get_volume(entry.job), query, entry.job.created)
+        started = {worker.name: worker for worker in workers if worker.started and query.source == PODS}
         if not started:
-            return {"names": [], "name": None, "text": ""}
-        name = name if name in started else next(iter(started))
-        lines = self._client.read_pod_log(entry.job, started[name], tail=views.MAX_LOG_LINES)
-        text = "\n".join(
-            ("" if line.rank is None else f"[rank {line.rank}] ") + views.clean_log(line.text) for line in lines
-        )
-        return {"names": list(started), "name": name, "text": text}
+            return describe_log([], None, (), query)
+        name = query.name if query.name in started else next(iter(started))
+        # One more line shows whether there are earlier ones.
+        tail = None if query.lines is None or query.search else query.lines + 1
+        lines = [
+            ("" if line.rank is None else f"[rank {line.rank}] ") + clean_line(line.text)
+            for line in self._client.read_pod_log(entry.job, started[name], tail=tail)
+        ]
+        return describe_log(list(started), name, reversed(lines), query)
 
     def close(self) -> None:
         """Delete the pods that read volumes."""

@@ -1,8 +1,7 @@
-"""Reads the history and the logs in a job's directory, whether that is on this machine or on a volume."""
+"""Reads the history in a job's directory, whether that is on this machine or on a volume."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from pathlib import PurePosixPath
 from threading import Lock
@@ -13,10 +12,7 @@ from disttrain.dashboard.views import Json
 from disttrain_contract import paths
 from disttrain_contract.history import MAX_HISTORY_BYTES, CurveBuilder, decode_records
 
-LOG_TAIL_BYTES = 256 * 1024
 _ROOT = PurePosixPath()
-_TIMESTAMP = re.compile(r"^\d{4}-\d\d-\d\dT[\d:.]+Z ", re.MULTILINE)
-_LOG_NAME = re.compile(r"(rank|stacks|agent)-(\d+)\.(?:log|txt)")
 
 
 class FileReader(Protocol):
@@ -26,7 +22,7 @@ class FileReader(Protocol):
         """Return at most `limit` bytes of a file, and none if it does not exist."""
 
     def list_sizes(self, directory: PurePosixPath) -> Mapping[str, int]:
-        """Return the size of each file in a directory by name, and nothing if it does not exist."""
+        """Return the size of each entry of a directory by name, and nothing if it does not exist."""
 
 
 class HistoryReader:
@@ -69,21 +65,3 @@ class HistoryReader:
             self._builder.add(decode_records(new))
             self._offset += len(new)
             self._last_line = new[new.rfind(b"\n", 0, -1) + 1 :]
-
-
-def read_log_file(files: FileReader, incarnation: int, name: str) -> Json:
-    """Return the names of an incarnation's logs, and the end of the named one or else of the first.
-
-    Incarnation 0 stands for the logs of the agents, which span all incarnations.
-    """
-    directory = (paths.log_file(_ROOT, incarnation, 0) if incarnation else paths.agent_log_file(_ROOT, 0)).parent
-    sizes = files.list_sizes(directory)
-    matches = sorted(filter(None, map(_LOG_NAME.fullmatch, sizes)), key=lambda match: (match[1], int(match[2])))
-    names = [match[0] for match in matches]
-    if not names:
-        return {"names": [], "name": None, "text": ""}
-    name = name if name in names else names[0]
-    offset = max(0, sizes[name] - LOG_TAIL_BYTES)
-    text = files.read(directory / name, offset, LOG_TAIL_BYTES).decode(errors="replace")
-    whole_lines = text.partition("\n")[2] if offset else text
-    return {"names": names, "name": name, "text": views.clean_log(_TIMESTAMP.sub("", whole_lines or text))}

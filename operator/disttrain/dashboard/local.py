@@ -11,7 +11,8 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path, PurePosixPath
 
-from disttrain.dashboard.files import HistoryReader, read_log_file
+from disttrain.dashboard.files import HistoryReader
+from disttrain.dashboard.logs import LogQuery, read_stored_log
 from disttrain.dashboard.views import JobEntry, Json
 from disttrain.local import directory
 from disttrain.local.kubelet import get_pod_pid
@@ -71,15 +72,16 @@ class LocalSource:
         return _read_entry(job_id, path), sorted(map(Worker, directory.read_pods(path)), key=lambda pod: pod.index)
 
     def measure_usage(self, entry: JobEntry, workers: Sequence[Worker]) -> Mapping[str, WorkerUsage]:
-        return collect_usage(workers if entry.abandoned_at is None else (), _measure_processes)
+        return collect_usage(() if entry.is_abandoned else workers, _measure_processes)
 
     def read_history(self, job_id: str) -> Json:
         path = self._get_directory(job_id)
         return self._histories[job_id].read(DirectoryReader(path), _read_entry(job_id, path).job.uid)
 
-    def read_log(self, job_id: str, incarnation: int | None, name: str) -> Json:
+    def read_log(self, job_id: str, query: LogQuery) -> Json:
         """Return a stored log. A local pod has no log of its own."""
-        return read_log_file(DirectoryReader(self._get_directory(job_id)), incarnation or 0, name)
+        path = self._get_directory(job_id)
+        return read_stored_log(DirectoryReader(path), query, _read_entry(job_id, path).job.created)
 
     def _find_directories(self) -> dict[str, Path]:
         candidates = (path for root in self._roots for path in (root, *root.glob("*")))
@@ -108,5 +110,10 @@ def _read_entry(job_id: str, path: Path) -> JobEntry:
         raise NotFound(f"cannot read the run in {path}: {error}", status=404) from error
     location = path.relative_to(Path.cwd()) if path.parent.is_relative_to(Path.cwd()) else path
     return JobEntry(
-        id=job_id, job=job, location=str(location), abandoned_at=None if is_in_use or has_stopped else written
+        id=job_id,
+        job=job,
+        location=str(location),
+        is_local=True,
+        is_abandoned=not (is_in_use or has_stopped),
+        exited_at=None if is_in_use else written,
     )

@@ -33,6 +33,7 @@ from urllib.parse import parse_qsl
 from typing_extensions import override
 
 from disttrain.dashboard import views
+from disttrain.dashboard.logs import LogQuery, parse_log_query
 from disttrain.dashboard.views import JobEntry, Json
 from disttrain.sdk import errors
 from disttrain.sdk.job import Worker
@@ -81,8 +82,8 @@ class Source(Protocol):
     def read_history(self, job_id: str) -> Json:
         """Return a job's curves, as `views.describe_history` does."""
 
-    def read_log(self, job_id: str, incarnation: int | None, name: str) -> Json:
-        """Return the `names` of the logs of an incarnation or else of the pods, and the `name` and `text` of one."""
+    def read_log(self, job_id: str, query: LogQuery) -> Json:
+        """Return the end of a log, as `logs.describe_log` does."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +107,7 @@ def find_refusal(path: str, headers: Mapping[str, str], token: str) -> tuple[HTT
     if is_api and not secrets.compare_digest(headers.get("authorization", "").encode(), f"Bearer {token}".encode()):
         return (
             HTTPStatus.UNAUTHORIZED,
-            "the token is missing or wrong; open the link that `disttrain dashboard` printed",
+            "the token is missing or wrong; open the link that `disttrain dashboard` printed at its latest start",
         )
     return None
 
@@ -159,8 +160,7 @@ class Dashboard:
             return {worker.name: describe_usage(worker, usage.get(worker.name)) for worker in workers}
         if view == "history":
             return source.read_history(job_id)
-        incarnation = query.get("incarnation", "")
-        return source.read_log(job_id, int(incarnation) if incarnation.isdecimal() else None, query.get("name", ""))
+        return source.read_log(job_id, parse_log_query(query))
 
 
 def _load_static_files(directory: Traversable, prefix: str = "") -> Iterator[tuple[str, Response]]:

@@ -6,15 +6,16 @@ because its environment may contain credentials.
 
 from __future__ import annotations
 
-import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
 from disttrain.api.status import Condition, format_result_problems
+from disttrain.dashboard.text import clean_json
 from disttrain.sdk.job import Job, Worker, parse_time
+from disttrain_contract import names
 from disttrain_contract.history import CurveBuilder
 from disttrain_operator.core.conditions import is_problem
 from disttrain_operator.core.reporting.goodput import switch_bucket
@@ -22,9 +23,6 @@ from disttrain_operator.manifests import status as status_manifest
 from disttrain_operator.manifests.template import fill_short_fields
 
 Json = dict[str, Any]
-
-MAX_LOG_LINES = 1000
-_ESCAPE_SEQUENCE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)?)|[\x00-\x08\x0b-\x1f\x7f]")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,19 +32,22 @@ class JobEntry:
     Attributes:
         id: Identifies the job within its source.
         location: The namespace, or the output directory of a local run.
-        abandoned_at: For a local run whose processes are gone although it has not ended, the time of its last status.
+        is_abandoned: Whether the processes of a local run are gone although it has not ended.
+        exited_at: For a local run whose processes are gone, the time of its last status.
     """
 
     id: str
     job: Job
     location: str
-    abandoned_at: datetime | None = None
+    is_local: bool = False
+    is_abandoned: bool = False
+    exited_at: datetime | None = None
 
 
 def has_ended(entry: JobEntry, workers: Sequence[Worker]) -> bool:
     """Return whether the job has stopped and all of its pods have exited, so that its files are complete."""
     has_stopped = entry.job.finished or entry.job.suspended
-    return entry.abandoned_at is not None or (has_stopped and all(worker.ended for worker in workers))
+    return entry.is_abandoned or (has_stopped and all(worker.ended for worker in workers))
 
 
 def is_writing(entry: JobEntry, workers: Sequence[Worker]) -> bool:
@@ -59,20 +60,21 @@ def summarize_job(entry: JobEntry, now: datetime) -> Json:
     """Return a row of the job list."""
     job = entry.job
     status = entry.job.raw.get("status") or {}
-    ledger = switch_bucket(status_manifest.from_wire(status).goodput, None, entry.abandoned_at or now)
+    ledger = switch_bucket(status_manifest.from_wire(status).goodput, None, entry.exited_at or now)
     return {
         "id": entry.id,
         "uid": job.uid,
         "name": job.name,
         "location": entry.location,
-        "state": "Interrupted" if entry.abandoned_at is not None else job.state,
+        "state": "Interrupted" if entry.is_abandoned else job.state,
         "problems": format_result_problems(job.status.problems),
         "created": _to_seconds(job.created),
         "now": now.timestamp(),
-        "progress": status.get("progress"),
+        "progress": clean_json(status.get("progress")),
         "workers": job.workers,
         "recoveries": (status.get("recovery") or {}).get("count", 0),
-        "goodput": ledger.ratio,
+        # Until its first step, the ledger takes a program for one that trains without reporting steps.
+        "goodput": ledger.ratio if (status.get("progress") or {}).get("step") else None,
         "seconds": {str(bucket): seconds for bucket, seconds in ledger.seconds.items() if seconds > 0},
     }
 
@@ -94,14 +96,14 @@ def describe_job(entry: JobEntry, workers: Sequence[Worker], now: datetime) -> J
         "hasVolume": bool(job.spec.get("checkpoint")),
         "hasEnded": has_ended(entry, workers),
         "isWriting": is_writing(entry, workers),
-        "notices": _list_notices(entry),
+        "notices": clean_json(_list_notices(entry)),
         "checkpoint": (status.get("checkpoint") or {}).get("lastCommitted"),
-        "timeline": _build_timeline(status, entry.abandoned_at or now),
-        "failures": failures,
-        "tolerances": (status.get("recovery") or {}).get("tolerances") or [],
+        "timeline": _build_timeline(status, entry.exited_at or now),
+        "failures": clean_json(failures),
+        "tolerances": clean_json((status.get("recovery") or {}).get("tolerances") or []),
         "recoveryExact": exact.status if (exact := job.condition("RecoveryExact")) else None,
         "omittedFailures": max(0, summary["recoveries"] - recovered),
-        "pods": [_describe_worker(entry, worker) for worker in workers],
+        "pods": _describe_workers(entry, workers),
     }
 
 
@@ -124,10 +126,14 @@ def _build_timeline(status: Json, now: datetime) -> list[Json]:
 def _list_notices(entry: JobEntry) -> list[Json]:
     """Return the warnings, the conditions that say why the job is not training, and the recovery checks."""
     job = entry.job
-    if entry.abandoned_at is not None:
-        message = "The run's processes are gone, but it did not finish. To resume, repeat it with --output-dir."
+    advice = f"To resume it, repeat its command with --output-dir {shlex.quote(entry.location)}."
+    if entry.is_abandoned:
+        message = f"The run's processes are gone, but it did not finish. {advice}"
         return [{"level": "warning", "reason": "Interrupted", "message": message}]
     found = [(_get_level(c), c.reason, c.message) for c in job.status.conditions or () if _is_notable(job, c)]
+    if entry.is_local and job.suspended:  # The condition tells how to resume a job on a cluster.
+        found = [notice for notice in found if notice[1] != "Suspended"]
+        found.append(("info", "Suspended", f"The run was stopped. {advice}"))
     shown = {reason for _, reason, _ in found}
     for warning in job.status.warnings or ():
         if warning.reason not in shown:
@@ -157,22 +163,39 @@ def _get_level(condition: Condition) -> str:
     return "error" if is_final and condition.reason not in ("Preempted", "Evicted") else "warning"
 
 
+def _describe_workers(entry: JobEntry, workers: Sequence[Worker]) -> list[Json]:
+    """Describe the pods, and the members of a finished job whose pods are gone although others are kept."""
+    rows = [(worker.index, _describe_worker(entry, worker)) for worker in workers]
+    existing = {worker.index for worker in workers}
+    if workers and entry.job.finished:
+        for rank, index in enumerate(entry.job.members):
+            if index not in existing:
+                name = names.pod_name(entry.job.name, index)
+                rows.append((index, {"name": name, "groupRank": rank, "status": "Deleted", "node": None}))
+    return [row for _, row in sorted(rows, key=lambda row: row[0])]
+
+
 def _describe_worker(entry: JobEntry, worker: Worker) -> Json:
     members = entry.job.members
     return {
         "name": worker.name,
         "groupRank": members.index(worker.index) if worker.index in members else None,
-        "status": "Gone" if entry.abandoned_at is not None and not worker.ended else worker.summary,
+        "status": "Gone" if entry.is_abandoned and not worker.ended else worker.summary,
         "node": worker.node or None,
     }
 
 
 def describe_history(builder: CurveBuilder, job_uid: str) -> Json:
-    """Return the curves and checkpoints of each call, and the incarnations that ended in it."""
+    """Return the curves and checkpoints of each call, and the incarnations that ended in it.
+
+    A curve is a list of steps and a list of values, in which "NaN", "inf" and "-inf" are strings. `undone` has the
+    points that restarts have dropped, as far as they lie beyond the end of their curve.
+    """
     calls = [
         {
             "call": curves.call,
-            "series": {name: list(zip(*points, strict=True)) for name, points in curves.series.items()},
+            "series": _describe_series(curves.series_with_non_finite),
+            "undone": _describe_series(curves.undone_series),
             "checkpoints": [
                 {**record.values, "step": record.step, "time": record.time} for record in curves.checkpoints
             ],
@@ -183,10 +206,8 @@ def describe_history(builder: CurveBuilder, job_uid: str) -> Json:
     return {"calls": calls}
 
 
-def clean_log(text: str) -> str:
-    """Return the last lines of a log as a terminal would leave them, without colors and overwritten progress bars."""
-    lines = text.removesuffix("\n").split("\n")[-MAX_LOG_LINES:]
-    return "\n".join(_ESCAPE_SEQUENCE.sub("", line.rstrip("\r").rpartition("\r")[2]) for line in lines)
+def _describe_series(series: Mapping[str, Sequence[tuple[int, float | str]]]) -> Json:
+    return {clean_json(name): list(zip(*points, strict=True)) for name, points in series.items()}
 
 
 def _to_seconds(moment: datetime | None) -> float | None:

@@ -22,6 +22,22 @@ def test_restore_drops_the_lost_steps() -> None:
     assert [record.step for record in curves.checkpoints] == [10, 20]
 
 
+def test_lost_steps_are_known_until_they_are_repeated() -> None:
+    data = b"".join(line("progress", step, loss=step) for step in (10, 20, 30))
+    data += line("restore", 10, 2) + line("progress", 20, 2, loss=2) + line("restore", 0, 3)
+    assert build_curves(data)[0].undone_series == {"loss": [(10, 10), (20, 2), (30, 30)]}
+    assert build_curves(data + line("progress", 25, 3, loss=1))[0].undone_series == {"loss": [(30, 30)]}
+
+
+def test_values_that_are_not_finite_stay_until_a_restore() -> None:
+    nan = HistoryRecord(kind=RecordKind.METRICS, job="a", incarnation=1, step=2, time=0.0, non_finite={"loss": "NaN"})
+    data = line("progress", 1, loss=1) + encode_record(nan) + line("progress", 3, loss=3)
+    (curves,) = build_curves(downsample_history(data, 10_000))
+    assert curves.series == {"loss": [(1, 1), (3, 3)]}
+    assert curves.series_with_non_finite == {"loss": [(1, 1), (2, "NaN"), (3, 3)]}
+    assert build_curves(data + line("restore", 1, 2))[0].series_with_non_finite == {"loss": [(1, 1)]}
+
+
 def test_records_of_a_replaced_pod_are_ignored() -> None:
     data = line("restore", 5, 2) + line("progress", 6, 2, loss=1) + line("progress", 4, 1, loss=9)
     assert build_curves(data)[0].series == {"loss": [(6, 1)]}

@@ -106,7 +106,7 @@ def test_requests_reach_no_other_files(server: DashboardServer, run: OutputDirec
         "/api/x/jobs",
     ):
         assert request(server, path)[0] == 404
-    assert get(server, "log", run, "&incarnation=1&name=../../.disttrain/job.json")["text"] == ""
+    assert get(server, "log", run, "&source=1&name=../../.disttrain/job.json")["text"] == ""
     assert "secret" not in json.dumps([get(server, "job", run), get(server, "jobs", run)])
     status, _, page = request(server, "/", Authorization="")
     assert status == 200
@@ -133,9 +133,10 @@ def test_log_is_the_cleaned_end_of_the_file(server: DashboardServer, run: Output
     logs.mkdir(parents=True)
     (logs / "rank-10.log").write_bytes(b"old\n" * 100_000 + b"2030-01-01T00:00:00.1Z 10%\r\x1b[32m100%\x1b[0m \xff\n")
     (logs / "rank-2.log").touch()
-    log = get(server, "log", run, "&incarnation=2&name=rank-10.log")
+    log = get(server, "log", run, "&source=2&name=rank-10.log")
     assert log["names"] == ["rank-2.log", "rank-10.log"]
     assert log["text"] == "old\n" * 999 + "100% �"
+    assert log["isCut"]
 
 
 def test_token_is_not_on_the_browser_command_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

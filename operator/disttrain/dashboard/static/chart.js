@@ -2,13 +2,25 @@
 
 import { el } from "./dom.js";
 import { createMarkers } from "./failures.js";
-import { formatBytes, formatInteger, formatNumber, formatTime } from "./format.js";
+import { formatBytes, formatCount, formatInteger, formatNumber, formatTime } from "./format.js";
 
 const MIN_MARKER_PIXELS = 10;
+const DIGIT_PIXELS = 7;
 const WHOLE_STEPS = Array.from({ length: 12 }, (_, power) => [1, 2, 5].map((digit) => digit * 10 ** power)).flat();
 
 function getColor(name) {
   return getComputedStyle(document.documentElement).getPropertyValue(`--${name}`).trim();
+}
+
+/** Return the first and the last step of each run of values that are NaN or infinite, and the text of its first. */
+function listNonFinite([steps, values]) {
+  const runs = [];
+  values.forEach((value, index) => {
+    if (typeof value !== "string") return;
+    if (typeof values[index - 1] === "string") runs.at(-1).last = steps[index];
+    else runs.push({ first: steps[index], last: steps[index], text: value });
+  });
+  return runs;
 }
 
 export class Chart {
@@ -16,6 +28,7 @@ export class Chart {
   #area = el("div.plot");
   #readout = el("span.readout");
   #markers = el("div.markers");
+  #note = el("p.muted.note");
   #data = [[], []];
   #context = { failures: [], checkpoints: [], range: [0, 1] };
   #isLogarithmic = false;
@@ -33,20 +46,25 @@ export class Chart {
     const legend = el(
       "ul.legend",
       el("li.for-failures", el("i.swatch.failure"), "Failure"),
+      el("li.for-non-finite", el("i.swatch.not-finite"), "Not finite"),
       el("li.for-lost-steps", el("i.swatch.lost"), "Lost steps"),
       el("li.for-checkpoints", el("i.swatch.checkpoint"), "Checkpoint"),
       el("li", el("label", toggle, "Log scale")),
     );
     const heading = el("div.title", el("h2", { title }, title), options.isMain && this.#readout);
     const header = el("header", heading, options.isMain ? legend : this.#readout);
-    this.element = el(options.isMain ? "section.card.chart.main" : "section.card.chart", header, this.#area);
+    this.element = el(options.isMain ? "section.card.chart.main" : "section.card.chart", header, this.#note, this.#area);
     this.#observer.observe(this.#area);
   }
 
   /** Show `[steps, values]` with the `failures` and `checkpoints` of `context`, over its `range` of steps. */
   update(data, context) {
     [this.#data, this.#context] = [data, context];
-    const values = this.#isLogarithmic ? data[1].map((value) => (value > 0 ? value : null)) : data[1];
+    let values = data[1].map((value) => (typeof value === "string" ? null : value));
+    const hidden = this.#isLogarithmic ? values.filter((value) => value !== null && value <= 0).length : 0;
+    this.#note.textContent = hidden ? `A log scale cannot show the ${formatCount(hidden, "point")} at or below zero.` : "";
+    // The exponents go on a linear scale, because uPlot's logarithmic one takes many seconds for very small values.
+    if (this.#isLogarithmic) values = values.map((value) => (value > 0 ? Math.log10(value) : null));
     this.#plot ??= new uPlot(this.#configure(), [data[0], values], this.#area);
     this.#plot.setData([data[0], values]);
     this.#area.ariaLabel = `${data[0].length} points from step ${data[0][0]} to step ${data[0].at(-1)}`;
@@ -96,7 +114,7 @@ export class Chart {
         drag: { x: true, setScale: false, dist: 4 },
         sync: { key: "steps", filters: { pub: (type) => type === "mousemove" || type === "mouseleave" } },
       },
-      scales: { x: { time: false, range: () => this.#context.range }, y: { distr: this.#isLogarithmic ? 3 : 1 } },
+      scales: { x: { time: false, range: () => this.#context.range } },
       axes: [
         {
           ...axis,
@@ -109,10 +127,10 @@ export class Chart {
         },
         {
           ...axis,
-          size: 54,
+          size: (_, labels) => Math.max(54, ...(labels ?? []).map((label) => 16 + DIGIT_PIXELS * label.length)),
           space: isMain ? 40 : 24,
           grid: { stroke: () => getColor("grid"), width: 1 },
-          values: formatTicks(formatNumber),
+          values: formatTicks((tick) => (this.#isLogarithmic ? formatNumber(10 ** tick, 3) : formatNumber(tick))),
         },
       ],
       series: [
@@ -152,6 +170,11 @@ export class Chart {
     for (const failure of failures.filter(({ lostSteps, step }) => lostSteps > 0 && step != null)) {
       const left = toPixel(failure.step - failure.lostSteps);
       markers.push(el("div.lost-steps", { style: { left: `${left}px`, width: `${toPixel(failure.step) - left}px` } }));
+    }
+    for (const { first, last, text } of listNonFinite(this.#data).filter((run) => run.last >= min && run.first <= max)) {
+      const title = `${text} from step ${formatInteger(first)} to step ${formatInteger(last)}`;
+      const style = { left: `${toPixel(first)}px`, width: `${toPixel(last) - toPixel(first)}px` };
+      markers.push(el("div.non-finite", { role: "img", ariaLabel: title, style }));
     }
     const getPosition = ({ step }) => (step - min) / (max - min);
     markers.push(...createMarkers(failures.filter(isVisible), getPosition, this.#options.onSelectFailure));

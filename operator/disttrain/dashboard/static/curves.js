@@ -71,6 +71,22 @@ export class CurvePanel {
     this.#draw();
   }
 
+  /** Return the last loss in the history, which unlike the status can say that it is NaN. */
+  getLastLoss() {
+    const call = this.#calls?.at(-1);
+    return call && this.#getSeries(call).get("loss")?.[1].at(-1);
+  }
+
+  /** Return the curves of a call. A job that has failed never repeats its lost steps, so they are shown too. */
+  #getSeries(call) {
+    const series = new Map(Object.entries(call.series));
+    for (const [name, undone] of this.#job.state === "Failed" ? Object.entries(call.undone) : []) {
+      const kept = series.get(name) ?? [[], []];
+      series.set(name, [kept[0].concat(undone[0]), kept[1].concat(undone[1])]);
+    }
+    return series;
+  }
+
   /** Return the curves of the selected call, or else those from the statuses. */
   #select() {
     const failures = numberFailures(this.#job);
@@ -79,7 +95,8 @@ export class CurvePanel {
     if (call) {
       const isInCall = ({ incarnation }) => calls.length === 1 || call.incarnations.includes(incarnation);
       return {
-        series: new Map(Object.entries(call.series)),
+        series: this.#getSeries(call),
+        hasUndone: this.#job.state === "Failed" && "loss" in call.undone,
         checkpoints: call.checkpoints,
         failures: failures.filter(isInCall),
         call: call.call,
@@ -104,11 +121,13 @@ export class CurvePanel {
       const problem = toNotice(this.#error, "Cannot read the history", "warning");
       return [{ ...problem, hint: [problem.hint, isSampled && SAMPLED].filter(Boolean).join(". ") }];
     }
+    if (curves.hasUndone)
+      return [{ level: "info", message: "The curves end with steps of an earlier start, which the last start did not report." }];
     if (!job.progress) return [];
     if (!job.hasVolume)
       return [{ level: "info", message: `The job has no checkpoint volume for its history. ${SAMPLED}` }];
     if (this.#calls === null) return [{ level: "info", message: "Reading the history from the job's volume…" }];
-    if (job.integration !== "Script") return [];
+    if (job.integration !== "Script" || curves.series.has("loss")) return [];
     return [
       {
         level: "info",

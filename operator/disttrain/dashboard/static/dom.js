@@ -28,6 +28,31 @@ export function render(element, data, build) {
   element.replaceChildren(...compact([build(data)]));
 }
 
+/** Like `render`, but change the elements in place, which keeps their scroll position. They must have no handlers. */
+export function patch(element, data, build) {
+  const key = JSON.stringify(data);
+  if (rendered.get(element) === key) return;
+  rendered.set(element, key);
+  const link = element.contains(document.activeElement) ? document.activeElement.href : undefined;
+  patchChildren(element, compact([build(data)]));
+  if (link && document.activeElement.href !== link) {
+    // Its row has moved.
+    [...element.querySelectorAll("a")].find(({ href }) => href === link)?.focus({ preventScroll: true });
+  }
+}
+
+function patchChildren(parent, children) {
+  children.forEach((child, index) => {
+    const old = parent.childNodes[index];
+    if (!old) return parent.append(child);
+    if (old.isEqualNode(child)) return;
+    const hasSameAttributes = old.cloneNode().isEqualNode(child.cloneNode());
+    if (hasSameAttributes) patchChildren(old, [...child.childNodes]);
+    else old.replaceWith(child);
+  });
+  while (parent.childNodes.length > children.length) parent.lastChild.remove();
+}
+
 export function card(title, tools, ...content) {
   return el("section.card", el("header", el("h2", title), tools), content);
 }
@@ -47,12 +72,20 @@ const TONES = {
   good: ["Succeeded", "Completed"],
   neutral: [
     "Pending", "Queued", "Starting", "Preparing", "Suspending", "Suspended", "Deleting", "ContainerCreating", "Gone",
+    "Deleted",
   ],
   bad: ["Failed", "NonFiniteWeights"],
 };
 
 export function statePill(state) {
   return el(`span.pill.${Object.keys(TONES).find((tone) => TONES[tone].includes(state)) ?? "warning"}`, state);
+}
+
+/** Create the pill of a job's state. A problem with its result keeps a job that has succeeded from being green. */
+export function jobPill({ state, problems }) {
+  if (!problems || problems === state) return statePill(state);
+  const tone = TONES.bad.includes(state) ? "bad" : "warning";
+  return el(`span.pill.${tone}`, `${state} (${problems.replaceAll(",", ", ")})`);
 }
 
 export function progressBar(progress) {

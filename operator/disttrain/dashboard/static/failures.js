@@ -45,16 +45,26 @@ export function createMarkers(failures, getPosition, onSelect) {
   });
 }
 
-function describeRecovery(failure) {
+/** Return what a failure has cost, and how it has ended. */
+function describeOutcome(failure, job) {
   const bound = failure.stepIsLowerBound ? "at least " : "";
   const lost = failure.lostSteps != null ? `, ${bound}${formatCount(failure.lostSteps, "step")} lost` : "";
+  const source = failure.source ? ` from ${SOURCES[failure.source] ?? failure.source}` : "";
   if (failure.source === "none")
     return { tone: failure.lostSteps ? "warning" : "good", text: `Started over from step 0${lost}` };
-  if (failure.recoverSeconds == null) return null;
+  if (failure.recoverSeconds == null) {
+    if (job.failures.some(({ incarnation }) => incarnation > failure.incarnation))
+      return { tone: "warning", text: `Restarted${source}${lost}, and failed again` };
+    if (job.state === "Failed") return { tone: "bad", text: "Not recovered: the job has failed" };
+    if (job.hasEnded || job.state === "Running") return { tone: "neutral", text: `Restarted${source}${lost}` };
+    return { tone: "neutral", text: `Recovering${source}${lost}` };
+  }
   const seconds = formatDuration(failure.recoverSeconds);
-  if (!failure.source)
-    return { tone: "warning", text: `Restarted in ${seconds}; the step at which it resumed is unknown` };
-  return { tone: "good", text: `Recovered in ${seconds} from ${SOURCES[failure.source] ?? failure.source}${lost}` };
+  if (!source) return { tone: "warning", text: `Restarted in ${seconds}; the step at which it resumed is unknown` };
+  const text = `Recovered in ${seconds}${source}${lost}`;
+  if (job.recoveryExact !== "False") return { tone: "good", text };
+  // The checks describe the job, and do not say in which recovery it has lost state.
+  return { tone: "warning", text: `${text}; ${job.recoveries > 1 ? "this or another recovery was " : ""}not exact` };
 }
 
 function describeTolerance({ class: kind, location, message }) {
@@ -72,7 +82,8 @@ export class FailureList {
   }
 
   setJob(job) {
-    render(this.element, [job.failures, job.omittedFailures, job.tolerances], () => {
+    const shown = [job.failures, job.omittedFailures, job.tolerances, job.state, job.recoveryExact];
+    render(this.element, shown, () => {
       const failures = numberFailures(job).reverse();
       if (!failures.length && !job.tolerances.length) return el("p.empty", "No failures.");
       const omitted = `The status no longer lists ${formatCount(job.omittedFailures, "earlier failure")}.`;
@@ -91,7 +102,7 @@ export class FailureList {
   }
 
   #build(failure, job) {
-    const recovery = describeRecovery(failure);
+    const outcome = describeOutcome(failure, job);
     const details = [
       ["Pod", failure.pod],
       ["Node", failure.node],
@@ -111,7 +122,7 @@ export class FailureList {
       "div",
       title,
       el("div.cause", failure.cause),
-      recovery && el(`div.outcome.${recovery.tone}`, recovery.text),
+      el(`div.outcome.${outcome.tone}`, outcome.text),
     );
     const item = el(
       "details.failure",

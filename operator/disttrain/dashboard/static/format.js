@@ -4,6 +4,7 @@ export const NONE = "–";
 
 export function formatNumber(value, digits = 4) {
   if (value == null) return NONE;
+  if (typeof value === "string") return value; // JSON has no NaN and no infinity.
   const size = Math.abs(value);
   if (size !== 0 && (size < 1e-3 || size >= 1e9)) return Number(value.toPrecision(digits)).toExponential();
   if (size >= 10 ** (digits - 1)) return formatInteger(value);

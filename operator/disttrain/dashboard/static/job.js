@@ -1,8 +1,8 @@
 // A job's page. The status, the history and the log are polled separately, because a volume can be slow to open.
 
-import { get, poll } from "./api.js";
+import { get, poll, watchDelay } from "./api.js";
 import { CurvePanel } from "./curves.js";
-import { card, el, notice, progressBar, render, statePill, table, toNotice } from "./dom.js";
+import { card, el, jobPill, notice, patch, progressBar, render, statePill, table, toNotice } from "./dom.js";
 import { FailureList } from "./failures.js";
 import {
   NONE,
@@ -40,52 +40,77 @@ export function showJob(main, source, id, signal) {
     curves.otherMetrics,
     logs.element,
   ];
-  let uid = null;
+  let shown = null;
   let usage = {};
+  let isDeleted = false;
 
-  async function update() {
-    const job = await request("job");
-    if (uid !== null && job.uid !== uid) return dispatchEvent(new Event("hashchange")); // A new job has the same name.
-    if (uid === null) main.append(...content);
+  function showHeading(job) {
     document.title = `${job.name} · ${job.state} · disttrain`;
-    render(document.getElementById("breadcrumb"), [uid, job.location], () => [
-      el("a", { href: "#/" }, "Jobs"),
-      el("span", job.location),
-    ]);
-    render(errors, null, () => null);
-    render(heading, [job.state, job.integration], () => buildHeading(job));
-    render(notices, job.notices, (all) => all.map(notice));
-    render(stats, listStats(job), (all) => all.map(buildStat));
-    render(timeline, [job.timeline, job.seconds], () => buildTimeline(job, (failure) => failures.reveal(failure)));
-    render(workers, [job.pods, job.hasEnded, usage], () => buildWorkers(job, source, usage));
-    render(stepTimes, job.progress?.stepTimes ?? [], buildStepTimes);
-    for (const panel of [failures, curves, logs]) panel.setJob(job);
-    if (uid === null) {
-      poll(
-        FILES_MILLISECONDS,
-        signal,
-        () => curves.refresh(request),
-        (error) => curves.showError(error),
-      );
-      poll(
-        FILES_MILLISECONDS,
-        signal,
-        () => logs.refresh(),
-        (error) => logs.showError(error),
-      );
-      poll(
-        USAGE_MILLISECONDS,
-        signal,
-        async () => (usage = await request("usage")),
-        () => (usage = {}),
-      );
-    }
-    uid = job.uid;
+    render(heading, [job.state, job.problems, job.integration, job.workers], () => buildHeading(job));
   }
 
+  function showError(error) {
+    isDeleted = error.status === 404 && shown !== null;
+    if (!isDeleted) return render(errors, toNotice(error), notice);
+    const message = "This job was deleted. The page shows what was last known of it.";
+    render(errors, { level: "warning", message }, notice);
+    const pods = shown.pods.map((pod) => ({ ...pod, status: "Deleted" }));
+    show({ ...shown, state: "Deleted", problems: null, pods });
+  }
+
+  /** Poll something besides the status. If the job is gone, only the status says so. */
+  function pollPart(milliseconds, refresh, onError) {
+    poll(
+      milliseconds,
+      signal,
+      () => isDeleted || refresh(),
+      (error) => error.status === 404 || onError(error),
+    );
+  }
+
+  function show(job) {
+    showHeading(job);
+    render(notices, job.notices, (all) => all.map(notice));
+    for (const panel of [failures, curves, logs]) panel.setJob(job);
+    render(stats, listStats(job, curves.getLastLoss()), (all) => all.map(buildStat));
+    render(timeline, [job.timeline, job.seconds], () => buildTimeline(job, (failure) => failures.reveal(failure)));
+    patch(workers, [job.pods, job.hasEnded, usage], () => buildWorkers(job, source, usage));
+    patch(stepTimes, job.progress?.stepTimes ?? [], buildStepTimes);
+  }
+
+  async function update() {
+    const job = await watchDelay(request("job"), showError);
+    if (shown && job.uid !== shown.uid) return dispatchEvent(new Event("hashchange")); // A new job has the same name.
+    const isFirst = shown === null;
+    [shown, isDeleted] = [job, false];
+    if (isFirst) main.append(...content);
+    render(breadcrumb, [job.uid, job.location], () => [el("a", { href: "#/" }, "Jobs"), el("span", job.location)]);
+    render(errors, null, () => null);
+    show(job);
+    if (!isFirst) return;
+    pollPart(
+      FILES_MILLISECONDS,
+      () => curves.refresh(request),
+      (error) => curves.showError(error),
+    );
+    pollPart(
+      FILES_MILLISECONDS,
+      () => logs.refresh(),
+      (error) => logs.showError(error),
+    );
+    pollPart(
+      USAGE_MILLISECONDS,
+      async () => (usage = await request("usage")),
+      () => (usage = {}),
+    );
+  }
+
+  const breadcrumb = document.getElementById("breadcrumb");
+  render(breadcrumb, id, () => el("a", { href: "#/" }, "Jobs"));
+  document.title = "disttrain";
   main.replaceChildren(errors);
   scrollTo(0, 0);
-  poll(STATUS_MILLISECONDS, signal, update, (error) => render(errors, toNotice(error), notice));
+  poll(STATUS_MILLISECONDS, signal, update, showError);
 }
 
 function buildHeading(job) {
@@ -93,7 +118,7 @@ function buildHeading(job) {
   return [
     el(
       "div.row",
-      el("div.title", el("h1", job.name), statePill(job.state)),
+      el("div.title", el("h1", job.name), jobPill(job)),
       el("span.muted", details.filter(Boolean).join(" · ")),
     ),
     el("code.command", { title: `${job.command}\nImage: ${job.image}` }, job.command),
@@ -101,7 +126,7 @@ function buildHeading(job) {
 }
 
 /** Return the label, the value and the caption of each figure. */
-function listStats(job) {
+function listStats(job, lastLoss) {
   const { progress, checkpoint } = job;
   const elapsed = Object.values(job.seconds).reduce((sum, seconds) => sum + seconds, 0);
   const remaining =
@@ -123,7 +148,7 @@ function listStats(job) {
     },
     {
       label: "Loss",
-      value: formatNumber(progress?.loss),
+      value: formatNumber(progress?.loss ?? lastLoss),
       caption: progress?.epoch != null ? `epoch ${progress.epoch}` : "",
     },
     {

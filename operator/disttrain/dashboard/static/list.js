@@ -1,7 +1,7 @@
 // The job list: one table for the cluster and one for local runs. Each is polled by itself, so neither delays the other.
 
-import { get, poll } from "./api.js";
-import { card, el, notice, progressBar, render, statePill, table, toNotice } from "./dom.js";
+import { get, poll, watchDelay } from "./api.js";
+import { card, el, jobPill, notice, patch, progressBar, render, table, toNotice } from "./dom.js";
 import { NONE, formatAge, formatNumber, formatPercent, formatSteps } from "./format.js";
 
 const POLL_MILLISECONDS = 2000;
@@ -15,13 +15,19 @@ const EMPTY = {
   ],
 };
 
+let filterText = ""; // It stays while the user looks at a job.
+
 export async function showJobList(main, signal) {
   document.title = "Jobs · disttrain";
-  document.getElementById("breadcrumb").replaceChildren();
+  render(document.getElementById("breadcrumb"), null, () => null);
   const filter = el("input", { type: "search", placeholder: "Filter by name or state", ariaLabel: "Filter" });
-  main.replaceChildren(el("div.heading.row", el("h1", "Jobs"), filter));
+  filter.value = filterText;
+  filter.addEventListener("input", () => (filterText = filter.value));
+  const errors = el("div");
+  main.replaceChildren(el("div.heading.row", el("h1", "Jobs"), filter), errors);
   try {
-    const about = await get("about", {}, signal);
+    const about = await watchDelay(get("about", {}, signal), (error) => render(errors, toNotice(error), notice));
+    errors.remove();
     if (about.cluster) main.append(createSection("cluster", "Cluster", about.cluster, filter, signal));
     main.append(createSection("local", "Local runs", "this machine", filter, signal));
   } catch (error) {
@@ -41,7 +47,7 @@ function createSection(source, title, scope, filter, signal) {
       ...job,
       age: job.created ? formatAge(now - job.created) : NONE,
     }));
-    render(body, [rows, jobs.length], () => {
+    patch(body, [rows, jobs.length], () => {
       if (rows.length)
         return table(
           COLUMNS,
@@ -51,17 +57,20 @@ function createSection(source, title, scope, filter, signal) {
     });
   }
 
+  function showError(error) {
+    render(errors, toNotice(error), notice);
+    if (jobs === null) body.replaceChildren();
+  }
+
   async function update() {
-    jobs = (await get(`${source}/jobs`, {}, signal)).jobs.sort((a, b) => b.created - a.created);
+    const answer = await watchDelay(get(`${source}/jobs`, {}, signal), showError);
+    jobs = answer.jobs.sort((a, b) => b.created - a.created);
     render(errors, null, () => null);
     draw();
   }
 
   filter.addEventListener("input", draw);
-  poll(POLL_MILLISECONDS, signal, update, (error) => {
-    render(errors, toNotice(error), notice);
-    if (jobs === null) body.replaceChildren();
-  });
+  poll(POLL_MILLISECONDS, signal, update, showError);
   const section = card(title, el("span.muted", scope), errors, body);
   section.classList.add("jobs");
   return section;
@@ -73,7 +82,7 @@ function buildRow(source, job) {
       el("a", { href: `#/${source}/${job.id}` }, job.name),
       el("div.muted.location", { title: job.location }, job.location),
     ],
-    statePill(job.problems && job.problems !== job.state ? `${job.state} (${job.problems})` : job.state),
+    jobPill(job),
     [formatSteps(job.progress), progressBar(job.progress)],
     formatNumber(job.progress?.loss),
     String(job.workers),

@@ -1,34 +1,60 @@
-// The end of one log: that of a pod, or that of a rank or an agent from the job's volume.
+// One log: that of a pod, or that of a rank or an agent from the job's volume. The server selects and searches its lines.
 
 import { card, el, notice, render, toNotice } from "./dom.js";
+import { formatInteger } from "./format.js";
 
-const PODS = "";
-const AGENTS = "0";
+const [PODS, AGENTS, EARLIER] = ["pods", "agents", "earlier"];
 const MAX_INCARNATIONS = 200;
+const [FIRST_LINES, MAX_LINES] = [1000, 100000];
+const SEARCH_MILLISECONDS = 300;
+const KINDS = { rank: "Rank", agent: "Worker", stacks: "Stacks of worker" };
 
 function getLabel(name) {
-  const [, kind, number] = name.match(/^(rank|agent|stacks)-(\d+)\.(log|txt)$/) ?? [];
-  return kind ? `${{ rank: "Rank", agent: "Worker", stacks: "Stacks of worker" }[kind]} ${number}` : name;
+  const pattern = /^(?:start-(\d+)\/)?(rank|agent|stacks)-(\d+)(?:\.([0-9a-f]{8}))?\.(?:log|txt)(\.1)?$/;
+  const [, start, kind, number, pod, rotated] = name.match(pattern) ?? [];
+  if (!kind) return name;
+  const parts = [start && `Start ${Number(start)}`, `${KINDS[kind]} ${number}`, pod, rotated && "older part"];
+  return parts.filter(Boolean).join(", ");
 }
 
 export class LogPanel {
   #sourceSelect = el("select", {
     ariaLabel: "Log source",
-    onchange: () => this.#choose(this.#sourceSelect.value, this.#name),
+    onchange: () => this.#choose(this.#sourceSelect.value, null),
   });
   #nameSelect = el("select", {
     ariaLabel: "Log",
     hidden: true,
     onchange: () => this.#choose(this.#source, this.#nameSelect.value),
   });
+  #search = el("input", {
+    type: "search",
+    placeholder: "Search the whole log",
+    ariaLabel: "Search the log",
+    oninput: () => {
+      clearTimeout(this.#searchTimer);
+      this.#searchTimer = setTimeout(() => this.#choose(this.#source, this.#name), SEARCH_MILLISECONDS);
+    },
+  });
+  #downloadButton = el("button", { onclick: () => this.#download().catch((error) => this.showError(error)) }, "Download");
   #errors = el("div");
+  #range = el("div.row.muted.log-range");
   #text = el("pre.log", { tabIndex: 0 });
-  element = card("Logs", el("div.tools", this.#sourceSelect, this.#nameSelect), this.#errors, this.#text);
+  element = card(
+    "Logs",
+    el("div.tools", this.#search, this.#sourceSelect, this.#nameSelect, this.#downloadButton),
+    this.#errors,
+    this.#range,
+    this.#text,
+  );
   #request;
   #hasPodLogs;
   #job = null;
   #source = null; // Null follows the job: its pods while they exist, or else its latest incarnation.
-  #name = "";
+  #name = null; // Null stands for the rank that has failed, or else the first.
+  #lines = FIRST_LINES;
+  #searchText = "";
+  #searchTimer = null;
   #loaded = null;
   #requests = 0;
 
@@ -44,6 +70,7 @@ export class LogPanel {
       `Start ${job.incarnation - age}`,
     ]);
     if (job.hasVolume) sources.unshift([AGENTS, "Agents"]);
+    if (job.hasVolume) sources.push([EARLIER, "Earlier runs"]);
     if (this.#hasPodLogs) sources.unshift([PODS, "Pods"]);
     render(this.#sourceSelect, sources, () => sources.map(([value, label]) => el("option", { value }, label)));
     this.#sourceSelect.hidden = sources.length === 0;
@@ -51,7 +78,8 @@ export class LogPanel {
   }
 
   showFailure(failure) {
-    this.#choose(String(failure.incarnation), `rank-${failure.rank ?? 0}.log`);
+    this.#search.value = "";
+    this.#choose(String(failure.incarnation), `rank-${failure.rank ?? 0}`);
     this.element.scrollIntoView({ behavior: "smooth" });
   }
 
@@ -61,22 +89,72 @@ export class LogPanel {
 
   async refresh() {
     const job = this.#job;
-    const query = { incarnation: this.#getSource(), name: this.#name };
+    const query = { ...this.#selectLog(), lines: this.#lines, search: this.#searchText };
     // A log that cannot change is read once, so that the pod that reads the volume can end.
-    const isCurrent = query.incarnation === AGENTS || Number(query.incarnation) === job.incarnation;
-    const isGrowing = query.incarnation === PODS || !this.#hasPodLogs ? !job.hasEnded : job.isWriting && isCurrent;
+    const isCurrent = query.source === AGENTS || Number(query.source) === job.incarnation;
+    const isGrowing = query.source === PODS || !this.#hasPodLogs ? !job.hasEnded : job.isWriting && isCurrent;
+    // A search or a long part may read the whole file, so it is not repeated every few seconds.
+    const isFollowing = isGrowing && query.source !== EARLIER && !query.search && query.lines === FIRST_LINES;
     const version = JSON.stringify([query, job.incarnation, job.state, job.hasEnded]);
-    if (!isGrowing && version === this.#loaded) return;
+    if (!isFollowing && version === this.#loaded) return;
+    this.#loaded = isFollowing ? null : version;
     const number = ++this.#requests;
-    const log = await this.#request("log", query);
+    const log = await this.#request("log", query).catch((error) => {
+      this.#loaded = null;
+      throw error;
+    });
     if (number !== this.#requests) return; // The user has chosen another log in the meantime.
-    this.#loaded = isGrowing ? null : version;
     render(this.#errors, null, () => null);
     render(this.#nameSelect, log.names, (names) => names.map((value) => el("option", { value }, getLabel(value))));
     Object.assign(this.#nameSelect, { hidden: log.names.length === 0, value: log.name });
-    const empty =
-      job.hasVolume || this.#hasPodLogs ? "There is no output." : "A local run without spec.checkpoint stores no logs.";
-    this.#show(log.text || empty);
+    this.#downloadButton.hidden = log.names.length === 0;
+    const isPaused = isGrowing && !isFollowing && query.source !== EARLIER;
+    render(this.#range, [log.isCut, query, isPaused], () => this.#buildRange(log.isCut, query, isPaused));
+    this.#show(log.text || this.#describeEmptyLog(query));
+  }
+
+  #describeEmptyLog({ source, search }) {
+    if (search) return "No line contains this text.";
+    if (source === EARLIER) return "No earlier run has left a log in this directory.";
+    if (this.#job.hasVolume || this.#hasPodLogs) return "There is no output.";
+    return "A local run without spec.checkpoint stores no logs.";
+  }
+
+  #buildRange(isCut, { lines, search }, isPaused) {
+    const cut = `Only the last ${formatInteger(lines)} ${search ? "matching " : ""}lines are shown.`;
+    const sentences = [isCut && cut, isCut && lines === MAX_LINES && "The download has all."];
+    sentences.push(isPaused && "New lines are not added.");
+    const more = () => this.#choose(this.#source, this.#name, 10 * lines);
+    const follow = () => {
+      this.#search.value = "";
+      this.#choose(this.#source, this.#name);
+    };
+    if (!isCut && !isPaused) return null;
+    return [
+      el("span", sentences.filter(Boolean).join(" ")),
+      el(
+        "div.tools",
+        isCut && lines < MAX_LINES && el("button", { onclick: more }, "Show earlier lines"),
+        isPaused && el("button", { onclick: follow }, "Follow the log"),
+      ),
+    ];
+  }
+
+  async #download() {
+    const log = await this.#request("log", { ...this.#selectLog(), lines: "all" });
+    const href = URL.createObjectURL(new Blob([log.text, "\n"], { type: "text/plain" }));
+    const name = log.name.replace("/", "-").replace(/\.log$/, "");
+    el("a", { href, download: `${name.startsWith(this.#job.name) ? "" : `${this.#job.name}-`}${name}.log` }).click();
+    URL.revokeObjectURL(href);
+  }
+
+  /** Return the source and the name of the log. The other ranks of a failed start only tell that they have lost a peer. */
+  #selectLog() {
+    const source = this.#getSource();
+    const incarnation = source === PODS ? this.#job.incarnation : Number(source);
+    const failure = this.#job.failures.find((each) => each.incarnation === incarnation);
+    const failed = source === PODS ? failure?.pod : `rank-${failure?.rank ?? 0}`;
+    return { source, name: this.#name ?? failed ?? "" };
   }
 
   #getSource() {
@@ -86,8 +164,9 @@ export class LogPanel {
     return job.state === "Preparing" ? AGENTS : String(job.incarnation);
   }
 
-  #choose(source, name) {
-    [this.#source, this.#name, this.#loaded] = [source, name, null];
+  #choose(source, name, lines = FIRST_LINES) {
+    [this.#source, this.#name, this.#lines, this.#loaded] = [source, name, lines, null];
+    this.#searchText = this.#search.value;
     this.#sourceSelect.value = this.#getSource();
     this.#text.textContent = "Loading…";
     this.refresh().catch((error) => this.showError(error));
