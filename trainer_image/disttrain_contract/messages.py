@@ -191,6 +191,8 @@ class LoggedMetrics:
     step: int
     values: Mapping[str, float]
     is_evaluation: bool = False
+    non_finite: Mapping[str, str] = field(default_factory=dict)
+    """The values that JSON cannot hold, as "NaN", "inf" or "-inf"."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -81,7 +81,7 @@ class RankMessages:
     @property
     def training_metrics(self) -> dict[int, Mapping[str, float]]:
         """The loss and the other training metrics of each step, as they were last reported for the history."""
-        return {body.step: body.values for body in self.of(LoggedMetrics) if not body.is_evaluation}
+        return {body.step: body.values for body in self.of(LoggedMetrics) if body.values and not body.is_evaluation}
 
     def failure(self, rank: int) -> Failure:
         (failure,) = self.of(Failure, rank)

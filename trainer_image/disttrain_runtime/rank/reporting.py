@@ -15,7 +15,7 @@ from dataclasses import replace
 
 from typing_extensions import override
 
-from disttrain_contract.history import PROGRESS_LINE_PREFIX, SENT_BYTES_METRIC
+from disttrain_contract.history import LOSS, PROGRESS_LINE_PREFIX, SENT_BYTES_METRIC
 from disttrain_contract.messages import (
     BODY_TYPES,
     MAX_METRICS,
@@ -60,6 +60,7 @@ class Reporter:
     def report_progress(self, progress: Progress, *, is_final: bool = False) -> None:
         """Report the step, the loss and the metrics."""
         self._send(RankEvent.PROGRESS, self._fit_progress(progress))
+        self._report_non_finite(progress.step, {LOSS: progress.loss or 0.0, **progress.metrics})
         if is_final or self._fd is None or self._clock() - self._logged_at >= LOG_INTERVAL_SECONDS:
             self._logged_at = self._clock()
             prefix = "" if self._fd is None else PROGRESS_LINE_PREFIX
@@ -71,6 +72,7 @@ class Reporter:
         """Report values that belong to exactly this step, for the job's history. Rank zero only."""
         if selected := self._metrics.select(values):
             self._send(RankEvent.METRICS, LoggedMetrics(step=step, values=selected))
+        self._report_non_finite(step, values)
 
     def report_evaluation(self, step: int, values: Mapping[str, float]) -> None:
         """Report all metrics of a task's evaluation, for the job's history. Rank zero only."""
@@ -78,6 +80,7 @@ class Reporter:
         for start in range(0, len(finite), MAX_METRICS):
             part = dict(finite[start : start + MAX_METRICS])
             self._send(RankEvent.METRICS, LoggedMetrics(step=step, values=part, is_evaluation=True))
+        self._report_non_finite(step, values)
 
     def report_instrumentation(self, instrumentation: Instrumentation) -> None:
         """Report the program's instrumentation, and from where a recovery would start."""
@@ -147,6 +150,12 @@ class Reporter:
         best = progress.best if progress.best is not None and math.isfinite(progress.best.value) else None
         metrics = self._metrics.select(progress.metrics, best.metric if best else None)
         return replace(progress, loss=loss, metrics=metrics, best=best)
+
+    def _report_non_finite(self, step: int, values: Mapping[str, float]) -> None:
+        """Report NaN and infinite values as text, so that a curve does not simply leave them out."""
+        found = [(name, value) for name, value in values.items() if not math.isfinite(value)][:MAX_METRICS]
+        if texts := {shorten_name(name): str(value).replace("nan", "NaN") for name, value in found}:
+            self._send(RankEvent.METRICS, LoggedMetrics(step=step, values={}, non_finite=texts))
 
     def _send(self, event: RankEvent, body: RankBody) -> None:
         if (fd := self._fd) is None:

@@ -12,6 +12,7 @@ from disttrain_contract.messages import (
     MAX_METRICS,
     Checkpoint,
     CheckpointProblem,
+    LoggedMetrics,
     Progress,
     Restore,
     decode_rank_message,
@@ -77,11 +78,16 @@ def test_everything_is_logged_without_agent(caplog: pytest.LogCaptureFixture) ->
     ]
 
 
-def test_non_finite_values_are_logged_but_not_sent(caplog: pytest.LogCaptureFixture) -> None:
+def test_non_finite_values_are_sent_as_text(caplog: pytest.LogCaptureFixture) -> None:
     pipe = AgentPipe()
     reporter = Reporter(pipe.writer, clock=lambda: 0.0)
     reporter.report_progress(Progress(step=3, loss=math.nan, metrics={"a": math.inf, "b": 1.0}))
-    assert pipe.read_messages() == [Progress(step=3, loss=None, metrics={"b": 1.0})]
+    reporter.report_metrics(4, {"a": -math.inf})
+    assert pipe.read_messages() == [
+        Progress(step=3, loss=None, metrics={"b": 1.0}),
+        LoggedMetrics(step=3, values={}, non_finite={"loss": "NaN", "a": "inf"}),
+        LoggedMetrics(step=4, values={}, non_finite={"a": "-inf"}),
+    ]
     assert "loss nan" in caplog.messages[0]
 
 
@@ -100,7 +106,8 @@ def test_progress_line_omits_unknown_values() -> None:
 def test_evaluation_reports_every_finite_metric() -> None:
     pipe, values = AgentPipe(), {f"class{index}": float(index) for index in range(MAX_METRICS + 1)}
     Reporter(pipe.writer, lambda: 0.0).report_evaluation(5, values | {"f1": math.nan})
-    first, second = pipe.read_messages()
+    first, second, third = pipe.read_messages()
+    assert third.non_finite == {"f1": "NaN"}
     assert first.is_evaluation and second.is_evaluation and {**first.values, **second.values} == values
 
 

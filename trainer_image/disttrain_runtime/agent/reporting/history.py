@@ -25,6 +25,7 @@ logger = logging.getLogger(__name__)
 def build_history_record(body: RankBody, job_uid: str, incarnation: int, now: float) -> HistoryRecord | None:
     """Return the record for a rank's message, or None if the history has none of its kind."""
     values: Mapping[str, float | None] = {}
+    non_finite: Mapping[str, str] = {}
     match body:
         case Progress():
             speeds = {
@@ -36,6 +37,7 @@ def build_history_record(body: RankBody, job_uid: str, incarnation: int, now: fl
         case LoggedMetrics():
             kind = RecordKind.EVALUATION if body.is_evaluation else RecordKind.METRICS
             values = body.values
+            non_finite = body.non_finite
         case Checkpoint():
             kind = RecordKind.CHECKPOINT
             values = {"bytes": body.bytes, "seconds": body.seconds}
@@ -51,6 +53,7 @@ def build_history_record(body: RankBody, job_uid: str, incarnation: int, now: fl
         time=round(now, 3),
         call=body.call if isinstance(body, Restore) else 0,
         values={name: float(f"{value:.6g}") for name, value in values.items() if value is not None},
+        non_finite=non_finite,
     )
 
 

@@ -49,3 +49,8 @@ def test_writing_continues_after_an_error(tmp_path: Path) -> None:
     writer.record(Progress(step=2, loss=2.0), 1)
     writer.drain(10)
     assert build_curves((tmp_path / "logs/history.jsonl").read_bytes())[0].series == {"loss": [(2, 2)]}
+
+
+def test_values_that_are_not_finite_are_recorded() -> None:
+    record = build_history_record(LoggedMetrics(step=2, values={}, non_finite={"loss": "NaN"}), "uid", 1, 0.0)
+    assert build_curves(encode_record(record))[0].series_with_non_finite == {"loss": [(2, "NaN")]}
