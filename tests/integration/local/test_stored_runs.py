@@ -31,8 +31,9 @@ def test_unfinished_run_continues(tmp_path: Path, release: str, case: str) -> No
     folder = unpack(release, case, tmp_path)
     step = find_stored_step(folder)
     assert step < STEPS
-    (folder / "job").rename(folder / "renamed")
-    run = run_again(folder, "--output-dir", "renamed")
+    name = "job" if case == "loop-bucket" else "renamed"  # In a bucket, the directory's name selects the run.
+    (folder / "job").rename(folder / name)
+    run = run_again(folder, "--output-dir", name)
     assert_continued(run.log, release, case.partition("-")[0], step)
     assert find_condition(run.wait(), "RecoveryExact")["status"] != "False"
 

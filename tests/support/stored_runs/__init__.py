@@ -40,8 +40,9 @@ def find_stored_step(folder: Path) -> int:
 
 def assert_continued(log: str, release: str, program: str, step: int) -> None:
     """Assert that a job has trained only the steps after `step`, and has the weights of the release's whole run."""
-    further_passes = log.count("forward pass\n") - (STEPS - step)
-    assert step > 4 and further_passes in range(4 if program == "task" else 1)  # A task is tried before it trains.
+    if program == "task":  # Its model is tried before the restore.
+        log = log[log.index(f"restored from step {step},") :]
+    assert step > 0 and log.count("forward pass\n") == STEPS - step
     weights = json.loads(re.findall(r"weights (\[.*\])", log)[-1])
     # Another processor rounds differently.
     assert weights == pytest.approx(read_result(release, f"{program}-finished")["weights"], rel=2e-5)

@@ -81,12 +81,13 @@ class RunStarter:
 
     def start(self, *, dry_run: bool = False) -> tuple[Job, Manifest]:
         """Upload the files and submit the job, unless `dry_run` is set. Return the job and its manifest."""
+        requested = self._options
         failed = self._find_failed_run()
         if failed is not None:  # The new job takes over its name and folder, but none of its options.
             self._options = replace(self._options, resume_job=failed.name)
         options = self._options
         previous = failed or self._find_previous()
-        draft = draft_job(options, self._client.namespace, None if failed else previous, self._report)
+        draft = draft_job(requested, self._client.namespace, None if failed else previous, self._report)
         job = self._add_cluster_settings(self._read_runtime(self._add_default_bucket(draft)), may_create=not dry_run)
         prefix = job["metadata"]["name"]
         # The API server would take the name of a job that is resumed for an update of its immutable fields.
