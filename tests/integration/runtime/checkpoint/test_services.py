@@ -10,6 +10,7 @@ from disttrain_runtime.agent.preparation.errors import SourceError
 from disttrain_runtime.checkpoint.fence import FenceHolder
 from disttrain_runtime.checkpoint.remote import store as stores
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
+from disttrain_runtime.checkpoint.remote.patience import may_pass
 from disttrain_runtime.checkpoint.remote.store import StoreError, connect
 from disttrain_runtime.checkpoint.sharing import CheckpointFile
 from disttrain_runtime.errors import WorkerError
@@ -58,6 +59,13 @@ def test_lasting_error_of_the_service_is_an_outage(bucket, no_transfer_retries, 
     with pytest.raises(StoreError) as caught:
         connect(URL).write("a", [bytes(2 * PART)], 2 * PART)
     assert caught.value.reason == "RemoteUnreachable"
+
+
+def test_error_without_a_body_may_pass(bucket):
+    bucket.faults = [Fault("RequestTimeout", "^HEAD")]
+    with pytest.raises(StoreError) as caught:
+        connect(URL).size("a")
+    assert may_pass(caught.value.reason, 0)
 
 
 @pytest.mark.parametrize("size", [0, 1, PART, 20 * PART + 1])

@@ -74,6 +74,8 @@ _ERRORS = {
         "RemoteMissing", "is in another region", "set AWS_REGION to that of the bucket",
     ),
     r"Account must be specified": ("RemoteMissing", "names no account", "set AZURE_STORAGE_ACCOUNT_NAME"),
+    # The response to HEAD has no body, so an expired token shows only in its status.
+    r"HEAD \S+ .*status code: 400": ("RemoteDenied", "denies access", _CREDENTIALS_FIX),
     r"status code: 404": ("RemoteMissing", "does not exist", "create the bucket or correct checkpoint.remote"),
     r"status code: 40[13]|os error (13|30)\b|^Permission|(Expired|Invalid\w*)Token"
     r"|token request|Access ?Key|credential|service account": (
