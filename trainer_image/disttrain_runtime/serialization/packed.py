@@ -49,7 +49,7 @@ class _Nodes:
         # Tied tensors are stored once. Which addresses are equal shows that, also if all tensors are new ones.
         first_users = list(map({0: -1}.setdefault, map(Tensor.data_ptr, self.tensors), count()))
         has_memory = list(map(bool, map(UntypedStorage.nbytes, map(Tensor.untyped_storage, self.tensors))))
-        self.guards += first_users, has_memory, read_layouts(self.tensors)
+        self.guards += first_users, has_memory, read_layouts(self.tensors), list(map(Tensor.is_conj, self.tensors))
         if LAYOUTS:
             loaded = {id(tensor): layout for tensor, layout in LAYOUTS.items()}
             self.guards.append(list(map(loaded.get, map(id, self.tensors))))
@@ -171,6 +171,8 @@ class FlatState:
                 self._plans[key] = PackingPlan(key, nodes)
             plan = self._plans[key]
             tensors = map(Tensor.detach, map(nodes.tensors.__getitem__, plan.positions))
+            # The memory of a lazy view, such as the result of `conj`, does not hold its values.
+            tensors = map(Tensor.resolve_neg, map(Tensor.resolve_conj, tensors))
             self.tensors.update(zip(plan.headers, tensors, strict=True))
             self.headers |= plan.headers
             self._members.append(json.dumps(plan.format_structure(nodes.scalars))[1:-1])

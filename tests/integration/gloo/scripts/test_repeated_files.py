@@ -27,3 +27,27 @@ def test_new_job_from_checkpoint(tmp_path):
     job = create_job(tmp_path, "trainer", "", save_every(8)).run()
     assert job.restores == ["volume 10"]
     assert_written_files(job.job_dir)
+
+
+READS_ITS_ROWS = """
+import os, torch
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for step in range(1, 13):
+    model(torch.ones(1)).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    with open("rows.txt", "a") as file:
+        print(step, os.getpid(), file=file)
+    if step == 8 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+        os._exit(1)
+print("steps", [int(row.split()[0]) for row in open("rows.txt")])
+"""
+
+
+def test_script_reads_each_row_once(tmp_path):
+    (tmp_path / "train.py").write_text(READS_ITS_ROWS)
+    job = ScriptJob(tmp_path, ["python", "train.py"], ranks=1, resume_loops=True, snapshot_every_steps=5)
+    assert job.run(failures=1).restores == ["memory 5"]
+    assert f"steps {list(range(1, 13))}" in job.log
+    assert len((tmp_path / "rows.txt").read_text().splitlines()) == 15

@@ -139,5 +139,7 @@ def test_lightning_loads_changed_buffers():
     fit = pytest.importorskip("disttrain_runtime.integrations.lightning.fit")
     layer = Rank().layer
     checkpoint = {"state_dict": Rank(size=5).layer.state_dict() | {"late": torch.ones(1)}}
-    fit.FitCall._load_model(Mock(_model=layer), lambda c, **k: layer.load_state_dict(**c, **k), checkpoint, strict=True)
+    fit.FitCall._load_fitted(
+        Mock(_model=layer), lambda c, **k: layer.load_state_dict(**c, **k), checkpoint, strict=True
+    )
     assert layer.scale.shape == (5,)

@@ -146,6 +146,31 @@ def test_augmentation_is_not_a_wrong_position() -> None:
     rank.checks.add_not_restored.assert_called_once_with("the random augmentation of batch['image']", kind="random")
 
 
+@pytest.mark.parametrize("done", [1, 4])
+def test_noise_in_all_fields_is_not_a_wrong_position(done: int) -> None:
+    def create() -> Rank:
+        return Rank(Samples(lambda index: index + random.SystemRandom().random()))
+
+    (rank := create()).resume(create().train(1)[1][done])
+    rank.checks.add_not_restored.assert_called_once_with("the random augmentation of batch", kind="random")
+
+
+def test_changed_samples_are_not_taken_for_noise() -> None:
+    rank = Rank(Samples(lambda index: index / 2))
+    rank.resume(Rank(Samples(float)).train(1)[1][4])
+    assert "the data position" in rank.checks.add_not_restored.call_args[0][0]
+
+
+def test_length_that_a_stream_announces_may_be_an_estimate() -> None:
+    rank = Rank(CountedPasses())
+    rank.resume(rank.train(1)[1][3])
+    rank.recorder.start_epoch(rank.loader, 6)
+    rank.recorder.end_data(0, 12)
+    rank.recorder.check_step_count(6, 12)
+    rank.checks.add_not_restored.assert_not_called()
+    rank.checks.add_unchecked.assert_called_once_with("the number of steps (epoch 0 had 6 of 12 batches)")
+
+
 def test_wrong_position_restarts_a_survivor_and_is_then_reported() -> None:
     survivor = Rank(make_hidden_counter())
     record = survivor.train(2)[1][8]

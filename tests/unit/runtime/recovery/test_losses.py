@@ -20,10 +20,11 @@ from torch.optim.lr_scheduler import LambdaLR
 from tqdm import tqdm
 
 from disttrain_runtime.rank.checks import Deviation
+from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.recovery.tracking import graph, items, tracker
 from disttrain_runtime.recovery.tracking.carried import CarriedState, Export
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
-from disttrain_runtime.serialization.parts import identify_bytes, identify_view
+from disttrain_runtime.serialization.packed import PackedState
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("without_library_search")]
 
@@ -289,9 +290,10 @@ def test_strides_of_a_weight_are_restored():
 
 
 def test_conjugate_view_is_not_its_base():
-    base = torch.ones(2, dtype=torch.cfloat)
-    for identify in (identify_view, identify_bytes):
-        assert identify(base) == identify(base[:]) != identify(base.conj())
+    base = torch.tensor([1j])
+    file = StateFile()
+    file.write(PackedState({"model": {"base": base, "inverse": base.conj()}}))
+    assert {name: value.tolist() for name, value in file.read()["model"].items()} == {"base": [1j], "inverse": [-1j]}
 
 
 def test_scheduler_is_lost_if_it_is_replaced_with_another_function():

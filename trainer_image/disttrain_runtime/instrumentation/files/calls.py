@@ -144,6 +144,13 @@ def _create(path: str, create: Callable[[], Any], repeat: Callable[[], Any] | No
     return result
 
 
+def _redirect_read(file: object) -> dict[str, Any]:
+    """Return the options with which `open` reads a file without the rows of lost steps, if it has any."""
+    path = "" if WATCHER.lost_rows.is_empty else resolve(file)
+    copy = WATCHER.open_without_lost_rows(path) if path else None
+    return {} if copy is None else {"opener": lambda *_: copy}
+
+
 def _open(original: Handler, /, file: Any, mode: Any = "r", *args: Any, **kwargs: Any) -> Any:
     # With an opener, as in tempfile, the name need not denote the file. The opener calls `os.open`.
     if not isinstance(mode, str) or kwargs.get("opener") is not None:
@@ -151,6 +158,7 @@ def _open(original: Handler, /, file: Any, mode: Any = "r", *args: Any, **kwargs
     if "r" in mode:
         _report_read(file)
     if "r" in mode and "+" not in mode:
+        kwargs |= _redirect_read(file)
         try:
             return original(file, mode, *args, **kwargs)
         except FileNotFoundError:

@@ -32,6 +32,8 @@ class Change(StrEnum):
 
     WRITTEN = "written"
     APPENDED = "appended"
+    STARTED = "started"
+    """It did not exist when training first appended to it."""
     CREATED = "created"
     """By an operation that fails if the name is taken."""
     RENAMED = "renamed"
@@ -109,6 +111,15 @@ class FileHistory:
         is_own = any(path in self._own.paths[kind] for kind in kinds)
         known = [self._own] if is_own or is_volume_hanging() else self._all_ranks
         return next((kind for kind in kinds if any(path in each.paths[kind] for each in known)), None)
+
+    def list_own(self, change: Change) -> list[str]:
+        """Return the paths that this process has changed in one way, oldest first."""
+        with self._lock:
+            return list(self._own.paths[change])
+
+    def list_started(self) -> dict[str, Position]:
+        """Return where the earlier processes of any rank have begun a file by appending to it."""
+        return {path: at for each in self._all_ranks for path, at in each.paths[Change.STARTED].items()}
 
     def list_written(self) -> set[str]:
         """Return the files that any rank has written during training."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
@@ -66,8 +67,8 @@ class OpenLogs:
         paths = {*self.list_streams().values(), *self.expected}
         return sorted(path for path in paths if not self.is_rewritten.get(path) and not path.endswith(_DOCUMENTS))
 
-    def flush(self) -> bool:
-        """Flush the logs and the trackers, and return whether that has succeeded within `FLUSH_SECONDS`."""
+    def flush(self, then: Callable[[], object] = lambda: None) -> bool:
+        """Flush the logs and the trackers, call `then`, and return whether all has succeeded within `FLUSH_SECONDS`."""
         if self._flush is not None and self._flush.is_alive():
             return False
         results: list[bool] = []
@@ -75,6 +76,7 @@ class OpenLogs:
         def flush_all() -> None:
             flush_writers()
             results.extend(_flush_stream(stream, path) for stream, path in self.list_streams().items())
+            then()
 
         self._flush = threading.Thread(target=flush_all, name="disttrain-logs", daemon=True)
         self._flush.start()

@@ -12,9 +12,10 @@ import json
 import logging
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from enum import Enum, auto
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 
 from typing_extensions import override
@@ -24,6 +25,7 @@ from disttrain_runtime.instrumentation.files import journal
 from disttrain_runtime.instrumentation.files.cleared import ClearedFiles, may_be_trigger
 from disttrain_runtime.instrumentation.files.history import Change, FileHistory, Position
 from disttrain_runtime.instrumentation.files.logs import OpenLogs
+from disttrain_runtime.instrumentation.files.lost_rows import EMPTY, LostRows, Mark, read_mark
 from disttrain_runtime.instrumentation.files.probes import PathProbes
 from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.instrumentation.files.refusals import handles_taken_name
@@ -56,11 +58,13 @@ class FileState:
     Attributes:
         saved: The paths that training has saved last outside the job's directory. They may be lost with the pod.
         open_logs: See `OpenLogs.list_continued`.
+        ends: Where each file ended to which training appends, and whether no other program does so.
         tracker_steps: The next step of each run in an experiment tracker that counts its steps itself.
     """
 
     saved: dict[str, None] = field(default_factory=dict)
     open_logs: list[str] = field(default_factory=list)
+    ends: dict[str, tuple[int, str, bool]] = field(default_factory=dict)
     tracker_steps: dict[str, int] = field(default_factory=dict)
 
 
@@ -74,11 +78,14 @@ class FileWatcher(ScriptFiles):
     def __init__(self, history: FileHistory, logs: OpenLogs) -> None:
         self.logs = logs
         self.cleared = ClearedFiles(history, logs)
+        self.lost_rows = LostRows()
         self.state = FileState()
         self.on_restore: list[Callable[[], object]] = []
         self._history = history
         self._probes: PathProbes | None = None
         self._removed_folders: list[str] = []
+        self._started: dict[str, tuple[int, bool]] = {}
+        """For each file that an append has created, its last step with one, and whether two steps in a row had one."""
         self._phase = _Phase.SET_UP
         self._position: Position = (0, 0)
         self._restored: Position | None = None
@@ -109,6 +116,7 @@ class FileWatcher(ScriptFiles):
     def prepare_write(self, path: str, *, is_in_place: bool) -> None:
         """Handle a file whose contents are about to be replaced."""
         self.cleared.prepare_write(path, is_in_place=is_in_place)
+        self.lost_rows.forget(path)
         if self._phase is _Phase.TRAINING:
             self._record(Change.WRITTEN, path)
 
@@ -117,13 +125,34 @@ class FileWatcher(ScriptFiles):
         """Handle a file that is about to be opened for writing, and keeps its contents."""
         self.cleared.prepare_update(path)
         if self._phase is _Phase.TRAINING:
+            if change is Change.APPENDED:
+                self._note_append(path)
             self._history.add(change, path, self._position)
+
+    def _note_append(self, path: str) -> None:
+        if path not in self._started and path not in self.state.ends and not os.path.lexists(path):
+            self._history.add(Change.STARTED, path, self._position)
+        elif path not in self._started:
+            return
+        # Other jobs may add their results to a table that this one has begun, but hardly to a file of its steps.
+        step, is_own = self._started.get(path, (-2, False))
+        self._started[path] = self._position[1], is_own or step + 1 == self._position[1]
+        for oldest in list(self._started)[:-_MAX_SAVED_PATHS]:
+            self._started.pop(oldest, None)
+
+    @guarded(Feature.REPEATED_FILES)
+    def open_without_lost_rows(self, path: str) -> int | None:
+        """Return a descriptor from which to read a file instead, if undone steps have appended to it."""
+        with suppress(OSError):  # The script then gets the error of its own call, or the file as it is.
+            return self.lost_rows.open_copy(path)
+        return None
 
     @guarded(Feature.REPEATED_FILES)
     def prepare_removal(self, path: str, *, is_renamed: bool = False) -> None:
         """Record a removal or a rename before it happens, because a kill takes effect just when a slow call returns."""
         if not os.path.lexists(path) or not (self.has_begun or self.cleared.is_watching):
             return
+        self.lost_rows.forget(path)
         self.cleared.note_consumed_path(path, is_renamed=is_renamed)
         if not journal.is_folder(path) and not self.cleared.is_own(path):
             if self._phase is _Phase.TRAINING:
@@ -187,6 +216,8 @@ class FileWatcher(ScriptFiles):
         self.state = FileState()
         self.cleared.inspect_set_up()
         if not is_restored:
+            if self._position[0] == 1 and not is_volume_hanging():
+                self.lost_rows.clear()
             self._begin_training()
 
     @override
@@ -210,6 +241,7 @@ class FileWatcher(ScriptFiles):
             self.state = FileState(**{name: values[name] for name in FileState.__slots__ if name in values})
             self.logs.expected = {*self.state.open_logs} - {*self.logs.list_streams().values()}
             self._find_lost_files()
+            self._find_lost_rows(has_record="ends" in values)
             for listener in self.on_restore:
                 listener()
         self._begin_training()
@@ -224,6 +256,30 @@ class FileWatcher(ScriptFiles):
                 "Only files on a volume survive the loss of a pod"
             )
 
+    def _find_lost_rows(self, *, has_record: bool) -> None:
+        if not has_record or self._restored is None or is_volume_hanging():
+            return
+        self.logs.flush()  # The set-up may have written a header again.
+        ends, started = self.state.ends, self._history.list_started()
+        # What a step has begun at the restored position is in the record, unless it came after the snapshot.
+        marks: dict[str, Mark] = {
+            path: EMPTY
+            for path, at in started.items()
+            if at > self._restored or (at == self._restored and path not in ends)
+        }
+        marks = {path: (size, digest) for path, (size, digest, _) in ends.items()} | marks
+        job_directory = os.environ.get(env.JOB_DIR, os.devnull) + os.sep
+        own = {path for path, (*_, is_own) in ends.items() if is_own}
+        self.lost_rows.find(marks, lambda path: path in own or path.startswith(job_directory))
+
+    def _read_ends(self, found: dict[str, tuple[int, str, bool]]) -> None:
+        appended = [*self._history.list_own(Change.APPENDED), *self.logs.list_continued()]
+        earlier = self.state.ends
+        for path in [*dict.fromkeys([*earlier, *appended])][-_MAX_SAVED_PATHS:]:
+            if ".tfevents." not in path and not is_volume_hanging() and (mark := read_mark(path)):
+                is_own = path in self.logs.is_rewritten or self._started.get(path, (0, False))[1]
+                found[path] = *mark, is_own or (path in earlier and earlier[path][2])
+
     def _was_removed(self, path: Path) -> bool:
         return any(self._history.find_earlier(Change.REMOVED, str(each)) for each in (path, *path.parents))
 
@@ -237,16 +293,19 @@ class FileWatcher(ScriptFiles):
         if self._phase is _Phase.SEEKING:
             self._begin_training()
         self._position = (self._position[0], step)
+        self.lost_rows.end_step()
         self.cleared.set_aside()
 
     @override
     def capture(self) -> str:
         self.has_new_saves = False
-        if not self.logs.flush():
+        ends: dict[str, tuple[int, str, bool]] = {}
+        if not self.logs.flush(then=partial(self._read_ends, ends)):
             self._add_note(
                 "the script's logs could not be flushed for a snapshot, because their volume was slow or full. "
                 "A failure at such a time can lose their last rows"
             )
+        self.state.ends = dict(ends)
         self.state.open_logs = self.logs.list_continued()
         for path in self.state.open_logs:
             self.prepare_update(path, Change.APPENDED)
@@ -276,6 +335,7 @@ class FileWatcher(ScriptFiles):
         self._phase = _Phase.SET_UP
         self._add_note = logger.warning
         self.logs.expected.clear()
+        self.lost_rows.end_call()
         if record.current is not None and record.current.is_new_job:
             self._restored = None  # A script that insists on a new name protects the results of the earlier job.
         self.cleared.begin_set_up(record.current, num_calls=self._position[0])

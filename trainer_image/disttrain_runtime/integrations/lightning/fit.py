@@ -199,6 +199,7 @@ class FitCall(SessionClient):
         self._is_finished = False
         self._point: ResumePoint | None = None
         """Where to resume, until that is done."""
+        self._load_postponed: Callable[[], None] = _skip
         self._has_started = self._has_resized = self._is_in_batch = False
         self._packed: Mapping[str, Any] = {}
         self._saved_weights: Mapping[str, Tensor] = {}
@@ -463,6 +464,8 @@ class FitCall(SessionClient):
         }
         roots = find_state_roots(package, trainer, **objects)
         session.track_state(replace(roots, track_loaders=self._other_loaders.track))
+        self._load_postponed()
+        self._load_postponed = _skip
         if point is None:
             session.restore()
         elif point.file is None:
@@ -642,10 +645,18 @@ class FitCall(SessionClient):
         restore(*args, **kwargs)
 
     def _load_model(self, load: Handler, checkpoint: Mapping[str, Any], **options: Any) -> None:
-        if self._point is not None:
-            saved = checkpoint["state_dict"]
-            if fit_buffers(list_buffers(self._model), saved, self._model.state_dict).keys() != saved.keys():
-                options["strict"] = False  # The session restores the other buffers, and checks all weights.
+        if self._point is not None and not self._has_started:  # The set-up hooks must see the initial weights.
+            weights = {"state_dict": checkpoint["state_dict"]}
+            self._load_postponed = partial(self._load_fitted, load, weights, **options)
+        elif self._point is not None:
+            self._load_fitted(load, checkpoint, **options)
+        else:
+            load(checkpoint, **options)
+
+    def _load_fitted(self, load: Handler, checkpoint: Mapping[str, Any], **options: Any) -> None:
+        saved = checkpoint["state_dict"]
+        if fit_buffers(list_buffers(self._model), saved, self._model.state_dict).keys() != saved.keys():
+            options["strict"] = False  # The session restores the other buffers, and checks all weights.
         load(checkpoint, **options)
 
     def _restore_modules(self, restore: Callable[..., None], *args: Any, **kwargs: Any) -> None:

@@ -36,7 +36,7 @@ from disttrain_runtime.errors import PositionError
 from disttrain_runtime.integrations.loop_common.recording import is_recording_suspended, suspend_recording
 from disttrain_runtime.integrations.loops import threads
 from disttrain_runtime.integrations.loops.position import CursorPosition, LoaderPosition
-from disttrain_runtime.rank.checks import Check, RecoveryChecks
+from disttrain_runtime.rank.checks import Check, Deviation, RecoveryChecks
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.recovery.data.digests import BatchDigests
 from disttrain_runtime.recovery.data.passes import Method, Shift, is_stream_without_state
@@ -45,6 +45,7 @@ from disttrain_runtime.recovery.data.recorder import (
     EpochSource,
     Match,
     Resumed,
+    compare_batches,
     find_length,
 )
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
@@ -665,6 +666,7 @@ class Cursor:
         on_first_item: Callable[[], None],
     ) -> Any:
         item = feed = None
+        self._digests = None if position.digests else self._digests  # It becomes that of the item before the last.
         first = max(self.count, 1)
         while self.count < position.count - self._offset:
             if self.count == first:
@@ -675,6 +677,8 @@ class Cursor:
             rng = self._last_rng if self.count == position.count - 1 else b"" if self.count else self._first_rng
             if rng:
                 restore_rng(rng)
+            if position.digests and item is not None and self.count == position.count - 1:
+                self._digests = BatchDigests(item)
             try:
                 item = self._take()
             except StopIteration:
@@ -702,10 +706,13 @@ class Cursor:
                 use.current.finish_replay(use, replay)
         self._start_replay = None
         if position.digests and item is not None:
+            previous = [] if self._digests is None else [self._digests.read()]
             self._digests = BatchDigests(item)
-            is_exact = self._digests.read() == position.digests
-            if is_exact:
+            match = compare_batches(position.digests, self._digests.read(), previous)
+            if is_exact := match is not Match.DIFFERENT:
                 checks.add_passed(Check.DATA_POSITION)
+            if match is Match.SAME_SAMPLES:
+                checks.add_not_restored(f"the random augmentation of the items of {self.name}", kind=Deviation.RANDOM)
         elif position.count and not position.loaders:
             self._require_match(is_proven=False)
         self._require_match(is_proven=is_exact)

@@ -82,7 +82,7 @@ from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.durable import copy_with_times
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, override_value
-from disttrain_runtime.torch_compat.ddp import BucketLayout, find_ddp, read_bucket_layout
+from disttrain_runtime.torch_compat.ddp import BucketLayout, find_ddp, read_needed_layouts
 
 Method = Callable[..., Any]
 
@@ -572,9 +572,8 @@ class TrainerCall(SessionClient):
         """Read DDP's buckets, and report any obstacle to a recovery. Collective."""
         trainer = self._trainer
         ddp = find_ddp(trainer.model_wrapped)
-        # With two ranks, a sum does not depend on the order.
-        if self._layout is None and ddp is not None and self._session.group.world_size > 2:
-            self._layout = read_bucket_layout(ddp)
+        if self._layout is None and ddp is not None:
+            self._layout = next(iter(read_needed_layouts([ddp], self._session.group.world_size)), None)
         if not self._has_begun:
             self._session.disable_snapshots("the training loop does not send on_train_begin")
         if not trainer.is_deepspeed_enabled:

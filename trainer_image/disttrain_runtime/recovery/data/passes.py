@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
@@ -166,12 +167,15 @@ class PassTracker:
     Attributes:
         stride: How many batches of the inner loader make one batch of the outer one.
         prefix: Batches to yield before the batches of the pass.
+        indices: The samples of the last batch, if the sampler yields lists of integers.
     """
 
     def __init__(self) -> None:
         self.origin = _Origin()
         self.stride = 1
         self.prefix: list[Any] = []
+        self.indices: tuple[int, ...] = ()
+        self._requested: deque[tuple[int, ...]] = deque(maxlen=_MAX_POINTS)
         self._start = self._point = _Point()
         self._points: dict[int, _Point] = {}
         self._count = 0
@@ -302,11 +306,15 @@ class PassTracker:
         if self._skip is not None and (iterator := self._get_iterator()) is not None:
             skip, self._skip = self._skip, None
             skip(iterator)
+            self._requested.clear()
 
     def take_indices(self, sample: Callable[[], Any]) -> Any:
         """Return the sampler's next indices."""
         self.skip()
-        return self._draws.take_indices(sample) if self._draws else sample()
+        indices = self._draws.take_indices(sample) if self._draws else sample()
+        is_plain = type(indices) is list and indices and type(indices[0]) is int
+        self._requested.append(tuple(indices) if is_plain else ())
+        return indices
 
     def take_batch(self, load: Callable[[], Any]) -> Any:
         """Return the next batch, and keep the state of its worker."""
@@ -318,6 +326,7 @@ class PassTracker:
             return self.prefix.pop(0)
         point = self._point
         batch = load()
+        self.indices = self._requested.popleft() if self._requested else ()
         self._points[self._count] = point
         self._points.pop(self._count - _MAX_POINTS * self.stride, None)
         self._count += 1

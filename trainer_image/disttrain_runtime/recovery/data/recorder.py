@@ -18,9 +18,12 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any
+
+import xxhash
+from torch import Tensor, uint8
 
 from disttrain_contract.compat import IntEnum
 from disttrain_runtime.distributed.group import Group
@@ -34,6 +37,7 @@ from disttrain_runtime.recovery.data.passes import (
     Shift,
     has_loader_state,
     is_dispatcher,
+    is_stream,
     is_stream_without_state,
     unwrap_loader,
 )
@@ -42,11 +46,12 @@ from disttrain_runtime.recovery.rank_state import capture_rng, join_parts, resto
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.serialization.records import check_version, decode_record, encode_record
 from disttrain_runtime.torch_compat.data import is_torchdata_loader
+from disttrain_runtime.torch_compat.pytree import tree_leaves
 
 logger = logging.getLogger(__name__)
 
 RECORD_VERSION = 1
-"""The version of `DataRecorder.capture`. Increase it with any change to `_Header` or to the parts that follow it."""
+"""The version of `DataRecorder.capture`. Increase it with a change to the required fields or parts of a record."""
 _LOG_SECONDS = 10
 _NO_RECORD = "the data position (there is no earlier batch to compare with)"
 
@@ -115,6 +120,7 @@ class _Load:
     digests: dict[str, int] = field(default_factory=dict)
     count: int = 1
     unread: BatchDigests | None = None
+    samples: str = ""
 
     def read_digests(self) -> dict[str, int]:
         if self.unread is not None:
@@ -131,6 +137,7 @@ class _SavedLoad:
         rng: The index of the part for each global generator.
         numbers: The loader's attributes other than generators, by their paths.
         generators: The index of the part for each generator among the attributes, by its path.
+        samples: A digest of the indices of the last batch's samples, or an empty string if they are unknown.
     """
 
     first: int
@@ -139,6 +146,7 @@ class _SavedLoad:
     rng: list[int]
     numbers: Values
     generators: dict[str, int]
+    samples: str = ""
 
     @classmethod
     def from_load(cls, load: _Load, parts: dict[bytes, int]) -> _SavedLoad:
@@ -154,12 +162,14 @@ class _SavedLoad:
             rng=list(map(add, split_parts(load.rng))),
             numbers={path: value for path, value in load.values.items() if not isinstance(value, str)},
             generators={path: add(value.encode()) for path, value in load.values.items() if isinstance(value, str)},
+            samples=load.samples,
         )
 
     def to_load(self, parts: Sequence[bytes]) -> _Load:
         """Invert `from_load`."""
         values = self.numbers | {path: parts[index].decode() for path, index in self.generators.items()}
-        return _Load(self.first, join_parts(*(parts[index] for index in self.rng)), values, self.digests, self.count)
+        rng = join_parts(*(parts[index] for index in self.rng))
+        return _Load(self.first, rng, values, self.digests, self.count, samples=self.samples)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -223,6 +233,8 @@ class DataRecorder:
         self._is_live = False
         """Whether the loader is in the recorded state, which it is not between `load` and `finish_resume`."""
         self._has_iterated = False
+        self._attempts: list[dict[str, int]] = []
+        """The digests of the last batch in each attempt of `resume` that has got that far."""
 
     # Recording
 
@@ -300,7 +312,7 @@ class DataRecorder:
         if not self._loads:  # Some objects are created with the first batch.
             self._attributes.find(self._loader)
         self._attributes.find_positions(self._next.values)
-        self._next.unread, self._next.count = digests, count
+        self._next.unread, self._next.count, self._next.samples = digests, count, self._digest_samples()
         self._loads = [*self._loads[:1], *self._loads[1:][-1:], self._next]
         self.batches += count
         first = self.first_repeated
@@ -308,6 +320,10 @@ class DataRecorder:
             tracker.drop_before(first)
         for index in [index for index in self._states if index <= first][:-1]:
             del self._states[index]
+
+    def _digest_samples(self) -> str:
+        indices = [tracker.indices for tracker in self._passes]
+        return xxhash.xxh3_64_hexdigest(repr(indices).encode()) if indices and all(indices) else ""
 
     @property
     def can_verify(self) -> bool:
@@ -408,7 +424,12 @@ class DataRecorder:
             del methods[1:]
         elif any(are_early):  # The first batch of a worker says nothing about the other workers' states.
             methods.sort(key=lambda method: method is Method.STATE)
+        self._attempts = []
         resumed, matches = self._try_methods(group, methods, source)
+        if matches[group.rank] is Match.DIFFERENT and self._is_noisy(resumed.batches):
+            resumed = replace(resumed, match=Match.SAME_SAMPLES)
+        if Match.DIFFERENT in matches:
+            matches = [Match(value) for value in group.all_gather_int(resumed.match)]
         wrong = [rank for rank, match in enumerate(matches) if match is Match.DIFFERENT]
         if wrong and all(has_iterated[0 if is_dispatched else rank] for rank in wrong):
             raise RecoveryError(
@@ -421,6 +442,15 @@ class DataRecorder:
         if any(_is_unordered(unwrap_loader(part)) for part in self._loaders):
             self._checks.add_unchecked("which batches a data loader with in_order=False had yielded")
         return resumed
+
+    def _is_noisy(self, batches: Sequence[Any]) -> bool:
+        """Return whether a batch that differs in all fields has the recorded samples, with other noise in each load."""
+        has_same_samples = bool(self._loads[-1].samples) and self._loads[-1].samples == self._digest_samples()
+        is_repeatable = len(self._attempts) > 1 and self._attempts[-1] == self._attempts[-2]
+        # A dataset that ignores its index and counts, or reads on in a file, differs in each load too.
+        tensors = [part for part in tree_leaves(batches[-1:]) if isinstance(part, Tensor)]
+        has_signal = any(tensor.is_floating_point() or tensor.dtype is uint8 for tensor in tensors)
+        return has_same_samples and has_signal and not is_repeatable
 
     def _can_use(self, method: Method, source: EpochSource) -> bool:
         if method is Method.STATE:
@@ -492,6 +522,7 @@ class DataRecorder:
             if max(group.all_gather_int(compare(loads[0]) if batches else Match.UNKNOWN)) >= best:
                 return Resumed(iterator, [], Match.FAILED)
         batches.extend(reloaded)
+        self._attempts.append(_digest_last([batch for _, batch in batches]))
         if method <= Method.SKIP and self._loads:
             self._attributes.find_offsets(self._start.values | self._values)
         return Resumed(iterator, [batch for _, batch in batches], compare(loads[-1]))
@@ -608,6 +639,9 @@ class DataRecorder:
             return
         if not count:
             self._missing_steps = f"epoch {epoch} had no batches"
+        elif length is not None and count < length and not earlier and any(map(is_stream, self._loaders)):
+            # The length that a stream announces is often an estimate, or that of all ranks together.
+            self._doubtful_steps = f"epoch {epoch} had {count} of {length} batches"
         elif length is not None and count < min(length, earlier or length):
             self._missing_steps = f"epoch {epoch} had {count} of {length} batches"
         elif length is None and count < earlier:  # The length of a filtered or packed stream varies by itself.
@@ -616,7 +650,7 @@ class DataRecorder:
     def check_step_count(self, step: int, planned_steps: int | None) -> None:
         """Record whether the run has made all of its steps. `planned_steps` is None if the script asked to stop."""
         missing = self._missing_steps
-        if not missing and planned_steps is not None and step < planned_steps:
+        if not (missing or self._doubtful_steps) and planned_steps is not None and step < planned_steps:
             missing = f"training ended at step {step} of {planned_steps}"
         if missing:
             self._checks.add_not_restored(f"the number of steps ({missing})", Check.STEP_COUNT)
