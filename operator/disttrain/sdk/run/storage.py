@@ -29,7 +29,9 @@ PROBE_SECONDS = 60.0
 DELETE_SECONDS = 60.0
 _CLAIMS = "persistentvolumeclaims"
 _DEFAULT_CLASS = "storageclass.kubernetes.io/is-default-class"
-_SHARED_PROVISIONERS = re.compile(r"nfs|cephfs|^efs\.csi|^file\.csi\.azure|azure-file|gluster|juicefs|weka|vastdata")
+_SHARED_PROVISIONERS = re.compile(r"nfs|cephfs|^efs\.csi|gluster|juicefs|weka|vastdata")
+_AZURE_FILES = re.compile(r"^file\.csi\.azure|azure-file")
+"""These classes use SMB unless they ask for NFS. SMB has no hard links, and its locks may hold only on one node."""
 _LARGE_PROVISIONERS = re.compile(r"filestore|^fsx\.|lustre|parallelstore")
 """These support ReadWriteMany, but round each claim up to a terabyte or so, and are never chosen unasked."""
 _ONE_NODE_PROVISIONERS = re.compile(
@@ -70,7 +72,7 @@ def choose_storage(requested: Raw, pods: int, classes: Sequence[Raw] | None) -> 
     if classes is None:
         return StorageChoice({"accessModes": [SHARED], **requested}, is_guess="accessModes" not in requested)
     provisioners = {c["metadata"]["name"]: str(c.get("provisioner")) for c in classes}
-    shared = sorted(name for name, provisioner in provisioners.items() if _SHARED_PROVISIONERS.search(provisioner))
+    shared = sorted(c["metadata"]["name"] for c in classes if _is_suitable_for_sharing(c))
     named = requested.get("storageClassName")
     name = named or find_default_class(classes) or next(iter(shared), None)
     if name not in provisioners:
@@ -84,7 +86,7 @@ def choose_storage(requested: Raw, pods: int, classes: Sequence[Raw] | None) -> 
     provisioner = provisioners[name]
     if "accessModes" in requested:
         return StorageChoice(volume)
-    if name in shared or _LARGE_PROVISIONERS.search(provisioner):
+    if name in shared or _LARGE_PROVISIONERS.search(provisioner) or _AZURE_FILES.search(provisioner):
         return StorageChoice(volume | {"accessModes": [SHARED]})
     if not _ONE_NODE_PROVISIONERS.search(provisioner):
         return StorageChoice(volume | {"accessModes": [SHARED]}, is_guess=True)
@@ -95,6 +97,15 @@ def choose_storage(requested: Raw, pods: int, classes: Sequence[Raw] | None) -> 
     advice = f"; --storage-class {others[0]} does" if others and pods > 1 else ""
     advice += BUCKET_ADVICE if pods > 1 else ""
     return StorageChoice(volume | {"accessModes": [ONE_NODE]}, note=note + advice)
+
+
+def _is_suitable_for_sharing(storage_class: Raw) -> bool:
+    """Return whether a class may be chosen for a ReadWriteMany claim although the user has not named it."""
+    provisioner = str(storage_class.get("provisioner"))
+    if _AZURE_FILES.search(provisioner):
+        parameters = {key.lower(): value for key, value in (storage_class.get("parameters") or {}).items()}
+        return parameters.get("protocol") == "nfs"
+    return _SHARED_PROVISIONERS.search(provisioner) is not None
 
 
 def find_default_class(classes: Sequence[Raw]) -> str | None:

@@ -14,6 +14,8 @@ from support.api_objects import job
 
 KIND, EBS, EFS = "rancher.io/local-path", "ebs.csi.aws.com", "efs.csi.aws.com"
 GCE, FILESTORE = "pd.csi.storage.gke.io", "filestore.csi.storage.gke.io"
+AZURE_DISK, AZURE_FILES = "disk.csi.azure.com", "file.csi.azure.com"
+AZURE_NFS = {"metadata": {"name": "other-nfs"}, "provisioner": AZURE_FILES, "parameters": {"protocol": "nfs"}}
 MANY, ONCE = "ReadWriteMany", "ReadWriteOnce"
 
 
@@ -34,6 +36,9 @@ def list_classes(default: str | None, other: str | None = None) -> list[dict[str
         (list_classes(None, EFS), {}, 1, ("other", MANY, False)),
         (list_classes(GCE, FILESTORE), {}, 2, (None, ONCE, False)),
         (list_classes(GCE, FILESTORE), {"storageClassName": "other"}, 2, ("other", MANY, False)),
+        (list_classes(AZURE_DISK, AZURE_FILES), {}, 2, (None, ONCE, False)),
+        ([*list_classes(AZURE_DISK, AZURE_FILES), AZURE_NFS], {}, 2, ("other-nfs", MANY, False)),
+        (list_classes(AZURE_DISK, AZURE_FILES), {"storageClassName": "other"}, 2, ("other", MANY, False)),
         (list_classes("example.com/unknown"), {}, 2, (None, MANY, True)),
         (None, {}, 2, (None, MANY, True)),
         (None, {"accessModes": [ONCE]}, 2, (None, ONCE, False)),

@@ -35,8 +35,6 @@ from disttrain_runtime.system.durable import ensure_directory
 
 logger = logging.getLogger(__name__)
 
-_LOCK_POLL_SECONDS = 0.05
-"""The lock is polled, because an NFS client may wait 30 s before it retries a blocking request."""
 _FLUSH_SECONDS = 2.0
 _TEMPORARY_PREFIX = "temporary-"
 _VOLUME_FIXES = {
