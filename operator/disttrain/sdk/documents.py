@@ -205,7 +205,14 @@ class _Builder:
             key = self._build_key(event, events, depth + 1)
             value = self._build(next(events), events, depth + 1)
             if key == "<<" and _is_plain(event):
-                result |= self._merge(event, value)  # In kubectl, a merge also replaces the keys above it.
+                merged = self._merge(event, value)
+                # In kubectl, a merge also replaces the keys above it, which the YAML standard lets win.
+                if replaced := [name for name in merged if name in written]:
+                    self.warnings.append(
+                        f"{self._name}: {_locate(event.start_mark)}<< replaces the key {shorten(repr(replaced[0]))} "
+                        "above it, as in kubectl. To keep that value, move << to the top of its map"
+                    )
+                result |= merged
                 continue
             if key in written:
                 self.warnings.append(

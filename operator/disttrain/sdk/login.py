@@ -37,6 +37,8 @@ class _Loader(KubeConfigLoader):
         user: Any = self._user
         if is_loaded or "exec" not in user or hasattr(self, "token"):
             return is_loaded
+        if any(key in user for key in ("client-certificate", "client-certificate-data", "username")):
+            return is_loaded  # kubectl does not run the plugin of a user who has other credentials.
         raise NotAllowed(
             f"the login with {user['exec'].safe_get('command')} has failed: {' '.join(messages) or 'no credentials'}",
             status=401,

@@ -6,6 +6,7 @@ be decoded is refused by name, because a guess could misread it silently. `docum
 
 from __future__ import annotations
 
+import json
 import re
 import sys
 from pathlib import Path
@@ -44,13 +45,15 @@ def read_bytes(path: str | Path) -> bytes:
 
 
 def read_lines(path: Path) -> list[str]:
-    """Return the lines of a text file in UTF-8, without their endings. Raises BadInput for any other file."""
+    """Return the lines of a Unicode text file, without their endings. Raises BadInput for any other file."""
     data = read_bytes(path)
     try:
-        text = data.decode("utf-8-sig")
+        text = data.decode(json.detect_encoding(data))
     except UnicodeDecodeError as error:
         raise describe_encoding_error(path, error.object, error.start) from error
     _refuse_null(path, text)
+    if data.endswith(b"\n") and not text.endswith("\n"):  # A line that bash has appended to UTF-16 would be misread.
+        raise BadInput(f"{path} is not text in UTF-8: it mixes two encodings", hint=ENCODING_HINT)
     return re.split(r"\r\n?|\n", text)
 
 

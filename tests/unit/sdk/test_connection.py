@@ -77,6 +77,12 @@ def test_failed_login_has_message_of_plugin(tmp_path, serve):
         open_transport(tmp_path, {"server": serve([])}, make_plugin("echo session has expired >&2; exit 1"))
 
 
+def test_failed_login_is_harmless_beside_certificate(tmp_path, serve):
+    create_tls(tmp_path)
+    user = make_plugin("exit 1") | {"client-certificate": str(tmp_path / "server"), "client-key": str(tmp_path / "key")}
+    assert open_transport(tmp_path, {"server": serve([])}, user).send(CREATE).status == 200
+
+
 def test_old_token_serves_until_it_is_refused(tmp_path, serve):
     status = {"token": "dummy", "expirationTimestamp": "2000-01-01T00:00:00Z"}
     answer = {"apiVersion": "client.authentication.k8s.io/v1", "kind": "ExecCredential", "status": status}

@@ -67,6 +67,12 @@ def test_values_mean_what_they_mean_to_kubectl():
     assert load("- &a {x: 1, y: 1}\n- {x: 2, <<: *a, y: 2}")[0][1] == {"x": 1, "y": 2}
 
 
+def test_merge_that_replaces_key_gets_warning(caplog):
+    assert load("a: &a {image: old}\nb:\n  image: new\n  <<: *a")[0]["b"] == {"image": "old"}
+    (message,) = caplog.messages
+    assert "line 4, column 3: << replaces the key 'image'" in message
+
+
 def test_repeated_key_gets_warning(caplog):
     assert load("a: &a {x: 1}\nb: {<<: *a, x: 2}\nenv: 1\nenv: 2")[0]["env"] == 2
     assert caplog.messages == [

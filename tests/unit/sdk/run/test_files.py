@@ -189,7 +189,16 @@ def test_tracked_files_are_uploaded(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert "git is not installed" in select_files(tmp_path).notices[0]
 
 
-@pytest.mark.parametrize("content", ["a\n".encode("utf-16"), b"a\n" + "b".encode("utf-16-le"), "é".encode("latin-1")])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_ignore_file_is_read_as_it_was_saved(tmp_path: Path, encoding: str) -> None:
+    write(tmp_path, {"é.txt": "", "train.py": ""})
+    (tmp_path / ".disttrainignore").write_text("é.txt\r\n.disttrainignore\r\n", encoding=encoding)
+    assert list_names(tmp_path) == {"train.py"}
+
+
+@pytest.mark.parametrize(
+    "content", ["a\n".encode("utf-16") + b"b\n", b"a\n" + "b".encode("utf-16-le"), "é".encode("latin-1")]
+)
 def test_undecodable_ignore_file_is_refused(tmp_path: Path, content: bytes) -> None:
     (tmp_path / ".disttrainignore").write_bytes(content)
     with pytest.raises(BadInput, match=r"\.disttrainignore is not text in UTF-8"):
