@@ -75,7 +75,7 @@ from disttrain_runtime.recovery.save import Draft
 from disttrain_runtime.recovery.session import TrainingSession, connect_for_training
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
-from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED
+from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED, get_scheduled_rate
 from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map_only
 
 _MEMORY_PATH = "<memory of this pod>"
@@ -586,7 +586,7 @@ class FitCall(SessionClient):
             return True
         loss, self._update_loss = self._update_loss, 0.0
         rate = trainer.optimizers[0].param_groups[0]["lr"] if trainer.optimizers else None
-        scheduled = next((getattr(each, "_last_lr", [None])[0] for each in snapshot.list_schedulers(trainer)), None)
+        scheduled = next(map(get_scheduled_rate, snapshot.list_schedulers(trainer)), None)
         is_last = trainer.global_step == self._total_steps
         may_save = self._proof.end_update(loss, None, rate, scheduled, is_last=is_last)
         self._proof.probe_weights(trainer.accumulate_grad_batches, self._list_all_weights)
