@@ -51,7 +51,11 @@ class Pipeline(ApiModel):
         "1f1b", description="Order in which the forward and backward passes of the microbatches run."
     )
     microbatches: int | None = Field(
-        None, ge=1, le=1024, description="Number of microbatches per step. Defaults to four per stage."
+        None,
+        ge=1,
+        le=1024,
+        description="Number of microbatches per step. Defaults to four per stage, or to one if the loss depends on "
+        "how a batch is split.",
     )
     split: list[Annotated[str, Field(max_length=256)]] | None = Field(
         None,
@@ -263,8 +267,8 @@ class Strategy(ApiModel):
         1,
         ge=1,
         le=1024,
-        description="Number of microbatches into which each rank splits its batch. This saves memory and does not "
-        "change the gradient.",
+        description="Number of microbatches into which each rank splits its batch. This saves memory, and "
+        "changes the gradient only if the loss depends on how a batch is split.",
     )
     max_grad_norm: float | None = Field(None, gt=0, description="Clip the gradient of the whole model to this norm.")
     activation_checkpointing: bool = Field(

@@ -1355,7 +1355,8 @@ spec:
                             maximum: 1024
                             minimum: 1
                             type: integer
-                            description: Number of microbatches per step. Defaults to four per stage.
+                            description: Number of microbatches per step. Defaults to four per stage, or to one if the loss
+                              depends on how a batch is split.
                           split:
                             maxItems: 2047
                             type: array
@@ -1540,8 +1541,8 @@ spec:
                     type: string
                   accumulate:
                     default: 1
-                    description: Number of microbatches into which each rank splits its batch. This saves memory and does
-                      not change the gradient.
+                    description: Number of microbatches into which each rank splits its batch. This saves memory, and changes
+                      the gradient only if the loss depends on how a batch is split.
                     maximum: 1024
                     minimum: 1
                     type: integer
