@@ -18,6 +18,8 @@ PODS, AGENTS, EARLIER = "pods", "agents", "earlier"
 DEFAULT_LINES, MAX_LINES = 1000, 100_000
 MAX_LINE_CHARACTERS = 4000
 MAX_EARLIER_STARTS = 50
+_PROBED_FILES = 8
+"""How many files of a start are checked for lines of an earlier job. Each costs a request to the volume."""
 _FIRST_READ_BYTES, _MAX_READ_BYTES = 256 * 1024, 4 * 1024 * 1024
 _ROOT = PurePosixPath()
 _TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\dT[\d:.]+Z ")
@@ -108,8 +110,9 @@ def _list_earlier_logs(files: FileReader, since: str) -> dict[str, int]:
     starts = sorted((name for name in files.list_sizes(root) if re.fullmatch(r"start-\d+", name)), reverse=True)
     for start in starts[:MAX_EARLIER_STARTS]:
         logs = _list_logs(files, root / start)
-        beginning = files.read(root / start / next(iter(logs)), 0, 64).decode(errors="replace") if logs else ""
-        if _TIMESTAMP.match(beginning) and beginning < since:
+        probed = list(logs)[:_PROBED_FILES]
+        beginnings = (files.read(root / start / name, 0, 64).decode(errors="replace") for name in probed)
+        if any(_TIMESTAMP.match(beginning) and beginning < since for beginning in beginnings):
             sizes |= {f"{start}/{name}": size for name, size in logs.items()}
     return sizes
 
