@@ -9,6 +9,7 @@ import pytest
 
 from disttrain.local.source import hash_scripts
 from disttrain_contract import env
+from disttrain_contract.env import CheckpointConfig
 from disttrain_contract.strategy import Compression, StrategyConfig
 from support.harness.script_job import ScriptJob
 from support.stored_runs import RELEASES, STEPS, assert_continued, find_stored_step, unpack
@@ -16,7 +17,7 @@ from support.stored_runs import RELEASES, STEPS, assert_continued, find_stored_s
 pytestmark = [pytest.mark.torch, pytest.mark.parametrize("release", RELEASES)]
 
 
-def continue_run(folder: Path, program: str) -> ScriptJob:
+def continue_run(folder: Path, program: str, resume: str = "IfUnfinished") -> ScriptJob:
     spec = json.loads((folder / "job.json").read_text())["spec"]
     return ScriptJob(
         folder,
@@ -25,6 +26,7 @@ def continue_run(folder: Path, program: str) -> ScriptJob:
         framework=program if program in ("trainer", "lightning") else None,
         resume_loops="recovery" in spec,
         strategy=StrategyConfig(compression=Compression(**spec.get("strategy", {}).get("compression", {}))),
+        checkpoint=CheckpointConfig(every_steps=1000, resume=resume),
     ).run()
 
 
@@ -50,5 +52,7 @@ def test_unfinished_run_continues(tmp_path: Path, release: str, case: str) -> No
 
 @pytest.mark.parametrize("program", ["loop", "protect", "trainer", "lightning"])
 def test_finished_run_is_not_trained_again(tmp_path: Path, release: str, program: str) -> None:
-    job = continue_run(unpack(release, f"{program}-finished", tmp_path), program)
+    # Lightning's output directory is the working directory, which differs from that of the stored run.
+    resume = "Always" if program == "lightning" else "IfUnfinished"
+    job = continue_run(unpack(release, f"{program}-finished", tmp_path), program, resume)
     assert_continued(job.log, release, program, STEPS)
