@@ -23,6 +23,7 @@ from disttrain_contract.env import ResumePolicy
 from disttrain_contract.messages import RESIZED
 from disttrain_runtime.checkpoint.framework.calls import follows_size
 from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.rank import privacy
 from disttrain_runtime.recovery.client import WeightReview
 from disttrain_runtime.recovery.dtensors import get_local_tensor
 from disttrain_runtime.recovery.global_batch import GlobalBatch, GroupSizes
@@ -84,6 +85,8 @@ class ResizeProof:
     def save(self, schedulers: Iterable[Any]) -> str:
         """Return the record for the saved state. This waits for the device."""
         updates = [[_read(value) for value in update] for update in self._updates]
+        if privacy.is_private_script:  # The losses and the norms have no noise, so they would tell of private rows.
+            updates = [[math.nan, math.nan, rate] for _, _, rate in updates]
         schedule = list(map(_list_constants, _list_functions(schedulers)))
         record = {
             "settings": self._settings,
