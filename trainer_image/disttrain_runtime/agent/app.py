@@ -261,7 +261,7 @@ class App:
         await self._command.close(code, max(self._stop_deadline, self._loop.time() + COMMAND_EXIT_SECONDS))
         self._supervisor.kill_orphans()
         if self._agent.state is AgentState.FINISHED and self._last_group is not None:
-            await record_success(self._worker, *self._last_group)
+            await record_success(self._worker, *self._last_group, self._rank_reports.checkpoint_problem)
         await self._caches.close(has_succeeded=self._agent.state is AgentState.FINISHED)
         await self._evictor.save(self._config.stop_seconds)
         if self._file_sync is not None:

@@ -20,6 +20,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+from disttrain_contract import paths
 from disttrain_runtime.instrumentation import records
 from disttrain_runtime.instrumentation.files.replacement import can_replace, copy_permissions
 from disttrain_runtime.rank.features import guarded, switch_off
@@ -28,6 +29,8 @@ from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 
 _TEMPORARY_NAME = re.compile(r"\.disttrain-(?P<job>\w*)-(?P<incarnation>\d+)-[0-9a-f]{32}\.tmp")
 """It shares nothing with the target's name, so that the patterns with which a script finds its files do not match."""
+_OWN_CHECKPOINT = re.compile(rf"/{paths.CHECKPOINTS}/{paths.CALL_PREFIX}\d+/")
+"""A framework writes the runtime's checkpoints with the same functions, and a part of a failed one is no result."""
 
 _cleaned_directories: set[Path] = set()
 _devices_without_rename: set[int] = set()
@@ -44,7 +47,7 @@ def install() -> None:
     from disttrain_runtime.checkpoint.script_saves import retry_when_full
     from disttrain_runtime.instrumentation.files import calls
     from disttrain_runtime.instrumentation.files.recorder import RECORDER
-    from disttrain_runtime.instrumentation.observer import check_before_save, note_save
+    from disttrain_runtime.instrumentation.observer import check_before_save
 
     def save(original: Handler, obj: object, f: Any, *args: Any, **kwargs: Any) -> None:
         is_path = isinstance(f, str | os.PathLike)
@@ -70,7 +73,7 @@ def install() -> None:
             write(f)
         RECORDER.record(path, "done")
         if path or is_path:
-            note_save()
+            _note_script_save(path or f)
 
     def serialize(original: Handler, *args: Any, **kwargs: Any) -> Any:
         check_before_save()
@@ -79,12 +82,19 @@ def install() -> None:
         calls.report_write(path, "tensors")
         result = retry_when_full(file, lambda: original(*args, **kwargs))
         RECORDER.record(path, "done")
-        note_save()
+        _note_script_save(file)
         return result
 
     _SAVE.install(save).replace_copies()  # `torch.serialization` has one, and so do the libraries of a forked rank.
     for name in ("safetensors.torch", "safetensors.numpy"):
         when_imported(name, lambda module: _SERIALIZE.install(serialize, owner=module))
+
+
+def _note_script_save(file: object) -> None:
+    from disttrain_runtime.instrumentation.observer import note_save
+
+    if not _OWN_CHECKPOINT.search(str(file)):
+        note_save()
 
 
 def write_atomically(path: str | os.PathLike[str], write: Callable[[Any], object]) -> None:

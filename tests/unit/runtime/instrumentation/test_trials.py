@@ -8,7 +8,7 @@ import torch
 from disttrain_contract import env
 from disttrain_contract.messages import RESULT_NOT_STORED, CheckpointProblem, Finding, Trials
 from disttrain_runtime.agent.reporting.reports import RankReports
-from disttrain_runtime.instrumentation import gpus, observer
+from disttrain_runtime.instrumentation import atomic_save, gpus, observer
 
 pytestmark = pytest.mark.torch
 
@@ -103,6 +103,20 @@ def test_result_is_lost_unless_the_script_has_saved_it(script, tmp_path, monkeyp
     (tmp_path / name).write_text("contents")
     problem = script.finish().checkpoint_problem
     assert (problem is not None and problem.reason == RESULT_NOT_STORED) == is_lost
+
+
+@pytest.mark.parametrize("writer", ["_SAVE", "_SERIALIZE"])
+@pytest.mark.parametrize(("folder", "is_result"), [("out", True), ("checkpoints/call-0001/.writing-2", False)])
+def test_part_of_a_failed_checkpoint_is_no_result(tmp_path, monkeypatch, writer, folder, is_result):
+    monkeypatch.setattr(observer, "note_save", note_save := MagicMock())
+    monkeypatch.setattr(atomic_save, "when_imported", lambda _, attach: attach(None))
+    for name in ("_SAVE", "_SERIALIZE"):
+        monkeypatch.setattr(atomic_save, name, MagicMock())
+    atomic_save.install()
+    wrapper = getattr(atomic_save, writer).install.call_args.args[0]
+    (tmp_path / folder).mkdir(parents=True)
+    wrapper(torch.save, {"weight": torch.ones(2)}, str(tmp_path / folder / "model.bin"))
+    assert (tmp_path / folder / "model.bin").exists() and note_save.called == is_result
 
 
 @pytest.mark.parametrize(("count", "is_available", "exits"), [(2, False, True), (2, True, False), (0, False, False)])

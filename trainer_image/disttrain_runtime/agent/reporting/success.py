@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 
 from disttrain_contract.env import WorkerEnv
-from disttrain_contract.messages import Membership
+from disttrain_contract.messages import RESULT_NOT_STORED, CheckpointProblem, Membership
 from disttrain_runtime.agent.launching.launch import get_job_directory
 from disttrain_runtime.checkpoint.job_success import name_mark, write_mark
 
@@ -19,10 +19,14 @@ WRITE_SECONDS = 10.0
 """How long a finished pod waits for each storage, which may hang."""
 
 
-async def record_success(worker: WorkerEnv, members: Membership, group_rank: int) -> None:
+async def record_success(
+    worker: WorkerEnv, members: Membership, group_rank: int, problem: CheckpointProblem | None
+) -> None:
     """Write this worker's mark. A job without a volume must call this before its last upload."""
     if (job_dir := get_job_directory(worker)) is None:
         return
+    if problem is not None and problem.reason == RESULT_NOT_STORED:
+        return  # The job fails, and the next one must continue from its last checkpoint.
     name = name_mark(worker.job_uid, members.incarnation, group_rank, members.workers)
     checkpoint = worker.run.checkpoint
     await _write(partial(write_mark, Path(job_dir), name), str(job_dir))
