@@ -58,3 +58,4 @@ def test_renewed_token_is_restored_only_in_its_own_job(tmp_path: Path) -> None:
     for each, token in ((job, "made-up-in-2"), (later, "made-up-at-first")):
         assert each.run().restores == ["volume 4"] and not each.not_restored
         assert re.findall(r"client: (.*)", each.log) == [f"{token} Bearer {token} 2"]
+        assert ("has the form or the name of a credential" in each.log) == (each is later)

@@ -13,6 +13,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import json
+import logging
 import os
 import re
 from functools import cache
@@ -20,6 +21,8 @@ from typing import Any
 
 from disttrain_contract import env
 from disttrain_contract.credentials import find_credential
+
+logger = logging.getLogger(__name__)
 
 _MARK = "\0credential "
 _ENCRYPTED = re.compile(r'"\\u0000credential ([0-9a-f]+)"')
@@ -51,9 +54,9 @@ def encrypt_credentials(node: Any, name: str = "") -> Any:
     return [encrypt_credentials(item) for item in node]
 
 
-def decrypt_credentials(text: str) -> str:
+def decrypt_credentials(text: str, name: str) -> str:
     """Invert `encrypt_credentials` in the JSON text of its result. Those of another job become placeholders."""
-    return _ENCRYPTED.sub(lambda match: _decrypt(bytes.fromhex(match[1])), text)
+    return _ENCRYPTED.sub(lambda match: _decrypt(bytes.fromhex(match[1]), name), text)
 
 
 def _encrypt(text: str) -> str:
@@ -62,10 +65,24 @@ def _encrypt(text: str) -> str:
     return _MARK + (tag + _apply_key_stream(tag, data)).hex()
 
 
-def _decrypt(encrypted: bytes) -> str:
+def _decrypt(encrypted: bytes, name: str) -> str:
     tag = encrypted[:_TAG_BYTES]
     data = _apply_key_stream(tag, encrypted[_TAG_BYTES:])
-    return data.decode() if hmac.compare_digest(tag, _authenticate(data)) else _UNKNOWN
+    if hmac.compare_digest(tag, _authenticate(data)):
+        return data.decode()
+    _report_omission(name)
+    return _UNKNOWN
+
+
+@cache
+def _report_omission(name: str) -> None:
+    if find_credential(name):  # A name may include the key of a dictionary.
+        name = "the script's state"
+    logger.warning(
+        "a string in %s was not restored, because it has the form or the name of a credential and was encrypted with "
+        "another key, as in an earlier job. It keeps the value from this set-up, if it has one",
+        name,
+    )
 
 
 def _authenticate(data: bytes) -> bytes:

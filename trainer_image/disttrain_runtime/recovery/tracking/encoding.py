@@ -603,7 +603,7 @@ class Decoder:
         self.has_outputs = False
         self._decoders = self._build_decoders()
         try:
-            return self._decode(json.loads(decrypt_credentials(encoded.text)))
+            return self._decode(json.loads(decrypt_credentials(encoded.text, name)))
         finally:
             del self._decoders  # They refer to this object, so the decoded tensors would wait for a collection.
 
