@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from typing import Any
@@ -20,6 +20,8 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.distributed.tensor.experimental import implicit_replication
 from torch.optim import Optimizer
+from torch.overrides import TorchFunctionMode
+from typing_extensions import override
 
 from disttrain_contract.compat import IntEnum
 from disttrain_runtime.errors import is_peer_failure
@@ -36,6 +38,8 @@ _STEPS = 8
 """RAdam becomes adaptive in its sixth step."""
 _MAX_SIZES = (144, 144, 3)
 """The limits of a miniature's first, second and further dimensions. Some optimizers factor only from 128 on."""
+_STAND_IN_RATE = 1e-3
+"""Replaces a learning rate of zero, which a callback may set later, and with which no update would differ."""
 _SHARD_TOLERANCE = 5e-2
 """An optimizer may compute in 16 bits, and shards change the order of its sums."""
 
@@ -71,6 +75,8 @@ class OptimizerTrial:
     def find_coupling(self) -> Coupling:
         """Change some parameters or elements, and return whether the updates of the others have changed too."""
         try:
+            if self._reads_model_gradients():
+                return Coupling.UNKNOWN
             base = self._train(_select_nothing)
             regions = {_select_odd: Coupling.PARAMETERS, _select_even: Coupling.PARAMETERS}
             for region, coupling in (regions | {_select_outside_corner: Coupling.ELEMENTS}).items():
@@ -106,7 +112,18 @@ class OptimizerTrial:
                 return "it computes another update from them"
         return None
 
-    def _train(self, region: _Region, *, is_sharded: bool = False, seed: int = 0) -> list[Tensor]:
+    def _reads_model_gradients(self) -> bool:
+        """Return whether a step reaches the model other than through `param_groups`, which no miniature shows."""
+        try:
+            with torch.compiler.set_stance("force_eager"):
+                self._train(_select_nothing, guard=_ModelGuard(self.task.model))
+        except _ModelGradientError:
+            return True
+        return False
+
+    def _train(
+        self, region: _Region, *, is_sharded: bool = False, seed: int = 0, guard: _ModelGuard | None = None
+    ) -> list[Tensor]:
         """Return how far a new optimizer moves each miniature."""
         sparse = {id(module.weight) for module in self.task.model.modules() if _has_sparse_gradient(module)}
         generator = torch.Generator().manual_seed(0)
@@ -140,7 +157,8 @@ class OptimizerTrial:
                         steady = 1e-3 * (directions[number] + 0.3 * noise)
                         gradient = place(number, torch.where(masks[number], noise * 3.0 ** (step % 3), steady))
                         miniature.grad = gradient.to_sparse(1) if id(chosen[number]) in sparse else gradient
-                    optimizer.step()
+                    with guard or nullcontext():
+                        optimizer.step()
                 _check_state_is_sharded(optimizer, miniatures)
         finally:
             restore_rng_state()
@@ -154,6 +172,24 @@ class OptimizerTrial:
         if not self.is_shrunk:
             return shape
         return torch.Size(min(size, _MAX_SIZES[min(dim, 2)]) for dim, size in enumerate(shape))
+
+
+class _ModelGradientError(Exception):
+    """An optimizer has asked for the gradient of a real parameter."""
+
+
+class _ModelGuard(TorchFunctionMode):
+    """Raises `_ModelGradientError` when the gradient of one of a model's parameters is read."""
+
+    def __init__(self, model: nn.Module) -> None:
+        super().__init__()
+        self._params = set(map(id, model.parameters()))
+
+    @override
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if getattr(func, "__self__", None) is Tensor.grad and id(args[0]) in self._params:
+            raise _ModelGradientError
+        return func(*args, **(kwargs or {}))
 
 
 class _UnshardedStateError(Exception):
@@ -203,6 +239,8 @@ def _substitute(optimizer: Optimizer, miniatures: dict[int, nn.Parameter], devic
         for param in [param for param in state if isinstance(param, Tensor)]:
             del optimizer.state[param]
         for group, before in groups:
+            if before.get("lr") == 0:
+                group["lr"] = _STAND_IN_RATE
             group["params"] = [
                 miniatures[id(param)] if id(param) in miniatures else torch.ones((1,) * param.dim(), device=device)
                 for param in before["params"]

@@ -142,6 +142,23 @@ def test_coupling_of_optimizer(optimizer, expected):
     assert OptimizerTrial(make_task(optimizer=optimizer), CPU).find_coupling() is expected
 
 
+class ClippingSGD(torch.optim.SGD):
+    def __init__(self, params, lr, uses_groups):
+        self.clipped = list(params)
+        self.uses_groups = uses_groups
+        super().__init__(self.clipped, lr)
+
+    def step(self):
+        nn.utils.clip_grad_norm_(self.param_groups[0]["params"] if self.uses_groups else self.clipped, 1.0)
+        super().step()
+
+
+@pytest.mark.parametrize(("lr", "uses_groups"), [(0.1, False), (0.0, True)], ids=["own list", "no rate yet"])
+def test_coupling_that_miniatures_would_hide_does_not_pass(lr, uses_groups):
+    task = make_task(optimizer=partial(ClippingSGD, lr=lr, uses_groups=uses_groups))
+    assert OptimizerTrial(task, CPU).find_coupling() >= Coupling.PARAMETERS
+
+
 def test_sparse_optimizer_can_be_tried():
     task = replace(make_task(optimizer=torch.optim.SparseAdam), model=nn.Embedding(8, 4, sparse=True))
     assert OptimizerTrial(task, CPU).find_coupling() is Coupling.NONE
