@@ -42,6 +42,7 @@ ALLOWED = {
         "agent/app.py": "self._output.is_refused",
         "agent/command/controller.py": "connection.on_end",
         "checkpoint/join_shards.py": "reader.read_metadata",
+        "integrations/transformers/epoch_call.py": "self._loop.describe_updates",
         "recovery/data/passes.py": "new._point new._skip",
     },
     "A declared patch prepares one object for one pass of a loader": {

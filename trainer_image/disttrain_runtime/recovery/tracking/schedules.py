@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES
+from disttrain_runtime.torch_compat.optimizers import list_inner_schedulers
 
 
 def describe_schedule(scheduler: Any) -> object:
@@ -16,7 +17,7 @@ def describe_schedule(scheduler: Any) -> object:
     if "scheduler" in attributes:  # The wrapper of Accelerate.
         return describe_schedule(attributes["scheduler"])
     functions = [*attributes.get("lr_lambdas", ()), *attributes.values()]
-    inner = list(map(describe_schedule, attributes.get("_schedulers", ())))
+    inner = list(map(describe_schedule, list_inner_schedulers(scheduler)))
     return type(scheduler), [_describe_function(each) for each in functions if _is_function(each)], inner
 
 
