@@ -1,6 +1,8 @@
 """A script that reads a file back does not see the rows of undone steps, and the file keeps them."""
 
 import os
+import pickle
+import runpy
 
 import pytest
 
@@ -12,7 +14,7 @@ from disttrain_runtime.instrumentation.files.lost_rows import LostRows, read_mar
 def file(tmp_path, monkeypatch):
     monkeypatch.setenv(env.JOB_DIR, str(tmp_path / "job"))
     monkeypatch.setenv("RANK", "0")
-    (path := tmp_path / "rows.txt").write_text("1 2 ".replace(" ", "\n"))
+    (path := tmp_path / "rows.csv").write_text("1 2 ".replace(" ", "\n"))
     return path
 
 
@@ -71,3 +73,33 @@ def test_rows_after_a_finished_call_stay(file):
     rows = recover(file, "3 ")
     rows.end_call()
     assert rows.is_empty and read(rows, file) == "1 2 3 "
+
+
+@pytest.mark.parametrize(("repeated", "expected"), [(0.5, [0.1, 0.5]), (0.6, [0.1, 0.5, 0.6])])
+def test_record_of_several_lines_stays_whole(file, repeated, expected):
+    def encode(loss):
+        return pickle.dumps({"epoch": 10, "loss": loss})  # The 10 is a line break.
+
+    (path := file.with_name("results.pkl")).write_bytes(encode(0.1))
+    marks = {str(path): read_mark(str(path))}
+    path.write_bytes(encode(0.1) + encode(0.5))
+    rows = LostRows()
+    rows.find(marks, lambda _: False)
+    path.write_bytes(encode(0.1) + encode(0.5) + encode(repeated))
+    with os.fdopen(rows.open_copy(str(path)), "rb") as stream:
+        assert stream.read() == b"".join(map(encode, expected))
+
+
+USES_OFFSETS = """
+with open(path, "a") as file:
+    offset = file.tell()
+    print("3b", file=file)
+with open(rows.open_copy(path) or path) as file:
+    file.seek(offset)
+    row = file.readline()
+"""
+
+
+def test_offset_from_the_writer_leads_to_its_row(file):
+    (script := file.with_name("train.py")).write_text(USES_OFFSETS)
+    assert runpy.run_path(str(script), {"path": str(file), "rows": recover(file, "3 4 ")})["row"] == "3b\n"

@@ -9,24 +9,32 @@ weights = count_rows(open("hard.txt"))  # This gets a copy in which each step ha
 
 The file itself keeps all rows, because other programs may use it. A snapshot records where each such file ends. What
 follows that place at a recovery was written by the lost steps, unless another program writes to the file too. In a file
-that the job may share, a row is therefore hidden only if the repeated steps have written it again.
+that the job may share, a row is therefore hidden only if the repeated steps have written it again. A script that keeps
+the offsets of its rows gets the file itself.
 """
 
 from __future__ import annotations
 
+import ast
 import json
+import linecache
 import os
+import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import astuple, dataclass, replace
+from functools import cache
 from io import BufferedReader, FileIO
 from pathlib import Path
+from types import FrameType
 from typing import BinaryIO
 
 import xxhash
 
 from disttrain_runtime.instrumentation import records
+from disttrain_runtime.instrumentation.files.logs import TABLES
+from disttrain_runtime.system.user_code import is_user_frame
 
 _MARK_BYTES = 256
 _CHUNK_BYTES = 1024 * 1024
@@ -122,10 +130,10 @@ class LostRows:
             self._reload()
         ranges = [each for each in self._all if each.path == path]
         ranges = [each for each in ranges if read_mark(path, each.end) == (each.end, each.digest)]
-        if not ranges:
+        if not ranges or _may_use_offsets(sys._getframe()):
             return None
         with BufferedReader(FileIO(path)) as source, tempfile.TemporaryFile() as copy:
-            copy.writelines(_read_kept(source, ranges))
+            copy.writelines(_read_kept(source, ranges, is_table=path.endswith(TABLES)))
             copy.seek(0)
             return os.dup(copy.fileno())
 
@@ -154,7 +162,36 @@ def _read_ranges(file: Path) -> list[_Range]:
     return []
 
 
-def _read_kept(file: BinaryIO, ranges: list[_Range]) -> Iterator[bytes]:
+def _may_use_offsets(frame: FrameType | None) -> bool:
+    """Return whether the module that opens a file may seek to places that `tell` has given it while it appended.
+
+    Those are places in the file itself. They lead past the lost rows, whereas in the copy they lead to other rows.
+    """
+    while frame is not None and not is_user_frame(frame):
+        frame = frame.f_back
+    return frame is not None and _has_tell_and_seek(frame.f_code.co_filename)
+
+
+@cache
+def _has_tell_and_seek(source_file: str) -> bool:
+    with suppress(SyntaxError, ValueError):  # The file may have been edited since it was imported.
+        nodes = ast.walk(ast.parse("".join(linecache.getlines(source_file))))
+        return {"tell", "seek"} <= {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    return False
+
+
+def _select_unrepeated(lost: bytes, later: bytes, *, is_table: bool) -> list[bytes]:
+    """Return what stays of a range in a shared file. Only in a table is each line known to be a whole record."""
+    repeated = set(later.splitlines(keepends=True))
+    kept = [row for row in lost.splitlines(keepends=True) if row not in repeated]
+    if not kept or later.startswith(lost):
+        return []
+    if is_table:
+        return kept
+    return [lost]
+
+
+def _read_kept(file: BinaryIO, ranges: list[_Range], *, is_table: bool) -> Iterator[bytes]:
     merged: list[list[int]] = []
     is_own = any(each.is_own for each in ranges)
     for start, end in sorted((each.start, each.end) for each in ranges):
@@ -166,8 +203,6 @@ def _read_kept(file: BinaryIO, ranges: list[_Range]) -> Iterator[bytes]:
         while chunk := file.read(min(_CHUNK_BYTES, start - file.tell())):
             yield chunk
         if not is_own:
-            rows = file.read(end - start).splitlines(keepends=True)
-            repeated = set(file.read(2 * (end - start)).splitlines(keepends=True))
-            yield from (row for row in rows if row not in repeated)
+            yield from _select_unrepeated(file.read(end - start), file.read(2 * (end - start)), is_table=is_table)
         file.seek(end)
     yield from iter(lambda: file.read(_CHUNK_BYTES), b"")
