@@ -83,12 +83,21 @@ def judge_updates(
         changes = [math.log(value / earlier) for value in new for earlier in old[-MAX_TRIAL_UPDATES:]]
         limit = max(noise, least)
         if min(changes) > limit or max(changes) < -limit:
+            if is_last and len(new) < MAX_TRIAL_UPDATES and not _follows_ratio(fmean(changes), ratio, noise):
+                continue  # No further update can show whether this is a spike, or the short last batch of an epoch.
             return Verdict(
                 difference=_describe(name, old[-1], new[0]), is_final=is_last or len(new) >= MAX_TRIAL_UPDATES
             )
         if noise <= scale:
             compared.append(name)
     return Verdict(compared=tuple(compared))
+
+
+def _follows_ratio(change: float, ratio: float, noise: float) -> bool:
+    """Return whether the logarithm of a change is that of the ratio of the sizes or of its square, in any direction."""
+    expected = abs(math.log(ratio))
+    tolerance = max(noise / 2, (1 - _RATIO_SHARE) * expected)
+    return any(abs(abs(change) - power * expected) <= tolerance for power in (1, 2))
 
 
 def has_rate_jumped(before: Sequence[float], rate: float, *, begins_epoch: bool) -> bool:

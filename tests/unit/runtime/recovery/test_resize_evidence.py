@@ -39,6 +39,13 @@ def test_other_scale_is_found(noise, factor):
     assert count_refusals(noise, factor) == 500
 
 
+@pytest.mark.parametrize(("norm", "differs"), [(2.05, True), (0.5, True), (4, True), (3, False), (20, False)])
+def test_spike_before_a_save_is_no_other_scale(norm, differs):
+    before = [Update(1.0, 1.0, 0.1)] * WINDOW
+    verdict = judge_updates(before, [Update(1.0, norm, 0.1)], 2, begins_epoch=False, is_scheduled=True, is_last=True)
+    assert bool(verdict.difference) == differs and "gradient norm" not in verdict.compared
+
+
 def test_only_what_could_have_shown_a_change_counts_as_compared():
     before = [Update(1.0, 1.0 + index % 2, 0.1) for index in range(WINDOW)]
     options = {"begins_epoch": False, "is_scheduled": True, "is_last": False}
