@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import copy
+import functools
 import io
 import itertools
 import logging
+import re
 import threading
+import tracemalloc
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from types import SimpleNamespace
@@ -21,7 +24,7 @@ from tqdm import tqdm
 
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
-from disttrain_runtime.recovery.tracking import graph, items, tracker
+from disttrain_runtime.recovery.tracking import graph, items, tracker, watchers
 from disttrain_runtime.recovery.tracking.carried import CarriedState, Export
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.serialization.packed import PackedState
@@ -120,6 +123,30 @@ def test_items_keep_their_identity_and_their_data_is_not_saved():
     assert third.load(new.save()) == {} and third.owner.value[3]["misses"] == 2
 
 
+class Rule:
+    @functools.cached_property
+    def pattern(self):
+        return re.compile("a")
+
+    @functools.cached_property
+    def hits(self):
+        return []
+
+
+def test_caches_of_items_are_no_loss():
+    import networkx
+
+    def use_graph(owner):
+        owner.value[2].nodes[0]["visits"] = len(owner.value[2].edges) + owner.value[2].degree[1]
+
+    _, new, losses = restart(lambda: [networkx.path_graph(3) for _ in range(300)], use_graph)
+    assert (new.value[2].nodes[0], losses) == ({"visits": 4}, {})
+    _, new, losses = restart(
+        lambda: [Rule() for _ in range(300)], lambda o: o.value[2].hits.append(o.value[2].pattern.pattern)
+    )
+    assert (new.value[2].hits, losses) == (["a", "a"], {})
+
+
 def test_tensors_that_were_not_read_are_unchecked(monkeypatch):
     monkeypatch.setattr(items, "_MAX_READ_TENSORS", 10)
     process = Process(lambda: [(torch.zeros(1), 0) for _ in range(300)])
@@ -146,6 +173,27 @@ def test_large_array_is_restored(create, monkeypatch):
     monkeypatch.setattr(tracker, "LARGE_BYTES", 100)
     _, new, losses = restart(create, advance)
     assert (float(new.value[50, 1]), losses) == (2, {})
+
+
+def test_large_view_is_compared_without_a_copy(monkeypatch):
+    monkeypatch.setattr(watchers, "_CHUNK_BYTES", 100_000)
+    table = np.zeros((10_000, 100))
+    watcher = watchers.ConstantWatcher({"view": table[:, :-1]}, large={"view"})
+    assert watcher.checksums == watchers.ConstantWatcher({"view": table[:, :-1]}).checksums
+    table[-1, 3] = 1
+    tracemalloc.start()
+    try:
+        assert watcher.find_changed(is_full=True, is_deep=True) == ["view"]
+        assert tracemalloc.get_traced_memory()[1] < table.nbytes / 10
+    finally:
+        tracemalloc.stop()
+
+
+def test_overlapping_windows_are_read_once():
+    def create():
+        return torch.arange(2e6).unfold(0, 1_000_000, 1)  # A copy would need 4 TB.
+
+    assert restart(create, lambda _: None)[2] == {}
 
 
 def test_large_mapped_data_is_not_read(tmp_path, monkeypatch):
@@ -260,6 +308,11 @@ def test_new_output_costs_only_the_flag_that_guards_it(method, restored, kinds):
 def test_simple_iterator_is_restored(create):
     old, new, losses = restart(create, lambda owner: next(owner.value))
     assert (next(new.value), losses) == (next(old.value), {})
+
+
+def test_exhausted_generator_stays_exhausted():
+    _, new, losses = restart(lambda: (rate for rate in [0.1]), lambda owner: next(owner.value, None))
+    assert (list(new.value), losses) == ([], {})
 
 
 def test_generator_is_lost_only_once_it_has_started():

@@ -100,10 +100,14 @@ def write_attributes(value: object, attributes: Mapping[str, Any]) -> None:
         object.__setattr__(value, name, attributes[name])
 
 
+@cache_by_class
+def _list_cached_properties(cls: type) -> frozenset[str]:
+    members = (item for base in cls.__mro__[:-1] for item in vars(base).items())
+    return frozenset(name for name, member in members if type(member) is functools.cached_property)
+
+
 def list_caches(value: object) -> set[str]:
     """Return the attributes in which an object keeps results that it can compute again."""
-    members = (item for base in type(value).__mro__[:-1] for item in vars(base).items())
     tables = (name for name, item in read_attributes(value).items() if issubclass(type(item), dict))
-    return {name for name, member in members if type(member) is functools.cached_property} | {
-        name for name in tables if re.search(r"cache|memo($|_|i[sz])", str(name))
-    }
+    caches = {name for name in tables if re.search(r"cache|memo($|_|i[sz])", str(name))}
+    return caches | _list_cached_properties(type(value))

@@ -21,7 +21,7 @@ from typing import Any
 import xxhash
 from typing_extensions import override
 
-from disttrain_runtime.recovery.tracking.classes import list_slots, read_attributes
+from disttrain_runtime.recovery.tracking.classes import list_caches, list_slots, read_attributes
 from disttrain_runtime.recovery.tracking.contents import read_contents, write_contents
 from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES, Adapter, Kind, classify, encode_generator
 from disttrain_runtime.recovery.tracking.watchers import list_addresses, read_versions, view_parts
@@ -145,13 +145,32 @@ class NestedItems(Adapter):
         children: list[Any] = []
         for node in nodes:
             kind = self._kinds[type(node)]
-            if kind in _OBJECTS:
+            if kind is Kind.FOREIGN:
+                children += self._read_contents(node).values()
+            elif kind is Kind.OBJECT:
                 children += read_attributes(node).values()
             elif isinstance(node, dict):
                 children += dict.values(node)
             elif kind in (Kind.CONTAINER, Kind.TUPLE) and not isinstance(node, set | frozenset):
                 children += node
         return children
+
+    def _read_caches(self, node: Any) -> dict[str, Any]:
+        """Return the attributes that each process computes for itself. As in `ObjectGraph`, they are no state."""
+        kind = self._kinds[type(node)]
+        if kind not in _OBJECTS or not (names := list_caches(node)):
+            return {}
+        caches = {name: value for name, value in read_attributes(node).items() if name in names}
+        if kind is Kind.FOREIGN:
+            return caches
+        # The script may compute with what it has cached, such as a random draw.
+        return {name: value for name, value in caches.items() if classify(value) is Kind.RESOURCE}
+
+    def _read_contents(self, node: Any) -> Any:
+        if self._kinds[type(node)] not in _OBJECTS:
+            return read_contents(node)
+        caches = self._read_caches(node)
+        return {name: value for name, value in read_attributes(node).items() if name not in caches}
 
     def _group(self, nodes: list[Any]) -> dict[Kind, list[Any]]:
         kinds = {self._kinds[cls] for cls in set(map(type, nodes))}
@@ -189,7 +208,7 @@ class NestedItems(Adapter):
         self._numbers = self._numbers or {id(node): number for number, node in enumerate(self._nodes)}
         numbers = [number for start in sorted(self._changed) for number in range(start, start + _BLOCK)]
         numbers = [number for number in numbers if number < len(self._nodes) and self._is_watched(self._nodes[number])]
-        contents = [read_contents(self._nodes[number]) for number in numbers]
+        contents = [self._read_contents(self._nodes[number]) for number in numbers]
         links = []
         for position, (number, parts) in enumerate(zip(numbers, contents, strict=True)):
             if self._kinds[type(self._nodes[number])] not in (Kind.CONTAINER, *_OBJECTS):
@@ -209,6 +228,8 @@ class NestedItems(Adapter):
         for position, key, target in links:
             contents[position][key] = self._nodes[target]
         for number, parts in zip(numbers, contents, strict=True):
+            if caches := self._read_caches(self._nodes[number]):
+                parts.update(caches)
             write_contents(self._nodes[number], parts)
             self._changed.add(start := number - number % _BLOCK)
             self._unchanged.pop(start, None)

@@ -14,6 +14,7 @@ from types import GeneratorType
 from typing import Any
 
 CLOSED = "closed"
+_EXHAUSTED = "exhausted"
 _INDEXED = type(iter([0])), type(iter((0,))), type(iter(range(1)))
 
 
@@ -38,6 +39,9 @@ def write_progress(value: Any, progress: object) -> None:
         ValueError: It cannot get there.
     """
     if read_progress(value) == progress:
+        return
+    if progress == _EXHAUSTED and type(value) is GeneratorType:
+        value.close()
         return
     if not isinstance(progress, int):
         raise ValueError("its position cannot be set")
@@ -84,7 +88,7 @@ def read_progress(value: Any) -> int | str | None:
     if issubclass(type(value), io.IOBase):
         return CLOSED
     if type(value) is GeneratorType and (state := inspect.getgeneratorstate(value)) != inspect.GEN_SUSPENDED:
-        return CLOSED if state == inspect.GEN_CLOSED else state
+        return _EXHAUSTED if state == inspect.GEN_CLOSED else state
     if type(value).__module__ in ("csv", "_csv"):
         return f"line {value.line_num}"
     return None

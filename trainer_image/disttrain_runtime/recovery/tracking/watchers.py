@@ -17,13 +17,14 @@ import torch
 from torch import Tensor
 
 from disttrain_runtime.recovery.dtensors import get_local_tensor
-from disttrain_runtime.serialization.digests import compute_checksum_as_on, compute_checksums
+from disttrain_runtime.serialization.digests import RunningChecksum, compute_checksum_as_on, compute_checksums
 from disttrain_runtime.serialization.parts import list_dense_parts
 from disttrain_runtime.torch_compat.tensors import get_version
 
 _SAMPLES_PER_WEIGHT = 16
 _PLAIN_TENSORS = frozenset({Tensor, torch.nn.Parameter})
 _ABSENT = object()
+_CHUNK_BYTES = 16 * 1024 * 1024
 
 
 def list_parts(value: Any) -> list[Tensor]:
@@ -180,16 +181,34 @@ class ConstantWatcher:
 
     def _list_parts(self, path: str) -> list[Tensor]:
         value = self._values[path]
+        if path not in self._large:
+            return view_parts(value)
+        parts = list(map(_remove_overlap, list_dense_parts(value)))
         if path in self._sampled:
-            return [view_samples(value)]
-        if path in self._large and not isinstance(value, Tensor) and value.flags.f_contiguous:
-            value = value.T  # This saves a copy.
-        return view_parts(value)
+            return list(map(view_samples, parts[:1]))
+        return parts
 
     def _compute_checksums(self, paths: Sequence[str]) -> dict[str, tuple[str, Any]]:
+        large = {path: self._checksum_large(path) for path in paths if path in self._large}
+        paths = [path for path in paths if path not in large]
         groups = [self._list_parts(path) for path in paths]
         devices = [group[0].device if group else None for group in groups]
-        return dict(zip(paths, zip(compute_checksums(groups), devices, strict=True), strict=True))
+        return dict(zip(paths, zip(compute_checksums(groups), devices, strict=True), strict=True)) | large
+
+    def _checksum_large(self, path: str) -> tuple[str, Any]:
+        """Read a large value in chunks. A copy of a view such as `table[:, :-1]` could exhaust the pod's memory."""
+        value = self._values[path]
+        if not isinstance(value, Tensor):
+            if value.flags.f_contiguous:
+                value = value.T  # This is the order of its memory.
+            checksum = RunningChecksum(device := torch.device("cpu"))
+            for chunk in _split_array(value):
+                checksum.add_chunk(view_parts(chunk)[0])
+            return checksum.read(), device
+        parts = self._list_parts(path)
+        if parts[0].is_cpu:
+            return compute_checksum_as_on(parts[0].device, parts), parts[0].device
+        return compute_checksums([parts])[0], parts[0].device
 
     def find_changed(self, *, is_full: bool, is_deep: bool = False) -> list[str]:
         """Return the values that have changed, and stop watching them."""
@@ -220,6 +239,25 @@ class ConstantWatcher:
         for path in paths:
             if path in self._values:
                 del self._values[path], self._versions[path], self.checksums[path]
+
+
+def _split_array(array: Any) -> Iterator[Any]:
+    """Yield views of bounded size with the elements of an array in order."""
+    if array.nbytes <= _CHUNK_BYTES or array.size == 1:
+        yield array
+    elif len(array) == 1:
+        yield from _split_array(sys.modules["numpy"].asarray(array)[0])
+    else:
+        yield from _split_array(array[: len(array) // 2])
+        yield from _split_array(array[len(array) // 2 :])
+
+
+def _remove_overlap(tensor: Tensor) -> Tensor:
+    """Return each element only once if a tensor repeats its memory, as the windows of `unfold` do many times."""
+    span = 1 + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    if span < tensor.numel():
+        return tensor.as_strided((span,), (1,))
+    return tensor
 
 
 def view_samples(weight: Tensor) -> Tensor:
