@@ -34,7 +34,8 @@ def list_dense_parts(tensor: Tensor) -> list[Tensor]:
     if type(tensor) is torch.nn.Parameter:
         tensor = tensor.detach()
     is_plain = type(tensor) is Tensor and tensor.layout is torch.strided and not tensor.requires_grad
-    if is_plain and not (tensor.is_quantized or tensor.is_meta or tensor.is_conj() or tensor.is_neg()):  # The common case.
+    # The common case is kept fast.
+    if is_plain and not (tensor.is_quantized or tensor.is_meta or tensor.is_conj() or tensor.is_neg()):
         return [tensor] if _has_values(tensor) else []
     if torch.nn.parameter.is_lazy(tensor) or tensor.is_meta:
         return []
@@ -108,7 +109,9 @@ def identify_view(tensor: Tensor) -> Hashable | None:
 def identify_bytes(tensor: Tensor) -> Hashable | None:
     """Return a key like `identify_view` that contiguous views of the same memory share, whatever their shape."""
     view = identify_view(tensor)
-    return (tensor.device, tensor.data_ptr(), tensor.nbytes, _read_signs(tensor)) if view and tensor.is_contiguous() else view
+    if view and tensor.is_contiguous():
+        return tensor.device, tensor.data_ptr(), tensor.nbytes, _read_signs(tensor)
+    return view
 
 
 def _read_signs(tensor: Tensor) -> tuple[bool, bool]:

@@ -163,7 +163,7 @@ class ModuleExtraState(Adapter):
 
 
 class Modes(Adapter):
-    """Whether each module is in training mode, which parameters training has frozen or unfrozen, and their new strides."""
+    """The training mode of each module, the parameters that training has frozen or unfrozen, and their strides."""
 
     def __init__(self, modules: Sequence[nn.Module], parameters: Sequence[Tensor]) -> None:
         self._modules = modules
