@@ -59,6 +59,21 @@ def test_change_reaches_another_process(change):
     assert describe(other[1]) == describe(model[1])
 
 
+def test_variables_of_a_class_without_instances_are_restored():
+    def start_with_class():
+        class Settings:
+            scale = 1
+            records = ({"misses": 0},)
+
+        return Settings, StateTracker(StateRoots(models={}, objects={"all": [Settings]}), torch.device("cpu"))
+
+    (old, tracker), (new, other_tracker) = start_with_class(), start_with_class()
+    old.scale, old.records[0]["misses"] = 4, 2
+    tracker.begin_review(1)
+    assert other_tracker.load(tracker.encode()[0], {}) == {}
+    assert (new.scale, new.records) == (4, ({"misses": 2},))
+
+
 def test_replaced_value_is_freed_before_the_next_review():
     model, tracker = start()
     model[1].cache = torch.ones(3)

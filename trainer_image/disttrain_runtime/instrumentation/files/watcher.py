@@ -85,7 +85,7 @@ class FileWatcher(ScriptFiles):
         self._probes: PathProbes | None = None
         self._removed_folders: list[str] = []
         self._started: dict[str, tuple[int, bool]] = {}
-        """For each file that an append has created, its last step with one, and whether two steps in a row had one."""
+        """For each file that an append has begun, its last step with one, and whether two steps in a row had one."""
         self._phase = _Phase.SET_UP
         self._position: Position = (0, 0)
         self._restored: Position | None = None
@@ -130,7 +130,7 @@ class FileWatcher(ScriptFiles):
             self._history.add(change, path, self._position)
 
     def _note_append(self, path: str) -> None:
-        if path not in self._started and path not in self.state.ends and not os.path.lexists(path):
+        if path not in self._started and path not in self.state.ends and _is_empty(path):
             self._history.add(Change.STARTED, path, self._position)
         elif path not in self._started:
             return
@@ -339,6 +339,13 @@ class FileWatcher(ScriptFiles):
         if record.current is not None and record.current.is_new_job:
             self._restored = None  # A script that insists on a new name protects the results of the earlier job.
         self.cleared.begin_set_up(record.current, num_calls=self._position[0])
+
+
+def _is_empty(path: str) -> bool:
+    try:
+        return not Path(path).stat().st_size
+    except OSError:
+        return True
 
 
 WATCHER = FileWatcher(FileHistory(), OpenLogs())

@@ -7,6 +7,7 @@ items and hooks and, in the script's own code, also closures, class attributes a
 from __future__ import annotations
 
 import dis
+import enum
 import functools
 import types
 from collections import defaultdict, deque
@@ -123,6 +124,7 @@ class ObjectGraph:
         self.library_paths: set[str] = set()
         self._ignored = ignored
         self._visited: set[object] = set()
+        self._classes: deque[type] = deque()
         self._num_items = 0
         for path, value in excluded.items():
             if type(value) not in SCALAR_TYPES and id(value) not in self.paths:
@@ -139,6 +141,8 @@ class ObjectGraph:
         foreign: deque[tuple[str, Any, Kind]] = deque()
         for first in named:
             foreign += self._walk(first)
+        while self._classes:  # They come late, so that they give no other object its name.
+            foreign += self._walk_class(self._classes.popleft())
         while foreign and len(self.by_kind[Kind.FOREIGN]) < _MAX_FOREIGN_OBJECTS:
             foreign += self._walk(foreign.popleft())
         self.unentered += [value for _, value, _ in foreign]
@@ -151,10 +155,21 @@ class ObjectGraph:
             path, value, kind = queue.popleft()
             self.by_kind[kind][path] = value
             for child_path, child in self._enter(path, value, kind):
+                if _is_script_class(child) and self._visit(("variables", child)):
+                    self._classes.append(child)
                 is_new = id(child) not in self.paths and child is not MISSING
                 if is_new and (child_kind := classify(child)) is not Kind.VALUE:
                     found = self._name(child_path, child), child, child_kind
                     (foreign if child_kind is Kind.FOREIGN else queue).append(found)
+        return foreign
+
+    def _walk_class(self, cls: type) -> list[tuple[str, Any, Kind]]:
+        """Do as `_walk` for the variables of a class that the script uses as a namespace, without an instance."""
+        foreign: list[tuple[str, Any, Kind]] = []
+        for path, value in [] if cls in self._visited else list(self._enter_class_variables(cls)):
+            if id(value) not in self.paths and (kind := classify(value)) is not Kind.VALUE:
+                found = self._name(path, value), value, kind
+                foreign += [found] if kind is Kind.FOREIGN else self._walk(found)
         return foreign
 
     def remove(self, path: str) -> None:
@@ -237,13 +252,15 @@ class ObjectGraph:
             yield f"{path}.get_extra_state()", ModuleExtraState(module)
 
     def _enter_class(self, cls: type) -> Iterator[tuple[str, Any]]:
-        variables = []
         for name, member in list(vars(cls).items()):
-            if isinstance(member, types.FunctionType | staticmethod | classmethod):
-                if name != "__init__":  # It has already run, and often refers to the data.
-                    yield f"{cls.__qualname__}.{name}", getattr(member, "__func__", member)
-            elif not name.startswith(("__", "_abc_")) and not hasattr(type(member), "__get__"):
-                variables.append(name)
+            # `__init__` has already run, and often refers to the data.
+            if isinstance(member, types.FunctionType | staticmethod | classmethod) and name != "__init__":
+                yield f"{cls.__qualname__}.{name}", getattr(member, "__func__", member)
+        yield from self._enter_class_variables(cls)
+
+    def _enter_class_variables(self, cls: type) -> Iterator[tuple[str, Any]]:
+        members = [(name, member) for name, member in vars(cls).items() if not name.startswith(("__", "_abc_"))]
+        variables = [name for name, member in members if not hasattr(type(member), "__get__")]
         if variables:
             yield from self._add_scope(Scope(f"{cls.__qualname__}:{cls.__module__}", cls, variables))
 
@@ -283,6 +300,10 @@ class ObjectGraph:
         is_first = key not in self._visited
         self._visited.add(key)
         return is_first
+
+
+def _is_script_class(value: Any) -> bool:
+    return issubclass(type(value), type) and not issubclass(value, enum.Enum) and is_script_module(value.__module__)
 
 
 def _holds_tensors(item: Any, *, is_named: bool) -> bool:
