@@ -122,7 +122,9 @@ class Rank:
         self.status = status = Unused(problems={}, progress=Unused(paused=ExitStack), verified_step=0)
         self.snapshots = snapshots.Snapshots(runtime, group, call, checkpoints, state, PodMemory(paths, 0))
         handler = Unused(handle=lambda finding, **_: self.findings.append(finding))
-        reviewer = Reviewer(runtime, group, call, state, Unused(non_finite_step=0), status, handler, Unused())
+        reviewer = Reviewer(
+            runtime, group, call, state, Unused(non_finite_step=0), status, handler, Unused(has_news=False)
+        )
         self.points = sync.SyncPoints(
             runtime, group, checkpoints, self.snapshots, Unused(is_reading=False), reviewer, status, Unused()
         )

@@ -174,7 +174,7 @@ def test_job_has_plan_and_no_remote_storage():
     job = apply_plan(apply_options(build_base_job(options), options), plan)
     assert not check(job)
     assert job["spec"]["checkpoint"] == {"volume": {"size": "10Gi"}, "everySteps": 1_000_000, "async": False}
-    assert job["spec"]["recovery"] == {"snapshotEverySteps": 1_000_000}
+    assert job["spec"]["recovery"] == {"snapshotEverySteps": 1_000_000, "allowIncomplete": True}
     (variable,) = job["spec"]["env"]
     assert variable["name"] == PLAN_VARIABLE == instrumentation.VERIFY_VARIABLE
     assert decode_plan(variable["value"]) == plan

@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from disttrain_runtime.checkpoint.framework.calls import (
+    WEIGHTS_VERSION,
     CallIdentity,
     CallRecord,
     LoopEntry,
@@ -17,7 +18,7 @@ from disttrain_runtime.integrations.frames import find_iteration
 pytestmark = pytest.mark.torch
 ENTRY = LoopEntry(
     run="a", callers="", is_named=True, numbers={"fold": "0"}, texts={}, hyperparameters={"lr": "0.1"}, data=0,
-    is_repeated=False, arguments="", schedule="", weights=0, has_optimizer_state=False,
+    is_repeated=False, arguments="", schedule="", weights=0, has_optimizer_state=False, weights_version=WEIGHTS_VERSION,
 )  # fmt: skip
 RESUMED = {"weights": 1, "has_optimizer_state": True, "numbers": {"fold": "0", "first": "2"}}
 

@@ -85,7 +85,7 @@ def test_own_resume_without_position_is_not_exact(monkeypatch, incarnation, own_
     call = SimpleNamespace(_session=SimpleNamespace(read_position=lambda: None, checks=checks))
     LoopCall._begin_resume(call, FromScript(step=own_step), own_step)
     description = "whatever the script's own resume leaves out (its checkpoint was the newest)"
-    assert checks.method_calls == [(name, (description,), {}) for name in expected]
+    assert [call[:2] for call in checks.method_calls] == [(name, (description,)) for name in expected]
 
 
 def test_opacus_gets_new_noise(monkeypatch):

@@ -118,5 +118,5 @@ def test_step_that_trl_has_sent_to_vllm_is_not_restored(tmp_path):
     tracker.find_changes(is_full=True)
     entries, _ = tracker.encode()
     new, tracker = start()
-    assert tracker.load(entries, {}) == []
+    assert tracker.load(entries, {}) == {}
     assert (new._last_loaded_step, new._step) == (-1, 5)

@@ -9,6 +9,8 @@ pytest.importorskip("torch")
 
 import torch
 
+from disttrain_runtime.checkpoint.memory_file import Label
+from disttrain_runtime.config import JobIdentity
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.instrumentation.observer import ScriptObserver
 from disttrain_runtime.recovery import check
@@ -99,11 +101,11 @@ def test_loss_scale(factors, collapses):
 
 
 def test_snapshot_precedes_damaged_save_after_resize():
-    runtime, snapshots = MagicMock(), MagicMock(latest=FromSnapshot(step=20, world_size=2))
-    runtime.config.identity.damaged_step = 28
+    runtime, snapshots = MagicMock(), MagicMock(latest=Label(step=20, world_size=2))
+    runtime.config.identity = JobIdentity(damaged_step=28)
     call = MagicMock(plain_resume=PlainResume.SCRIPT)
     finder = StateFinder(runtime, SoloGroup(0, 1, CPU), call, MagicMock(), snapshots, MagicMock())
-    assert finder.find(MagicMock(), None, MagicMock(), 25, 0) == snapshots.latest
+    assert finder.find(MagicMock(), None, MagicMock(), 25, 0) == FromSnapshot(step=20, world_size=2)
 
 
 @pytest.mark.parametrize("has_rule", [False, True])
