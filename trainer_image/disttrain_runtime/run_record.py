@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
@@ -15,7 +16,6 @@ from disttrain_contract.env import ResumePolicy, RunConfig
 from disttrain_contract.formats import encode_versioned, parse_versioned
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.errors import RunChangedError
-from disttrain_runtime.rank.identity import restore_job_path
 
 MAX_RECORD_BYTES = 8 * 1024 * 1024
 """Larger than any record that a valid spec can produce."""
@@ -55,6 +55,13 @@ class Action(Enum):
     """Keep them under another name and start from step 0."""
     REFUSE = auto()
     """Stop without changing anything."""
+
+
+def restore_job_path(text: str, environment: Mapping[str, str]) -> str:
+    """Return the text as it would be if the job's directory had not been renamed or copied."""
+    if not (first := environment.get(contract.FIRST_JOB_DIR)) or not (current := environment.get(contract.JOB_DIR)):
+        return text
+    return re.sub(re.escape(current) + r"(?![\w.-])", lambda _: first, text)
 
 
 def build_record(job_uid: str, run: RunConfig, env: Mapping[str, str]) -> RunRecord:

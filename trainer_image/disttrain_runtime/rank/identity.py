@@ -4,22 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from datetime import date, timedelta
 from pathlib import PurePath
 
-from disttrain_contract.env import FIRST_JOB_DIR, JOB_DIR
 from disttrain_contract.messages import Training
 
 _RANK_ARGUMENT = re.compile(r"--(local|node|machine)[-_]rank[= ]\d+")
 _TIME = re.compile(r"\d{8,}([-_T]?\d+)*|\d+([-_:T]\d\d+){2,}|\d\d:\d\d")
-
-
-def restore_job_path(text: str, environment: Mapping[str, str]) -> str:
-    """Return the text as it would be if the job's directory had not been renamed or copied."""
-    if not (first := environment.get(FIRST_JOB_DIR)) or not (current := environment.get(JOB_DIR)):
-        return text
-    return re.sub(re.escape(current) + r"(?![\w.-])", lambda _: first, text)
 
 
 def remove_times(text: str) -> str:

@@ -55,8 +55,9 @@ from disttrain_runtime.checkpoint.stored_snapshots import list_stored
 from disttrain_runtime.checkpoint.volume import WRITING, CheckpointReader, Volume
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.errors import EntrypointError
-from disttrain_runtime.rank.identity import identify_training, restore_job_path
+from disttrain_runtime.rank.identity import identify_training
 from disttrain_runtime.rank.reporting import Reporter
+from disttrain_runtime.run_record import restore_job_path
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.durable import replace_file, sync_directory, write_file
 

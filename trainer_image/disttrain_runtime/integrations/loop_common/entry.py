@@ -40,8 +40,8 @@ from disttrain_runtime.integrations.frames import (
     read_frame,
 )
 from disttrain_runtime.integrations.loop_common.roots import LoopObjects, list_outer_variables
-from disttrain_runtime.rank.identity import restore_job_path
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type
+from disttrain_runtime.run_record import restore_job_path
 from disttrain_runtime.serialization.digests import digest_tensors
 from disttrain_runtime.serialization.weight_sum import compute_weight_sum
 
