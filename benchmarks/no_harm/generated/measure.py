@@ -27,7 +27,7 @@ BASELINE = "98ae67cc"
 FULL_COUNTS = {"generated": 150, "healthy": 30}
 NEEDLESS_STOP = "needless stop"
 _DRAW: dict[str, Callable[[int], Recipe]] = {"generated": draw_recipe, "healthy": draw_healthy_recipe}
-_FACTS = (
+_OBSERVATIONS = (
     "interrupted",
     "continued",
     "started over",
@@ -124,7 +124,7 @@ def _record_harms(store: VerdictStore, first_seed: int) -> None:
             ours=_format_count(verdicts, kinds),
             baseline=f"{_format_count(baseline, kinds)} at {BASELINE}" if baseline else "not measured",
             n=count,
-            note=f"Seeds {first_seed} to {first_seed + count - 1}. {_format_facts(verdicts)}",
+            note=f"Seeds {first_seed} to {first_seed + count - 1}. {_format_observations(verdicts)}",
             commit=store.version,
             command=f"make bench NAME=no-harm OPTIONS='--only generated --first-seed {first_seed}'",
         )
@@ -174,7 +174,7 @@ def _list_labels(result: SeedResult, *, is_healthy: bool) -> list[str]:
     labels = sorted({harm.kind for harm in result.harms})
     if is_healthy and result.needless_stop:
         labels.append(NEEDLESS_STOP)
-    return labels + [label for label, holds in zip(_FACTS, facts, strict=True) if holds]
+    return labels + [label for label, holds in zip(_OBSERVATIONS, facts, strict=True) if holds]
 
 
 def _count(verdicts: Collection[Verdict], labels: Collection[str]) -> int:
@@ -187,7 +187,7 @@ def _summarize(part: str, verdicts: Collection[Verdict]) -> list[str]:
         lines.append(f"needless_stops: {_count(verdicts, [NEEDLESS_STOP])} of {len(verdicts)}")
     if part != "recipes":
         lines.append(f"wrong_successes: {_format_count(verdicts, WRONG_RESULTS)}")
-        lines.append(f"worse_than_torchrun: {_format_count(verdicts, KINDS)}. {_format_facts(verdicts)}")
+        lines.append(f"worse_than_torchrun: {_format_count(verdicts, KINDS)}. {_format_observations(verdicts)}")
     return lines
 
 
@@ -195,7 +195,7 @@ def _format_result(result: SeedResult, labels: list[str]) -> str:
     problems = [f"{harm.kind}: {harm.detail}" for harm in result.harms]
     if NEEDLESS_STOP in labels:
         problems.append(f"{NEEDLESS_STOP}: {result.needless_stop}")
-    facts = [label for label in labels if label in _FACTS] + [restart.describe() for restart in result.restarts]
+    facts = [label for label in labels if label in _OBSERVATIONS] + [restart.describe() for restart in result.restarts]
     details = ", ".join([*facts, f"{result.cpu_seconds:.0f} CPU s"])
     heading = f"{result.recipe.seed} {'WORSE' if problems else 'ok'}: {result.recipe.describe()} [{details}]"
     return "\n    ".join([heading, *problems])
@@ -207,5 +207,5 @@ def _format_count(verdicts: Collection[Verdict], kinds: Collection[str]) -> str:
     return f"{_count(verdicts, kinds)} of {len(verdicts)}" + (f" ({details})" if details else "")
 
 
-def _format_facts(verdicts: Collection[Verdict]) -> str:
-    return ", ".join(f"{_count(verdicts, [label])} {label}" for label in _FACTS) + "."
+def _format_observations(verdicts: Collection[Verdict]) -> str:
+    return ", ".join(f"{_count(verdicts, [label])} {label}" for label in _OBSERVATIONS) + "."

@@ -257,7 +257,7 @@ def test_old_link_does_not_replace_the_token(page, server, run):
         expect(tab.locator("h1")).to_have_text(run.path.name)
 
 
-def test_page_says_when_it_is_out_of_date(page, server, run, monkeypatch):
+def test_page_shows_when_it_is_out_of_date(page, server, run, monkeypatch):
     run.write(RUNNING)
     run.open()
     resumed, respond = threading.Event(), server.dashboard.respond

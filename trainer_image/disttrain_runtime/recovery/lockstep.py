@@ -237,7 +237,7 @@ class Lockstep:
     def _watch(self) -> None:
         earlier: list[Place] = []
         seen = self._read_state()
-        still_since = asked_at = time.monotonic()
+        unchanged_since = asked_at = time.monotonic()
         with suppress(PeerGoneError):
             while True:
                 with suppress(Empty):
@@ -248,11 +248,11 @@ class Lockstep:
                     earlier, asked_at = places, time.monotonic()
                 now = time.monotonic()
                 if seen != (state := self._read_state()):
-                    seen, still_since = state, now
+                    seen, unchanged_since = state, now
                     if self._departure is not None and not self._is_separated:  # The wait has ended by itself.
                         self._report(None)
-                pause = min(max(TICK_SECONDS, (now - still_since) / 4), MAX_QUESTION_SECONDS)
-                if now - max(still_since, asked_at) >= pause and self._may_wait_in_vain():
+                pause = min(max(TICK_SECONDS, (now - unchanged_since) / 4), MAX_QUESTION_SECONDS)
+                if now - max(unchanged_since, asked_at) >= pause and self._may_wait_in_vain():
                     asked_at = now
                     self._ask(self._num_questions + 1)
 

@@ -643,11 +643,11 @@ class TrainingSession:
                 self._lockstep.check()  # A rank that has left may also have exited.
                 raise
             return
-        self._go_on_alone()
+        self._continue_alone()
         if self._runtime.stop_requested:
             raise TrainingStopped
 
-    def _go_on_alone(self, *, is_final: bool = False) -> None:
+    def _continue_alone(self, *, is_final: bool = False) -> None:
         self._test.decide_alone(self.step)
         if is_final or self._connection.has_separated:  # A faster rank may only have been first to end the last step.
             self.status.add_note(
@@ -739,7 +739,7 @@ class TrainingSession:
             return
         self._guard.check()
         if not self._lockstep.reach_end():
-            self._go_on_alone(is_final=True)
+            self._continue_alone(is_final=True)
         elif not self.is_dry_run:
             self.check_last_step()
             self.status.report(self.step, is_final=True)

@@ -469,7 +469,7 @@ class SyncPoints:
             return
         if must_stop:
             if not is_last:
-                self._begin_stop(may_go_on=not script_saves)
+                self._begin_stop(may_continue=not script_saves)
                 return
             # Completing is better than stopping. The snapshot keeps the last step if the pod is killed before that.
             fixed |= Request.SNAPSHOT
@@ -744,28 +744,28 @@ class SyncPoints:
         if (saved := self._saved_stop) is not None:
             self._end_stop(saved.step, saved.signaled_rank)
         self._advance_test(must_decide=True, must_stop=True)
-        self._begin_stop(may_go_on=False)
+        self._begin_stop(may_continue=False)
         raise AssertionError("the ranks have gone on")
 
-    def _begin_stop(self, *, may_go_on: bool) -> None:
+    def _begin_stop(self, *, may_continue: bool) -> None:
         """Save the state, and end training unless there is time for the steps that will test it."""
         runtime = self._runtime
         self.cancel_stop()
         self._snapshots.finish_copy()
         # Steps that take data from a queue, for example, cannot be made twice.
-        may_go_on = may_go_on and self._test.needs_steps and self._status.can_repeat_steps
-        own = [self._group.rank if runtime.stop_requested else 0, not may_go_on]
+        may_continue = may_continue and self._test.needs_steps and self._status.can_repeat_steps
+        own = [self._group.rank if runtime.stop_requested else 0, not may_continue]
         signaled_rank, must_end = self._group.all_reduce_max(own)
         self._status.report(self.step, is_final=True)
-        goes_on = False
+        continues = False
         try:
             began = runtime.clock()
             plan, is_late = self._save_for_stop()
             if not (must_end or is_late or plan.is_too_slow):
-                goes_on = self._has_time_for_steps(plan, runtime.clock() - began)
+                continues = self._has_time_for_steps(plan, runtime.clock() - began)
         finally:
             self._snapshots.abort_transfers()  # Their threads must not be inside torch when the interpreter exits.
-        if not goes_on:
+        if not continues:
             self._end_stop(self.step, signaled_rank)
         self._reviewer.repeats.note_checkpoint(self.step)
         self._requests = _NOTHING
@@ -787,7 +787,7 @@ class SyncPoints:
         has_written = script_files.current.has_new_saves or bool(self._requests & (Request.SNAPSHOT | Request.SAVE))
         must_save, must_wait = self._group.all_reduce_max([has_written or needs_snapshot, postpones])
         if must_save and not (must_wait and self.count <= saved.last_count):
-            self._begin_stop(may_go_on=False)
+            self._begin_stop(may_continue=False)
         if not must_save and (script_saves or self.count >= saved.last_count):
             self._end_stop(saved.step, saved.signaled_rank)
         self._runtime.heartbeat.enter(Phase.BETWEEN_STEPS)

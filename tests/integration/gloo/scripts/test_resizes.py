@@ -138,7 +138,7 @@ def test_teacher_that_moves_in_each_batch_keeps_the_size(tmp_path):
 
 @more
 @pytest.mark.parametrize("framework", FRAMEWORKS)
-def test_noisy_loss_goes_on_unchecked(tmp_path, framework):
+def test_noisy_loss_continues_unchecked(tmp_path, framework):
     job = stop_early(tmp_path, framework, "--noise --loss own", 2, "17")
     job.resize(1)
     assert any("the loss" in each for each in job.run().recovery.unchecked)

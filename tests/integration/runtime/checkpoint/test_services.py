@@ -54,7 +54,7 @@ def test_passing_token_error_is_repeated(bucket, code):
 
 
 @pytest.mark.parametrize("kind", ["Throttling", ERROR_IN_SUCCESS])
-def test_lasting_error_of_the_service_is_an_outage(bucket, no_transfer_retries, kind):
+def test_persistent_error_of_the_service_is_an_outage(bucket, no_transfer_retries, kind):
     bucket.faults = [Fault(kind, count=100)]
     with pytest.raises(StoreError) as caught:
         connect(URL).write("a", [bytes(2 * PART)], 2 * PART)
@@ -77,7 +77,7 @@ def test_file_is_read_once_and_in_parallel(bucket, size):
     assert b"".join(connect(URL).read("a", offset=size // 2)) == data[size // 2 :]
 
 
-def test_cut_download_goes_on_at_any_age(bucket, no_transfer_retries):
+def test_cut_download_resumes_at_any_age(bucket, no_transfer_retries):
     bucket.objects["team/mnist/a"] = data = os.urandom(3 * PART)
     bucket.faults = [Fault(CUT, "^GET", count=2)]
     assert b"".join(connect(URL).read("a")) == data
@@ -108,7 +108,7 @@ def test_kept_folders_cause_no_requests(bucket, job):
 
 
 @pytest.mark.parametrize(("incarnation", "is_final"), [(1, True), (2, False)])
-def test_lasting_denial_is_final_only_for_a_new_job(bucket, job, tmp_path, monkeypatch, incarnation, is_final):
+def test_persistent_denial_is_final_only_for_a_new_job(bucket, job, tmp_path, monkeypatch, incarnation, is_final):
     monkeypatch.setenv("_DISTTRAIN_DENIAL_SECONDS", "0")
     bucket.faults = [Fault("AccessDenied", count=1000)]
     pod = Pod(tmp_path, incarnation)

@@ -29,7 +29,7 @@ def count_refusals(noise, factor, outliers=0.0):
 
 
 @pytest.mark.parametrize("noise", [0, 0.02, 0.2, 1])
-def test_healthy_updates_go_on(noise):
+def test_healthy_updates_pass(noise):
     assert count_refusals(noise, 1, outliers=0.02) == 0
 
 
