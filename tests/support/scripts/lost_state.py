@@ -1,12 +1,14 @@
 """A loop that loses one kind of state in a recovery, or that is merely noisy. See `planned_faults` for FAULTS.
 
 hook: a gradient hook from step 11 on. offset: a position that only the kernel keeps. noise: system entropy.
+spool: the files in the folders spool-RANK, which it removes.
 With a second argument, the script saves to that file every 8 steps and resumes from it.
 """
 
 import hashlib
 import os
 import sys
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -34,6 +36,10 @@ for step in range(first + 1, 31):
     batch = inputs[step - 1]
     if kind == "offset":
         batch = inputs[os.lseek(file, 1, os.SEEK_CUR) - 1]
+    elif kind == "spool":
+        message = min(Path(f"spool-{rank}").iterdir())
+        message.unlink()
+        batch = batch + int(message.name) / 10
     elif kind == "noise":
         batch = batch + int.from_bytes(os.urandom(4)) / 2**35
     elif kind == "hook" and step == 11:

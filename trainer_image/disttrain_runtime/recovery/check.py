@@ -269,6 +269,8 @@ class Reviewer:
         if not checks.has_stream_without_state:
             data_obstacle = client.describe_data_obstacle()
         self._status.report_restart_obstacle(script_files.current.describe_set_up_obstacle() or data_obstacle)
+        if data_obstacle and client.has_consumed_input():
+            self._guard.record_consumed_input()
         with reuse_lookups():
             found = {self._status.add_problem(*problem) for problem in self._state.find_problems(step)}
         self._tested |= found

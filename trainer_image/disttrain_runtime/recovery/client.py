@@ -265,6 +265,10 @@ class SessionClient(ABC):
         """Return a clause that says why a restart may not get the same data, or "". It follows `prepare_review`."""
         return ""
 
+    def has_consumed_input(self) -> bool:
+        """Return whether the data obstacle is input that the steps have used up, such as the messages of a queue."""
+        return False
+
     def check_weights(self, review: WeightReview) -> None:  # noqa: B027 - Optional.
         """Raise an error if training must not continue with these weights."""
 

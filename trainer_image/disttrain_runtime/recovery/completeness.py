@@ -77,7 +77,10 @@ class CompletenessGuard:
             total_steps=restored.total_steps,
             incomplete_step=restored.incomplete_step,
             unnamed_loss=restored.unnamed_loss or self.lineage.unnamed_loss,
+            consumes_input=restored.consumes_input,
         )
+        if restored.consumes_input:  # A second repetition would only use up more, and going back would bring none back.
+            self._runtime.checks.explains_differences = True
         self._runtime.checks.was_incomplete = bool(restored.incomplete_step)
         if restored.unnamed_loss:
             self._runtime.checks.add_not_restored(restored.unnamed_loss)
@@ -92,6 +95,10 @@ class CompletenessGuard:
         if cause := next((each.cause for each in rollbacks if each.is_unnamed and each.call == self.call), ""):
             self.lineage = replace(self.lineage, unnamed_loss=cause)
         return self.lineage.unnamed_loss
+
+    def record_consumed_input(self) -> None:
+        """Record that the steps use up their input."""
+        self.lineage = replace(self.lineage, consumes_input=True)
 
     def record_review(self, step: int, *, is_incomplete: bool) -> None:
         """Record whether a recovery from this step would be incomplete."""
@@ -131,11 +138,20 @@ class CompletenessGuard:
 
     def give_up(self, cause: str, *, is_unnamed: bool) -> NoReturn:
         """End the process without running the script's handlers, which could save the wrong state."""
-        state = self.describe_state(cause, is_unnamed=is_unnamed)
+        state = self._describe_state(cause, is_unnamed=is_unnamed)
         self._runtime.exit_with_failure(IncompleteStateError(self._restored_step, state), self._step)
 
-    def describe_state(self, cause: str, *, is_unnamed: bool = False) -> IncompleteState:
-        """Return the report about the restored state, given a noun phrase that says what it lacks."""
+    def describe_lost_position(self, problem: str) -> IncompleteState | None:
+        """Return the report about a state whose position cannot be reached, or None if going back would not help."""
+        if not self.is_active:
+            return None
+        if self._read_restored is not None:
+            self.inherit(self._read_restored())
+        if self.lineage.consumes_input:
+            return None
+        return self._describe_state(f"its position in the data ({problem})")
+
+    def _describe_state(self, cause: str, *, is_unnamed: bool = False) -> IncompleteState:
         if self._read_restored is not None:
             self.inherit(self._read_restored())
         lineage = self._read_lineage()

@@ -32,6 +32,7 @@ class Lineage:
         total_steps: The planned length of the call, or 0 if it is unknown.
         incomplete_step: The step since which the ranks have known that a recovery would lose state, or 0.
         unnamed_loss: Describes a loss that only repeated steps have shown, and that every state of the call has.
+        consumes_input: Whether the steps use up their input, so that no repetition gets it again.
         job_uid: The job that has saved the state.
         run: A digest of its command, image and variables.
         code: The result of `digest_user_code`.
@@ -42,6 +43,7 @@ class Lineage:
     total_steps: int = 0
     incomplete_step: int = 0
     unnamed_loss: str = ""
+    consumes_input: bool = False
     job_uid: str = ""
     run: str = ""
     code: Mapping[str, str] = field(default_factory=dict)

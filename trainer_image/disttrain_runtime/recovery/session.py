@@ -399,8 +399,8 @@ class TrainingSession:
         step = self.step or None  # It is also 0 until the state has been found.
         if runtime.stop_requested and is_peer_failure(error):
             raise TrainingStopped from None  # A peer was asked to stop too, and exited first.
-        if isinstance(error, PositionError) and self._guard.is_active:
-            error.state = self._guard.describe_state(f"its position in the data ({error.problem})")
+        if isinstance(error, PositionError) and (state := self._guard.describe_lost_position(error.problem)):
+            error.state = state
             runtime.exit_with_failure(error, step)  # The script's handlers could save a state without its position.
         if isinstance(error, PeerStoppedError):
             runtime.report_failure(error, step)

@@ -83,6 +83,14 @@ def test_noisy_job_pays_for_one_test(tmp_path):
     assert not job.rules.rollbacks and job.rules.tolerates_differences
 
 
+def test_input_that_is_used_up_gets_no_second_repetition(tmp_path):
+    for path in (tmp_path / f"spool-{rank}" / f"{number:02d}" for rank in range(2) for number in range(50)):
+        path.parent.mkdir(exist_ok=True)
+        path.touch()
+    job = submit(tmp_path, "spool", "1@14", every_steps=1000).run(failures=1)
+    assert len(job.restores) == 1 and len(list_steps(job)) <= 33
+
+
 def test_stop_leaves_steps_for_a_later_job(tmp_path):
     first = submit(tmp_path, "offset", "1@never", every_steps=1000)
     stop_after(first, 10)

@@ -122,6 +122,10 @@ class LoopClient(SessionClient):
         """Return the position of the loop and the state of the global generators. This must not communicate."""
 
     @override
+    def has_consumed_input(self) -> bool:
+        return self._outside_input.has_consumed()
+
+    @override
     def list_weights(self) -> list[Tensor]:
         """Return this rank's part of each parameter."""
         return self._objects.local_weights

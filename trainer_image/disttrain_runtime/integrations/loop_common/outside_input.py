@@ -41,6 +41,8 @@ class OutsideInput:
     def __init__(self) -> None:
         self._patches: ExitStack | None = None
         self._source = ""
+        self._has_received = False
+        self._consumed_files: set[str] = set()
 
     def describe(self) -> str:
         """Return a clause that names the input of the steps so far, or an empty string."""
@@ -53,6 +55,13 @@ class OutsideInput:
             self._source = self._source or f"files that it removes, such as {path}"
         return self._source and f"its loop has no DataLoader and takes input from {self._source}"
 
+    def has_consumed(self) -> bool:
+        """Return whether the steps so far have used up their input. A single file may be a request, such as to save."""
+        self.describe()
+        if (path := script_files.current.consumed_file) and len(self._consumed_files) <= 1:
+            self._consumed_files.add(path)
+        return self._has_received or len(self._consumed_files) > 1
+
     def close(self) -> None:
         """Stop watching."""
         if self._patches is not None:
@@ -61,6 +70,6 @@ class OutsideInput:
     def _receive(self, source: str, original: Handler, /, *args: Any, **kwargs: Any) -> Any:
         is_training_thread = threading.current_thread() is threading.main_thread()
         if is_training_thread and is_script_call(sys._getframe(), wrappers=__name__):
-            self._source = source
+            self._source, self._has_received = source, True
             self.close()
         return original(*args, **kwargs)
