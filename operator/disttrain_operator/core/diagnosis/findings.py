@@ -148,7 +148,11 @@ def _find_damage_failure(observed: ObservedJob) -> MemberFailure | None:
         pods = members  # Whichever rank is the cause, it is on this node.
     cause = MemberFailure.from_pod((pods or members)[0], finding.failure_class, finding.message)
     # The settings are the likely cause in the first steps of a script. Without suspects, they get only one restart.
-    is_early_nan = finding.failure_class is FailureClass.NON_FINITE and finding.step <= FIRST_STEPS
+    # A NaN that has first appeared later is not early if a faulty node gives it in the first of the repeated steps.
+    earlier = (
+        each.step or 0 for each in observed.job.status.occurrences if each.failure_class is finding.failure_class
+    )
+    is_early_nan = finding.failure_class is FailureClass.NON_FINITE and max([finding.step, *earlier]) <= FIRST_STEPS
     if is_early_nan and not observed.job.spec.runs_task and not has_rule:
         pods, places = [], set()
     speed = observed.steps_per_second

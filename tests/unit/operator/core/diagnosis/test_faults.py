@@ -459,6 +459,13 @@ def test_early_nan_is_repeated_once(ranks: tuple[int, ...]) -> None:
     assert job.status.incarnation == 2 and job.status.find_tolerance(FailureClass.NON_FINITE)
 
 
+def test_late_nan_that_returns_in_an_early_step_is_escalated() -> None:
+    job = LoopJob()
+    job.find(replace(NAN, step=17, verified_step=6, ranks=()))
+    job.find(replace(NAN, step=7, verified_step=6, ranks=(1,)))
+    assert not job.status.find_tolerance(FailureClass.NON_FINITE)
+
+
 def test_diverging_script_continues() -> None:
     finding = replace(NAN, follows_rising_loss=True)
     script, task = LoopJob(), LoopJob(runs_task=True)
