@@ -10,7 +10,7 @@ The guard also keeps the `Lineage` of the live state, which says how far back th
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
 from typing import NoReturn
 
@@ -20,8 +20,11 @@ from disttrain_contract.rollback import EVERY_STEP, MAX_CAUSE, IncompleteState, 
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import IncompleteStateError
+from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.runtime import RankRuntime
+from disttrain_runtime.recovery.data.members import DatasetMembers
 from disttrain_runtime.recovery.lineage import Lineage, digest_user_code
+from disttrain_runtime.serialization.digests import summarize_names
 
 _IMAGE = "<image>"
 """The entry of `Lineage.code` for the digest of the image, which is not known in each start."""
@@ -43,6 +46,9 @@ class CompletenessGuard:
         self.call = ""
         self.is_active = False
         self._restored = Lineage()
+        self._members = DatasetMembers({})
+        self._unmatched: Mapping[str, str] = {}
+        """The members of datasets that have not had their saved values since the restore."""
         self._restored_step = self._step = 0
         self._step_ended_at: float | None = None
         self._timed_steps = self._agreed_step = 0
@@ -66,6 +72,10 @@ class CompletenessGuard:
         is_enforced = not (config.run.require_exact or config.identity.rules.allows_incomplete)
         self.is_active = read_restored is not None and step > 0 and is_enforced
 
+    def watch_datasets(self, objects: Mapping[str, object]) -> None:
+        """Follow the datasets and loaders among these objects, which training has not changed yet."""
+        self._members = DatasetMembers(objects)
+
     def inherit(self, encoded: str) -> bool:
         """Continue the lineage of the loaded state, and return whether the steps that followed it can be compared."""
         restored = self._restored = Lineage.decode(encoded)
@@ -85,6 +95,8 @@ class CompletenessGuard:
         if restored.unnamed_loss:
             self._runtime.checks.add_not_restored(restored.unnamed_loss)
         if not restored.has_other_program(self.lineage):
+            if restored.world_size == self.lineage.world_size:
+                self._unmatched = self._members.select_different(restored.samples)
             return True
         self._runtime.checks.explains_differences = True
         return restored.job_uid == self.lineage.job_uid
@@ -129,7 +141,21 @@ class CompletenessGuard:
             self._timed_seconds += now - self._step_ended_at
         self._step, self._step_ended_at = step, now
         self._total_steps = total_steps
+        if self._unmatched:
+            self._report_lost_samples()
         self.check()
+
+    def begin_step(self) -> None:
+        """Look for the restored samples again, which the script may have computed meanwhile, and `check`."""
+        if self._unmatched:
+            self._unmatched = self._members.select_different(self._unmatched)
+        self.check()
+
+    def _report_lost_samples(self) -> None:
+        names, self._unmatched = list(self._members.select_different(self._unmatched)), {}
+        if names:
+            lost = f"what training has written to {summarize_names(names)}"
+            self._runtime.checks.add_not_restored(lost, Check.OTHER_STATE)
 
     def check(self) -> None:
         """End the process if the restored state has proved to be incomplete."""
@@ -172,10 +198,11 @@ class CompletenessGuard:
         """End the call, and drop the reference to its state."""
         self.is_active = False
         self._read_restored = None
+        self._members = DatasetMembers({})
 
     def encode_lineage(self) -> str:
         """Return the value for `StateRecord.lineage`, with the steps that this process has made."""
-        return self._read_lineage().encode()
+        return replace(self._read_lineage(), samples=self._members.digest_changed()).encode()
 
     def _read_lineage(self) -> Lineage:
         return replace(
@@ -189,10 +216,11 @@ class CompletenessGuard:
 def _describe_program(runtime: RankRuntime) -> Lineage:
     identity = runtime.config.identity
     code = digest_user_code()
+    lineage = Lineage(job_uid=identity.job_uid, world_size=runtime.config.rank_info.world_size, code=code)
     if identity.record is None:
-        return Lineage(job_uid=identity.job_uid, code=code)
+        return lineage
     if identity.record.image_digest:
         code[_IMAGE] = identity.record.image_digest
     run = asdict(replace(identity.record, job_uid="", image_digest=""))
     digest = xxhash.xxh3_64_hexdigest(json.dumps(run, sort_keys=True).encode())
-    return Lineage(job_uid=identity.job_uid, run=digest, code=code)
+    return replace(lineage, run=digest)

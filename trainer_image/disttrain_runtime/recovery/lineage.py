@@ -33,6 +33,8 @@ class Lineage:
         incomplete_step: The step since which the ranks have known that a recovery would lose state, or 0.
         unnamed_loss: Describes a loss that only repeated steps have shown, and that every state of the call has.
         consumes_input: Whether the steps use up their input, so that no repetition gets it again.
+        samples: The result of `DatasetMembers.digest_changed`.
+        world_size: The number of ranks, on which each rank's samples may depend.
         job_uid: The job that has saved the state.
         run: A digest of its command, image and variables.
         code: The result of `digest_user_code`.
@@ -44,6 +46,8 @@ class Lineage:
     incomplete_step: int = 0
     unnamed_loss: str = ""
     consumes_input: bool = False
+    samples: Mapping[str, str] = field(default_factory=dict)
+    world_size: int = 0
     job_uid: str = ""
     run: str = ""
     code: Mapping[str, str] = field(default_factory=dict)

@@ -461,6 +461,8 @@ class TrainingSession:
                     "the state of spec.strategy, which the script's own checkpoint lacks", kind=Deviation.CHOSEN
                 )
         self._state.track(roots, world_size)
+        if (tracker := self._state.carried.tracker) is not None:
+            self._guard.watch_datasets(tracker.objects)
         if call.is_sharded:
             num_shards = call.num_shards or self._points.client.count_shards(world_size)
             self._snapshots.num_shards = self._reviewer.num_shards = num_shards
@@ -539,7 +541,7 @@ class TrainingSession:
     def begin_step(self) -> None:
         """Start a step, before its data is loaded."""
         self._lockstep.has_left = False
-        self._guard.check()
+        self._guard.begin_step()
         self._repeats.begin_step()
         self._reviewer.begin_step(self._points.client)
         self._heartbeat.enter(Phase.LOADING, self.step)

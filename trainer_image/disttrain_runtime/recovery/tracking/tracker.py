@@ -401,6 +401,11 @@ class StateTracker:
         return self._entries.keys()
 
     @property
+    def objects(self) -> Mapping[str, object]:
+        """The objects of the set-up that are tracked or excluded, by their paths."""
+        return self._graph.objects
+
+    @property
     def object_ids(self) -> Collection[int]:
         """The IDs of the objects of the set-up that are tracked or excluded."""
         return self._graph.paths.keys()
