@@ -36,6 +36,7 @@ parser.add_argument("--own-sampler", action="store_true", help="Create a Distrib
 parser.add_argument("--derived-length", action="store_true", help="Compute max_steps and the rate from it.")
 parser.add_argument("--loss", choices=["own", "added", "constant"], help="Compute the loss in the script.")
 parser.add_argument("--noise", action="store_true", help="Multiply each loss by a random number, without a seed.")
+parser.add_argument("--moving-buffer", action="store_true", help="Move a buffer of that model in each batch.")
 parser.add_argument("--teacher", action="store_true", help="Move a copy of Lightning's model in each batch.")
 parser.add_argument("--own-rate", action="store_true", help="Warm up for Lightning's batches of an epoch.")
 parser.add_argument("--limit-validation", action="store_true")
@@ -147,8 +148,12 @@ def run_lightning():
             self.layers = nn.Sequential(nn.Embedding(VOCABULARY, 16), nn.Tanh(), nn.Linear(16, VOCABULARY))
             self.teacher = copy.deepcopy(self.layers).requires_grad_(False) if ARGS.teacher else None
             self.layers.register_forward_pre_hook(sleep)
+            if ARGS.moving_buffer:
+                self.register_buffer("average", torch.zeros(VOCABULARY))
 
         def on_train_batch_end(self, *_):
+            if ARGS.moving_buffer:
+                self.average.lerp_(self.layers[2].bias.detach(), 0.1)
             if self.teacher is not None:
                 for slow, fast in zip(self.teacher.parameters(), self.layers.parameters(), strict=True):
                     slow.lerp_(fast.detach(), 0.1)

@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import Any
 
 from torch import Tensor
+from torch.nn import Module
 from torch.optim.lr_scheduler import LambdaLR
 
 from disttrain_contract.env import ResumePolicy
@@ -37,6 +38,7 @@ from disttrain_runtime.recovery.resize_evidence import (
     Verdict,
     judge_updates,
 )
+from disttrain_runtime.recovery.tracking.kinds import is_script_module
 from disttrain_runtime.torch_compat.autograd import add_backward_listener, is_backward_running
 from disttrain_runtime.torch_compat.optimizers import list_inner_schedulers
 
@@ -248,6 +250,13 @@ class ResizeProof:
         if self._stop_probe is not None:
             self._stop_probe()
             self._stop_probe = None
+
+
+def list_script_buffers(model: Module) -> list[Tensor]:
+    """Return the buffers in which the script's own modules may keep a moving average, other than batch statistics."""
+    owners = (each for each in model.modules() if is_script_module(type(each).__module__))
+    buffers = (each.buffers(recurse=False) for each in owners if not hasattr(each, "track_running_stats"))
+    return [buffer for own in buffers for buffer in own if buffer.is_floating_point()]
 
 
 def _read(value: Scalar) -> float:

@@ -129,8 +129,9 @@ def test_elastic_job_with_other_outcome_waits_for_its_workers(tmp_path):
 
 
 @more
-def test_teacher_that_moves_in_each_batch_keeps_the_size(tmp_path):
-    job = stop_early(tmp_path, "lightning", "--teacher --samples 64", 2, "5")
+@pytest.mark.parametrize("option", ["--teacher", "--moving-buffer"])
+def test_teacher_that_moves_in_each_batch_keeps_the_size(tmp_path, option):
+    job = stop_early(tmp_path, "lightning", f"{option} --samples 64", 2, "5")
     assert job.instrumentation.worker_counts == (1,) and "in each batch" in job.instrumentation.size_limit
     job.resize(4)
     assert not job.start() and "changes weights in each batch" in job.log

@@ -20,7 +20,7 @@ from torch.utils.data import (
 )
 
 from disttrain_runtime.recovery.global_batch import GlobalBatch, GroupSizes
-from disttrain_runtime.recovery.resize_proof import ResizeProof
+from disttrain_runtime.recovery.resize_proof import ResizeProof, list_script_buffers
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, override_value
 from disttrain_runtime.torch_compat.data import replace_batch_sampler
 
@@ -151,10 +151,16 @@ def keep_validation_samples(trainer: Any, proof: ResizeProof, scaled: GlobalBatc
 
 
 def list_all_weights(trainer: Any) -> list[Tensor]:
-    """Return the parameters of the module, and of the copies that it or a callback holds, such as a teacher."""
+    """Return the parameters of the module, and of the copies that it or a callback holds, such as a teacher.
+
+    The buffers of the script's own modules count too, because a teacher may be one.
+    """
     owners = (trainer.lightning_module, *trainer.callbacks)
     held = [value for owner in owners for value in vars(owner).values() if isinstance(value, nn.Module)]
-    return list(dict.fromkeys(weight for module in (trainer.lightning_module, *held) for weight in module.parameters()))
+    modules = (trainer.lightning_module, *held)
+    return list(
+        dict.fromkeys(each for module in modules for each in (*module.parameters(), *list_script_buffers(module)))
+    )
 
 
 @dataclass(frozen=True)

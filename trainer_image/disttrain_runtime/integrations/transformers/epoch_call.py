@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from torch import Tensor
 from typing_extensions import override
 
 from disttrain_runtime.integrations.transformers import data, loss_scale, resize
@@ -24,7 +25,7 @@ from disttrain_runtime.rank.checks import Check, Deviation
 from disttrain_runtime.recovery.client import WeightReview, get_saved_world_size
 from disttrain_runtime.recovery.data.passes import is_stream
 from disttrain_runtime.recovery.global_batch import UNKNOWN_BATCH
-from disttrain_runtime.recovery.resize_proof import ResizeProof
+from disttrain_runtime.recovery.resize_proof import ResizeProof, list_script_buffers
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.system.patching import Feature, Patch, Scope, override_value
 from disttrain_runtime.torch_compat.ddp import find_ddp, impose_bucket_layout
@@ -167,8 +168,11 @@ class EpochTrainerCall(TrainerCall):
         is_epoch_over = loop.position.batches >= loop.batching.batches_per_epoch or control.should_epoch_stop
         is_last = is_epoch_over or control.should_save or control.should_training_stop
         may_save = self._proof.end_update(loss, loop.grad_norm, self._rate, self._scheduled_rate, is_last=is_last)
-        self._proof.probe_weights(loop.batching.batches_per_step, self.list_weights)
+        self._proof.probe_weights(loop.batching.batches_per_step, self._list_moving_weights)
         return may_save
+
+    def _list_moving_weights(self) -> list[Tensor]:
+        return [*self.list_weights(), *list_script_buffers(self._trainer.model)]
 
     def _init_state(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         position = original(*args, **kwargs)
@@ -221,7 +225,7 @@ class EpochTrainerCall(TrainerCall):
                 batch,
                 get_saved_world_size(self._start) or batch.world_size,
                 [trainer.lr_scheduler],
-                self.list_weights,
+                self._list_moving_weights,
                 begins_epoch=self._loop.position.batches >= self._loop.batching.batches_per_epoch,
             )
         batches = self._resume_data()

@@ -44,7 +44,7 @@ class DatasetMembers:
         self._initial = {name: _identify(value) for name, value in self._read().items()}
 
     def _read(self) -> dict[str, Any]:
-        members = {}
+        members: dict[str, Any] = {}
         for path, dataset in self._datasets.items():
             attributes = vars(dataset)
             if isinstance(dataset, TensorDataset):
