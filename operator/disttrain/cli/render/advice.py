@@ -86,8 +86,8 @@ def _script_advice(job: Job) -> Iterator[str]:
     """Yield advice on the findings that do not stop an unchanged script."""
     if job.has_non_finite_weights and not job.failed:
         yield (
-            "the weights are NaN or infinite, so the model is unusable; to fail such a job at once, add "
-            "{onReason: NonFinite, action: Fail} to spec.recovery.rules"
+            "a training has weights that are NaN or infinite, so its model is unusable; to fail such a job at once, "
+            "add {onReason: NonFinite, action: Fail} to spec.recovery.rules"
         )
     if (failed := job.condition("Failed")) is not None and failed.reason == FailureClass.INEXACT:
         yield f"the job stopped because a recovery has lost state or would lose it; see {EXACTNESS_GUIDE}"

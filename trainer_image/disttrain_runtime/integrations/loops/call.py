@@ -434,7 +434,7 @@ class LoopCall(LoopClient):
         kept = RECORDER.describe_later_saves()
         # The journal adds up the steps of all calls.
         if kept and parse_call_number(self._session.directory.find_call_name()) <= 1:
-            self._session.status.add_note(f"The script continues from a step before its last save. {kept}")
+            self._session.status.add_note(f"The script trains from a step before its last save. {kept}")
 
     @override
     def prepare_review(self) -> None:
