@@ -19,7 +19,7 @@ from disttrain_runtime.strategies.privacy.sampling import sample_poisson
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.rng import RngStream, reseed
 from support.harness.local_run import ONE_POD, ROOT, LocalRun, build_environment
-from support.scenarios.privacy import compute_opacus_epsilon, load_model
+from support.scenarios.privacy import SECRET, compute_opacus_epsilon, load_model
 from support.scenarios.reference import Weights, copy_weights, find_differences, sum_clipped_gradients, train_reference
 
 pytestmark = [pytest.mark.torch, pytest.mark.release]
@@ -59,9 +59,9 @@ def train_private_reference(task: Task, ledger: LedgerState, *, has_samples: boo
     example = sum_clipped_gradients(task, range(2), PRIVACY.max_grad_norm)
     idle_rows = [(i, row) for i, row in list_padding_rows(task.model, parameters) if not example[i][row].any()]
     for step in range(task.total_steps):
-        indices = sample_poisson(ledger.secret, span, step, len(task.train_data)) if has_samples else []
+        indices = sample_poisson(SECRET, span, step, len(task.train_data)) if has_samples else []
         sums = sum_clipped_gradients(task, indices, PRIVACY.max_grad_norm)
-        std, key = PRIVACY.noise_multiplier * PRIVACY.max_grad_norm, derive_noise_key(ledger.secret, span, step)
+        std, key = PRIVACY.noise_multiplier * PRIVACY.max_grad_norm, derive_noise_key(SECRET, span, step)
         noisy = add_noise(sums, std, key)
         for position, row in idle_rows:
             noisy[position][row] = 0
@@ -79,6 +79,9 @@ def test_cell(tmp_path: Path, row: str, column: str, result: str) -> None:
     spec = {"entrypoint": "support.tasks.pretrained:build", "args": [f"--row={row}", f"--folder={folder}"]}
     (tmp_path / "sitecustomize.py").write_text(PRELOAD)
     env = {"PYTHONPATH": f"{tmp_path}:{build_environment()['PYTHONPATH']}"}
+    if column == "DP-SGD":  # The job destroys its secret when it finishes, so the reference needs a known one.
+        (tmp_path / "job").mkdir()
+        (tmp_path / "job" / "privacy.json").write_bytes(LedgerState(SECRET).encode())
     with LocalRun(tmp_path, snapshot_steps=3, env=env, strategy=STRATEGIES[column], **spec, **ONE_POD) as run:
         status = run.wait()["status"]
     if result == "refused":

@@ -251,6 +251,8 @@ class TaskTrainer:
             session.save(SaveReason.RESULT)
             session.status.enter_phase(Phase.REPORTING)  # The agent must see that the others only wait for rank zero.
             session.group.barrier()
+            if self.strategy.privacy is not None:
+                self.strategy.privacy.finish()
         self.monitor.finish()
 
     def _report_data_position(self) -> None:

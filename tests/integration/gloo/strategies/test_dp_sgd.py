@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -292,6 +293,19 @@ def test_delta_default_and_warning(tmp_path: Path, configured: float | None, rep
     ranks = run_job(tmp_path, "job", with_strategy(JOB, privacy=replace(PRIVACY, delta=configured)), 1)
     assert ranks.reports.progress.metrics["delta"] == pytest.approx(reported)
     assert ("delta is 0.5, but the number of samples is 60" in ranks.output(0)) is warns
+
+
+def test_finished_job_does_not_keep_the_secret_of_its_noise(tmp_path: Path) -> None:
+    config = with_args(JOB, "--steps=3")
+    run_private_job(tmp_path, config, 1)
+    job_dir = tmp_path / "job"
+    for path in filter(Path.is_file, job_dir.rglob("*")):
+        assert SECRET not in path.read_bytes() and SECRET.hex().encode() not in path.read_bytes()
+
+    # The same steps now get other noise, so they spend the budget again.
+    shutil.rmtree(job_dir / "checkpoints")
+    progress = run_private_job(tmp_path, config, 1, incarnation=2).reports.progress
+    assert progress.metrics["epsilon"] == pytest.approx(compute_epsilon(6), rel=1e-2)
 
 
 def test_training_ends_at_target_epsilon(tmp_path: Path) -> None:

@@ -134,6 +134,16 @@ class PrivacyBudget:
                 last_error = str(error)
                 time.sleep(_RETRY_SECONDS)
 
+    def close(self) -> None:
+        """Destroy the secret of the noise once the last release is stored. Does nothing on ranks other than 0.
+
+        Raises:
+            StorageError: The ledger could not be written.
+            FencedError: A newer incarnation has taken over the ledger.
+        """
+        if self._ledger is not None:
+            self._ledger.renew_secret()
+
     def derive_noise_key(self, release: int, replica: int | None = None) -> bytes:
         """Return the key for a release's noise, or for one replica's noise if each adds its own."""
         return derive_noise_key(self.secret, self.span, release, replica)
@@ -215,6 +225,8 @@ def open_budget(
         EntrypointError: There is no volume, or the ledger cannot account for this model and configuration.
     """
     ledger, state = open_ledger(worker, group, step)
+    if processors is not None and state.renewal:
+        processors += f"/secret {state.renewal}"  # With other noise, a repeated step is another release.
     run = make_run_name(worker, processors, state.opening, layout)
     extended = extend_lineage(lineage, run, schedule.world_size, step)
     first = schedule.count_releases(step)

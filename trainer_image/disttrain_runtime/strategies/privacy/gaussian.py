@@ -61,6 +61,10 @@ class GaussianMechanism(PrivacyMechanism):
         return StepLimit(last_step, self.budget.describe_termination(last_step, self.task.total_steps))
 
     @override
+    def finish(self) -> None:
+        self.budget.close()
+
+    @override
     def metrics(self, finished: int) -> Mapping[str, float]:
         return self.budget.compute_metrics(finished)
 

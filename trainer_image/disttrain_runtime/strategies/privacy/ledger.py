@@ -36,12 +36,14 @@ class LedgerState:
         holder: The incarnation that may write.
         opening: A random number that is drawn each time the ledger is opened. Unlike a counter, it does not repeat if
             the file is restored from a backup.
+        renewal: A random number that changes with the secret, or 0 for the first secret.
     """
 
     secret: bytes
     spans: tuple[Span, ...] = ()
     holder: FenceHolder | None = None
     opening: int = 0
+    renewal: int = 0
 
     def encode(self) -> bytes:
         """Serialize to JSON, for the file and for the other ranks."""
@@ -55,7 +57,8 @@ class LedgerState:
         if len(secret) != SECRET_BYTES:
             raise ValueError(f"the secret has {len(secret)} bytes instead of {SECRET_BYTES}")
         holder = FenceHolder(**raw["holder"]) if raw["holder"] is not None else None
-        return cls(secret, tuple(Span(**span) for span in raw["spans"]), holder, int(raw["opening"]))
+        spans = tuple(Span(**span) for span in raw["spans"])
+        return cls(secret, spans, holder, int(raw["opening"]), int(raw.get("renewal", 0)))  # 0.6 stores no renewal.
 
 
 class Ledger:
@@ -99,12 +102,22 @@ class Ledger:
             StorageError: The file is missing or damaged, or the volume is unavailable.
         """
         with self._lock():
-            state = self._read()
-            if state is None:
-                raise StorageError(f"{self._path} has disappeared, so the spent privacy budget is unknown. Restore it.")
-            if state.holder != self._holder:
-                raise make_fenced_error(self._holder, state.holder)
+            state = self._read_held()
             self._write(replace(state, spans=merge_spans([*state.spans, span])))
+
+    def renew_secret(self) -> None:
+        """Replace the secret, so that the noise of the releases so far cannot be drawn again. Raises like `add`."""
+        with self._lock():
+            secret = secrets.token_bytes(SECRET_BYTES)
+            self._write(replace(self._read_held(), secret=secret, renewal=1 + secrets.randbits(62)))
+
+    def _read_held(self) -> LedgerState:
+        state = self._read()
+        if state is None:
+            raise StorageError(f"{self._path} has disappeared, so the spent privacy budget is unknown. Restore it.")
+        if state.holder != self._holder:
+            raise make_fenced_error(self._holder, state.holder)
+        return state
 
     def _read(self) -> LedgerState | None:
         try:

@@ -56,6 +56,10 @@ class PrivacyMechanism(metaclass=ABCMeta):
             The step at which the budget is exhausted, if that is before the last step.
         """
 
+    @abstractmethod
+    def finish(self) -> None:
+        """Make the noise of the training irrecoverable. Called once its result is stored."""
+
     def rng_seed(self, seed: int) -> int:
         """Return the seed for dropout and data augmentation, given the job's seed."""
         return seed
