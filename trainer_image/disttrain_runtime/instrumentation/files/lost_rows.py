@@ -93,8 +93,7 @@ class LostRows:
 
     def clear(self) -> None:
         """Forget the ranges of earlier processes, because training starts without their state."""
-        if _locate_record().exists():
-            self._store([])
+        self._store([])
 
     def end_step(self) -> None:
         """Keep the new ranges for later processes too."""
@@ -142,7 +141,7 @@ class LostRows:
         with suppress(OSError):
             if ranges:
                 records.replace_record(_locate_record(), json.dumps(list(map(astuple, ranges))))
-            else:
+            elif _locate_record().exists():  # Even removing a missing file waits for a volume that takes no writes.
                 _locate_record().unlink(missing_ok=True)
 
     def _reload(self) -> None:
