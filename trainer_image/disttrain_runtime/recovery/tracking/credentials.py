@@ -16,7 +16,7 @@ import json
 import logging
 import os
 import re
-from functools import cache
+from functools import cache, lru_cache
 from typing import Any
 
 from disttrain_contract import env
@@ -33,12 +33,16 @@ _MIN_UNNAMED_LENGTH = 10
 """Most strings are the short tags of the encoding, which this spares the search."""
 _MAX_SEARCHED_ITEMS = 256
 """The strings of a longer list are searched one by one only if they have a credential when they are joined."""
+_MAX_CACHED_LENGTH = 256
+_find_cached_credential = lru_cache(maxsize=4096)(find_credential)
+"""Every snapshot encodes the same short strings again, such as the names of parameters."""
 
 
 def encrypt_credentials(node: Any, name: str = "") -> Any:
     """Return the nodes of an `Encoder` with each credential encrypted. `name` is the variable or key of the value."""
     if type(node) is str:
-        if (name or len(node) >= _MIN_UNNAMED_LENGTH) and find_credential(node, name):
+        find = _find_cached_credential if len(node) <= _MAX_CACHED_LENGTH else find_credential
+        if (name or len(node) >= _MIN_UNNAMED_LENGTH) and find(node, name):
             return _encrypt(node)
         return node
     if type(node) is dict:
