@@ -24,6 +24,7 @@ SUMMARIES = {
         "kill_cost_vs_jobset": "A killed rank, at a random time",
         "dead_node_vs_jobset": "The loss of a job's only node",
         "spot_time_vs_fixed": "The duration of an elastic job on spot nodes",
+        "bucket_restore_time": "A restore of 2 GB from a bucket with 40 MB/s for each connection",
     },
     "scale": {
         "pods_vs_jobset": "Creating the pods of many jobs",
