@@ -162,7 +162,7 @@ def _select(stored: Mapping[str, Verdict], keys: Collection[str]) -> list[Verdic
 
 def _list_labels(result: SeedResult, *, is_healthy: bool) -> list[str]:
     has_started_over = any(restart.is_from_start for restart in result.restarts)
-    facts = (
+    is_observed = (
         result.is_interrupted,
         bool(result.restarts) and not has_started_over,
         has_started_over,
@@ -174,7 +174,7 @@ def _list_labels(result: SeedResult, *, is_healthy: bool) -> list[str]:
     labels = sorted({harm.kind for harm in result.harms})
     if is_healthy and result.needless_stop:
         labels.append(NEEDLESS_STOP)
-    return labels + [label for label, holds in zip(_OBSERVATIONS, facts, strict=True) if holds]
+    return labels + [label for label, holds in zip(_OBSERVATIONS, is_observed, strict=True) if holds]
 
 
 def _count(verdicts: Collection[Verdict], labels: Collection[str]) -> int:
@@ -195,8 +195,10 @@ def _format_result(result: SeedResult, labels: list[str]) -> str:
     problems = [f"{harm.kind}: {harm.detail}" for harm in result.harms]
     if NEEDLESS_STOP in labels:
         problems.append(f"{NEEDLESS_STOP}: {result.needless_stop}")
-    facts = [label for label in labels if label in _OBSERVATIONS] + [restart.describe() for restart in result.restarts]
-    details = ", ".join([*facts, f"{result.cpu_seconds:.0f} CPU s"])
+    observations = [label for label in labels if label in _OBSERVATIONS] + [
+        restart.describe() for restart in result.restarts
+    ]
+    details = ", ".join([*observations, f"{result.cpu_seconds:.0f} CPU s"])
     heading = f"{result.recipe.seed} {'WORSE' if problems else 'ok'}: {result.recipe.describe()} [{details}]"
     return "\n    ".join([heading, *problems])
 
