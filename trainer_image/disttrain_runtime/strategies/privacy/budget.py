@@ -11,6 +11,7 @@ import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 from disttrain_contract.messages import EarlyTermination
@@ -119,30 +120,13 @@ class PrivacyBudget:
             return
         end = compute_reservation_end(release, self.release_limit)
         reach = 0 if self.span.unit == SAMPLE else self.schedule.steps[end - 1]
-        deadline = time.monotonic() + WRITE_TIMEOUT_SECONDS
-        last_error = ""
-        while release >= self._reserved_end:
-            try:
-                self._ledger.add(replace(self.span, end=end, reach=reach))
-                self._reserved_end = end
-            except StorageError as error:
-                if time.monotonic() > deadline:
-                    raise
-                enter_phase(Phase.SAVING)
-                if str(error) != last_error:
-                    logger.warning("Training is paused until the privacy ledger can be written: %s", error)
-                last_error = str(error)
-                time.sleep(_RETRY_SECONDS)
+        _retry_write(partial(self._ledger.add, replace(self.span, end=end, reach=reach)), enter_phase)
+        self._reserved_end = end
 
-    def close(self) -> None:
-        """Destroy the secret of the noise once the last release is stored. Does nothing on ranks other than 0.
-
-        Raises:
-            StorageError: The ledger could not be written.
-            FencedError: A newer incarnation has taken over the ledger.
-        """
+    def close(self, enter_phase: Callable[[Phase], None]) -> None:
+        """Destroy the secret of the noise once the last release is stored. It retries and raises as `reserve` does."""
         if self._ledger is not None:
-            self._ledger.renew_secret()
+            _retry_write(self._ledger.renew_secret, enter_phase)
 
     def derive_noise_key(self, release: int, replica: int | None = None) -> bytes:
         """Return the key for a release's noise, or for one replica's noise if each adds its own."""
@@ -278,6 +262,23 @@ def describe_weak_delta(config: Privacy, population: int) -> str | None:
         f"of them in full would satisfy this guarantee at any epsilon. Choose a delta well below {1 / population:.2g}, "
         f"or leave it unset to use {get_default_delta(population):.2g}."
     )
+
+
+def _retry_write(write: Callable[[], None], enter_phase: Callable[[Phase], None]) -> None:
+    deadline = time.monotonic() + WRITE_TIMEOUT_SECONDS
+    last_error = ""
+    while True:
+        try:
+            write()
+            return
+        except StorageError as error:
+            if time.monotonic() > deadline:
+                raise
+            enter_phase(Phase.SAVING)
+            if str(error) != last_error:
+                logger.warning("Training is paused until the privacy ledger can be written: %s", error)
+            last_error = str(error)
+            time.sleep(_RETRY_SECONDS)
 
 
 def _check_composable(past: Iterable[Span], current: Span) -> None:

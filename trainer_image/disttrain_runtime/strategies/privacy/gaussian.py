@@ -62,7 +62,7 @@ class GaussianMechanism(PrivacyMechanism):
 
     @override
     def finish(self) -> None:
-        self.budget.close()
+        self.budget.close(self.plan.hooks.enter)
 
     @override
     def metrics(self, finished: int) -> Mapping[str, float]:

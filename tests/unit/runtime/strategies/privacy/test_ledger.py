@@ -96,6 +96,22 @@ def test_reserve_retries_while_volume_is_full(
     assert len([message for message in caplog.messages if "full" in message]) == 1
 
 
+def test_secret_is_renewed_after_a_full_volume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(budget_module, "_RETRY_SECONDS", 0.0)
+    ledger = Ledger(tmp_path, FIRST)
+    budget = make_budget(ledger)
+    renew, errors = ledger.renew_secret, [StorageError("full")]
+
+    def renew_after_errors() -> None:
+        if errors:
+            raise errors.pop()
+        renew()
+
+    monkeypatch.setattr(ledger, "renew_secret", renew_after_errors)
+    budget.close(lambda _: None)
+    assert ledger.open(0).secret != budget.secret
+
+
 def test_target_below_one_step_is_an_error(tmp_path: Path) -> None:
     budget = make_budget(Ledger(tmp_path, FIRST), replace(PRIVACY, target_epsilon=1e-9))
     assert budget.find_last_step(0, lambda _: True) == 0
