@@ -9,7 +9,7 @@
 | A stopped rank, or a task's step beyond the user's timeout | 1.8 s, or that timeout | `HUNG_RANK` |
 | Three failed probes while a rank waits | 20 s | `CUT_LINK` |
 | The same group and number, but another operation or size | 20 s | `MISMATCH` |
-| All ranks in unchanged collectives, without traffic | 45 s and three steps | `DEADLOCK` |
+| All ranks in unchanged collectives, without traffic | 45 s (20 s if one has left its loop), three steps | `DEADLOCK` |
 | No evidence, but every pod has reached the agents' limit for a pause | 120 s or 600 s | `OVERDUE` |
 
 A rank that is in no collective is no evidence, because it may be evaluating or uploading. `failure` and `hangs` turn a
@@ -35,7 +35,7 @@ from disttrain_contract.stall import (
 )
 from disttrain_operator.core.model import ObservedJob, Pod, Symptom
 from disttrain_operator.core.workers import group, silence
-from disttrain_operator.core.workers.members import find_bucket_problem, list_current_reports
+from disttrain_operator.core.workers.members import find_bucket_problem, find_uneven_steps, list_current_reports
 
 PROBE_FAILURES = 3
 """Probes begin after 5 s and are 5 s apart, so this many take almost 20 s."""
@@ -240,7 +240,10 @@ def _find_deadlock(observed: ObservedJob, heard: Sequence[Pod]) -> Diagnosis | N
     if not all(each.is_blocked for each in diagnostics):
         return None
     step_seconds = max(each.step_seconds for each in diagnostics)
-    limit = max(DEADLOCK_SECONDS, DEADLOCK_STEPS * step_seconds, observed.job.run.hang_timeout_seconds or 0.0)
+    seconds = DEADLOCK_SECONDS
+    if find_uneven_steps(observed) is not None:  # The ranks have told each other that they wait in different places.
+        seconds = MISMATCH_SECONDS
+    limit = max(seconds, DEADLOCK_STEPS * step_seconds, observed.job.run.hang_timeout_seconds or 0.0)
     return Diagnosis(Indication.DEADLOCK, limit - min(each.seconds for each in diagnostics))
 
 

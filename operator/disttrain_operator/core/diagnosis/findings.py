@@ -14,7 +14,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import FIRST_STEPS, Assignment, Finding
 from disttrain_operator.core.actions import Assign, Event, Plan
 from disttrain_operator.core.conditions import WarningType
-from disttrain_operator.core.diagnosis import fallback, faults, hangs, restart_safety
+from disttrain_operator.core.diagnosis import fallback, faults, hangs, restart_safety, uneven_steps
 from disttrain_operator.core.diagnosis.escalation import Conclusion, Experiment
 from disttrain_operator.core.diagnosis.failure import MemberFailure
 from disttrain_operator.core.model import (
@@ -248,6 +248,8 @@ def _describe_hang_obstacle(observed: ObservedJob, hang: MemberFailure) -> str |
     # Like a killed rank, a stopped one will not continue by itself. Nor will collectives that do not match.
     is_stopped = hang.stall is not None and hang.stall.stopped
     if is_stopped or hang.symptom is Symptom.MISMATCH or _is_timeout_enforced(observed):
+        return None
+    if uneven_steps.explain(observed, hang) is not None:  # The job fails, so it needs no safe restart.
         return None
     is_restarting = not program.has_resumed(job.spec, job.status) and progress.find_progress(observed) is None
     if hang.pause_location is None and (is_restarting or job.spec.runs_task):  # It waits for no code of the user's.

@@ -13,7 +13,7 @@ from disttrain_operator.core.diagnosis import evidence
 from disttrain_operator.core.diagnosis.evidence import Indication
 from disttrain_operator.core.diagnosis.failure import MemberFailure
 from disttrain_operator.core.model import ObservedJob
-from disttrain_operator.core.workers.members import list_current_reports
+from disttrain_operator.core.workers.members import find_uneven_steps
 
 _OTHER_SIZE = "op.preamble.length <= op.nbytes"
 """gloo aborts with this text if two ranks enter the same collective with different sizes."""
@@ -25,8 +25,7 @@ _FIX = (
 
 def explain(observed: ObservedJob, cause: MemberFailure) -> MemberFailure | None:
     """Return the failure with its cause in the program, or None if it has nothing to do with uneven steps."""
-    attached = (report.instrumentation for report in list_current_reports(observed))
-    uneven = next((each.uneven_steps for each in attached if each is not None and each.uneven_steps), None)
+    uneven = find_uneven_steps(observed)
     if uneven is None or not _follows_from(observed, cause, uneven):
         return None
     message = f"{uneven.message} and need it. {_FIX}. The error was: {cause.message}"

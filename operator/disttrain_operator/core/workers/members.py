@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from disttrain_contract.messages import RemoteCopy, Report
+from disttrain_contract.messages import RemoteCopy, Report, UnevenSteps
 from disttrain_operator.core.model import Job, ObservedJob, Pod
 
 
@@ -33,6 +33,12 @@ def list_current_reports(observed: ObservedJob) -> tuple[Report, ...]:
     group_ranks = {index: group_rank for group_rank, index in enumerate(member_indices(observed.job))}
     reports = (pod.report for pod in sorted(all_member_pods(observed), key=lambda pod: group_ranks[pod.index]))
     return tuple(r for r in reports if r is not None and r.incarnation == observed.job.status.incarnation)
+
+
+def find_uneven_steps(observed: ObservedJob) -> UnevenSteps | None:
+    """Return a member's report that one rank has left its training loop while others go on."""
+    attached = (report.instrumentation for report in list_current_reports(observed))
+    return next((each.uneven_steps for each in attached if each is not None and each.uneven_steps), None)
 
 
 def find_remote_copy(observed: ObservedJob) -> RemoteCopy | None:
