@@ -29,6 +29,25 @@ def test_interval(fields: dict, seconds: float) -> None:
     assert choose_interval(history, is_blocking=True) == pytest.approx(seconds)
 
 
+@pytest.mark.parametrize(("hours", "seconds"), [(0.1, 100), (1, 147), (24, 500), (2400, 500)])
+def test_interval_grows_without_failures(hours: float, seconds: float) -> None:
+    history = SnapshotHistory(blocking_costs=(0.5,) * 3).add_training(3600 * hours)
+    assert choose_interval(history, is_blocking=True) == pytest.approx(seconds, abs=0.5)
+
+
+def test_failure_shortens_the_interval_until_the_job_is_quiet_again() -> None:
+    history = SnapshotHistory(blocking_costs=(0.5,) * 3).add_training(7 * 86400).add_failure()
+    assert choose_interval(history, is_blocking=True) == pytest.approx(100)
+    assert choose_interval(history.add_training(86400), is_blocking=True) == pytest.approx(500)
+
+
+def test_failing_job_keeps_a_short_interval() -> None:
+    history = SnapshotHistory(blocking_costs=(0.5,) * 3)
+    for _ in range(10):
+        history = history.add_training(85).add_failure()
+    assert choose_interval(history.add_training(90), is_blocking=True) == pytest.approx(10)
+
+
 @pytest.mark.parametrize("is_blocking", [True, False])
 @pytest.mark.parametrize(("costs", "seconds"), [((1.7,), 17), ((1.7, 0.02), 1), ((1.7, 0.02, 0.03), 6)])
 def test_slow_first_snapshot_does_not_set_the_interval(costs: tuple, seconds: float, is_blocking: bool) -> None:

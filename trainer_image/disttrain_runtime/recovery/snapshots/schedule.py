@@ -11,7 +11,11 @@ from dataclasses import dataclass, replace
 from disttrain_contract.compat import IntEnum
 
 MAX_COST_FRACTION = 0.005
-"""The fraction of the training time that snapshots may cost, unless failures are frequent."""
+"""The fraction of the training time that snapshots may cost in a young job, unless failures are frequent."""
+MIN_COST_FRACTION = 0.001
+"""The fraction at which the interval stops growing. A longer one would gain little, and a failure would lose more."""
+QUIET_FACTOR = 6
+"""A job that has never failed is expected to run this many times as long as it has, as in `checkpoint.interval`."""
 MAX_TRANSFER_FRACTIONS = {1: 0.05, 2: 0.5}
 """By the number of generations, the fraction of the time in which a snapshot is on its way to its places.
 
@@ -40,6 +44,7 @@ class SnapshotHistory:
         transfer_seconds: For how long the last snapshot was copied and sent while training went on.
         trained_seconds: The time of training up to the last snapshot.
         failures: How often a snapshot was restored that no stop had asked for.
+        quiet_seconds: The part of `trained_seconds` since the last of these failures.
     """
 
     blocking_costs: Sequence[float] = ()
@@ -47,6 +52,15 @@ class SnapshotHistory:
     transfer_seconds: float = 0.0
     trained_seconds: float = 0.0
     failures: int = 0
+    quiet_seconds: float = 0.0
+
+    def add_training(self, seconds: float) -> SnapshotHistory:
+        """Return the history after more training without a failure."""
+        return replace(self, trained_seconds=self.trained_seconds + seconds, quiet_seconds=self.quiet_seconds + seconds)
+
+    def add_failure(self) -> SnapshotHistory:
+        """Return the history of the processes that follow a failure."""
+        return replace(self, failures=self.failures + 1, quiet_seconds=0.0)
 
     def get_cost(self, *, is_blocking: bool) -> float:
         """Return the typical measured cost in seconds, or the cost of the other way until this one is measured."""
@@ -71,16 +85,20 @@ def choose_interval(
 ) -> float:
     """Return the seconds from the end of one snapshot's pause to the next snapshot.
 
-    With a cost of c and a failure every M seconds, it is the shorter of 200 c and the optimum of Young (1974), which is
-    the square root of 2 c M. For `has_baseline`, see `CostMeter`.
+    With a cost of c and a failure every M seconds, the optimum of Young (1974) is the square root of 2 c M. The
+    interval starts at 200 c, and follows that optimum up to 1,000 c while the job runs without a failure. A failure
+    returns it to 200 c, or to less if failures are frequent. For `has_baseline`, see `CostMeter`.
     """
     cost = history.get_cost(is_blocking=is_blocking)
     num_costs = max(len(history.blocking_costs if is_blocking else history.background_costs), 1)
     if num_costs <= len(EARLY_COST_FRACTIONS):
         cost *= EARLY_COST_FRACTIONS[num_costs - 1]
-    interval = cost / MAX_COST_FRACTION
+    optimum = math.sqrt(2 * cost * QUIET_FACTOR * history.quiet_seconds)
+    interval = min(max(optimum, cost / MAX_COST_FRACTION), cost / MIN_COST_FRACTION)
     if history.failures:
-        interval = min(interval, math.sqrt(2 * cost * (_PRIOR_SECONDS + history.trained_seconds) / history.failures))
+        mean_seconds = (_PRIOR_SECONDS + history.trained_seconds) / history.failures
+        # A long time without a failure shows that the cause of the earlier ones has passed.
+        interval = min(interval, math.sqrt(2 * cost * max(mean_seconds, history.quiet_seconds)))
     # Without a baseline, transfers seem to cost nothing. If they followed each other closely, there would never be one.
     fraction = MAX_TRANSFER_FRACTIONS[generations] if has_baseline else min(MAX_TRANSFER_FRACTIONS.values())
     return max(interval, history.transfer_seconds / fraction)

@@ -728,12 +728,11 @@ class Snapshots:
         """Update the time of training, and return as JSON what the next process needs to continue the schedules."""
         checkpoints = self._checkpoints
         now = self._runtime.clock()
-        history = self._costs.history
-        history = replace(history, trained_seconds=history.trained_seconds + now - self._counted_at)
+        history = self._costs.history.add_training(now - self._counted_at)
         self._costs.history = history
         self._counted_at = now
         if not is_stop:  # If this snapshot is ever restored, a failure was the cause.
-            history = replace(history, failures=history.failures + 1)
+            history = history.add_failure()
         call = {
             "step": step,
             "name": checkpoints.call_name,
