@@ -12,7 +12,7 @@ from typing import BinaryIO
 
 from disttrain_contract.paths import MANIFEST
 from disttrain_runtime.checkpoint.manifest import FileEntry
-from disttrain_runtime.system.durable import CHUNK, sync_directory, write_file
+from disttrain_runtime.system.durable import CHUNK, LARGE_BYTES, run_concurrently, sync_directory, write_file
 
 CALL_RECORD = "call.json"
 
@@ -92,12 +92,18 @@ def seal_draft(draft: Path, source: ScriptCheckpoint | None, known: Iterable[Fil
 
 
 def hash_file(file: BinaryIO) -> tuple[int, str]:
-    """Return the size and the SHA-256 digest of an open file."""
+    """Return the size and the SHA-256 digest of an open file. Each large chunk is hashed while the next is read."""
     digest = hashlib.sha256()
     size = 0
-    for chunk in _read_chunks(file):
-        digest.update(chunk)
+    chunk = file.read(LARGE_BYTES)
+    while chunk:
         size += len(chunk)
+        if len(chunk) < LARGE_BYTES:
+            digest.update(chunk)
+            chunk = file.read(LARGE_BYTES)
+        else:
+            with run_concurrently(partial(digest.update, chunk)):
+                chunk = file.read(LARGE_BYTES)
     return size, digest.hexdigest()
 
 

@@ -48,7 +48,7 @@ def write_file(path: Path, parts: Iterable[bytes | memoryview], mode: int = 0o64
         for part in parts:
             view = memoryview(part)
             if len(view) >= LARGE_BYTES and isinstance(view.obj, mmap.mmap):
-                with _run_concurrently(partial(digest.update, view)):
+                with run_concurrently(partial(digest.update, view)):
                     _write_all(fd, view[_write_direct(fd, view) if size % PAGE_BYTES == 0 else 0 :])
             else:
                 for start in range(0, len(view), CHUNK):
@@ -95,7 +95,7 @@ def replace_file_from(path: Path, parts: Iterable[bytes | memoryview], mode: int
 
 
 @contextmanager
-def _run_concurrently(work: Callable[[], None]) -> Iterator[None]:
+def run_concurrently(work: Callable[[], None]) -> Iterator[None]:
     """Run `work` in a thread during the block, or after it if no thread can be started."""
     with ThreadPoolExecutor(1, "checkpoint-digest") as pool:
         finish = work

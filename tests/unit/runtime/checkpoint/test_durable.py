@@ -5,12 +5,14 @@ from __future__ import annotations
 import errno
 import fcntl
 import hashlib
+import io
 import mmap
 import os
 from pathlib import Path
 
 import pytest
 
+from disttrain_runtime.checkpoint import drafts
 from disttrain_runtime.system import durable
 
 
@@ -54,3 +56,13 @@ def test_error_of_direct_write_is_raised(tmp_path: Path, body: memoryview, monke
     fail_second_direct_write(monkeypatch, errno.ENOSPC)
     with pytest.raises(OSError, match="No space"):
         durable.write_file(tmp_path / "file", [bytes(4096), body])
+
+
+@pytest.mark.parametrize("size", [0, 5, 8192, 3 * 8192, 3 * 8192 + 5])
+def test_file_is_hashed_while_it_is_read(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
+    overlapped = []
+    monkeypatch.setattr(drafts, "LARGE_BYTES", 8192)
+    monkeypatch.setattr(drafts, "run_concurrently", lambda work: overlapped.append(1) or durable.run_concurrently(work))
+    data = os.urandom(size)
+    assert drafts.hash_file(io.BytesIO(data)) == (size, hashlib.sha256(data).hexdigest())
+    assert len(overlapped) == size // 8192
