@@ -16,9 +16,7 @@ from typing import Any
 RESULTS = Path(__file__).parent / "results"
 BENCHMARKS = {
     "device_waits": "scripts.device_waits",
-    "local_start": "startup.samples",
     "partition": "recovery.partition",
-    "shard_peak_memory": "strategies.shard_memory",
     "storm": "recovery.storm",
     "storm_ddp": "recovery.storm",
     "storm_fsdp": "recovery.storm",

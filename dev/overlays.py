@@ -69,6 +69,7 @@ OVERLAYS = {
     # Axolotl requires torch 2.13 or older. With a CUDA build and several ranks, it also needs an NVIDIA driver.
     "axolotl": ("axolotl==0.19.*",),
     # Later versions require Python 3.12.
+    # This version cannot be imported with torch 2.16, which has no `torch.jit.script`.
     "megatron": ("megatron-core==0.16.*",),
     "trainers": ("keras==3.16.*", "fastai==2.8.*", "pytorch-ignite==0.5.*"),
     "composer": ("mosaicml==0.32.*",),

@@ -30,7 +30,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--models", nargs="*", choices=MODELS, default=MODELS, help="for right recoveries")
     parser.add_argument("--noises", nargs="*", choices=NOISES, default=NOISES, help="the passes with random sums")
     parser.add_argument("--jobs", type=int, default=2, help="how many jobs run at the same time")
-    parser.add_argument("--keep", type=Path, help="keeps the recorded steps, and continues an interrupted run")
+    parser.add_argument("--keep", type=Path, help="keeps the jobs' folders, and continues an interrupted run")
     return parser.parse_args()
 
 
@@ -67,7 +67,7 @@ def main() -> None:
     print(page := format_tables(results))
     targets = compute_targets(results)
     for name, result in targets.items():
-        print(f"{name}: {result.value:.3g} (target {result.target}), {result.ours} against {result.baseline}.")
+        print(f"{name}: {result.value:.3g} (target {result.target}), {result.ours}.")
     if {*results, *options.noises} != {*PROGRAMS, *MODELS, *NOISES}:
         print("This was not a full run, so nothing was recorded.")
         return

@@ -27,7 +27,6 @@ class JobResult:
 
     Attributes:
         verdicts: The value that the condition would have after each recovery alone.
-        baseline_verdicts: The same with the comparison of the baseline.
     """
 
     trial: Trial
@@ -36,7 +35,6 @@ class JobResult:
     checks: dict[str, Any]
     recoveries: list[Recovery]
     verdicts: tuple[str, ...]
-    baseline_verdicts: tuple[str, ...]
 
     @property
     def has_changed(self) -> bool:
@@ -54,12 +52,12 @@ def run_trial(folder: Path, trial: Trial) -> JobResult:
     job, rows = json.loads(path.read_text())
     recoveries = [Recovery(**row) for row in rows]
     by_step = read_verdicts(folder)
-    verdicts, baseline = zip(*(by_step[recovery.step] for recovery in recoveries), strict=True)
+    verdicts = tuple(by_step[recovery.step] for recovery in recoveries)
     condition = find_condition(job, "RecoveryExact")
     if condition["status"] != max(verdicts, key=VERDICTS.index):
         raise RuntimeError(f"The job in {folder} has the verdicts {verdicts}, but the condition {condition}.")
     checks = job["status"]["recovery"]["checks"]
-    return JobResult(trial, condition["status"], condition["reason"], checks, recoveries, verdicts, baseline)
+    return JobResult(trial, condition["status"], condition["reason"], checks, recoveries, verdicts)
 
 
 def _run_workload(folder: Path, trial: Trial) -> tuple[dict[str, Any], list[Recovery]]:

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from benchmarks.detection.jobs import MEGATRON, VERDICTS, JobResult
 from benchmarks.detection.models import MODELS
-from benchmarks.detection.outcomes import BASELINE
 from benchmarks.detection.programs import DROPPING, HIDING
 from benchmarks.detection.trial import BACKWARD, BOTH, NO_NOISE, PRECISIONS
 from benchmarks.scripts.results import TargetResult
@@ -28,9 +27,8 @@ def _list_wrong(results: Results) -> list[str]:
     return [name for name, jobs in results.items() if jobs[0].has_changed and name not in MEGATRON]
 
 
-def _count_verdicts(jobs: Sequence[JobResult]) -> tuple[Counter[str], Counter[str]]:
-    ours = Counter(verdict for job in jobs for verdict in job.verdicts)
-    return ours, Counter(verdict for job in jobs for verdict in job.baseline_verdicts)
+def _count_verdicts(jobs: Sequence[JobResult]) -> Counter[str]:
+    return Counter(verdict for job in jobs for verdict in job.verdicts)
 
 
 def _format_counts(counts: Counter[str]) -> str:
@@ -51,7 +49,7 @@ def compute_targets(results: Results) -> dict[str, TargetResult]:
         jobs = _select_jobs(results, names, noise)
         note = "Deterministic kernels."
         if noise == BACKWARD:
-            both = _format_counts(_count_verdicts(_select_jobs(results, names, BOTH))[0])
+            both = _format_counts(_count_verdicts(_select_jobs(results, names, BOTH)))
             note = f"Noise in backward passes. With noise in forward passes too: {both}."
         if name == "wrong_called_exact":
             jobs += _select_jobs(results, MEGATRON, NO_NOISE)
@@ -60,11 +58,11 @@ def compute_targets(results: Results) -> dict[str, TargetResult]:
             note = "Half with noise in backward passes, and half in both passes."
         if not jobs:
             continue
-        ours, old = _count_verdicts(jobs)
+        ours = _count_verdicts(jobs)
         value = ours[verdict] / ours.total() if noise == BACKWARD else ours[verdict]
         targets[name] = TargetResult(
             value=value, target=target, met=is_met(value, target), ours=_format_counts(ours),
-            baseline=f"{_format_counts(old)} ({BASELINE})", n=1, note=note, command=COMMAND,
+            baseline="none", n=1, note=note, command=COMMAND,
         )  # fmt: skip
     return targets
 
@@ -75,16 +73,13 @@ def format_tables(results: Results) -> str:
     header = " | ".join(["No noise", *(f"{noise.capitalize()}, {precision}" for noise, precision in _NOISY)])
 
     def format_row(label: str, names: Iterable[str]) -> str:
-        cells = []
-        for column in columns:
-            ours, old = map(_format_counts, _count_verdicts(_select_jobs(results, names, *column)))
-            cells.append(ours if ours == old else f"{ours} ({old})")
+        cells = [_format_counts(_count_verdicts(_select_jobs(results, names, *column))) for column in columns]
         return f"| {label} | {' | '.join(cells)} |"
 
     lines = [
         "# Detection of wrong recoveries\n",
         f"Written by `{COMMAND}`. A column names the passes that sum in a random order. A cell counts the",
-        f"values of `RecoveryExact`, with the verdicts of {BASELINE} for the same steps in parentheses if they differ.",
+        "values of `RecoveryExact`.",
         f"\n| Recoveries | {header} |\n{'|---' * 6}|",
         format_row("Wrong", _list_wrong(results)),
         format_row("Wrong, Megatron", MEGATRON),

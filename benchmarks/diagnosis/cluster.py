@@ -1,7 +1,6 @@
 """Simulates the scheduler, the nodes, the agents and a loop with snapshots around the real planner.
 
-The text of an error goes through the real classifier, and a pause through the real watchdog. This module also runs on
-0.5, so it passes the planner only the fields that its version has.
+The text of an error goes through the real classifier, and a pause through the real watchdog.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ import random
 import signal
 from collections import Counter
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import cache, partial
 from typing import Any
@@ -64,7 +63,6 @@ SNAPSHOT_STEPS, CHECKPOINT_STEPS, REPORT_STEPS = 5, 75, 15
 POD_START_SECONDS, RANK_START_SECONDS = 6.0, 8.0
 LEASE_SECONDS, NOT_READY_SECONDS, EVICTION_SECONDS, DELETION_SECONDS = 6.0, 50.0, 300.0, 60.0
 _LOOP = Instrumentation(integration="Loop", recovery=RecoveryMode.MEMORY)
-_OBSERVED_FIELDS = {each.name for each in fields(ObservedJob)}
 _TRACEBACK = 'Traceback (most recent call last):\n  File "train.py", line 12, in train\n    step()\n{}\n'
 _EXITS = {
     "ecc": (1, _TRACEBACK.format("RuntimeError: CUDA error: uncorrectable ECC error encountered")),
@@ -230,10 +228,6 @@ class History:
             self._reachable_since = None
         elif self._reachable_since is None:
             self._reachable_since = self._now
-        known = {
-            "not_ready_nodes": frozenset(self._not_ready),
-            "reachable_seconds": 0.0 if self._reachable_since is None else self._now - self._reachable_since,
-        }
         observed = ObservedJob(
             job=self._job,
             pods=pods,
@@ -242,7 +236,8 @@ class History:
             node_history=self._records,
             node_sizes=({},) * len(self._nodes),
             steps_per_second=1 / STEP_SECONDS,
-            **{name: value for name, value in known.items() if name in _OBSERVED_FIELDS},
+            not_ready_nodes=frozenset(self._not_ready),
+            reachable_seconds=0.0 if self._reachable_since is None else self._now - self._reachable_since,
         )
         decision = plan(observed, now)
         self._job = replace(self._job, status=decision.status)
@@ -275,7 +270,7 @@ class History:
         report, agent = pod.report, None
         if report.failure is not None:
             report = replace(report, failure=replace(report.failure, seconds_ago=self._now - pod.failed_at))
-        if diagnostics := getattr(report, "pause_diagnostics", None):
+        if diagnostics := report.pause_diagnostics:
             report = replace(
                 report,
                 pause_diagnostics=replace(diagnostics, seconds=diagnostics.seconds + self._now - pod.diagnostics_at),
@@ -437,7 +432,7 @@ class History:
         pod.joined, pod.rank, pod.peers = (
             assignment.incarnation,
             assignment.group_rank,
-            getattr(assignment, "peers", ()),
+            assignment.peers,
         )
         has_snapshot = pod.report.has_snapshot and not members.rejects_snapshot
         pod.update(state=AgentState.RUNNING, instrumentation=_LOOP, has_snapshot=has_snapshot, preflight=None)
@@ -544,12 +539,9 @@ class History:
             return
         self._run += 1
         self._resume = None
-        cleared = {
-            name: None for name in ("stall", "pause", "pause_diagnostics") if hasattr(self._group[0].report, name)
-        }
         for pod in self._group:
             finding = pod.report.finding and replace(pod.report.finding, is_waiting=False)
-            pod.update(**cleared, waiting=False, is_idle=False, finding=finding)
+            pod.update(stall=None, pause=None, pause_diagnostics=None, waiting=False, is_idle=False, finding=finding)
         self._notify()
         self._call_in_run(0.1, resume)
 

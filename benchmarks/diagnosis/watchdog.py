@@ -1,7 +1,7 @@
 """Runs the real watchdog on one imitated rank in simulated time, and records what it would report.
 
 Only the kernel's view of the rank, its stack and the network are replaced. The recording is reused for every pod that
-behaves in the same way. This module also runs on 0.5, whose watchdog gathers no diagnostics.
+behaves in the same way.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from disttrain_runtime.agent.watchdog import monitor
 from disttrain_runtime.agent.watchdog.detection import HangPolicy
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
 
-HAS_DIAGNOSTICS = hasattr(stall, "PauseDiagnostics")
 RECORDED_SECONDS = 700
 
 
@@ -75,10 +74,8 @@ class _Rank:
 
     def request_collective(self) -> None:
         operation = {Wait.ALL_REDUCE: "gloo:all_reduce", Wait.BARRIER: "gloo:barrier"}.get(self._wait, "")
-        self._answer = {"collective": operation}
-        if HAS_DIAGNOSTICS:
-            pending = stall.PendingCollective(operation=operation, group="0", number=9) if operation else None
-            self._answer = {"collective": pending, "is_recorder_read": True}
+        pending = stall.PendingCollective(operation=operation, group="0", number=9) if operation else None
+        self._answer = {"collective": pending, "is_recorder_read": True}
 
     def read(self) -> HeartbeatRecord:
         if self._wait is Wait.RENDEZVOUS:
@@ -113,15 +110,12 @@ def record_reports(wait: Wait, *, is_partitioned: bool) -> tuple[Entry, ...]:
 
         def on_stall() -> None:
             fields = {name: getattr(watchdog, name) for name in ("stall", "pause", "waiting", "is_idle")}
-            entries.append(
-                Entry(loop.time(), fields | ({"pause_diagnostics": watchdog.diagnostics} if HAS_DIAGNOSTICS else {}))
-            )
+            entries.append(Entry(loop.time(), fields | {"pause_diagnostics": watchdog.diagnostics}))
 
         ranks: list[Any] = [_Rank(wait)]
         callbacks = monitor.WatchdogCallbacks(lambda _: None, lambda _: None, on_stall)
         watchdog = monitor.Watchdog(HangPolicy(scripts=True), lambda: ranks, callbacks)
-        if HAS_DIAGNOSTICS:
-            watchdog.set_peers(["peer"])
+        watchdog.set_peers(["peer"])
         await asyncio.sleep(RECORDED_SECONDS)
         watchdog.close()
         await asyncio.sleep(5)  # The last probe ends.
@@ -133,6 +127,5 @@ def record_reports(wait: Wait, *, is_partitioned: bool) -> tuple[Entry, ...]:
         stack.enter_context(mock.patch.object(monitor.sockets, "read_connection_bytes", dict))
         stack.enter_context(mock.patch.object(monitor.procfs, "list_descendants", lambda _: []))
         stack.enter_context(mock.patch.object(monitor.procfs, "read_tree_cpu_seconds", lambda _: {_Rank.pid: 0.0}))
-        if HAS_DIAGNOSTICS:
-            stack.enter_context(mock.patch.object(monitor, "PeerProber", partial(monitor.PeerProber, probe=probe)))
+        stack.enter_context(mock.patch.object(monitor, "PeerProber", partial(monitor.PeerProber, probe=probe)))
         return loop.run_until_complete(record())

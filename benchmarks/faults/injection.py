@@ -11,16 +11,16 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import permutations
 from pathlib import Path
 
 from benchmarks.recovery import faults
-from dev import install
 from dev.cluster import addresses, cgroups, network
 from dev.cluster.command import run
 from dev.cluster.render import CGROUP_ROOT
 from tests.support.harness.cluster import Cluster, Job
+from tests.support.harness.leader import find_node_without_leader
 from tests.support.harness.limits import Cgroup
 
 OCCURRED = "occurred"
@@ -162,19 +162,6 @@ def cut_power(victim: Victim) -> Iterator[None]:
     """Cut the power of the victim's node, with whatever else runs there."""
     with PowerCut(victim.job.cluster, node=victim.node) as power_cut, power_cut.inject(victim):
         yield
-
-
-def find_node_without_leader(cluster: Cluster) -> str:
-    """Return the last node on which the leading operator does not run."""
-
-    def find_leader_node() -> str | None:  # The chart may just have been upgraded.
-        holder = (system.get("lease", "disttrain") or {"spec": {}})["spec"].get("holderIdentity") or ""
-        pods = [pod for pod in system.list("pods") if "deletionTimestamp" not in pod["metadata"]]
-        return next((pod["spec"]["nodeName"] for pod in pods if holder.startswith(pod["metadata"]["name"])), None)
-
-    system = replace(cluster, namespace=install.NAMESPACE)
-    leader_node = system.until("an operator holds the lease", find_leader_node)
-    return max(name for node in cluster.list("node") if (name := node["metadata"]["name"]) != leader_node)
 
 
 @contextmanager

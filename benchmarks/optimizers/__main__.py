@@ -14,11 +14,11 @@ from dataclasses import asdict
 from pathlib import Path
 
 from benchmarks.checkout import build_environment
-from benchmarks.optimizers.catalog import LIBRARIES
-from benchmarks.optimizers.trial import CANNOT_RUN, DTYPES, EXACT, REPORTED, SILENT, Outcome, run_trial
 from benchmarks.targets import TARGETS, record_target
 from dev.access import REPOSITORY
 from dev.overlays import ensure_overlay
+from tests.support.optimizers.catalog import LIBRARIES
+from tests.support.optimizers.trial import CANNOT_RUN, DTYPES, EXACT, REPORTED, SILENT, Outcome, run_trial
 
 RESULTS = TARGETS.with_name("optimizers.json")
 

@@ -21,13 +21,6 @@ from collections.abc import Callable
 from typing import Any
 
 from benchmarks import report
-from benchmarks.recovery.commits import (
-    LIST_COMMITS_SCRIPT,
-    READ_FENCE_SCRIPT,
-    STALE_COMMIT_SCRIPT,
-    find_late_commits,
-    parse_commits,
-)
 from dev.access import environment, run
 from dev.cluster import network
 from dev.cluster.addresses import NodeNet, node_number
@@ -35,6 +28,13 @@ from dev.cluster.progress import print_line, step
 from disttrain.sdk import Client
 from disttrain.sdk.job import Job
 from disttrain_contract import labels
+from tests.support.harness.commits import (
+    LIST_COMMITS_SCRIPT,
+    READ_FENCE_SCRIPT,
+    STALE_COMMIT_SCRIPT,
+    find_late_commits,
+    parse_commits,
+)
 
 NAMESPACE = "bench-partition"
 NAME = "split"

@@ -54,8 +54,3 @@ def build_script_spec(name: str, settings: Mapping[str, object], script: str = F
         "volumes": [{"name": "code", "configMap": {"name": "code", "items": items}}],
         "volumeMounts": [{"name": "code", "mountPath": "/code"}],
     }
-
-
-def delete_jobs(cluster: Cluster) -> None:
-    """Delete all jobs and claims, and wait until no pod is left that could slow down the next run."""
-    cluster.kubectl("delete", "dtj,pods,pvc", "--all", timeout=180)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import argparse
 
-from benchmarks.snapshots import python_time, restart, step_time
+from benchmarks.snapshots import restart, step_time
 
 
 def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("part", nargs="?", choices=("lora", "loop", "python"), help="by default, all")
+    parser.add_argument("part", nargs="?", choices=("lora", "loop"), help="by default, all")
     parser.add_argument("--pairs", type=int, default=step_time.PAIRS, help="pairs of runs")
     parser.add_argument("--steps", type=int, default=step_time.STEPS, help="steps of the loop")
     parser.epilog = "Only a run with the default sizes is recorded."
@@ -19,8 +19,6 @@ def main() -> None:
         restart.measure_lora()
     if options.part in (None, "loop"):
         step_time.compare_steps(options.pairs, options.steps)
-    if options.part in (None, "python"):
-        python_time.compare_times(options.pairs)
 
 
 if __name__ == "__main__":

@@ -12,10 +12,10 @@ import secrets
 import subprocess
 from collections import Counter
 
-from benchmarks.splits.ranks import Verdict, run_cases
-from benchmarks.splits.tasks import PLANS, WORLD_SIZE, generate_case
 from benchmarks.targets import record_target
 from dev.access import REPOSITORY
+from tests.support.splits.ranks import Verdict, run_cases
+from tests.support.splits.tasks import PLANS, WORLD_SIZE, generate_case
 
 _TARGET_TASKS = 200
 

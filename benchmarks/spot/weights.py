@@ -14,10 +14,8 @@ from benchmarks.spot.capacity import SCRIPT, WORKERS
 from benchmarks.targets import record_target
 from dev import access
 from tests.support.harness.cluster import Job, remove_pods
-from tests.support.harness.local_run import OUT, LocalRun
 from tests.support.scenarios.resizes import measure_weight_error
 
-BASELINE = "baa05df8"
 FRAMEWORKS = ("trainer", "lightning")
 OPTIONS = ("--samples=403", "--epochs=6")
 """An epoch has 26 steps, of which the last has fewer batches."""
@@ -67,41 +65,22 @@ def run_on_cluster(framework: str, folder: Path) -> Path:
     return folder
 
 
-def run_baseline(framework: str, code: Path, folder: Path) -> Path:
-    """Resume a local job of an earlier commit with the same sizes, and return the folder with the weights."""
-    command = ["python", str(SCRIPT), framework, f"--output-dir={OUT}", *OPTIONS]
-    path = {"PYTHONPATH": checkout.build_environment(code)["PYTHONPATH"]}
-    for number, ranks in enumerate([WORKERS, 2, 1, WORKERS], 1):
-        env = path | {"STEP_SECONDS": "0.05" if number < 4 else "0"}
-        with LocalRun(folder, command, env=env, snapshot_steps=None, workers=1, processesPerWorker=ranks) as run:
-            if number < 4:
-                run.wait_for_log(f"record step {2 * STEPS_PER_SIZE * number} ")
-                run.terminate()
-            run.wait()
-    return folder / "job" / "out"
-
-
 def measure() -> None:
     """Record the larger error of the two frameworks."""
     commit = read_commit()
-    errors: dict[str, dict[str, float]] = {"ours": {}, "baseline": {}}
+    errors = {}
     with create_work_directory() as work:
-        code = checkout.export_commit(BASELINE, work / BASELINE)
         for framework in FRAMEWORKS:
             reference = run_torchrun(framework, work / f"torchrun-{framework}")
-            errors["ours"][framework] = measure_weight_error(run_on_cluster(framework, work / framework), reference)
+            errors[framework] = measure_weight_error(run_on_cluster(framework, work / framework), reference)
             print(errors, flush=True)
-            old = run_baseline(framework, code, work / f"baseline-{framework}")
-            errors["baseline"][framework] = measure_weight_error(old, reference)
-    texts = {side: ", ".join(f"{name} {error:.2g}" for name, error in each.items()) for side, each in errors.items()}
-    print(texts)
     record_target(
         "resize_weight_error",
-        max(errors["ours"].values()),
+        max(errors.values()),
         "<= 0.001",
-        ours=texts["ours"],
-        baseline=f"{texts['baseline']} ({BASELINE})",
-        note="Ours ran in pods, with a drain and a lost pod. The baseline was resumed locally with the same sizes.",
+        ours=", ".join(f"{name} {error:.2g}" for name, error in errors.items()),
+        baseline="torchrun with four ranks",
+        note="The jobs ran in pods, with a drain and a lost pod.",
         n=1,
         commit=commit,
         command="make bench NAME=spot",

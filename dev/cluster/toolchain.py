@@ -100,7 +100,7 @@ def recipe(tool: Tool) -> str:
     """Return a digest of the tool's build settings and main package. A change forces a rebuild."""
     source = GO_SOURCES / f"{tool.name}.go"
     main = source.read_bytes() if source.exists() else b""
-    settings = "\0".join((tool.module, tool.command, tool.ldflags, *tool.flags, *tool.files, *tool.replacements, ""))
+    settings = "\0".join((tool.module, tool.command, tool.ldflags, *tool.flags, *tool.files, ""))
     return hashlib.sha256(settings.encode() + main).hexdigest()
 
 
@@ -180,13 +180,7 @@ def _build(go: Path, tool: Tool, work: Path, cache_dir: Path, current: Step) -> 
            "GOPATH": str(cache_dir), "GOCACHE": str(cache_dir / "compiled")}  # fmt: skip
     build = ["-v", "-trimpath", "-ldflags", tool.ldflags, *tool.flags]
     progress = BuildProgress(current)
-    if tool.command.startswith("./"):
-        run_download([str(go), "mod", "download", f"{tool.module}@v{tool.version}"], env=env)
-        module = _locate_module(tool, cache_dir)
-        for replacement in tool.replacements:
-            run([str(go), "mod", "edit", "-C", str(module), f"-replace={replacement}"], env=env)
-        argv = [str(go), "build", "-C", str(module), *build, "-o", str(work / tool.name), tool.command]
-    elif tool.command:
+    if tool.command:
         env["GOFLAGS"] = "-buildvcs=false -modcacherw"
         argv = [str(go), "install", *build, f"{tool.command}@v{tool.version}"]
     else:

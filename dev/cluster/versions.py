@@ -6,7 +6,7 @@ its APIs.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from dev.cluster.paths import LOCKS
@@ -37,13 +37,12 @@ class Tool:
     name: str
     version: str
     module: str
-    # The package to install. A relative path is built inside the module. If empty, go/<name>.go is built.
+    # The package to install. If empty, go/<name>.go is built.
     command: str = ""
     links: tuple[str, ...] = ()  # Additional names for the binary.
     ldflags: str = "-s -w"
     flags: tuple[str, ...] = ()  # Additional arguments of the Go compiler.
     files: tuple[str, ...] = ()  # Folders of the module, such as its CRDs, that are kept next to the binary.
-    replacements: tuple[str, ...] = ()  # Each OLD=NEW@VERSION overrides the go.mod of a relative command.
     megabytes: int = 100  # Measured disk usage of the binary, its modules and its build cache.
 
 
@@ -77,27 +76,6 @@ JOBSET = Tool(
     command="sigs.k8s.io/jobset",
     files=("config/components/crd/bases", "config/components/webhook"),
     megabytes=1500,
-)
-KAI_SCHEDULER = Tool(
-    "kai-scheduler",
-    "0.19.0",
-    "github.com/kai-scheduler/KAI-scheduler",
-    command="./cmd/scheduler",  # `go install` refuses a module that has replace directives.
-    flags=("-gcflags=all=-N -l -dwarf=false",),
-    files=("deployments/kai-scheduler/crds",),
-    megabytes=3000,
-)
-KAI_BINDER = replace(KAI_SCHEDULER, name="kai-binder", command="./cmd/binder", files=(), megabytes=300)
-VOLCANO_SCHEDULER = Tool(
-    "volcano-scheduler",
-    "1.14.1",
-    "volcano.sh/volcano",
-    command="./cmd/scheduler",
-    flags=("-gcflags=all=-N -l -dwarf=false",),
-    files=("config/crd/volcano/bases", "installer/helm/chart/volcano/config"),
-    # Its go.mod names a folder of the repository that the published module lacks.
-    replacements=("volcano.sh/apis=volcano.sh/apis@v1.14.1",),
-    megabytes=2000,
 )
 
 CLUSTER_TOOLS = (KUBE, ETCD, COREDNS)

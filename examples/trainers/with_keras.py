@@ -13,7 +13,10 @@ from disttrain_runtime import protect
 
 
 class EndStep(keras.callbacks.Callback):
-    """Lets Keras count the batches that are done without training on them, and ends the other steps."""
+    """Lets Keras count the batches that are done without training on them, and ends the other steps.
+
+    After a shortened epoch, Keras 3.16 would draw one random number fewer, and so shuffle later epochs differently.
+    """
 
     def on_train_batch_begin(self, batch, logs=None):
         self.model.train_function = (lambda _: {}) if batch < session.batch else train_function

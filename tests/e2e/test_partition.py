@@ -9,12 +9,12 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from benchmarks.faults.injection import find_node_without_leader
-from benchmarks.recovery import commits as fencing
 from dev.cluster import local, network
 from dev.cluster.addresses import NodeNet, node_number
 from dev.cluster.paths import current_paths
 from support.harness.cluster import Cluster, Job, create_endless_job
+from tests.support.harness import commits as fencing
+from tests.support.harness.leader import find_node_without_leader
 
 pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(600)]
 

@@ -245,9 +245,6 @@ DEPENDENTS = {
 }
 """The features that are switched off together with another, because they would not work or give a wrong result."""
 
-_REMOVED_FEATURES = ("file-rollback", "spares")
-"""Features of 0.5.0. A running job that has switched one off cannot change its variables, and must stay valid."""
-
 
 def parse_disabled(text: str) -> tuple[Feature, ...]:
     """Return the features that a value of `DISABLE_VARIABLE` switches off, followed by their dependents.
@@ -262,8 +259,7 @@ def parse_disabled(text: str) -> tuple[Feature, ...]:
 def describe_mistake(text: str) -> str | None:
     """Return an error message if a value of `DISABLE_VARIABLE` names anything but a feature with a switch."""
     switches = [each.value for each in Feature if each.switch is not Switch.NONE]
-    accepted = (*switches, *_REMOVED_FEATURES)
-    if (name := next((name for name in _split_names(text) if name not in accepted), None)) is None:
+    if (name := next((name for name in _split_names(text) if name not in switches), None)) is None:
         return None
     if fixed := next((each for each in Feature if each.value == name), None):
         return f"{DISABLE_VARIABLE} names {name}, which cannot be switched off. {fixed.loss}"

@@ -17,7 +17,7 @@ from support.harness.kai import run_kai
 from support.harness.operator_harness import OperatorHarness
 from support.harness.scheduled_jobs import create_claim, make, occupy_node, run_job, wait_for_node
 
-pytestmark = [pytest.mark.server, pytest.mark.release, pytest.mark.timeout(2400)]  # The first run compiles KAI.
+pytestmark = [pytest.mark.server, pytest.mark.release]
 
 WHOLE_NODE = {"requests": {"cpu": "1500m"}}
 """Fits once on node-1 and on node-2, and not beside the neighbor on node-3."""

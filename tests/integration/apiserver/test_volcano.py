@@ -18,7 +18,7 @@ from support.harness.operator_process import SimulatedAgent
 from support.harness.scheduled_jobs import create_claim, make, run_job, wait_for_node
 from support.harness.volcano import run_volcano
 
-pytestmark = [pytest.mark.server, pytest.mark.release, pytest.mark.timeout(2400)]  # The first run compiles Volcano.
+pytestmark = [pytest.mark.server, pytest.mark.release]
 
 WHOLE_NODE = {"requests": {"cpu": "1500m"}}
 OWN_NODE = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {labels.JOB: "large"}}}

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from benchmarks.optimizers.__main__ import RESULTS, measure_library
-from benchmarks.optimizers.catalog import LIBRARIES
-from benchmarks.optimizers.trial import EXACT, SILENT
+from tests.support.optimizers.catalog import LIBRARIES
+from tests.support.optimizers.trial import EXACT, SILENT
 
 pytestmark = [pytest.mark.torch, pytest.mark.release]
 

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import fcntl
 import json
+import os
+import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
+
+import pytest
 
 from dev.cluster import toolchain
 from dev.cluster.paths import current_paths
@@ -23,6 +27,17 @@ def build_tools(*tools: Tool) -> list[Path]:
         if toolchain.missing(paths, tools):
             toolchain.ensure(paths, tools)
     return [paths.tool(tool.name, tool.version) for tool in tools]
+
+
+def find_release(variable: str, *names: str) -> tuple[Path, list[Path]]:
+    """Return the folder that a variable names and these programs from PATH. Skip the test if any is missing."""
+    folder = os.environ.get(variable)
+    programs = [Path(path) for name in names if (path := shutil.which(name))]
+    if not folder or len(programs) < len(names):
+        pytest.skip(
+            f"needs {' and '.join(names)} on PATH, and the unpacked source archive of its release in {variable}"
+        )
+    return Path(folder), programs
 
 
 def run_scheduler(server: ApiServer, folder: Path, *flags: str) -> AbstractContextManager[None]:

@@ -11,17 +11,16 @@ from typing import Any
 import yaml
 
 from dev.cluster.paths import current_paths
-from dev.cluster.versions import KAI_BINDER, KAI_SCHEDULER
 from dev.ports import allocate_ports
 from support.harness.apiserver import ServerProcess
-from support.harness.control_plane import build_tools
+from support.harness.control_plane import find_release
 
 
 @contextmanager
 def run_kai(kubeconfig: Path, folder: Path) -> Iterator[None]:
     """Install KAI's CRDs and `default-queue` with an unlimited quota, run KAI, and remove all that afterwards."""
-    scheduler, binder = build_tools(KAI_SCHEDULER, KAI_BINDER)
-    crds = str(scheduler.parent / KAI_SCHEDULER.files[0])
+    release, (scheduler, binder) = find_release("DISTTRAIN_KAI_RELEASE", "kai-scheduler", "kai-binder")
+    crds = str(release / "deployments/kai-scheduler/crds")
     metrics_port, plugin_port = allocate_ports(2)
     options = {
         scheduler: [f"--listen-address=127.0.0.1:{metrics_port}", f"--plugin-server-port={plugin_port}"],

@@ -8,9 +8,8 @@ from pathlib import Path
 
 import yaml
 
-from dev.cluster.versions import VOLCANO_SCHEDULER
 from support.harness.apiserver import ApiServer, ServerProcess
-from support.harness.control_plane import build_tools
+from support.harness.control_plane import find_release
 
 
 @contextmanager
@@ -19,8 +18,9 @@ def run_volcano(server: ApiServer, folder: Path) -> Iterator[None]:
 
     The scheduler has the configuration of Volcano's chart, with the action `preempt` added.
     """
-    (scheduler,) = build_tools(VOLCANO_SCHEDULER)
-    crd_folder, chart_files = (scheduler.parent / name for name in VOLCANO_SCHEDULER.files)
+    release, (scheduler,) = find_release("DISTTRAIN_VOLCANO_RELEASE", "vc-scheduler")
+    crd_folder = release / "config/crd/volcano/bases"
+    chart_files = release / "installer/helm/chart/volcano/config"
     # The CRDs of Volcano's own jobs are large, and only its controllers use them.
     crds = [f"--filename={path}" for path in sorted(crd_folder.iterdir()) if not path.name.startswith("batch.")]
     settings = yaml.safe_load((chart_files / "volcano-scheduler.conf").read_text())

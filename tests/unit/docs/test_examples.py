@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shlex
 from collections.abc import Iterator
@@ -13,7 +12,6 @@ import pytest
 import typer
 import yaml
 
-from benchmarks.faults.comparison import SYSTEM_LABELS, count_healed, format_table, parse_outcomes
 from disttrain.api.crd import structural
 from disttrain.api.spec import DistTrainJobSpec
 from disttrain.cli.main import app
@@ -118,22 +116,6 @@ def test_commands_use_existing_options() -> None:
         options = {word.partition("=")[0] for word in own if re.match(r"--?[A-Za-z]", word)}
         unknown += [f"{page.relative_to(ROOT)}: disttrain {name} {option}" for option in options - known]
     assert unknown == []
-
-
-def test_readme_has_the_latest_results() -> None:
-    targets = json.loads((ROOT / "benchmarks/results/targets.json").read_text())
-    for name in ("loop_step_time", "lost_time_vs_torchrun"):
-        cells = f"| {targets[name]['ours']} | {targets[name]['baseline']} |"
-        assert cells in README.read_text(), f"copy the result of {name} into the README's table"
-
-
-def test_readme_has_the_latest_comparison() -> None:
-    outcomes = parse_outcomes((ROOT / "benchmarks/results/rivals.json").read_text())
-    text = README.read_text()
-    (table,) = re.findall(r"^\| Fault \|.*\n(?:\|.*\n)+", text, re.MULTILINE)
-    assert set(table.splitlines()) <= set(format_table(outcomes).splitlines())
-    claim = "disttrain healed {} in every trial, JobSet with torchrun healed {}, and JobSet with NVRx {}."
-    assert claim.format(*(count_healed(outcomes, system) for system in SYSTEM_LABELS)) in " ".join(text.split())
 
 
 def test_every_quickstart_command_is_tested() -> None:

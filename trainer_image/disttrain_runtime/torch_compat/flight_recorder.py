@@ -44,6 +44,7 @@ def list_pending_collectives(since_ns: int) -> list[PendingCollective] | None:
         with suppress(AttributeError, KeyError, RuntimeError, TypeError):  # They differ between versions and builds.
             dump = getattr(c10d, function)(includeStackTraces=False, onlyActive=True, **options)
             trace = pickle.loads(dump)  # noqa: S301 - this process wrote it, and JSON is much slower
+            # torch 2.15 lists finished gloo collectives as active, and only "retired" tells them from pending ones.
             entries = (e for e in trace["entries"] if not e["retired"] and e["time_created_ns"] >= since_ns)
             result = [*(result or ()), *(_parse_entry(entry, trace.get("pg_config", {})) for entry in entries)]
     return result
@@ -52,6 +53,7 @@ def list_pending_collectives(since_ns: int) -> list[PendingCollective] | None:
 def _parse_entry(entry: dict[str, Any], groups: dict[str, Any]) -> PendingCollective:
     operation, (name, description) = entry["profiling_name"], entry["process_group"]
     # The disjoint parts of a split group may share a name, so the ranks are part of the identity. gloo records none.
+    # In torch 2.15, it stores all of its groups under an empty name.
     ranks = groups.get(name, {}).get("ranks")
     is_identified = ranks or description in _UNSPLIT_DESCRIPTIONS
     return PendingCollective(

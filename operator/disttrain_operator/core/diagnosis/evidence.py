@@ -270,9 +270,6 @@ def _find_overdue_pause(observed: ObservedJob, heard: Sequence[Pod]) -> Diagnosi
     stalls = [stall for _, stall in entries]
     if len(stalls) < len(heard) or any(s.severity is Severity.WARNING or (s.observed and s.busy) for s in stalls):
         return None
-    # An agent of an older version reports a task's stall after two seconds, without describing it.
-    if any(not (stall.observed or stall.is_waiting or stall.message) for stall in stalls):
-        return None
     worst = select_cause(entries)[1]
     may_wait_for_service = all(stall.needs_waiting_peer for stall in stalls)
     may_be_computing = worst.is_waiting and any(stall.needs_idle_peer for stall in stalls)

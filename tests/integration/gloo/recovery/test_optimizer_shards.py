@@ -11,10 +11,10 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.distributed.tensor import Replicate
 
-from benchmarks.optimizers.trial import Run, send_through_buffer
 from dev.overlays import ensure_overlay
 from disttrain_runtime.errors import RecoveryError
 from support.harness.gloo_group import run_on_ranks
+from tests.support.optimizers.trial import Run, send_through_buffer
 
 pytestmark = pytest.mark.torch
 

@@ -8,9 +8,9 @@ import pytest
 
 pytest.importorskip("torch")
 
-from benchmarks.splits.ranks import Verdict, run_cases
-from benchmarks.splits.tasks import Case
 from support.harness.gloo_ranks import MP_CONTEXT
+from tests.support.splits.ranks import Verdict, run_cases
+from tests.support.splits.tasks import Case
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
 

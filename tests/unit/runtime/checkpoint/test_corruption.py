@@ -8,7 +8,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from benchmarks.checkpoint.corruption import KINDS, run
+from tests.support.scenarios.corruption import KINDS, run
 
 pytestmark = pytest.mark.torch
 

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.checkpoint.save_share import simulate_day
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, LossSpike, RemoteCopy, Restore
 from disttrain_runtime.checkpoint import chosen_step, space
@@ -25,6 +24,7 @@ from disttrain_runtime.checkpoint.remote.objects import SMALL_FILE_BYTES
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.errors import EntrypointError, FencedError, InexactRecoveryError, RunChangedError
 from disttrain_runtime.rank.reporting import Reporter
+from tests.support.scenarios.simulated_day import simulate_day
 
 pytestmark = pytest.mark.torch
 

@@ -16,11 +16,11 @@ import torch
 from torch import Tensor, nn
 from torch.optim import SGD, AdamW, Optimizer
 
-from benchmarks.optimizers.catalog import LIBRARIES
-from benchmarks.optimizers.trial import DTYPES, EXACT, REPORTED, Outcome, Run, run_trial, send_through_buffer
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from tests.support.optimizers.catalog import LIBRARIES
+from tests.support.optimizers.trial import DTYPES, EXACT, REPORTED, Outcome, Run, run_trial, send_through_buffer
 
 pytestmark = pytest.mark.torch
 TORCH = LIBRARIES["torch"]()

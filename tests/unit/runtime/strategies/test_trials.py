@@ -14,8 +14,6 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
-from benchmarks.splits import parts
-from benchmarks.splits.tasks import Case
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.strategies import trials
 from disttrain_runtime.strategies.batch_trial import BatchDependence, find_batch_dependence
@@ -24,6 +22,8 @@ from disttrain_runtime.strategies.optimizer_trial import Coupling, OptimizerTria
 from disttrain_runtime.strategies.precision import Precision
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import load_example_batch
+from tests.support.splits import parts
+from tests.support.splits.tasks import Case
 
 pytestmark = pytest.mark.torch
 

@@ -166,11 +166,6 @@ def test_wrong_names_are_described() -> None:
     assert parse_disabled("step-counting,seed,loops") == (Feature.LOOPS,)
 
 
-def test_removed_features_are_ignored() -> None:
-    assert describe_mistake("file-rollback,spares,loops") is None
-    assert parse_disabled("file-rollback,spares,loops") == (Feature.LOOPS,)
-
-
 def test_dependent_features_are_switched_off_too() -> None:
     assert parse_disabled("recovery,trainer") == ("recovery", "trainer", "early-fetch", "lightning", "loops")
     assert Feature.LOOPS in parse_disabled("save-protection") and len(parse_disabled("atomic-saves")) == 1

@@ -149,6 +149,7 @@ def _create_clients(url: str, credentials: _Credentials) -> tuple[Any, Any]:
     try:
         return create()
     except Exception as error:
+        # obstore 0.11 needs CA certificates to create a store, even if the endpoint uses plain HTTP.
         if "No CA certificates" not in str(error):
             raise
     import certifi  # The bundle has it for images without certificates.

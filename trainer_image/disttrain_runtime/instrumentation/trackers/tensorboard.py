@@ -82,7 +82,7 @@ def _register_writers(module: Any) -> None:
 
 
 def _wrap_flush(module: Any) -> None:
-    """Make tensorboardX's `flush` wait for the events in its queue, as torch's does."""
+    """Make tensorboardX's `flush` wait for the events in its queue, as torch's does. That of 2.6.4 does not."""
 
     def flush(original: Callable[[Any], None], writer: Any) -> None:
         if not writer._closed and writer._worker.is_alive():

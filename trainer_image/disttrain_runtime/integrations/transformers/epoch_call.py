@@ -185,6 +185,7 @@ class EpochTrainerCall(TrainerCall):
         trainer = self._trainer
         with impose_bucket_layout(self._layout):
             result = original(*args, **kwargs)
+        # In accelerate 1.16, an evaluation marks the model as prepared, so `prepare` later returns it unwrapped.
         is_wrapped = any(find_ddp(module) is not None for module in trainer.model_wrapped.modules())
         if trainer.args.world_size > 1 and not self._is_sharded and not is_wrapped:
             self._session.refuse_independent_ranks(

@@ -86,6 +86,7 @@ def convert_loaded_weights(model: nn.Module, checkpoint: Path, *, fits_buffers: 
         else:
             state_dict = _rename_legacy_weights(model, state_dict)
         if (checkpoint / OMITTED_WEIGHTS_FILE).exists():  # That file has the adapters that were pruned for saving.
+            # AdaLoRA in peft 0.22 saves only the ranks that are in use, and cannot load them into a new adapter.
             trained = {name: p.shape for name, p in model.named_parameters() if p.requires_grad}
             pruned = {name for name in trained.keys() & state_dict.keys() if state_dict[name].shape != trained[name]}
             state_dict = {name: value for name, value in state_dict.items() if name not in pruned}

@@ -103,7 +103,11 @@ def match_pretrained(
 
 
 def _check_tied_values(sources: Mapping[str, PretrainedTensor]) -> None:
-    """Refuse a tied tensor for whose names the files have different values, as with Flan-T5."""
+    """Refuse a tied tensor for whose names the files have different values, as with Flan-T5.
+
+    transformers 5.27 ties the head of a T5 that it builds from a configuration, despite `tie_word_embeddings=False`.
+    Loading both values would silently overwrite the embedding.
+    """
     (first, found), *others = sources.items()
     for name, other in others:
         if other != found and not torch.equal(other.read(), found.read()):

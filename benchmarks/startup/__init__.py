@@ -1,1 +1,0 @@
-"""Benchmarks of the time from a command to the first training step."""

@@ -1,1 +1,0 @@
-"""Compares each strategy with its traffic formula and a plain PyTorch baseline. See README.md."""
