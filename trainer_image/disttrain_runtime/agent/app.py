@@ -12,14 +12,12 @@ import signal
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
-from pathlib import Path, PurePosixPath
+from pathlib import PurePosixPath
 from typing import TYPE_CHECKING
 
 from disttrain_contract import paths
 from disttrain_contract.env import (
     HOST_NETWORK,
-    IMAGE_DIGEST,
     SOURCE_COMMIT,
     SOURCE_DIGEST,
     TERMINATION_LOG,
@@ -46,20 +44,14 @@ from disttrain_contract.messages import (
 from disttrain_contract.stall import Stall
 from disttrain_contract.topology import master_port
 from disttrain_runtime.agent import state_machine as sm
-from disttrain_runtime.agent.caches.sync import CacheSync
 from disttrain_runtime.agent.command.controller import CommandCallbacks, CommandController
-from disttrain_runtime.agent.command.program import Program, describe_fork_server
 from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
-from disttrain_runtime.agent.forkserver.client import ForkServerClient
-from disttrain_runtime.agent.group_fence import GroupFence
 from disttrain_runtime.agent.launching.host_network import build_interface_env, reserve_port_block
 from disttrain_runtime.agent.launching.launch import RankSpec, find_interpreter, get_job_directory
 from disttrain_runtime.agent.preflight import PreflightRunner
+from disttrain_runtime.agent.ranks.group_starter import GroupStarter, StartCallbacks
 from disttrain_runtime.agent.ranks.rank_process import RankListener, RankProcess
-from disttrain_runtime.agent.ranks.rank_starter import RankStarter, create_fork_server
 from disttrain_runtime.agent.ranks.snapshot_memory import (
-    PeakMonitor,
-    SnapshotEvictor,
     SnapshotMemory,
     sample_anonymous_memory,
 )
@@ -69,34 +61,24 @@ from disttrain_runtime.agent.reporting.activity import ActivityLog
 from disttrain_runtime.agent.reporting.history import HistoryWriter
 from disttrain_runtime.agent.reporting.output import PodOutput, log_failure
 from disttrain_runtime.agent.reporting.reports import RankReports, apply_opt_out, build_report, number_training
-from disttrain_runtime.agent.reporting.success import record_success
 from disttrain_runtime.agent.reporting.termination import write_termination_message
-from disttrain_runtime.agent.volume_monitor import VolumeMonitor
+from disttrain_runtime.agent.storage import open_storage
+from disttrain_runtime.agent.storage.interface import PodStorage, StorageCallbacks
 from disttrain_runtime.agent.watchdog.detection import HangPolicy
 from disttrain_runtime.agent.watchdog.monitor import Watchdog, WatchdogCallbacks
 from disttrain_runtime.bundle.digest import compute_runtime_digest
-from disttrain_runtime.checkpoint.fence import FenceHolder
-from disttrain_runtime.checkpoint.previous_run import is_run_refused
 from disttrain_runtime.checkpoint.step_rows import StepRowWriter
-from disttrain_runtime.checkpoint.stored_snapshots import SnapshotStore
 from disttrain_runtime.rank.heartbeat import ExitState
-from disttrain_runtime.run_record import RunRecord, build_record
-from disttrain_runtime.system import procfs
 from disttrain_runtime.system.devices import count_visible_gpus, resolve_processes_per_worker
 from disttrain_runtime.system.memory import MemoryMonitor, find_memory_cgroup
 
 if TYPE_CHECKING:
-    from disttrain_runtime.agent.bucket.file_sync import FileSync
     from disttrain_runtime.agent.reporting.operator_client import OperatorClient
 
 logger = logging.getLogger(__name__)
 
 COMMAND_EXIT_SECONDS = 0.5
 """The least time that a shell gets to exit after the ranks of its launcher have ended."""
-CLEANUP_POLL_SECONDS = 0.01
-"""The interval at which new ranks check whether the shared memory of the old ones has been removed."""
-BLOCKED_POLL_SECONDS = 0.5
-"""The interval at which they check whether an old rank's child, which may hold its GPU, waits for the volume."""
 FLUSH_SECONDS = 2.0
 """How long to wait for the operator to read the final report. The termination message delivers it too, but later."""
 
@@ -117,15 +99,15 @@ class PodPaths:
         )
 
 
+def _read_source_version(environment: Mapping[str, str]) -> SourceVersion | None:
+    if digest := environment.get(SOURCE_DIGEST):
+        return SourceVersion(digest=digest, commit=environment.get(SOURCE_COMMIT, ""))
+    return None
+
+
 def _has_ended(rank: RankProcess) -> bool:
     heartbeat = rank.heartbeat_page.read()
     return heartbeat is not None and heartbeat.exit_state == ExitState.ENDED
-
-
-def _has_stepped(rank: RankProcess) -> bool:
-    """Return whether the rank has trained in this group. A restored step does not count, as the recovery goes on."""
-    heartbeat = rank.heartbeat_page.read()
-    return heartbeat is not None and heartbeat.step > 1 and (heartbeat.is_observed or not heartbeat.is_new_group)
 
 
 def _read_step(rank: RankProcess) -> int:
@@ -142,16 +124,21 @@ class App:
         self._port_lock = reserve_port_block() if environment.get(HOST_NETWORK) else None
         if self._port_lock is not None:
             environment = {**build_interface_env(worker.pod_ip), **environment}
-        self._environment = environment = {**environment, **self._start_volume_threads()}
-        digest = environment.get(SOURCE_DIGEST)
-        self._source = SourceVersion(digest=digest, commit=environment.get(SOURCE_COMMIT, "")) if digest else None
+        self._storage = self._open_storage(environment)
+        self._volume = self._storage.monitor
+        environment = {**environment, **self._volume.environment}
+        self._step_rows: StepRowWriter | None = None
+        if self._storage.job_dir is not None:
+            self._step_rows = StepRowWriter(self._storage.job_dir)
+            environment |= self._step_rows.environment
+        self._source = _read_source_version(environment)
         self._loop = asyncio.get_running_loop()
         self._config = sm.AgentConfig(
             job_uid=worker.job_uid,
             worker_index=worker.worker_index,
             stop_seconds=compute_stop_seconds(worker.run.grace_seconds),
             standalone=not worker.operator_url,
-            needs_files=worker.run.checkpoint.is_remote_only,
+            needs_files=self._storage.is_local,
         )
         self._runs_task = worker.run.entrypoint is not None
         self._agent = sm.AgentSnapshot()
@@ -163,11 +150,8 @@ class App:
         self._timer: asyncio.TimerHandle | None = None
         self._exit_code: asyncio.Future[int] = self._loop.create_future()
         self._client: OperatorClient | None = None
-        self._file_sync = self._create_file_sync() if worker.run.checkpoint.is_remote_only else None
-        self._caches = CacheSync(worker, environment)
         self._integration = ""
         self._last_group: tuple[Membership, int] | None = None
-        self._is_storing_result = self._file_sync is not None
         self._is_terminating = self._is_whole_group = False
 
         self._output = PodOutput(get_job_directory(worker), worker.worker_index, self._on_output_drained)
@@ -179,8 +163,16 @@ class App:
         listener = RankListener(self._on_rank_lines, self._on_rank_message, self._redirect_output)
         self._snapshot_memory = SnapshotMemory()
         self._supervisor = Supervisor(listener, self._on_rank_exit, init=True, snapshot_memory=self._snapshot_memory)
+        start_callbacks = StartCallbacks(self._approve_start, self._on_ranks_started, self._notify_operator)
+        self._starter = GroupStarter(
+            self._supervisor, self._storage, self._memory, self._snapshot_memory, start_callbacks
+        )
         command_callbacks = CommandCallbacks(
-            self._is_running, self._use_program, self._start_launched_ranks, self._fail_ranks, self._notify_operator
+            self._is_running,
+            self._starter.use_program,
+            self._start_launched_ranks,
+            self._fail_ranks,
+            self._notify_operator,
         )
         self._command = CommandController(worker, environment, self._processes, self._supervisor, command_callbacks)
         self._processes = self._command.program.processes  # A torchrun command may ask for another number.
@@ -189,17 +181,8 @@ class App:
         )
         self._stop_deadline = 0.0
         self._early_save: asyncio.Task[None] | None = None
-        self._peak = PeakMonitor(self._memory, lambda: self._snapshot_memory.allocated_bytes, self._is_setting_up)
-        self._evictor = SnapshotEvictor(
-            self._snapshot_memory,
-            self._memory,
-            has_bucket=self._file_sync is not None,
-            is_volume_blocking=self._volume.may_be_blocking,
-        )
-        self._transfers = SnapshotTransfers(self._snapshot_memory, self._evictor.save, self._notify_operator)
-        self._fork_server: ForkServerClient | None = None
-        self._fork_server_key: object = None
-        self._use_program(self._command.program)
+        self._transfers = SnapshotTransfers(self._snapshot_memory, self._starter.evictor.save, self._notify_operator)
+        self._starter.use_program(self._command.program)
         self._watchdog = self._create_watchdog(has_gpus=gpus > 0)
         if not self._config.standalone:
             self._client = self._create_client()
@@ -214,34 +197,28 @@ class App:
         report = replace(
             report, pause_diagnostics=self._watchdog.diagnostics if report.state is AgentState.RUNNING else None
         )
-        fork_server_error = self._fork_server.error if self._fork_server is not None else None
         port_block = self._port_lock.getsockname()[1] if self._port_lock is not None else None
         report = replace(report, source=self._source, port_block=port_block, is_idle=self._watchdog.is_idle)
-        seconds = self._watchdog.transfer_seconds + self._evictor.seconds + self._volume.hung_seconds
+        seconds = self._watchdog.transfer_seconds + self._starter.evictor.seconds + self._volume.hung_seconds
         report = replace(report, transfer_seconds=int(seconds), is_volume_hanging=self._volume.is_hanging)
-        report = replace(report, has_snapshot=self._snapshot_memory.has_snapshot, preparation=self._caches.preparation)
-        report = replace(report, is_importing=self._fork_server is not None and not self._fork_server.startup.done())
+        report = replace(report, has_snapshot=self._snapshot_memory.has_snapshot, launch=self._command.state)
+        report = replace(
+            report, is_importing=self._starter.is_importing, fork_server_error=self._starter.fork_server_error
+        )
         report = replace(report, snapshot_port=self._transfers.port, transfer=self._transfers.result)
         report = replace(report, preflight=self._preflight.report, previous_step=self._previous_step)
-        if self._file_sync is not None:
-            if (problem := self._file_sync.problem) is not None:
-                digest = report.remote_copy.digest if report.remote_copy is not None else ""
-                report = replace(report, remote_copy=problem, uploaded_digest=digest)
-            report = replace(report, is_importing=report.is_importing or self._file_sync.is_prefetching)
-            report = replace(report, file_warning=self._file_sync.warning)
+        report = self._storage.complete_report(report)
         if self._activity is not None:
             activity = self._activity.describe(report, self._watchdog.stepped_at, self._loop.time())
             report = replace(report, activity=activity)
-        if self._is_storing_result and report.state is AgentState.FINISHED:
-            report = replace(report, state=AgentState.RUNNING)
-        return replace(report, launch=self._command.state, fork_server_error=fork_server_error)
+        return report
 
     async def run(self, early_signals: Sequence[int] = ()) -> int:
         """Run until the pod is done, and return the exit code. `early_signals` arrived before this call."""
         for number in (signal.SIGTERM, signal.SIGINT):
             self._loop.add_signal_handler(number, self._on_sigterm)
         self._loop.set_exception_handler(self._on_loop_error)
-        self._caches.start(lambda: self._watchdog.stepped_at is not None, self._notify_operator)
+        self._storage.start()
         connection = asyncio.create_task(self._client.run()) if self._client else None
         if early_signals:
             self._handle(sm.SigtermReceived())
@@ -253,19 +230,17 @@ class App:
         logger.info("exiting: %s, %s", self._agent.state, describe(code))
         if self._client is not None:
             self._client.is_exiting = True
-        if self._file_sync is None or code != ExitCode.DONE:
+        if not self._storage.is_local or code != ExitCode.DONE:
             write_termination_message(self.report, self._paths.termination_log)
         self._watchdog.close()
-        if self._fork_server is not None:
-            self._fork_server.close()
+        self._starter.close()
         await self._command.close(code, max(self._stop_deadline, self._loop.time() + COMMAND_EXIT_SECONDS))
         self._supervisor.kill_orphans()
-        if self._agent.state is AgentState.FINISHED and self._last_group is not None:
-            await record_success(self._worker, *self._last_group, self._rank_reports.checkpoint_problem)
-        await self._caches.close(has_succeeded=self._agent.state is AgentState.FINISHED)
-        await self._evictor.save(self._config.stop_seconds)
-        if self._file_sync is not None:
-            code = await self._store_files(self._file_sync, code)
+        if self._agent.state is AgentState.FINISHED:
+            await self._storage.record_success(self._last_group, self._rank_reports.checkpoint_problem)
+        await self._starter.evictor.save(self._config.stop_seconds)
+        if self._storage.is_local:
+            code = await self._store_files(code)
             write_termination_message(self.report, self._paths.termination_log)
         if self._client is not None and connection is not None:
             await self._client.flush(FLUSH_SECONDS)
@@ -283,70 +258,54 @@ class App:
         self._history.drain(FLUSH_SECONDS)
         self._output.drain(FLUSH_SECONDS)
 
-    # A job without a volume
+    # Storage
 
-    def _create_file_sync(self) -> FileSync:
-        from disttrain_runtime.agent.bucket.file_sync import FileSync  # Other jobs save its imports.
+    def _on_storage_change(self, urgent: bool) -> None:
+        self._update_storage()
+        self._notify_operator(urgent=urgent)
 
-        def on_change() -> None:
-            self._update_file_sync()
-            self._notify_operator(urgent=False)
-
-        return FileSync(self._worker, lambda: self._loop.call_soon_threadsafe(on_change))
-
-    def _on_assignment(self, assignment: Assignment) -> None:
-        self._is_terminating |= assignment.stop is not None
-        self._handle(sm.Assigned(assignment))
-        self._announce_tolerated()
-
-    def _announce_tolerated(self) -> None:
-        """Pass `Assignment.tolerated` on to the ranks of its incarnation."""
-        assignment = self._agent.assignment
-        if self._config.standalone or assignment is None or assignment.incarnation != self._agent.incarnation:
+    def _update_storage(self) -> None:
+        """Tell the storage the pod's place in the group. It changes groups only once the old ranks have exited."""
+        agent, storage = self._agent, self._storage
+        if (assignment := agent.assignment) is None:
             return
-        self._tolerated.update(assignment.tolerated)
-        self._tolerates_harmless |= assignment.tolerates_harmless
-        for rank in self._supervisor.ranks:
-            rank.heartbeat_page.set_tolerated(self._tolerated, tolerates_harmless=self._tolerates_harmless)
-
-    def _update_file_sync(self) -> None:
-        """Exchange files with the other pods once the old ranks have exited, and then let the new ones start."""
-        agent, file_sync = self._agent, self._file_sync
-        if file_sync is None or agent.assignment is None:
-            return
-        members, group_rank = agent.assignment.membership, sm.get_group_rank(self._config, agent.assignment)
-        is_excluded = sm.is_excluded(self._config, agent.assignment)
+        storage.follow_assignment(assignment, is_cut_off=bool(agent.live) and not agent.connected)
+        members = assignment.membership
+        is_excluded = sm.is_excluded(self._config, assignment)
         if self._is_terminating or is_excluded:
-            file_sync.announce_exit()
+            storage.announce_exit()
         if self._is_stopping():
             return
         if agent.live:
-            if file_sync.failure is not None and self._is_running():
-                self._fail_ranks(file_sync.failure)
+            if storage.failure is not None and self._is_running():
+                self._fail_ranks(storage.failure)
         elif is_excluded:
-            file_sync.leave_group()
+            storage.leave_group()
         elif members is not None and agent.files_incarnation < members.incarnation:
             # The runtime resumes a framework or a task by itself, whereas a loop may first load the script's files.
             needs_files = not members.expects_snapshot or self._integration == "Loop"
-            file_sync.join(
-                members.incarnation, group_rank, members.workers, self._describe_run(members), needs_files=needs_files
-            )
-            if file_sync.ready_incarnation == members.incarnation:
-                self._handle(sm.FilesReady(members.incarnation))
+            storage.join_group(members, sm.get_group_rank(self._config, assignment), needs_files=needs_files)
 
-    async def _store_files(self, file_sync: FileSync, code: int) -> int:
-        """Make the last upload, and return the exit code. Only a result waits for longer than the grace period."""
+    def _on_fenced(self, incarnation: int) -> None:
+        """Kill the ranks. After a SIGTERM, a script might still overwrite the saves of its successor."""
+        if self._agent.live and self._agent.incarnation < incarnation:
+            message = f"the operator has begun start {incarnation} without this pod, which it cannot reach"
+            code = int(ExitCode.STOPPED)
+            self._fail_ranks(
+                Failure(rank=0, local_rank=0, exit_code=code, failure_class=FailureClass.NODE, message=message)
+            )
+
+    async def _store_files(self, code: int) -> int:
+        """Close the storage, and return the exit code. Only a result waits for longer than the grace period."""
         await asyncio.to_thread(self.flush_logs)
-        file_sync.close(is_result=code == ExitCode.DONE)
-        deadline = self._loop.time() + self._config.stop_seconds
-        while not file_sync.is_closed and self._loop.time() < deadline:
-            if code == ExitCode.DONE and not self._is_terminating:
-                deadline = self._loop.time() + self._config.stop_seconds + 1
-            await asyncio.sleep(0.02)
-        if code == ExitCode.DONE and not file_sync.is_closed:
+        is_result = code == ExitCode.DONE
+        is_closed = await self._storage.close(
+            self._config.stop_seconds, is_result=is_result, is_terminating=lambda: self._is_terminating
+        )
+        if is_result and not is_closed:
             code = ExitCode.STOPPED
             self._agent = replace(self._agent, state=AgentState.STOPPED, exit_code=code)
-        elif code == ExitCode.DONE and (failure := file_sync.failure) is not None:
+        elif is_result and (failure := self._storage.failure) is not None:
             logger.error("%s", failure.message)
             code = failure.exit_code
             if (assignment := self._agent.assignment) is not None:
@@ -354,26 +313,20 @@ class App:
             self._agent = replace(
                 self._agent, state=AgentState.FAILED, failure=failure, failed_at=self._loop.time(), exit_code=code
             )
-        self._is_storing_result = False
         self._notify_operator()
         return code
 
     # Setup
 
-    def _start_volume_threads(self) -> dict[str, str]:
-        """Start the probes and the writer of the step histories, and return the variables that the ranks need."""
-        worker = self._worker
-        job_dir = Path(directory) if (directory := get_job_directory(worker)) is not None else None
-        self._step_rows: StepRowWriter | None = StepRowWriter(job_dir) if job_dir is not None else None
-        self._volume: VolumeMonitor = VolumeMonitor(
-            None if worker.run.checkpoint.is_remote_only else job_dir,
-            worker.worker_index,
-            lambda: self._supervisor.list_killed(),
-            lambda urgent: self._notify_operator(urgent=urgent),
+    def _open_storage(self, environment: Mapping[str, str]) -> PodStorage:
+        callbacks = StorageCallbacks(
+            on_change=self._on_storage_change,
+            on_files_ready=lambda incarnation: self._handle(sm.FilesReady(incarnation)),
+            on_fenced=self._on_fenced,
+            list_killed=lambda: self._supervisor.list_killed(),
+            has_trained=lambda: self._watchdog.stepped_at is not None,
         )
-        has_volume = job_dir is not None and not worker.run.checkpoint.is_remote_only and bool(worker.operator_url)
-        self._fence = GroupFence(job_dir, worker.job_uid, self._on_fenced) if job_dir and has_volume else None
-        return self._volume.environment | (self._step_rows.environment if self._step_rows is not None else {})
+        return open_storage(self._worker, environment, callbacks)
 
     def _create_client(self) -> OperatorClient:
         # Imported late, so that the fork server is already importing torch, which every worker waits for.
@@ -413,6 +366,21 @@ class App:
 
     # Events and actions
 
+    def _on_assignment(self, assignment: Assignment) -> None:
+        self._is_terminating |= assignment.stop is not None
+        self._handle(sm.Assigned(assignment))
+        self._announce_tolerated()
+
+    def _announce_tolerated(self) -> None:
+        """Pass `Assignment.tolerated` on to the ranks of its incarnation."""
+        assignment = self._agent.assignment
+        if self._config.standalone or assignment is None or assignment.incarnation != self._agent.incarnation:
+            return
+        self._tolerated.update(assignment.tolerated)
+        self._tolerates_harmless |= assignment.tolerates_harmless
+        for rank in self._supervisor.ranks:
+            rank.heartbeat_page.set_tolerated(self._tolerated, tolerates_harmless=self._tolerates_harmless)
+
     def _handle(self, event: sm.AgentEvent) -> None:
         """Apply one event to the state machine and perform the resulting actions."""
         before = self._agent
@@ -429,7 +397,9 @@ class App:
             self._supervisor.announce_deadline(self._stop_deadline)
             if self._early_save is None:
                 seconds = self._stop_deadline - self._loop.time()
-                self._early_save = self._loop.create_task(self._evictor.save_during_stop(seconds, self._is_stop_late))
+                self._early_save = self._loop.create_task(
+                    self._starter.evictor.save_during_stop(seconds, self._is_stop_late)
+                )
         if before.stop_reason is None and self._agent.stop_reason is not None:
             self._watchdog.end_group(
                 is_abandoned=self._agent.stop_reason is sm.StopReason.ABANDON and not self._agent.graceful
@@ -443,32 +413,13 @@ class App:
             self._perform(action)
         if self._agent.is_standby and not before.is_standby:
             self._exited_step = 0  # It says nothing about the group that this pod joins later.
-            self._evictor.leave_group().add_done_callback(lambda _: self._notify_operator(urgent=False))
+            self._starter.evictor.leave_group().add_done_callback(lambda _: self._notify_operator(urgent=False))
         if before.live and not self._agent.live and not self._is_stopping():
             self._update_preflight()
         if self._agent != before:
             self._schedule_tick()
             self._notify_operator()
-        self._update_file_sync()
-        self._update_fence()
-
-    def _update_fence(self) -> None:
-        agent = self._agent
-        if self._fence is None or (assignment := agent.assignment) is None:
-            return
-        if assignment.group_rank == 0 and assignment.membership is not None:
-            self._fence.announce(assignment.incarnation)
-        # A pod that knows of the next incarnation was not left out, and its ranks may be taking their last snapshot.
-        self._fence.watch(assignment.incarnation if agent.live and not agent.connected else None)
-
-    def _on_fenced(self, incarnation: int) -> None:
-        """Kill the ranks. After a SIGTERM, a script might still overwrite the saves of its successor."""
-        if self._agent.live and self._agent.incarnation < incarnation:
-            message = f"the operator has begun start {incarnation} without this pod, which it cannot reach"
-            code = int(ExitCode.STOPPED)
-            self._fail_ranks(
-                Failure(rank=0, local_rank=0, exit_code=code, failure_class=FailureClass.NODE, message=message)
-            )
+        self._update_storage()
 
     def _explain_event(self, event: sm.AgentEvent) -> sm.AgentEvent:
         if isinstance(event, sm.RankFailed | sm.RankExited) and event.failure is not None:
@@ -490,14 +441,13 @@ class App:
         match action:
             case sm.StartRanks(members, group_rank):
                 self._last_group = (members, group_rank)
-                self._caches.stop_restoring()
-                self._volume.hung_seconds = 0.0
+                self._storage.begin_start()
                 self._exited_step = 0
                 self._activity = ActivityLog(self._loop.time())
                 self._watchdog.set_peers(self._agent.assignment.peers if self._agent.assignment is not None else ())
-                self._protect_previous_logs(members)
+                self._output.is_refused = self._storage.create_refusal_check(members)
                 members = self._command.begin_incarnation(members, group_rank)
-                self._start_when_ready(members, group_rank)
+                self._starter.start_when_ready(members, group_rank)
             case sm.KillUnlessSaving(local_ranks):
                 self._supervisor.kill(local_ranks - self._supervisor.saving_ranks)
             case sm.TerminateRanks(skip):
@@ -540,23 +490,9 @@ class App:
 
     # Starting ranks
 
-    def _use_program(self, program: Program) -> None:
-        """Start the ranks of `program` from now on, with a fork server that has its environment and its packages.
-
-        A fork server is kept while a shell line runs, because after a restart that line reaches the same script again.
-        """
-        if not program.runs_per_pod and (key := describe_fork_server(program)) != self._fork_server_key:
-            self._fork_server_key = key
-            self._fork_server = create_fork_server(
-                program.worker, program.processes, program.environment, self._memory, self._notify_operator
-            )
-            self._supervisor.replace_fork_server(self._fork_server)
-        fork_server = None if program.runs_per_pod else self._fork_server
-        self._starter = RankStarter(program.worker, program.environment, self._supervisor, fork_server)
-
     def _start_launched_ranks(self, members: Membership, group_rank: int) -> None:
         self._agent = sm.record_live_ranks(self._agent, frozenset())
-        self._start_when_ready(members, group_rank)
+        self._starter.start_when_ready(members, group_rank)
 
     def _fail_ranks(self, failure: Failure) -> None:
         """Record a failure that concerns all ranks of the pod, and kill them."""
@@ -566,65 +502,29 @@ class App:
         for event in events or [sm.RankExited(0, failure)]:
             self._handle(event)
 
-    def _protect_previous_logs(self, members: Membership) -> None:
-        worker = self._worker
-        directory = get_job_directory(self._worker)
-        if directory is not None and self._file_sync is None:
-            run = self._describe_run(members)
-            self._output.is_refused = partial(is_run_refused, Path(directory), run, worker.run.checkpoint.resume)
-
-    def _describe_run(self, members: Membership) -> RunRecord:
-        environment = {**self._environment, IMAGE_DIGEST: members.image_digest}
-        return build_record(self._worker.job_uid, self._worker.run, environment)
-
-    def _start_when_ready(self, members: Membership, group_rank: int) -> None:
-        if (prerequisite := self._starter.find_prerequisite()) is not None:
-            prerequisite.add_done_callback(lambda _: self._start_when_ready(members, group_rank))
-            return
+    def _approve_start(self, members: Membership) -> bool:
+        """Return whether the ranks may start, and record a failure if the command or the storage forbids that."""
         agent = self._agent
         if self._is_stopping() or not members.incarnation == agent.started_incarnation == agent.incarnation:
-            return  # A stop or a newer incarnation came during the wait.
+            return False  # A stop or a newer incarnation came during the wait.
         if agent.failure is not None:
-            return
-        if refusal := self._command.refusal or (self._file_sync.failure if self._file_sync is not None else None):
+            return False
+        if refusal := self._command.refusal or self._storage.failure:
             self._fail_ranks(refusal)
-            return
+            return False
         self._is_whole_group = members.workers == 1
-        if not self._supervisor.kill_orphans():
-            self._loop.call_later(CLEANUP_POLL_SECONDS, self._start_when_ready, members, group_rank)
-            return
-        if self._volume.may_be_blocking() and any(map(procfs.list_blocked_threads, self._supervisor.list_killed())):
-            self._loop.call_later(BLOCKED_POLL_SECONDS, self._start_when_ready, members, group_rank)
-            return
-        if (eviction := self._make_room(members)) is not None:
-            eviction.add_done_callback(lambda _: self._start_when_ready(members, group_rank))
-            return
+        return True
+
+    def _on_ranks_started(self, members: Membership, live: frozenset[int], failure: Failure | None) -> None:
         if members.expects_snapshot or self._snapshot_memory.has_snapshot:
             self._watchdog.expect_snapshot()
-        self._memory.reset()  # Earlier OOM kills have been diagnosed by now.
-        live, failure = self._starter.start_ranks(members, group_rank)
         self._agent = sm.record_live_ranks(self._agent, live)
         if failure is not None:
             self._handle(sm.RankExited(failure.local_rank, failure))
             return
         self._announce_tolerated()
-        self._peak.measure()
         logger.info("start %d: started %d of the group's ranks", members.incarnation, len(live))
         self._notify_operator()
-
-    # Memory
-
-    def _make_room(self, members: Membership) -> asyncio.Task[None] | None:
-        worker = self._worker
-        if (directory := get_job_directory(worker)) is not None and self._file_sync is None:
-            holder = FenceHolder(worker.job_uid, members.incarnation)
-            self._evictor.store = SnapshotStore(Path(directory), worker.job, holder)
-        if members.rejects_snapshot:  # The ranks would drop it only after a part of their set-up.
-            self._snapshot_memory.clear()
-        return self._evictor.make_room(self._peak.bytes, was_oom_killed=members.was_oom_killed)
-
-    def _is_setting_up(self) -> bool:
-        return not all(map(_has_stepped, self._supervisor.ranks))
 
     # Callbacks
 
@@ -680,7 +580,8 @@ class App:
         return apply_opt_out(body, self._command.program.worker.run) if isinstance(body, Instrumentation) else body
 
     def _record_history(self, spec: RankSpec, body: RankBody) -> None:
-        if self._file_sync is None or spec.rank == spec.local_rank:  # Another pod's copy would replace the history.
+        # If each pod has its own directory, another pod's copy would replace the history of the first.
+        if not self._storage.is_local or spec.rank == spec.local_rank:
             self._history.record(body, self._agent.incarnation)
 
     def _on_rank_mode(self, local_rank: int, attached: Instrumentation) -> None:

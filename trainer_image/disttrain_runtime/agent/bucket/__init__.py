@@ -1,5 +1,6 @@
 """Keeps the job directory of a pod without a volume in the bucket. See docs/design/0062-bucket-only.md.
 
+- `storage`: the implementation of the agent's `PodStorage`.
 - `file_sync`: the thread that joins each incarnation and uploads every few seconds.
 - `job_files`: one pod's directory and its copy in the bucket.
 - `cut`: chooses the files that all pods had at one moment.

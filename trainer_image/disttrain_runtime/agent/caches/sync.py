@@ -33,10 +33,9 @@ class CacheSync:
 
     def __init__(self, worker: env.WorkerEnv, environment: Mapping[str, str]) -> None:
         self._job_dir = Path(get_job_directory(worker) or "")
-        self._root = Path(environment.get(env.POD_CACHE, ""))
+        self._root = Path(environment[env.POD_CACHE])
         self._identity = repr([worker.job_uid, environment.get(env.IMAGE), environment.get(env.SOURCE_DIGEST)])
-        has_volume = worker.checkpoint_mount and not worker.run.checkpoint.is_remote_only
-        is_enabled = has_volume and env.POD_CACHE in environment and not find_mount(self._job_dir).bucket_scheme
+        is_enabled = not find_mount(self._job_dir).bucket_scheme
         self._caches = [cache for cache in CACHES if is_enabled and is_own_cache(self._root, cache)]
         self._loop = asyncio.get_running_loop()
         self._read_at = time.monotonic() if self._caches else None
@@ -64,9 +63,9 @@ class CacheSync:
         """Take note that the pod has ranks."""
         self._has_started_ranks = True
 
-    async def close(self, *, has_succeeded: bool) -> None:
-        """Delete the copies if the program has succeeded. Otherwise they must still give way to the last save."""
-        if has_succeeded and self._thread is not None:
+    async def close(self) -> None:
+        """Delete the copies once the program has succeeded. After any other end, the next pod needs them."""
+        if self._thread is not None:
             self._is_finished.set()
             await asyncio.to_thread(self._thread.join, CLOSE_SECONDS)
 

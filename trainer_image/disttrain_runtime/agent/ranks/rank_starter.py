@@ -1,6 +1,6 @@
 """Gives the pod the rank processes that a new incarnation needs.
 
-`App` uses this to perform a `StartRanks` action. Each local rank is forked from the fork server if possible, and
+`GroupStarter` calls this once the pod is ready. Each local rank is forked from the fork server if possible, and
 executed as a new program otherwise.
 """
 
