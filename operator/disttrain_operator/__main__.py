@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import resource
 import signal
-import socket
 import sys
 from asyncio import sslproto
 
@@ -15,7 +13,7 @@ from disttrain_operator.kube import client, logs
 from disttrain_operator.kube.clock import SteadyClock
 from disttrain_operator.kube.metrics import Metrics
 from disttrain_operator.process import Operator
-from disttrain_operator.settings import Settings, SettingsError
+from disttrain_operator.settings import Settings, SettingsError, read_settings
 
 logger = logging.getLogger("disttrain_operator")
 
@@ -38,7 +36,7 @@ def main() -> int:
         0 after SIGTERM, 64 for invalid settings, or 1 if a component failed, so that the kubelet restarts it.
     """
     try:
-        settings = Settings.from_env(os.environ, pod=f"{socket.gethostname()}-{os.getpid()}")
+        settings = read_settings()
     except SettingsError as error:
         print(f"disttrain-operator: {error}", file=sys.stderr)
         return EXIT_USAGE

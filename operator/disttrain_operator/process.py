@@ -88,7 +88,11 @@ class Operator:
         self.cache = Cache()
         self.discovery = Discovery(cluster)
         self.leader = Leader(
-            priority_api, namespace=settings.namespace, name=settings.lease_name, identity=settings.pod, now=now
+            priority_api,
+            namespace=settings.operator_namespace,
+            name=settings.lease_name,
+            identity=settings.operator_pod,
+            now=now,
         )
         self.hub = AgentHub(
             authenticate=build_authenticator(priority_api), is_leader=self.leader, on_change=self._on_agent_change
@@ -98,7 +102,7 @@ class Operator:
         self.nodes = NodeWatch(cluster, settings, self._on_node_change)
         self.node_store = NodeRecordStore(
             api=cluster,
-            namespace=settings.namespace,
+            namespace=settings.operator_namespace,
             name=node_history.name_config_map(settings.lease_name),
             not_ready=self.nodes.not_ready,
             now=now,
@@ -133,7 +137,7 @@ class Operator:
                 self._get_agent_endpoint,
                 pod_permissions=self.settings.pod_permissions,
             ),
-            recorder=Recorder(self.cluster, self.settings.pod),
+            recorder=Recorder(self.cluster, self.settings.operator_pod),
             metrics=self.metrics,
             get_agent_status=self.hub.report_of,
             leading_seconds=lambda: self.hub.leading_seconds,
@@ -152,7 +156,7 @@ class Operator:
             unhealthy_nodes=self.nodes.problems,
             not_ready_nodes=self.nodes.not_ready,
             node_sizes=self.nodes.sizes,
-            max_claim_bytes=self.settings.max_claim_bytes,
+            max_claim_bytes=self.settings.max_claim_size,
         )
 
     def _list_owned_kinds(self, now: Callable[[], datetime]) -> list[OwnedKind]:
@@ -270,7 +274,7 @@ class Operator:
         return AgentEndpoint(
             url=self.settings.stream_url,
             ca=self.certificates.ca if self.certificates is not None else "",
-            image=self.settings.runtime_image,
+            image=self.settings.image,
             assigned_user_ids=self.settings.assigned_user_ids,
         )
 

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Mapping
-from contextlib import suppress
-from dataclasses import dataclass, field
+import os
+import socket
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, Literal, Self
+
+from pydantic import BeforeValidator, Field, Json, NonNegativeInt, ValidationError, model_validator
+from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from disttrain_operator.core.model import GangPolicy, GangScheduler
 from disttrain_operator.manifests import quantity
 from disttrain_operator.manifests.pod import RuntimeImage
 
 PREFIX = "DISTTRAIN_"
-LEVELS = ("debug", "info", "warning", "error")
-FORMATS = ("json", "text")
 DEFAULT_METRICS_MAX_JOBS = 500
 
 
@@ -24,155 +23,107 @@ class SettingsError(Exception):
     """An environment variable is missing or invalid."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Settings:
-    """The settings. The environment variable of each one starts with `DISTTRAIN_`."""
-
-    namespace: str
-    """The namespace of the operator and its Lease."""
-    pod: str
-    """The name of this pod, used as the Lease holder and as the reporting instance of events."""
-    stream_url: str
-    """The URL to which agents connect: wss://service.namespace.svc:port, or ws:// in tests."""
-    runtime_image: RuntimeImage = field(default_factory=RuntimeImage)
-    stream_port: int = 8443
-    health_port: int = 8080
-    tls_dir: Path | None = None
-    """The directory with tls.crt, tls.key and ca.crt, or None for ws://."""
-    watch_namespaces: tuple[str, ...] = ()
-    """The namespaces to watch. Empty means all."""
-    lease_name: str = "disttrain-operator"
-    trusted_nodes: frozenset[str] = frozenset()
-    """Nodes that are never avoided, whatever has failed on them. "*" means all."""
-    unhealthy_conditions: tuple[str, ...] = ()
-    """The node conditions that workers move away from, each as `Type`, which means True, or as `Type=Status`."""
-    unhealthy_taints: tuple[str, ...] = ()
-    """The same for taints, each as `key` or `key=value`."""
-    max_claim_bytes: int = 0
-    """The size up to which the claims that were created for jobs are expanded."""
-    job_ingress: tuple[dict[str, Any], ...] | None = ()
-    """The ingress rules that each job's NetworkPolicy has besides that for its own pods. None creates no policies."""
-    pod_permissions: Mapping[str, dict[str, Any]] = field(default_factory=dict)
-    """The settings that worker pods may use beyond the `restricted` Pod Security Standard, by namespace."""
-    assigned_user_ids: bool = False
-    """Whether the cluster assigns the user and group IDs of pods, as OpenShift does."""
-    metrics_max_jobs: int = DEFAULT_METRICS_MAX_JOBS
-    """The maximum number of jobs that have their own Prometheus series."""
-    gang: GangPolicy = field(default_factory=GangPolicy)
-    disruption_budgets: bool = True
-    """Whether running jobs get a PodDisruptionBudget."""
-    log_level: str = "info"
-    log_format: str = "json"
-
-    @classmethod
-    def from_env(cls, env: Mapping[str, str], *, pod: str) -> Settings:
-        """Parse the settings. `pod` is the default for DISTTRAIN_OPERATOR_POD.
-
-        Raises:
-            SettingsError: A variable is missing or invalid. The message names it.
-        """
-
-        def read(name: str, default: str | None = None) -> str:
-            value = env.get(PREFIX + name) or default
-            if value is None:
-                raise SettingsError(f"{PREFIX}{name} is not set")
-            return value
-
-        url = read("STREAM_URL")
-        if not url.startswith(("ws://", "wss://")):
-            raise SettingsError(f"{PREFIX}STREAM_URL: {url!r} is neither ws:// nor wss://")
-        return cls(
-            namespace=read("OPERATOR_NAMESPACE"),
-            pod=read("OPERATOR_POD", pod),
-            stream_url=url,
-            runtime_image=RuntimeImage(
-                name=read("RUNTIME_IMAGE", RuntimeImage().name),
-                pull_policy=read("RUNTIME_PULL_POLICY", RuntimeImage().pull_policy),
-                pull_secrets=_parse_names(env, "RUNTIME_PULL_SECRETS"),
-            ),
-            stream_port=_parse_port("STREAM_PORT", read("STREAM_PORT", "8443")),
-            health_port=_parse_port("HEALTH_PORT", read("HEALTH_PORT", "8080")),
-            tls_dir=Path(read("TLS_DIR")) if url.startswith("wss://") else None,
-            watch_namespaces=_parse_names(env, "WATCH_NAMESPACES"),
-            trusted_nodes=frozenset(_parse_names(env, "TRUSTED_NODES")),
-            unhealthy_conditions=_parse_names(env, "UNHEALTHY_CONDITIONS"),
-            unhealthy_taints=_parse_names(env, "UNHEALTHY_TAINTS"),
-            max_claim_bytes=_parse_size("MAX_CLAIM_SIZE", read("MAX_CLAIM_SIZE", "0")),
-            job_ingress=_parse_rules("JOB_INGRESS", read("JOB_INGRESS", "[]")),
-            pod_permissions=_parse_permissions("POD_PERMISSIONS", read("POD_PERMISSIONS", "{}")),
-            assigned_user_ids=_parse_choice("ASSIGNED_USER_IDS", read("ASSIGNED_USER_IDS", "false"), ("true", "false"))
-            == "true",
-            metrics_max_jobs=_parse_count("METRICS_MAX_JOBS", read("METRICS_MAX_JOBS", str(DEFAULT_METRICS_MAX_JOBS))),
-            gang=GangPolicy(
-                scheduler=GangScheduler(
-                    _parse_choice("GANG_SCHEDULER", read("GANG_SCHEDULER", "kubernetes"), tuple(GangScheduler))
-                ),
-                scheduler_name=read("GANG_SCHEDULER_NAME", ""),
-                node_topology=read("GANG_NODE_TOPOLOGY", ""),
-                timeout=_parse_seconds("GANG_TIMEOUT", read("GANG_TIMEOUT", "60")),
-                recovery_timeout=_parse_seconds("GANG_RECOVERY_TIMEOUT", read("GANG_RECOVERY_TIMEOUT", "300")),
-            ),
-            disruption_budgets=_parse_choice(
-                "DISRUPTION_BUDGETS", read("DISRUPTION_BUDGETS", "true"), ("true", "false")
-            )
-            == "true",
-            lease_name=read("LEASE_NAME", "disttrain-operator"),
-            log_level=_parse_choice("LOG_LEVEL", read("LOG_LEVEL", "info").lower(), LEVELS),
-            log_format=_parse_choice("LOG_FORMAT", read("LOG_FORMAT", "json").lower(), FORMATS),
-        )
+def _split_names(text: str) -> tuple[str, ...]:
+    """Split a comma-separated list and drop duplicates."""
+    return tuple(dict.fromkeys(filter(None, map(str.strip, text.split(",")))))
 
 
-def _parse_names(env: Mapping[str, str], name: str) -> tuple[str, ...]:
-    """Parse a comma-separated list and drop duplicates."""
-    names = (n.strip() for n in env.get(PREFIX + name, "").split(","))
-    return tuple(dict.fromkeys(n for n in names if n))
-
-
-def _parse_rules(name: str, text: str) -> tuple[dict[str, Any], ...] | None:
-    """Parse a JSON list of objects, or `null`."""
-    with suppress(ValueError):
-        rules = json.loads(text)
-        if rules is None:
-            return None
-        if isinstance(rules, list) and all(isinstance(rule, dict) for rule in rules):
-            return tuple(rules)
-    raise SettingsError(f"{PREFIX}{name}: {text!r} is neither a JSON list of ingress rules nor null")
-
-
-def _parse_permissions(name: str, text: str) -> dict[str, dict[str, Any]]:
-    try:
-        value = json.loads(text)
-    except ValueError:
-        value = None
-    if not isinstance(value, dict) or not all(isinstance(entry, dict) for entry in value.values()):
-        raise SettingsError(f"{PREFIX}{name}: {text!r} is not a JSON object with an object for each namespace")
-    return value
-
-
-def _parse_port(name: str, text: str) -> int:
-    if not text.isdecimal() or not 0 <= int(text) <= 65535:
-        raise SettingsError(f"{PREFIX}{name}: {text!r} is not a port")
-    return int(text)
-
-
-def _parse_count(name: str, text: str) -> int:
-    if not text.isdecimal():
-        raise SettingsError(f"{PREFIX}{name}: {text!r} is not a non-negative integer")
-    return int(text)
-
-
-def _parse_size(name: str, text: str) -> int:
+def _parse_size(text: str) -> int:
     size = quantity.parse(text)
-    if size is None or size < 0:
-        raise SettingsError(f"{PREFIX}{name}: {text!r} is not a size such as 100Gi")
+    if size is None:
+        raise ValueError("it should be a size such as 100Gi")
     return int(size)
 
 
-def _parse_seconds(name: str, text: str) -> timedelta:
-    return timedelta(seconds=_parse_count(name, text))
+_Names = Annotated[tuple[str, ...], BeforeValidator(_split_names)]
+_Port = Annotated[int, Field(ge=0, le=65535)]
 
 
-def _parse_choice(name: str, text: str, allowed: tuple[str, ...]) -> str:
-    if text not in allowed:
-        raise SettingsError(f"{PREFIX}{name}: {text!r} is not one of {', '.join(allowed)}")
-    return text
+class Settings(BaseSettings):
+    """The settings. The environment variable of each one is its name in capitals, after `DISTTRAIN_`."""
+
+    model_config = SettingsConfigDict(
+        env_prefix=PREFIX, env_ignore_empty=True, enable_decoding=False, validate_default=False, frozen=True
+    )
+
+    operator_namespace: str
+    """The namespace of the operator and its Lease."""
+    operator_pod: str = Field(default_factory=lambda: f"{socket.gethostname()}-{os.getpid()}")
+    """The name of this pod, used as the Lease holder and as the reporting instance of events."""
+    stream_url: str = Field(pattern="^wss?://")
+    """The URL to which agents connect: wss://service.namespace.svc:port, or ws:// in tests."""
+    runtime_image: str = RuntimeImage().name
+    runtime_pull_policy: str = RuntimeImage().pull_policy
+    runtime_pull_secrets: _Names = ()
+    stream_port: _Port = 8443
+    health_port: _Port = 8080
+    tls_dir: Path | None = None
+    """The directory with tls.crt, tls.key and ca.crt, or None for ws://."""
+    watch_namespaces: _Names = ()
+    """The namespaces to watch. Empty means all."""
+    lease_name: str = "disttrain-operator"
+    trusted_nodes: Annotated[frozenset[str], BeforeValidator(_split_names)] = frozenset()
+    """Nodes that are never avoided, whatever has failed on them. "*" means all."""
+    unhealthy_conditions: _Names = ()
+    """The node conditions that workers move away from, each as `Type`, which means True, or as `Type=Status`."""
+    unhealthy_taints: _Names = ()
+    """The same for taints, each as `key` or `key=value`."""
+    max_claim_size: Annotated[NonNegativeInt, BeforeValidator(_parse_size)] = 0
+    """The bytes up to which the claims that were created for jobs are expanded."""
+    job_ingress: Json[tuple[dict[str, Any], ...] | None] = ()
+    """The ingress rules that each job's NetworkPolicy has besides that for its own pods. None creates no policies."""
+    pod_permissions: Json[dict[str, dict[str, Any]]] = Field(default_factory=dict)
+    """The settings that worker pods may use beyond the `restricted` Pod Security Standard, by namespace."""
+    assigned_user_ids: bool = False
+    """Whether the cluster assigns the user and group IDs of pods, as OpenShift does."""
+    metrics_max_jobs: NonNegativeInt = DEFAULT_METRICS_MAX_JOBS
+    """The maximum number of jobs that have their own Prometheus series."""
+    gang_scheduler: GangScheduler = GangScheduler.KUBERNETES
+    gang_scheduler_name: str = ""
+    gang_node_topology: str = ""
+    gang_timeout: NonNegativeInt = 60
+    gang_recovery_timeout: NonNegativeInt = 300
+    disruption_budgets: bool = True
+    """Whether running jobs get a PodDisruptionBudget."""
+    log_level: Annotated[Literal["debug", "info", "warning", "error"], BeforeValidator(str.lower)] = "info"
+    log_format: Annotated[Literal["json", "text"], BeforeValidator(str.lower)] = "json"
+
+    @property
+    def image(self) -> RuntimeImage:
+        """The image from which worker pods copy the runtime."""
+        return RuntimeImage(
+            name=self.runtime_image, pull_policy=self.runtime_pull_policy, pull_secrets=self.runtime_pull_secrets
+        )
+
+    @property
+    def gang(self) -> GangPolicy:
+        """How jobs get all their pods or none."""
+        return GangPolicy(
+            scheduler=self.gang_scheduler,
+            scheduler_name=self.gang_scheduler_name,
+            node_topology=self.gang_node_topology,
+            timeout=timedelta(seconds=self.gang_timeout),
+            recovery_timeout=timedelta(seconds=self.gang_recovery_timeout),
+        )
+
+    @model_validator(mode="after")
+    def _check_tls(self) -> Self:
+        if self.stream_url.startswith("wss://") != (self.tls_dir is not None):
+            raise SettingsError(f"{PREFIX}TLS_DIR must be set if and only if {PREFIX}STREAM_URL starts with wss://")
+        return self
+
+
+def read_settings() -> Settings:
+    """Read the settings from the environment.
+
+    Raises:
+        SettingsError: A variable is missing or invalid. The message names it.
+    """
+    try:
+        return Settings()  # type: ignore[call-arg]
+    except ValidationError as invalid:
+        error = invalid.errors()[0]
+        name = PREFIX + str(error["loc"][0]).upper()
+        if error["type"] == "missing":
+            raise SettingsError(f"{name} is not set") from None
+        raise SettingsError(f"{name}: {os.environ.get(name)!r} is invalid: {error['msg']}") from None

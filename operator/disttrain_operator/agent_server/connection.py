@@ -1,24 +1,23 @@
-"""One agent's WebSocket connection: the opening handshake, rate limits for incoming frames, and assignments.
+"""One agent's WebSocket connection, with the limits that `websockets` does not have.
 
-There are thousands of connections, so each is only a non-blocking socket and the sans-I/O protocol of `websockets`,
-without a task or buffers. asyncio's TLS transport and an HTTP framework would double the memory.
+`websockets` does the handshake, the framing and the closing. This subclass of its connection counts a socket before
+the TLS handshake, bounds the opening request, and passes every frame to the hub, because a ping renews a lease too.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
-import socket
 import ssl
+from asyncio.sslproto import SSLProtocol
 from collections.abc import Callable
-from http import HTTPStatus
+from typing import Any, Protocol
 
+from typing_extensions import override
+from websockets.asyncio.server import ServerConnection, broadcast
 from websockets.frames import Frame, Opcode
-from websockets.http11 import Request, Response
-from websockets.protocol import Protocol, Side
-from websockets.server import ServerProtocol
+from websockets.protocol import Event
 
-from disttrain_contract.messages import MAX_MESSAGE_BYTES, Assignment, encode
+from disttrain_contract.messages import Assignment, encode
 
 MAX_FRAMES = 100
 """The limit on frames per second, including pings, above which the hub closes the stream. An agent sends about two."""
@@ -29,97 +28,67 @@ Of any further ones, the latest is decoded shortly after.
 """
 MAX_REQUEST_BYTES = 8192
 """The limit on the opening request. A token has about 1,300 characters."""
-READ_BYTES = 16 * 1024
-"""The size of the largest TLS record. After a smaller read, data could remain where the event loop does not see it."""
-LINGER_SECONDS = 1.0
-"""How long input is discarded after the last message. Closing a socket with unread input would drop that message."""
-
-_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError)
-_PROTOCOL_LOGGER = logging.getLogger(f"{__name__}.protocol")
-_PROTOCOL_LOGGER.setLevel(logging.WARNING)  # Its debug messages would contain tokens and secrets.
+TLS_BUFFER_BYTES = 2048
+"""The read buffer of each connection. With asyncio's 256 KiB, 4,000 agents would take 1 GiB."""
 
 
-class Connection:
-    """An accepted socket, with TLS or without. `on_released` is called once when the socket has been closed."""
+class Admission(Protocol):
+    """Counts the sockets of a server."""
 
-    __slots__ = (
-        "_frames",
-        "_on_end",
-        "_on_frame",
-        "_on_released",
-        "_protocol",
-        "_reports",
-        "_socket",
-        "_window_start",
-        "deferred",
-        "last_assignment",
-    )
+    def admit(self, connection: Connection, address: str) -> bool:
+        """Count a new socket, or return False if it is over a limit."""
 
-    def __init__(self, sock: socket.socket, on_released: Callable[[Connection], None]) -> None:
+    def release(self, connection: Connection) -> None:
+        """Stop counting a socket that has been closed. Further calls have no effect."""
+
+
+class _TlsLayer(SSLProtocol):
+    """asyncio's TLS, which also reports the end of a socket whose handshake has not finished."""
+
+    max_size = TLS_BUFFER_BYTES
+    on_lost: Callable[[], None]
+
+    @override
+    def connection_lost(self, exc: BaseException | None) -> None:
+        super().connection_lost(exc)
+        self.on_lost()
+
+
+class Connection(ServerConnection):
+    """An accepted socket, with TLS or without. The other arguments are those of `ServerConnection`."""
+
+    def __init__(self, admission: Admission, tls: ssl.SSLContext | None, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
         self.deferred: bytes | None = None
         """The latest report that exceeded the rate limit and is not decoded yet."""
-        self.last_assignment: Assignment | None = None
-        self._socket = sock
-        self._protocol: Protocol | None = None
-        """Set while the stream is open."""
+        self._admission = admission
+        self._tls = tls
+        self._socket: asyncio.Transport | None = None
+        """The transport below TLS."""
+        self._request_bytes = 0
+        self._last_assignment: Assignment | None = None
         self._on_frame: Callable[[Frame], None] | None = None
         self._on_end: Callable[[str | None], None] | None = None
-        self._on_released = on_released
+        self._closing: asyncio.Task[None] | None = None
         self._window_start = 0.0
         self._frames = self._reports = 0
 
     @property
-    def is_open(self) -> bool:
-        """Whether the connection carries the stream of an authenticated agent."""
-        return self._protocol is not None
+    def is_dropped(self) -> bool:
+        """Whether the socket has been closed."""
+        return self._socket is not None and self._socket.is_closing()
 
-    # The opening handshake
+    # The hub's side
 
-    async def read_request(self) -> Request:
-        """Complete the TLS handshake and return the HTTP request. Raises OSError if the client sends anything else."""
-        loop = asyncio.get_running_loop()
-        readable = asyncio.Event()
-        protocol = ServerProtocol(logger=_PROTOCOL_LOGGER)
-        size = 0
-        loop.add_reader(self._socket.fileno(), readable.set)
-        try:
-            while not (events := protocol.events_received()):
-                await readable.wait()
-                readable.clear()
-                try:
-                    data = self._socket.recv(READ_BYTES)
-                except _WOULD_BLOCK:
-                    continue
-                size += len(data)
-                if data and size <= MAX_REQUEST_BYTES:
-                    protocol.receive_data(data)
-                if not data or size > MAX_REQUEST_BYTES or protocol.handshake_exc is not None:
-                    raise ConnectionError("not an HTTP request")
-        finally:
-            self._stop_reading()
-        assert isinstance(events[0], Request)
-        return events[0]
-
-    def refuse(self, status: HTTPStatus, text: str) -> None:
-        """Answer the request with an error, and close the connection."""
-        self._send(ServerProtocol(logger=_PROTOCOL_LOGGER).reject(status, text).serialize())
-        self._linger()
-
-    def open(self, response: Response, on_frame: Callable[[Frame], None], on_end: Callable[[str | None], None]) -> None:
-        """Send the result of `build_upgrade` and start to read frames.
+    def listen(self, on_frame: Callable[[Frame], None], on_end: Callable[[str | None], None]) -> None:
+        """Pass the frames of the open stream to the hub.
 
         Args:
-            response: The response that opens the stream.
-            on_frame: Called with each frame except the closing one. Pings are answered after it has returned.
+            on_frame: Called with each frame except the closing one.
             on_end: Called once when the stream has ended, with the reason if the agent violated the protocol.
         """
-        self._protocol = Protocol(Side.SERVER, max_size=MAX_MESSAGE_BYTES, logger=_PROTOCOL_LOGGER)
         self._on_frame = on_frame
         self._on_end = on_end
-        asyncio.get_running_loop().add_reader(self._socket.fileno(), self._read_frames)
-        self._send(response.serialize())
-
-    # The open stream
 
     def count_frame(self, now: float) -> bool:
         """Count a frame and return whether it is within the rate limit."""
@@ -137,90 +106,80 @@ class Connection:
 
     def push(self, assignment: Assignment) -> None:
         """Send an assignment unless it equals the previous one."""
-        if self._protocol is not None and assignment != self.last_assignment:
-            self.last_assignment = assignment
-            self._protocol.send_text(encode(assignment).encode())
-            self._flush()
+        if assignment != self._last_assignment:
+            self._last_assignment = assignment
+            broadcast([self], encode(assignment))  # Unlike `send`, this never waits for the agent.
 
     def fail(self, code: int, reason: str) -> None:
         """Close the stream because the agent has violated the protocol."""
-        if self._protocol is not None:
-            self._protocol.fail(code, reason.encode("ascii", "replace").decode()[:120])
-            self._close(reason)
+        self._end_stream(reason)
+        self._closing = asyncio.create_task(self.close(code, reason.encode("ascii", "replace").decode()[:120]))
 
     def abort(self) -> None:
         """Drop the connection without a closing handshake."""
-        if self._socket.fileno() >= 0:
-            self._stop_reading()
-            self._socket.close()
-            self._on_released(self)
-            self._end_stream(None)
-
-    def _read_frames(self) -> None:
-        protocol = self._protocol
-        data = self._receive()
-        if protocol is None or not data:  # Without a protocol, the connection is lingering.
-            return
-        protocol.receive_data(data)
-        for frame in protocol.events_received():
-            if self._on_frame is not None and isinstance(frame, Frame) and frame.opcode is not Opcode.CLOSE:
-                self._on_frame(frame)
-        if self._protocol is not None and protocol.eof_sent:
-            self._close(None if protocol.parser_exc is None else str(protocol.parser_exc))
-        else:
-            self._flush()
-
-    def _receive(self) -> bytes:
-        try:
-            data = self._socket.recv(READ_BYTES)
-        except _WOULD_BLOCK:
-            return b""
-        except OSError:
-            data = b""
-        if not data:
-            self.abort()
-        return data
-
-    def _flush(self) -> None:
-        if self._protocol is not None and (data := b"".join(self._protocol.data_to_send())):
-            self._send(data)
-
-    def _send(self, data: bytes) -> None:
-        """Send without waiting. An agent that lets the kernel's buffer fill up is dropped, and reconnects."""
-        try:
-            self._socket.sendall(data)
-        except OSError:
-            self.abort()
-
-    def _close(self, violation: str | None) -> None:
-        protocol = self._protocol
-        self._end_stream(violation)
-        if protocol is not None:
-            self._send(b"".join(protocol.data_to_send()))
-        self._linger()
+        assert self._socket is not None
+        self._socket.abort()
+        self._end_stream(None)
 
     def _end_stream(self, violation: str | None) -> None:
         on_end = self._on_end
-        self._protocol = self._on_frame = self._on_end = None
+        self._on_frame = self._on_end = None
         if on_end is not None:
             on_end(violation)
 
-    def _linger(self) -> None:
-        try:
-            self._socket.shutdown(socket.SHUT_WR)
-        except OSError:
-            self.abort()
-            return
-        loop = asyncio.get_running_loop()
-        loop.add_reader(self._socket.fileno(), self._read_frames)
-        loop.call_later(LINGER_SECONDS, self.abort)
+    # The transport's side
 
-    def _stop_reading(self) -> None:
-        if (descriptor := self._socket.fileno()) >= 0:
-            asyncio.get_running_loop().remove_reader(descriptor)
+    @override
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        # With TLS, this is called for the socket and again after the handshake. If asyncio's server did the handshake
+        # itself, a client that never finishes it would not be counted.
+        if self._socket is None:
+            assert isinstance(transport, asyncio.Transport)
+            self._socket = transport
+            peer = transport.get_extra_info("peername")
+            if peer is None or not self._admission.admit(self, peer[0]):
+                transport.set_protocol(asyncio.Protocol())
+                transport.abort()
+                return
+            if self._tls is not None:
+                self._start_tls(transport, self._tls)
+                return
+        super().connection_made(transport)
 
+    def _start_tls(self, transport: asyncio.Transport, context: ssl.SSLContext) -> None:
+        layer = _TlsLayer(self.loop, self, context, None, server_side=True)  # type: ignore[arg-type]
+        layer.on_lost = lambda: self._admission.release(self)
+        transport.set_protocol(layer)
+        layer.connection_made(transport)
 
-def build_upgrade(request: Request) -> Response | None:
-    """Return the response that opens a stream, or None if the request is not a WebSocket handshake."""
-    response = ServerProtocol(logger=_PROTOCOL_LOGGER).accept(request)
-    return response if response.status_code == HTTPStatus.SWITCHING_PROTOCOLS else None
+    @override
+    def data_received(self, data: bytes) -> None:
+        if self.response is None:
+            self._request_bytes += len(data)
+            if self._request_bytes > MAX_REQUEST_BYTES:
+                self.abort()
+                return
+        super().data_received(data)
+        if self._on_end is not None and self.protocol.close_expected():
+            error = self.protocol.parser_exc
+            self._end_stream(None if error is None else str(error))
+            self.loop.call_later(self.close_timeout or 0, self.abort)
+
+    @override
+    def process_event(self, event: Event) -> None:
+        if not isinstance(event, Frame):
+            super().process_event(event)
+        elif self._on_frame is not None and event.opcode is not Opcode.CLOSE:
+            self._on_frame(event)
+
+    @override
+    def pause_writing(self) -> None:
+        # An agent that does not read would make the buffer grow. It gets its current assignment when it reconnects.
+        super().pause_writing()
+        self.abort()
+
+    @override
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        self._end_stream(None)
+        self._admission.release(self)

@@ -16,7 +16,6 @@ from dataclasses import dataclass, replace
 from http import HTTPStatus
 
 from websockets.frames import CloseCode, Frame, Opcode
-from websockets.http11 import Request, Response
 
 from disttrain_contract.messages import (
     HEARTBEAT_SECONDS,
@@ -28,7 +27,7 @@ from disttrain_contract.messages import (
     strip_ages,
 )
 from disttrain_operator.agent_server.authentication import Authenticate, CachedAuthenticator, PodIdentity
-from disttrain_operator.agent_server.connection import Connection, build_upgrade
+from disttrain_operator.agent_server.connection import Connection
 
 SWEEP_SECONDS = 0.25
 """The interval at which leases are checked. A sweep over 4,000 agents takes about a millisecond."""
@@ -43,6 +42,14 @@ FORGET_SECONDS = 600.0
 _NOT_LEADER = "this replica is not the leader, try again"
 
 logger = logging.getLogger(__name__)
+
+
+class Refusal(Exception):
+    """An agent may not open a stream now. The message and `status` are the answer to its request."""
+
+    def __init__(self, status: HTTPStatus, message: str) -> None:
+        super().__init__(message)
+        self.status = status
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -190,32 +197,31 @@ class AgentHub:
             if record.connection is not None:
                 record.connection.abort()
 
-    async def handle(self, connection: Connection, request: Request) -> None:
-        """Authenticate an agent's request, and open its stream or refuse it."""
-        if (upgrade := build_upgrade(request)) is None:
-            return connection.refuse(HTTPStatus.BAD_REQUEST, "not a WebSocket handshake")
+    async def authorize(self, token: str) -> PodIdentity:
+        """Return the pod of an agent's token. Raises `Refusal` if that agent may not open a stream now."""
         if not self._is_leader():
-            return connection.refuse(HTTPStatus.SERVICE_UNAVAILABLE, _NOT_LEADER)
+            raise Refusal(HTTPStatus.SERVICE_UNAVAILABLE, _NOT_LEADER)
         started = self._clock()
         try:
-            identity = await self._authenticate(_get_bearer_token(request))
+            identity = await self._authenticate(token)
         except Exception as error:  # The agent retries, whatever the error was.
             self._last_review_delay = self._clock()
             logger.warning("cannot review an agent's token: %s: %s", type(error).__name__, error)
-            return connection.refuse(HTTPStatus.SERVICE_UNAVAILABLE, "the token cannot be reviewed now, try again")
+            raise Refusal(HTTPStatus.SERVICE_UNAVAILABLE, "the token cannot be reviewed now, try again") from error
         if self._clock() - started > SLOW_REVIEW_SECONDS:
             self._last_review_delay = self._clock()
         if identity is None:
-            return connection.refuse(HTTPStatus.UNAUTHORIZED, "the token was not issued to a pod for this audience")
+            raise Refusal(HTTPStatus.UNAUTHORIZED, "the token was not issued to a pod for this audience")
         record = self._records.get(identity.uid)
         if record is not None and self._clock() < record.refused_until:
             message = "the previous stream violated the protocol, try again later"
-            return connection.refuse(HTTPStatus.TOO_MANY_REQUESTS, message)
+            raise Refusal(HTTPStatus.TOO_MANY_REQUESTS, message)
         if not self._is_leader():  # Leadership was lost during the review.
-            return connection.refuse(HTTPStatus.SERVICE_UNAVAILABLE, _NOT_LEADER)
-        return self._open_stream(identity, connection, upgrade)
+            raise Refusal(HTTPStatus.SERVICE_UNAVAILABLE, _NOT_LEADER)
+        return identity
 
-    def _open_stream(self, identity: PodIdentity, connection: Connection, upgrade: Response) -> None:
+    def open_stream(self, identity: PodIdentity, connection: Connection) -> None:
+        """Make a connection the stream of the pod that `authorize` has returned."""
         now = self._clock()
         record = self._records.setdefault(identity.uid, _Record(identity, now, now))
         if record.connection is not None:
@@ -223,7 +229,7 @@ class AgentHub:
         record.connection = connection
         record.last_seen = now
         record.lease_expired = False
-        connection.open(upgrade, lambda frame: self._on_frame(record, frame), lambda why: self._on_end(record, why))
+        connection.listen(lambda frame: self._on_frame(record, frame), lambda why: self._on_end(record, why))
         self._notify(record, now)
 
     def _on_end(self, record: _Record, violation: str | None) -> None:
@@ -295,7 +301,3 @@ def _strip_volatile_fields(report: Report) -> Report:
     """Return the report without the progress values and the times, whose changes are not urgent."""
     report = replace(strip_ages(report), rank_times=(), transfer_seconds=report.transfer_seconds // 60)
     return replace(report, progress=_ANY_PROGRESS if report.progress is not None else None)
-
-
-def _get_bearer_token(request: Request) -> str:
-    return next(iter(request.headers.get_all("Authorization")), "").removeprefix("Bearer ").strip()

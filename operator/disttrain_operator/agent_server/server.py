@@ -1,4 +1,4 @@
-"""The TLS server in front of `AgentHub`.
+"""The `websockets` server in front of `AgentHub`.
 
 The port is reachable before authentication, so timeouts and limits bound the resources that an unauthenticated client
 can consume.
@@ -11,24 +11,33 @@ import logging
 import socket
 import ssl
 from collections import Counter
+from functools import partial
 from http import HTTPStatus
+from typing import Any, cast
 
+from websockets.asyncio.server import Server, ServerConnection, serve
+from websockets.http11 import Request, Response
+
+from disttrain_contract.messages import MAX_MESSAGE_BYTES
 from disttrain_contract.names import STREAM_PATH
 from disttrain_contract.pending import PendingConnections
+from disttrain_operator.agent_server.authentication import PodIdentity
 from disttrain_operator.agent_server.connection import Connection
-from disttrain_operator.agent_server.hub import AgentHub
-
-logger = logging.getLogger(__name__)
+from disttrain_operator.agent_server.hub import AgentHub, Refusal
 
 FIRST_REQUEST_SECONDS = 10
 """The timeout for the TLS handshake and the request that follows it."""
+CLOSE_SECONDS = 1.0
+"""How long an agent has to answer a closing frame."""
 MAX_CONNECTIONS_PER_ADDRESS = 512
 """The limit on connections from one IP address. All pods of a node may share an address."""
 MAX_PENDING = 4096
 """The limit on all connections that have not authenticated. Thousands of agents connect to a new leader at once."""
 BACKLOG = 1024
 """The listen backlog. The kernel's limit may be lower."""
-ACCEPT_RETRY_SECONDS = 0.5
+
+_PROTOCOL_LOGGER = logging.getLogger(f"{__name__}.protocol")
+_PROTOCOL_LOGGER.setLevel(logging.WARNING)  # Its debug messages would contain tokens and secrets.
 
 
 class AgentServer:
@@ -40,8 +49,11 @@ class AgentServer:
         self._addresses: dict[Connection, str] = {}
         self._connections_by_address: Counter[str] = Counter()
         self._pending = PendingConnections(MAX_PENDING, self._drop)
-        self._handshakes: dict[Connection, asyncio.Task[None]] = {}
-        self._listener: socket.socket | None = None
+        self._request_timers: dict[Connection, asyncio.TimerHandle] = {}
+        self._reviews: dict[Connection, asyncio.Task[Any]] = {}
+        self._identities: dict[Connection, PodIdentity] = {}
+        """The pods of the connections that have been authorized, until their streams are open."""
+        self._server: Server | None = None
         self._task: asyncio.Task[None] | None = None
 
     async def start(self, host: str, port: int) -> int:
@@ -56,96 +68,97 @@ class AgentServer:
 
     async def serve(self, listener: socket.socket) -> None:
         """Start serving on a bound socket, which `stop` closes."""
-        listener.setblocking(False)
-        listener.listen(BACKLOG)
-        self._listener = listener
-        self._task = asyncio.create_task(self._run(listener), name="streams")
+        self._server = await serve(
+            self._run_stream,
+            sock=listener,
+            backlog=BACKLOG,
+            create_connection=cast(Any, partial(Connection, self, self._tls)),
+            process_response=self._authorize,
+            open_timeout=None,  # The request and the review have their own limits.
+            close_timeout=CLOSE_SECONDS,
+            ping_interval=None,  # The agents send the pings.
+            compression=None,
+            max_size=MAX_MESSAGE_BYTES,
+            write_limit=4 * MAX_MESSAGE_BYTES,
+            server_header=None,
+            logger=_PROTOCOL_LOGGER,
+        )
+        self._task = asyncio.create_task(self._hub.run(), name="streams")
 
     @property
     def sweeper(self) -> asyncio.Task[None]:
-        """The task that accepts agents and runs `AgentHub.run`. If it ends, the operator must exit."""
+        """The task that runs `AgentHub.run`. If it ends, the operator must exit."""
         assert self._task is not None, "start first"
         return self._task
 
     async def stop(self) -> None:
         """Stop listening and close all streams. The agents then reconnect to the next leader."""
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
-        if self._listener is not None:
-            self._listener.close()
+        server, self._server = self._server, None
+        if server is None:
+            return
+        server.close()
+        self.sweeper.cancel()
         self._hub.drop_all()
         for connection in list(self._addresses):
-            connection.abort()
+            self._drop(connection)
+        await asyncio.gather(self.sweeper, server.wait_closed(), return_exceptions=True)
 
-    async def _run(self, listener: socket.socket) -> None:
-        loop = asyncio.get_running_loop()
-        acceptable = asyncio.Event()
-        async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._hub.run())
-            while True:
-                loop.add_reader(listener.fileno(), acceptable.set)
-                try:
-                    await acceptable.wait()
-                finally:
-                    loop.remove_reader(listener.fileno())
-                acceptable.clear()
-                try:
-                    for _ in range(BACKLOG):
-                        if (connection := self._accept(listener)) is not None:
-                            self._handshakes[connection] = tasks.create_task(self._open_stream(connection))
-                            self._pending.add(connection, self._addresses[connection], loop.time())
-                except BlockingIOError:
-                    pass
-                except OSError as error:  # For example, no file descriptor is left.
-                    logger.warning("cannot accept a connection: %s", error)
-                    await asyncio.sleep(ACCEPT_RETRY_SECONDS)
-
-    def _accept(self, listener: socket.socket) -> Connection | None:
-        """Return the next connection, or None if it is over the limit or already closed."""
-        sock, (address, *_) = listener.accept()
-        try:
-            if self._connections_by_address[address] >= MAX_CONNECTIONS_PER_ADDRESS:
-                raise ConnectionRefusedError
-            sock.setblocking(False)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if self._tls is not None:
-                sock = self._tls.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
-        except OSError:
-            sock.close()
-            return None
-        connection = Connection(sock, self._forget)
+    def admit(self, connection: Connection, address: str) -> bool:
+        """Count a new socket, or return False if its address has too many."""
+        if self._server is None or self._connections_by_address[address] >= MAX_CONNECTIONS_PER_ADDRESS:
+            return False
         self._addresses[connection] = address
         self._connections_by_address[address] += 1
-        return connection
+        self._request_timers[connection] = connection.loop.call_later(FIRST_REQUEST_SECONDS, connection.abort)
+        self._pending.add(connection, address, connection.loop.time())
+        return True
 
-    def _drop(self, connection: Connection) -> None:
-        self._handshakes[connection].cancel()
-        connection.abort()
-
-    def _end_handshake(self, connection: Connection) -> None:
+    def release(self, connection: Connection) -> None:
+        """Stop counting a closed socket. It counts until its review ends, or clients could queue any number of them."""
+        if connection in self._reviews or (address := self._addresses.pop(connection, None)) is None:
+            return
+        self._cancel_request_timer(connection)
         self._pending.discard(connection)
-        self._handshakes.pop(connection, None)
-
-    def _forget(self, connection: Connection) -> None:
-        self._end_handshake(connection)
-        address = self._addresses.pop(connection)
+        self._identities.pop(connection, None)
         self._connections_by_address[address] -= 1
         if not self._connections_by_address[address]:
             del self._connections_by_address[address]
 
-    async def _open_stream(self, connection: Connection) -> None:
+    def _cancel_request_timer(self, connection: Connection) -> None:
+        if (timer := self._request_timers.pop(connection, None)) is not None:
+            timer.cancel()
+
+    def _drop(self, connection: Connection) -> None:
+        if (review := self._reviews.get(connection)) is not None:
+            review.cancel()
+        connection.abort()
+
+    async def _authorize(self, connection: ServerConnection, request: Request, upgrade: Response) -> Response:
+        """Return the response that opens the stream, or a refusal."""
+        assert isinstance(connection, Connection)
+        if request.path != STREAM_PATH:
+            return connection.respond(HTTPStatus.NOT_FOUND, f"the only path is {STREAM_PATH}")
+        if upgrade.status_code != HTTPStatus.SWITCHING_PROTOCOLS or connection not in self._addresses:
+            return connection.respond(HTTPStatus.BAD_REQUEST, "not a WebSocket handshake")
+        self._cancel_request_timer(connection)
+        self._reviews[connection] = cast(asyncio.Task[Any], asyncio.current_task())
         try:
-            async with asyncio.timeout(FIRST_REQUEST_SECONDS):
-                request = await connection.read_request()
-            if request.path == STREAM_PATH:
-                await self._hub.handle(connection, request)
-                if connection.is_open:
-                    self._end_handshake(connection)
-            else:
-                connection.refuse(HTTPStatus.NOT_FOUND, f"the only path is {STREAM_PATH}")
-        except OSError:  # This includes timeouts and TLS errors.
-            connection.abort()
-        except Exception:  # A bug that affects one client must not stop the server.
-            logger.exception("cannot open a stream")
-            connection.abort()
+            self._identities[connection] = await self._hub.authorize(_get_bearer_token(request))
+        except Refusal as refusal:
+            return connection.respond(refusal.status, str(refusal))
+        finally:
+            del self._reviews[connection]
+            if connection.is_dropped:
+                self.release(connection)
+        return upgrade
+
+    async def _run_stream(self, connection: ServerConnection) -> None:
+        assert isinstance(connection, Connection)
+        if (identity := self._identities.pop(connection, None)) is not None:
+            self._pending.discard(connection)
+            self._hub.open_stream(identity, connection)
+            await connection.wait_closed()
+
+
+def _get_bearer_token(request: Request) -> str:
+    return next(iter(request.headers.get_all("Authorization")), "").removeprefix("Bearer ").strip()

@@ -255,8 +255,8 @@ async def test_deleted_namespace_does_not_block_others(rig: Rig, monkeypatch: py
     forbidden.set()
     rig.server[kmock.namespace("gone")][forbidden] << 403
     settings = Settings(
-        namespace="team", pod="operator-0", stream_url="ws://here", stream_port=0, health_port=0,
-        watch_namespaces=("gone", "team"),
+        operator_namespace="team", operator_pod="operator-0", stream_url="ws://here", stream_port=0, health_port=0,
+        watch_namespaces="gone,team", gang_scheduler="none",
     )  # fmt: skip
     operator = Operator(settings, rig.cluster, rig.cluster, Metrics(), now=SteadyClock())
     running = asyncio.create_task(operator.run(asyncio.Event(), asyncio.Event()))

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import base64
+import os
 import subprocess
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import yaml
@@ -15,7 +17,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from cryptography.x509.verification import PolicyBuilder, Store
 
-from disttrain_operator.settings import Settings
+from disttrain_operator.settings import Settings, read_settings
 from support.helm import CHART, Render, get_one, of_kind
 
 RunHelm = Callable[..., subprocess.CompletedProcess[str]]
@@ -237,10 +239,15 @@ def test_stream_is_open_to_nodes_if_host_networking_is_allowed(render: Render) -
     assert {"ports": [{"port": "stream"}]} in get_one(objects, "NetworkPolicy")["spec"]["ingress"]
 
 
+def read_container_settings(container: dict[str, Any]) -> Settings:
+    with mock.patch.dict(os.environ, {v["name"]: str(v.get("value", "x")) for v in container["env"]}):
+        return read_settings()
+
+
 def test_job_network_policy_values_reach_the_operator(render: Render) -> None:
     def read_rules(**values: Any) -> Any:
         (container,) = get_one(render(jobNetworkPolicy=values), "Deployment")["spec"]["template"]["spec"]["containers"]
-        return Settings.from_env({v["name"]: v.get("value", "x") for v in container["env"]}, pod="x").job_ingress
+        return read_container_settings(container).job_ingress
 
     rule = {"from": [{"namespaceSelector": {}}], "ports": [{"port": 9090}]}
     assert read_rules(extraIngress=[rule]) == (rule,)
@@ -250,7 +257,7 @@ def test_job_network_policy_values_reach_the_operator(render: Render) -> None:
 def test_gang_values_reach_the_operator(render: Render) -> None:
     objects = render(gang={"schedulerName": "batch", "timeoutSeconds": 0}, jobDisruptionBudget={"enabled": False})
     (container,) = get_one(objects, "Deployment")["spec"]["template"]["spec"]["containers"]
-    settings = Settings.from_env({v["name"]: v.get("value", "x") for v in container["env"]}, pod="x")
+    settings = read_container_settings(container)
     assert settings.gang.scheduler_name == "batch"
     assert not settings.gang.timeout
     assert not settings.disruption_budgets

@@ -69,7 +69,13 @@ class Replicas:
         self._renewing: asyncio.Task[None] | None = None
 
     def _build_operator(self, pod: str, metrics: Metrics) -> Operator:
-        settings = Settings(namespace=NAMESPACE, pod=pod, stream_url="ws://operator:1", metrics_max_jobs=MAX_JOBS)
+        settings = Settings(
+            operator_namespace=NAMESPACE,
+            operator_pod=pod,
+            gang_scheduler="none",
+            stream_url="ws://operator:1",
+            metrics_max_jobs=MAX_JOBS,
+        )
         return Operator(settings, self.simulator.kube, self._leases, metrics, now=lambda: self.simulator.now)
 
     async def set_leader(self, operator: Operator | None) -> None:
@@ -100,7 +106,7 @@ def replicas() -> Replicas:
 async def prometheus(replicas: Replicas, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Prometheus]:
     monkeypatch.setattr(health, "METRICS_CACHE_SECONDS", 0.0)
     operators = replicas.first, replicas.second
-    ports = {operator.settings.pod: await operator.health.start("127.0.0.1", 0) for operator in operators}
+    ports = {operator.settings.operator_pod: await operator.health.start("127.0.0.1", 0) for operator in operators}
     await replicas.set_leader(replicas.first)
     async with run_prometheus(tmp_path, ports) as instance:
         yield instance

@@ -411,3 +411,59 @@ async def test_debug_log_contains_no_token(rig: Rig, caplog: pytest.LogCaptureFi
     async with agent(rig):
         await rig.until(lambda: rig.view("a").connected)
     assert not [r for r in caplog.records if "token-of" in r.getMessage() and r.name != "websockets.client"]
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+async def test_client_without_a_request_is_dropped(rig: Rig, monkeypatch: pytest.MonkeyPatch, has_tls: bool) -> None:
+    async with agent(rig):
+        monkeypatch.setattr(server_module, "FIRST_REQUEST_SECONDS", 0.5)
+        context = rig.certificates.client() if has_tls else None
+        with suppress(ConnectionError):
+            reader, writer = await asyncio.open_connection("127.0.0.1", rig.port, ssl=context)
+            assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
+            writer.close()
+        assert rig.view("a").connected
+
+
+async def test_ended_connections_are_no_longer_counted(rig: Rig) -> None:
+    async with agent(rig):
+        pass
+    with suppress(InvalidStatus):
+        async with agent(rig, authorization="Bearer forged"):
+            pass
+    socket.create_connection(("127.0.0.1", rig.port)).close()  # It ends before its TLS handshake.
+    async with agent(rig, "b"):
+        server = rig._server
+        await rig.until(lambda: len(server._addresses) == 1 and rig.view("b").connected)
+        assert not (server._request_timers or server._reviews or server._identities)
+
+
+async def test_review_counts_as_pending_after_its_client_has_left(rig: Rig) -> None:
+    answer = asyncio.Event()
+
+    async def review(token: str) -> None:
+        await answer.wait()
+
+    rig.hub._authenticate = review
+    server = rig._server
+    connecting = asyncio.create_task(agent(rig).__aenter__())
+    await rig.until(lambda: server._reviews)
+    connecting.cancel()
+    await rig.until(lambda: all(connection.is_dropped for connection in server._reviews))
+    assert len(server._addresses) == 1
+    answer.set()
+    await rig.until(lambda: not server._addresses)
+
+
+async def test_agent_that_does_not_read_is_dropped(rig: Rig) -> None:
+    async with agent(rig, ping_interval=None) as stream:
+        stream.transport.pause_reading()
+        await rig.until(lambda: rig.hub.connected)
+        big = replace(ASSIGNMENT, stop="x" * 60_000)
+        assert not all(rig.hub.assign(pod("a").uid, replace(big, incarnation=number)) for number in range(1000))
+
+
+async def test_other_path_returns_404(rig: Rig) -> None:
+    with pytest.raises(InvalidStatus, match="404"):
+        await connect(f"wss://127.0.0.1:{rig.port}/other", ssl=rig.certificates.client(), proxy=None)
+    assert rig.reviews == 0
