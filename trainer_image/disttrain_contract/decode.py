@@ -1,18 +1,20 @@
-"""Decode untrusted JSON into dataclasses, checking every value against the field's type annotation.
+"""Decode JSON into dataclasses, following the type annotations of their fields.
 
-An agent runs inside the user's container, so the operator cannot trust its messages. A decoded value is safe to
-compare, store and write to Kubernetes: integers fit in 64 bits, floats are finite and strings are valid UTF-8. Every
-kind of malformed input raises `ValueError`.
+An agent runs inside the user's container, so the operator cannot trust its messages. By default, a decoded value is
+safe to compare, store and write to Kubernetes: integers fit in 64 bits, floats are finite and strings are valid UTF-8.
+Every kind of malformed input raises `ValueError`. The ranks' own messages and saved state are trusted, so an infinite
+number and a file name that is not valid UTF-8 arrive as they were written.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields, is_dataclass
 from enum import Enum
 from functools import cache, partial
+from pathlib import Path
 from types import UnionType
 from typing import Any, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
@@ -38,10 +40,11 @@ def parse_object(text: str | bytes) -> dict[str, Any]:
     return raw
 
 
-def build(kind: type[T], raw: object) -> T:
+def build(kind: type[T], raw: object, *, is_trusted: bool = False) -> T:
     """Build an instance of the dataclass `kind` from a parsed JSON object.
 
-    Unknown keys are ignored, and missing keys take the field's default.
+    Unknown keys are ignored, and missing keys take the field's default. With `is_trusted`, scalars and containers of
+    scalars are neither checked nor changed, and may have any type, such as bytes.
 
     Raises:
         ValueError: If a value has the wrong type or a field without a default is missing.
@@ -49,7 +52,7 @@ def build(kind: type[T], raw: object) -> T:
     if not isinstance(raw, dict):
         raise ValueError(f"{kind.__name__}: not an object")
     values = {}
-    for name, decode in _field_decoders(cast(Any, kind)).items():
+    for name, decode in _field_decoders(cast(Any, kind), is_trusted).items():
         if name in raw:
             try:
                 values[name] = decode(raw[name])
@@ -62,53 +65,63 @@ def build(kind: type[T], raw: object) -> T:
 
 
 @cache
-def _field_decoders(kind: Any) -> dict[str, Decoder]:
+def _field_decoders(kind: Any, is_trusted: bool) -> dict[str, Decoder]:
     hints = get_type_hints(kind)
-    return {f.name: _make_decoder(hints[f.name]) for f in fields(kind)}
+    return {f.name: _make_decoder(hints[f.name], is_trusted) for f in fields(kind)}
 
 
-def _make_decoder(hint: Any) -> Decoder:
-    origin = get_origin(hint)
-    args = get_args(hint)
-    if origin in (Union, UnionType):
-        (inner,) = (a for a in args if a is not type(None))
-        return _decode_optional_float if inner is float else _make_optional_decoder(_make_decoder(inner))
-    if origin is tuple:
-        return _make_tuple_decoder(_make_decoder(args[0]))
-    if origin is not None and issubclass(origin, Mapping):
-        return _decode_float_map if args[1] is float else _decode_str_map
+def _make_decoder(hint: Any, is_trusted: bool) -> Decoder:
+    if get_origin(hint) is not None:
+        return _make_generic_decoder(hint, is_trusted)
     if isinstance(hint, type) and is_dataclass(hint):
-        return partial(build, hint)
-    if issubclass(hint, Enum):
-        return partial(hint)
-    return _SCALAR_DECODERS[hint]
+        return partial(build, hint, is_trusted=is_trusted)
+    if isinstance(hint, type) and issubclass(hint, Enum):
+        return hint
+    if not is_trusted:
+        return _SCALAR_DECODERS[hint]
+    return Path if hint is Path else _keep
 
 
-def _make_optional_decoder(decode: Decoder) -> Decoder:
-    return lambda raw: None if raw is None else decode(raw)
+def _make_generic_decoder(hint: Any, is_trusted: bool) -> Decoder:
+    origin = get_origin(hint)
+    args = [arg for arg in get_args(hint) if arg not in (type(None), ...)]
+    decoders = [_make_decoder(arg, is_trusted) for arg in args]
+    if origin is tuple and ... not in get_args(hint):
+        return lambda raw: tuple(decode(item) for decode, item in zip(decoders, _check_list(raw), strict=True))
+    if origin is tuple:
+        return lambda raw: tuple(map(decoders[0], _check_list(raw)))
+    if all(decode is _keep for decode in decoders):
+        return _keep
+    if origin in (Union, UnionType):
+        (decode,) = set(decoders) - {_keep}
+        return _decode_optional_float if decode is _decode_float else lambda raw: None if raw is None else decode(raw)
+    if origin in (list, Sequence):
+        return lambda raw: list(map(decoders[0], _check_list(raw)))
+    if origin in (dict, Mapping):
+        return _decode_float_map if decoders[1] is _decode_float else partial(_decode_map, *decoders)
+    return _keep if is_trusted else _SCALAR_DECODERS[hint]
 
 
-def _make_tuple_decoder(decode: Decoder) -> Decoder:
-    def items(raw: Any) -> tuple[Any, ...]:
-        if not isinstance(raw, list):
-            raise ValueError("not a list")
-        return tuple(decode(item) for item in raw)
+def _keep(raw: Any) -> Any:
+    return raw
 
-    return items
+
+def _check_list(raw: Any) -> list[Any]:
+    if not isinstance(raw, list):
+        raise ValueError("not a list")
+    return raw
+
+
+def _decode_map(decode_key: Decoder, decode_value: Decoder, raw: Any) -> dict[Any, Any]:
+    if not isinstance(raw, dict):
+        raise ValueError("not an object")
+    return {decode_key(key): decode_value(value) for key, value in raw.items()}
 
 
 def _decode_float_map(raw: Any) -> dict[str, float]:
     """Decode a mapping from names to numbers, dropping non-finite values because JSON cannot represent them."""
-    if not isinstance(raw, dict):
-        raise ValueError("not an object")
-    values = {_decode_str(name): _decode_optional_float(value) for name, value in raw.items()}
+    values = _decode_map(_decode_str, _decode_optional_float, raw)
     return {name: value for name, value in values.items() if value is not None}
-
-
-def _decode_str_map(raw: Any) -> dict[str, str]:
-    if not isinstance(raw, dict):
-        raise ValueError("not an object")
-    return {_decode_str(name): _decode_str(value) for name, value in raw.items()}
 
 
 def _decode_optional_float(raw: Any) -> float | None:

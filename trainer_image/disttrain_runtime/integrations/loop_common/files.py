@@ -10,15 +10,14 @@ A checkpoint of a loop with two ranks has these files besides the files of the s
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from dataclasses import fields, is_dataclass
+from dataclasses import fields
 from pathlib import Path
-from types import UnionType
-from typing import Any, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import Any, TypeVar
 
 import safetensors.torch
 from torch import Tensor
 
+from disttrain_contract.decode import build
 from disttrain_contract.loop_shards import SHARD_WEIGHTS
 from disttrain_runtime.errors import ForeignCheckpointError
 from disttrain_runtime.recovery.rank_state import join_parts, split_parts
@@ -69,24 +68,7 @@ def build_position(cls: type[T], data: bytes, *, kind: str, version: int) -> T:
             f"the loop as before, or run the job with {fresh} to start from step 0"
         )
     check_version("the position of the loop", position, version)
-    return cast(T, _build(cls, position))
-
-
-def _build(hint: Any, value: Any) -> Any:
-    """Turn the dicts in a decoded value into the dataclasses that its type names."""
-    origin, arguments = get_origin(hint), get_args(hint)
-    if value is None:
-        return None
-    if origin is UnionType:  # Each union is an optional type.
-        return _build(arguments[0], value)
-    if origin is list:
-        return [_build(arguments[0], item) for item in value]
-    if origin in (dict, Mapping):
-        return {key: _build(arguments[1], item) for key, item in value.items()}
-    if isinstance(hint, type) and is_dataclass(hint):
-        # A field that an earlier release has not written gets its default.
-        return hint(**{name: _build(each, value[name]) for name, each in get_type_hints(hint).items() if name in value})
-    return value
+    return build(cls, position, is_trusted=True)
 
 
 def name_weights_file(shard: int | None) -> str:
