@@ -161,9 +161,9 @@ podDisruptionBudget:
 resources:
   requests:
     cpu: 50m
-    memory: 256Mi
+    memory: 320Mi
   limits:
-    memory: 512Mi
+    memory: 640Mi
 runAsUser: 1000  # Ignored with assignedUserIds.
 podLabels: {}
 podAnnotations: {}

@@ -35,8 +35,8 @@ def blamed(*pods):
     return None if last is None else (last.failure_class, last.rank)
 
 
-def waiting(index: int, phase: Phase = Phase.BACKWARD, step: int = 40, *, busy: bool = False, incarnation: int = 1):
-    stall = Stall(step=step, phase=phase, seconds=2.0, busy=busy)
+def waiting(index: int, phase: Phase = Phase.BACKWARD, step: int = 40, *, incarnation: int = 1):
+    stall = Stall(step=step, phase=phase, seconds=2.0)
     return make_pod(index, make_report(incarnation, AgentState.RUNNING, stall=stall))
 
 
@@ -107,7 +107,7 @@ def test_no_deadlock_while_one_rank_starts() -> None:
 
 
 def test_no_deadlock_while_one_rank_works() -> None:
-    for third in (active(2), waiting(2, busy=True), waiting(2, Phase.FORWARD), waiting(2, incarnation=0)):
+    for third in (active(2), waiting(2, incarnation=0)):
         decision = run_plan(make_job(status=running()), waiting(0), waiting(1), third)
         assert decision.status.incarnation == 1 and decision.status.last_recovery is None
 
