@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import ctypes
 import io
 import itertools
 import logging
@@ -123,9 +124,9 @@ def test_simulator_behind_a_wrapper_with_a_file_is_restored():
 
 def test_unreadable_part_is_named_only_if_its_owner_changes():
     def create():
-        return Thing(position=np.zeros(2), memory=bytearray(1))
+        return Thing(position=np.zeros(2), memory=(ctypes.c_char * 1)())
 
-    assert restart(create)[1] == ["all[0] (a bytearray cannot be copied)"]
+    assert restart(create)[1] == ["all[0] (a c_char_Array_1 cannot be copied)"]
     assert restart(create, lambda _: None)[1] == []
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 import io
 import itertools
@@ -13,7 +12,6 @@ import tracemalloc
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -25,43 +23,15 @@ from tqdm import tqdm
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.recovery.tracking import graph, items, tracker, watchers
-from disttrain_runtime.recovery.tracking.carried import CarriedState, Export
-from disttrain_runtime.recovery.tracking.tracker import StateRoots
+from disttrain_runtime.recovery.tracking.carried import Export
 from disttrain_runtime.serialization.packed import PackedState
+from support.harness.tracked_state import Process, restart
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("without_library_search")]
 
 
-class Owner:
-    """Holds the state under test in `value`."""
-
-
-class Process:
-    def __init__(self, create, **roots):
-        self.owner = Owner()
-        self.owner.value = create()
-        self.state = CarriedState(torch.device("cpu"))
-        self.state.track(StateRoots(**{"models": {}, "objects": {"owner": self.owner}} | roots))
-
-    def save(self):
-        return Export.from_state_dict(copy.deepcopy(self.state.export().state_dict()))
-
-    def load(self, export):
-        """Return the kind of each loss."""
-        checks = Mock()
-        self.state.load(export, checks)
-        return {call.args[0]: call.kwargs["kind"] for call in checks.add_not_restored.call_args_list}
-
-
-def restart(create, advance, prepare=lambda _: None):
-    """Return the owners of an old and a new process after a recovery, and the losses."""
-    old = Process(create)
-    old.state.find_problems(1)
-    for _ in range(2):
-        advance(old.owner)
-    new = Process(create)
-    prepare(new.owner)
-    return old.owner, new.owner, new.load(old.save())
+def open_log():
+    return io.TextIOWrapper(io.BytesIO())
 
 
 @dataclass
@@ -212,7 +182,7 @@ class Journal:
 
     def add(self):
         self.rows += 1
-        print(f"row {self.rows}", file=io.StringIO())
+        print(f"row {self.rows}", file=open_log())
 
 
 class Stopper(Journal):
@@ -233,7 +203,7 @@ def use_journal(cls, create_output):
     return advance
 
 
-OUTPUTS = {"file": io.StringIO, "bar": lambda: tqdm(disable=True), "thread": threading.Thread}
+OUTPUTS = {"file": open_log, "bar": lambda: tqdm(disable=True), "thread": threading.Thread}
 
 
 @pytest.mark.parametrize("kind", OUTPUTS)
@@ -255,12 +225,12 @@ def test_lock_and_logger_are_created_again(create):
     ("cls", "kinds"), [(Journal, [Deviation.REPORTING]), (Closing, []), (Stopper, [Deviation.INCOMPLETE])]
 )
 def test_object_without_its_output_is_needed_only_if_it_has_results(cls, kinds):
-    _, new, losses = restart(lambda: None, use_journal(cls, io.StringIO))
+    _, new, losses = restart(lambda: None, use_journal(cls, open_log))
     assert (new.value, list(losses.values())) == (None, kinds)
 
 
 def test_dict_is_restored_without_a_file_that_training_has_added():
-    _, new, losses = restart(lambda: {"best": 9}, lambda o: o.value.update(best=1, log=io.StringIO()))
+    _, new, losses = restart(lambda: {"best": 9}, lambda o: o.value.update(best=1, log=open_log()))
     assert (new.value, losses) == ({"best": 1}, {})
 
 
@@ -280,13 +250,13 @@ class Loop:
         self.step += 1
 
     def _open(self):
-        self.log = io.StringIO()
+        self.log = open_log()
         self.is_open = True
 
     def measure(self):
         if self.has_baseline:
             return
-        self.table = io.StringIO()
+        self.table = open_log()
         self.baseline = 0.5
         self.has_baseline = True
 

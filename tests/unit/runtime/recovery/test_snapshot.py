@@ -316,9 +316,13 @@ def restart(create, advance, directory, damage=lambda rank: None):
     return new
 
 
+def open_log():
+    return io.TextIOWrapper(io.BytesIO())
+
+
 def open_once(c):
     if not c.value:
-        c.file = io.StringIO()
+        c.file = open_log()
         c.value = True
     return c.file.write("x")
 
@@ -327,10 +331,13 @@ def open_once(c):
     ("create", "advance"),
     [
         (lambda _: map(int, itertools.count()), lambda c: next(c.value)),
-        (lambda _: None, lambda c: assign(c, "value", StandardScaler(copy=[np.zeros(1), io.StringIO()])).with_mean),
+        (
+            lambda _: None,
+            lambda c: assign(c, "value", StandardScaler(copy=[np.zeros(1), open_log()])).with_mean,
+        ),
         (lambda _: None, lambda c: assign(c, "value", lambda: 1)()),
         (lambda _: False, open_once),
-        (lambda _: [], lambda c: c.value.append({"file": io.StringIO()}) or 0),
+        (lambda _: [], lambda c: c.value.append({"file": open_log()}) or 0),
         (lambda _: torch.full((5_000_000,), random.random()), lambda c: 0),
     ],
     ids=[

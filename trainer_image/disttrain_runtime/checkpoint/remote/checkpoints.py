@@ -342,7 +342,7 @@ class RemoteCheckpoints:
         try:
             for entry in manifest.files:
                 (draft / entry.name).parent.mkdir(parents=True, exist_ok=True)
-            with ThreadPoolExecutor(CONCURRENT_FILES) as pool:
+            with ThreadPoolExecutor(CONCURRENT_FILES, "bucket-files") as pool:
                 list(
                     pool.map(
                         lambda e: self._download_file(*self._locate(name, e, held), e, draft / e.name), manifest.files

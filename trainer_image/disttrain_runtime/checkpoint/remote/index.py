@@ -156,7 +156,7 @@ def read_indexes(store: Store) -> list[Index]:
 
 def read_index_files(store: Store, keys: Sequence[str]) -> list[Index]:
     """Return the given index files, as far as they exist. Raises StoreError."""
-    with ThreadPoolExecutor(_CONCURRENT_READS) as pool:
+    with ThreadPoolExecutor(_CONCURRENT_READS, "bucket-index") as pool:
         found = zip(keys, pool.map(lambda key: store.get(key, MAX_INDEX_BYTES), keys), strict=True)
         return [_decode_index(data, f"{store.url}/{key}") for key, data in found if data is not None]
 

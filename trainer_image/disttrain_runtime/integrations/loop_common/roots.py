@@ -37,6 +37,7 @@ from disttrain_runtime.integrations.frames import read_frame
 from disttrain_runtime.integrations.loop_common.variables import list_live_names
 from disttrain_runtime.recovery.data.passes import OtherLoaders, unwrap_loader
 from disttrain_runtime.recovery.dtensors import is_dtensor, list_local_tensors
+from disttrain_runtime.recovery.tracking import holders
 from disttrain_runtime.recovery.tracking.graph import BASE_ATTRIBUTES, list_module_variables
 from disttrain_runtime.recovery.tracking.kinds import (
     SCALAR_TYPES,
@@ -172,7 +173,8 @@ class LoopObjects:
         variables = {
             name: value
             for name, value in self.variables.items()
-            if not isinstance(value, Iterator) or (classify_type(type(value)) is Kind.OBJECT and name not in assigned)
+            if not isinstance(value, Iterator)
+            or ((classify_type(type(value)) is Kind.OBJECT or holders.is_copyable(value)) and name not in assigned)
         }
         self.variables = variables
         objects: dict[str, object] = {"variables": namespace}

@@ -21,7 +21,7 @@ from typing import Any
 
 from disttrain_runtime.integrations.frames import read_frame, write_frame
 from disttrain_runtime.integrations.loop_common.liveness import Names, find_live_variables, find_overwritten_variables
-from disttrain_runtime.recovery.tracking import positions
+from disttrain_runtime.recovery.tracking import holders, positions
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify, is_script_module
 
 POSITION = ":position"
@@ -86,7 +86,7 @@ class FrameVariables:
                     self.iterators[prefix + name] = value
                 elif kind is Kind.FUNCTION:
                     self.functions[prefix + name] = str(getattr(value, "__qualname__", type(value).__name__))
-                elif kind is Kind.RESOURCE or isinstance(value, ModuleType):
+                elif (kind is Kind.RESOURCE and not holders.holds_data(value)) or isinstance(value, ModuleType):
                     continue  # A new process gets these by running the code before the loop.
                 elif index or name in self._assigned:
                     yield prefix + name, value

@@ -10,6 +10,7 @@ the weights, a teacher, a queue of negatives, a counter. Read the modules in thi
 - `watchers`: notice changes without copying unchanged values.
 - `items`: does the same inside containers with very many items. `mapped` finds the data that is not read.
 - `positions`: the position of a file or of a simple iterator.
+- `holders`: the contents of a byte array, a queue, or a file or a database in memory.
 - `outputs`: log files and the like inside an entry. `script_code` tells what depends on them.
 - `encoding`: an entry as JSON and tensors, without pickle.
 - `credentials`: keeps tokens and passwords out of that JSON.

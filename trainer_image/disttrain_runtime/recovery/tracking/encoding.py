@@ -33,6 +33,7 @@ from torch.optim import Optimizer
 from typing_extensions import override
 
 from disttrain_runtime.recovery.dtensors import describe_shard, get_local_tensor, is_dtensor
+from disttrain_runtime.recovery.tracking import holders
 from disttrain_runtime.recovery.tracking.classes import (
     get_package,
     has_finalizer,
@@ -98,7 +99,9 @@ class EncodingError(Exception):
         super().__init__(type(value).__name__)
         kind = classify(value)
         self.cls = type(value)
-        self.is_resource = kind is Kind.RESOURCE or (kind is Kind.FUNCTION and not is_script_function(value))
+        self.holds_data = holders.holds_data(value)
+        is_library_function = kind is Kind.FUNCTION and not is_script_function(value)
+        self.is_resource = (kind is Kind.RESOURCE and not self.holds_data) or is_library_function
 
 
 @dataclass(slots=True)
@@ -230,6 +233,11 @@ class Encoder:
             option = self._encode(value.maxlen if isinstance(value, deque) else option)
             items = self._encode_items(self._read(value), is_set=isinstance(value, set))
             return ["container", _name_class(type(value)), option, items]
+        if holders.is_copyable(value):
+            if self._abridge and holders.is_large(value):
+                self._result.is_abridged = True
+                return ["holder", type(value).__name__]
+            return ["holder", type(value).__name__, self._encode(holders.read(value))]
         if is_native_object(value):
             return ["native", _name_class(type(value)), self._encode(read_native_state(value))]
         if kind in (Kind.OBJECT, Kind.FOREIGN) and not has_finalizer(type(value)):
@@ -569,6 +577,7 @@ class Decoder:
             "number": lambda dtype, data: sys.modules["numpy"].frombuffer(bytes.fromhex(data), dtype)[0],
             "array dtype": lambda name: sys.modules["numpy"].dtype(name),
             "native": self._decode_native,
+            "holder": lambda name, contents: holders.create(name, self._decode(contents)),
             "range": range,
             "time": datetime.datetime.fromisoformat,
             "date": datetime.date.fromisoformat,

@@ -17,7 +17,7 @@ import struct
 import sys
 import types
 from abc import ABC, abstractmethod
-from collections import UserDict, deque
+from collections import ChainMap, UserDict, UserList, deque
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import is_dataclass
@@ -46,7 +46,7 @@ SERVICES = frozenset({
 """Packages whose objects report, load or communicate. Each process has its own."""
 _PLAIN_OBJECTS = (
     nn.Module, torch.optim.Optimizer, torch.optim.lr_scheduler.LRScheduler, types.SimpleNamespace, argparse.Namespace,
-    UserDict,
+    UserDict, UserList, ChainMap,
 )  # fmt: skip
 _FUNCTIONS = (types.FunctionType, types.BuiltinFunctionType, types.MethodType, functools.partial)
 _MAX_PARTS = 512
@@ -218,7 +218,8 @@ def _classify_by_base(cls: type) -> Kind | None:
 
 def _classify_by_origin(cls: type) -> Kind:
     package = get_package(cls)
-    is_script = is_script_module(cls.__module__)
+    # Before Python 3.12, `make_dataclass` does not record the module of its caller.
+    is_script = is_script_module(cls.__module__) or (package == "types" and is_dataclass(cls))
     if not is_script and issubclass(cls, Iterator):
         return Kind.ITERATOR
     packages = set(map(get_package, cls.__mro__))

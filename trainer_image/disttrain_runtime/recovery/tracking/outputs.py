@@ -26,7 +26,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from disttrain_runtime.rank.checks import Deviation
-from disttrain_runtime.recovery.tracking import positions, script_code
+from disttrain_runtime.recovery.tracking import holders, positions, script_code
 from disttrain_runtime.recovery.tracking.classes import (
     get_package,
     has_finalizer,
@@ -71,6 +71,8 @@ class Placeholder:
 
 def is_resource(value: Any) -> bool:
     """Return whether an object belongs to its process, and has no data that another process would lack."""
+    if holders.holds_data(value):
+        return False
     return is_output(value) or (classify(value) is Kind.RESOURCE and not is_buffer(type(value)))
 
 
@@ -79,7 +81,7 @@ def is_output(value: Any) -> bool:
     cls: type = type(value)
     if (kind := classify_type(cls)) is Kind.OBJECT:  # An object that closes its file when it is freed has no copy.
         return has_finalizer(cls) and not issubclass(cls, Optimizer) and not may_affect_training(value)
-    if kind not in (Kind.RESOURCE, Kind.FOREIGN):
+    if kind not in (Kind.RESOURCE, Kind.FOREIGN) or holders.holds_data(value):
         return False
     if issubclass(cls, io.IOBase):
         try:

@@ -9,7 +9,7 @@ import operator
 import os
 from collections import deque
 from contextlib import suppress
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from types import GeneratorType
 from typing import Any
 
@@ -61,6 +61,33 @@ def _write_position(value: Any, position: int) -> None:
         deque(itertools.islice(value, position - current), maxlen=0)
     else:
         raise ValueError("the iterator has passed that position")
+
+
+def describe_file(file: Any) -> list[object]:
+    """Return the argument of `reopen` for a file that is open for reading."""
+    arguments = None
+    if type(file) in (io.BufferedReader, io.TextIOWrapper) and isinstance(getattr(file, "name", None), str):
+        arguments = [file.name, file.mode, getattr(file, "encoding", None), getattr(file, "errors", None)]
+    return [identify(file), read_progress(file), arguments]
+
+
+def reopen(description: list[Any], current: object) -> object:
+    """Return a file at the described position, which is `current` if this process has opened the same one.
+
+    Raises:
+        ValueError: The file cannot be opened, or cannot get there.
+    """
+    identity, progress, arguments = description
+    if identify(current) != identity:
+        if arguments is None or not isinstance(progress, int):
+            raise ValueError("the file cannot be opened again")
+        name, mode, encoding, errors = arguments
+        try:
+            current = Path(name).open("rb" if "b" in mode else "r", encoding=encoding, errors=errors)  # noqa: SIM115
+        except OSError as error:
+            raise ValueError("the file cannot be opened again") from error
+    write_progress(current, progress)
+    return current
 
 
 def is_input_file(value: Any) -> bool:

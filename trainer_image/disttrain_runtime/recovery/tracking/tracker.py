@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader
 
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.dtensors import describe_shard, get_local_tensor
-from disttrain_runtime.recovery.tracking import kinds, outputs, positions, storage
+from disttrain_runtime.recovery.tracking import holders, kinds, outputs, positions, storage
 from disttrain_runtime.recovery.tracking.adapters import (
     ExternalParameters,
     Modes,
@@ -100,6 +100,10 @@ _ITEMS = ".items()"
 """Follows the path of a large container in the key of its `NestedItems`."""
 POSITION = ".tell()"
 """Follows the path of a file or an iterator in the key of its position."""
+_CONTENTS = ".contents()"
+"""Follows the path of an object of `holders` in the key of its contents."""
+_OPENED = ".open()" + POSITION
+"""Follows the key of a variable with an input that training has opened, in the key of that file's name and position."""
 _UNENTERED = "the further objects of libraries"
 _LARGE_NATIVE_BYTES = 4 * 1024 * 1024
 """A larger object of an extension module is likewise read only for a save."""
@@ -384,6 +388,8 @@ class StateTracker:
         readers = files | graph.by_kind[Kind.ITERATOR]
         self._progress = {path: positions.read_progress(value) for path, value in readers.items()}
         """How far each file and iterator had been read before training."""
+        is_in_library = functools.partial(is_inside, paths=graph.by_kind[Kind.FOREIGN])
+        self._holders = holders.HolderWatcher(graph.by_kind[Kind.RESOURCE], is_in_library)
 
     def _describe_set_up(self) -> dict[str, object]:
         """Return what a state dict does not hold of the client's optimizers and schedulers."""
@@ -462,6 +468,8 @@ class StateTracker:
             is_read = is_deep or (is_full and size <= _LARGE_NATIVE_BYTES)
             if is_read and self._checksum_native(self._graph.objects[path]) != self._native[path]:
                 self._changed_native.add(path)
+        if is_full:
+            self._holders.find_changes(is_deep=is_deep)
         for path, owner in self._stateful.items():
             is_needed = path + _STATE_DICT not in self._entries and needs_state_dict(owner, self.roots.is_restored)
             if is_needed and not is_inside(path, self._list_state_dict_owners()):
@@ -515,7 +523,8 @@ class StateTracker:
         """
         if (initial := self._wrapper_attributes.get(id(value))) is not None:
             return any(not name.startswith("_") for name in set(dir(value)) - initial)
-        return classify(value) is Kind.RESOURCE and value is not MISSING and id(value) not in self._graph.paths
+        is_new = value is not MISSING and id(value) not in self._graph.paths
+        return classify(value) is Kind.RESOURCE and is_new and not holders.holds_data(value)
 
     def forget_unreachable(self) -> None:
         """Drop the initial tensors that the script has replaced, as in an average that is not in place."""
@@ -558,9 +567,11 @@ class StateTracker:
         """Return the object that an entry stands for now."""
         if (entry := self._entries.get(key)) is not None:
             return entry[0].get(entry[1])
+        if key.endswith(_OPENED):
+            return self._get_variable(key.removesuffix(_OPENED))
         if key.endswith(_ITEMS):
             return self._nested[key.removesuffix(_ITEMS)]
-        return self._graph.objects[key.removesuffix(_STATE_DICT).removesuffix(POSITION)]
+        return self._graph.objects[key.removesuffix(_STATE_DICT).removesuffix(POSITION).removesuffix(_CONTENTS)]
 
     def encode(self, *, abridge: bool = False, keys: Iterable[str] | None = None) -> tuple[dict[str, Encoded], Losses]:
         """Return the entries without copying their tensors, and the ones that cannot be encoded."""
@@ -597,6 +608,11 @@ class StateTracker:
         if keys is None:
             self._covered, self._new_optimizers = covered, encoder.list_new_ids(Optimizer)
             encoded |= self._encode_positions()
+            for path in self._list_changed_holders(abridge=abridge):
+                try:
+                    encoded[path + _CONTENTS] = self._encode_contents(path, abridge=abridge)
+                except (EncodingError, ValueError):
+                    failures[path + _CONTENTS] = "they cannot be copied", Deviation.INCOMPLETE
         lost = {key: failure for key, failure in failures.items() if not is_inside(key, covered)}
         return encoded, {f"{self.describe(key)} ({cause})": kind for key, (cause, kind) in lost.items()}
 
@@ -639,7 +655,40 @@ class StateTracker:
 
     def _encode_positions(self) -> dict[str, Encoded]:
         advanced = self._list_advanced().items()
-        return {path + POSITION: Encoded(json.dumps(each)) for path, each in advanced if each is not None}
+        encoded = {path + POSITION: Encoded(json.dumps(each)) for path, each in advanced if each is not None}
+        for key, file in self._list_opened_files().items():
+            encoded[key + _OPENED] = Encoded(json.dumps(positions.describe_file(file)))
+        return encoded
+
+    def _list_opened_files(self) -> dict[str, object]:
+        """Return the inputs that training has opened and keeps in the script's variables, by the keys of those."""
+        scope_paths = {scope: path for path, scope in self._graph.scopes.items()} if self._resource_reviews else {}
+        files = {}
+        for scope, name in self._resource_reviews:
+            path, value = scope.format_path(name), scope.get(name)
+            # A loop restores the position of a file in one of its variables.
+            is_restored = path.startswith("__main__.") or is_inside(path, self._covered)
+            if (
+                scope.is_script
+                and positions.is_input_file(value)
+                and not (is_restored or self.roots.is_restored(value))
+            ):
+                files[f"{scope_paths[scope]}{_SEPARATOR}{name}"] = value
+        return files
+
+    def _list_changed_holders(self, *, abridge: bool) -> list[str]:
+        changed = {path: self._graph.objects[path] for path in self._holders.list_changed()}
+        return [
+            path
+            for path, value in changed.items()
+            if not (self.roots.is_restored(value) or is_inside(path, self._covered))
+            and not (abridge and holders.is_large(value))
+        ]
+
+    def _encode_contents(self, path: str, *, abridge: bool) -> Encoded:
+        """Use an encoder of its own, because this entry is not loaded in the order in which it is encoded."""
+        contents = holders.read(self._graph.objects[path])
+        return Encoder(self._graph, read_contents, abridge=abridge).encode(path + _CONTENTS, contents)
 
     def _encode_state_dict(self, encoder: Encoder, key: str) -> dict[str, Encoded]:
         path = key.removesuffix(_STATE_DICT)
@@ -772,23 +821,32 @@ class StateTracker:
         scope, name = self._parse_variable(key)
         return scope.get(name)
 
-    def _load_entry(
-        self, key: str, encoded: Encoded, decode: Callable[[str, Encoded], Any], *, is_constant: bool
-    ) -> None:
-        if key.endswith(POSITION) and key.removesuffix(POSITION) in self._graph.objects:
+    def _load_hidden_entry(self, key: str, encoded: Encoded, decode: Callable[[str, Encoded], Any]) -> None:
+        """Load an entry whose key names a part of an object that its attributes do not show."""
+        if key.endswith(_OPENED):
+            scope, name = self._parse_variable(key.removesuffix(_OPENED))
+            scope.set(name, positions.reopen(json.loads(encoded.text), scope.get(name)))
+        elif key.endswith(POSITION):
             positions.write_progress(self.get_value(key), json.loads(encoded.text))
-            return
-        if key.endswith(_ITEMS):
+        elif key.endswith(_CONTENTS):
+            holders.write(self.get_value(key), decode(key, encoded))
+            self._holders.mark_changed(key.removesuffix(_CONTENTS))
+        elif key.endswith(_ITEMS):
             self.get_value(key).write(decode(key, encoded))
             self._entries[key] = None
-            return
-        if key.endswith(_STATE_DICT):
+        else:
             state = decode(key, encoded)
             try:
                 self._stateful[key.removesuffix(_STATE_DICT)].load_state_dict(state)
             except Exception as error:  # The other entries are still needed.
                 raise ValueError("the object refuses its state") from error
             self._entries[key] = None
+
+    def _load_entry(
+        self, key: str, encoded: Encoded, decode: Callable[[str, Encoded], Any], *, is_constant: bool
+    ) -> None:
+        if key.endswith((POSITION, _CONTENTS, _ITEMS, _STATE_DICT)):
+            self._load_hidden_entry(key, encoded, decode)
             return
         if key not in self._graph.objects:
             scope, name = self._parse_variable(key)
@@ -819,9 +877,9 @@ class StateTracker:
 
     def describe(self, key: str) -> str:
         """Return the name of an entry for a message."""
-        if key.endswith((_ITEMS, POSITION)):
-            part = "position" if key.endswith(POSITION) else "items"
-            return f"the {part} of {self.describe(key.rpartition('.')[0])}"
+        for suffix, part in ((_ITEMS, "items"), (_OPENED, "position"), (POSITION, "position"), (_CONTENTS, "contents")):
+            if key.endswith(suffix):
+                return f"the {part} of {self.describe(key.removesuffix(suffix))}"
         path, _, name = key.rpartition(_SEPARATOR)
         scope = self._graph.scopes.get(path)
         return (scope.format_path(name) if scope else key.replace(_SEPARATOR, ".")).removeprefix("__main__.")
@@ -838,12 +896,7 @@ class StateTracker:
         """Describe the objects in which the last deep check would not have noticed every change."""
         paths = [path for path, nested in self._nested.items() if not nested.is_fully_read]
         paths += sorted(self._sampled & self.constants.checksums.keys())
-        found = [f"the writes to {self.describe(path)} through .data or NumPy" for path in paths]
-        opened = [(scope, name) for scope, name in self._resource_reviews if scope.is_script]
-        files = [scope.format_path(name) for scope, name in opened if positions.is_input_file(scope.get(name))]
-        # A loop restores the position of a file in one of its variables.
-        files = [path for path in files if not is_inside(path, self._covered) and not path.startswith("__main__.")]
-        return found + [f"the position of the file {path}, which training has opened" for path in files]
+        return [f"the writes to {self.describe(path)} through .data or NumPy" for path in paths]
 
     def list_untracked(self) -> Losses:
         """Describe the objects that change during training, but whose state the last `encode` could not read."""
@@ -887,7 +940,8 @@ class StateTracker:
                     cls: type = type(part)
                     is_hidden = kinds.is_native_object(part) or is_remote(cls) or is_buffer(cls)
                     # A new part is encoded or reported as an entry, and one with a checksum is compared above.
-                    is_initial = id(part) in graph.paths and graph.paths[id(part)] not in self._native
+                    name = graph.paths.get(id(part))
+                    is_initial = name is not None and name not in self._native and name not in self._holders
                     if is_hidden and is_initial and classify(value) is not Kind.RESOURCE:
                         found[path] = part
         return found
@@ -912,7 +966,7 @@ def _classify_part(cls: type) -> Deviation:
 
 def _classify_failure(value: object, error: EncodingError) -> Deviation:
     """Return the kind of the loss of a value, given the error that a part of it has caused."""
-    if is_service(type(value)) and not is_buffer(type(value)):
+    if is_service(type(value)) and not (is_buffer(type(value)) or error.holds_data):
         return Deviation.REPORTING
     return _classify_part(error.cls) if type(value) is error.cls else Deviation.INCOMPLETE
 

@@ -1,0 +1,219 @@
+"""Reads and writes the standard library's objects that hold data in the memory of their process.
+
+A byte array, a file in memory, a database in memory and a queue look like resources, but no other process can get their
+contents by opening them again. A queue counts only while no other thread may use it, because a thread that loads or
+logs has its counterpart in the next process.
+"""
+
+from __future__ import annotations
+
+import array
+import io
+import queue
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from types import FrameType
+from typing import Any
+
+import xxhash
+
+from disttrain_runtime.recovery.rank_state import from_bytes, to_bytes
+from disttrain_runtime.system.user_code import is_user_frame
+
+_BUFFERS = (bytearray, array.array, io.BytesIO, io.StringIO)
+_QUEUES = (queue.Queue, queue.LifoQueue, queue.PriorityQueue)
+_CREATED: dict[str, type] = {cls.__name__: cls for cls in (*_BUFFERS, *_QUEUES)}
+_LARGE_BYTES = 4 * 1024 * 1024
+"""Larger contents are read only for a save."""
+
+
+def is_copyable(value: object) -> bool:
+    """Return whether `create` can build a copy of an object."""
+    if type(value) in _QUEUES:
+        return not _is_shared(value)
+    return type(value) in _BUFFERS and not getattr(value, "closed", False)
+
+
+def holds_data(value: Any) -> bool:
+    """Return whether an object has contents that another process would lack."""
+    return is_copyable(value) or _is_database_in_memory(value)
+
+
+def _is_database_in_memory(value: Any) -> bool:
+    sqlite = sys.modules.get("sqlite3")
+    if sqlite is None or not issubclass(type(value), sqlite.Connection):
+        return False
+    with suppress(sqlite.Error):  # It is closed, or belongs to another thread.
+        return not _query(value, "pragma database_list")[2]
+    return False
+
+
+def _query(connection: Any, statement: str) -> Any:
+    cursor = connection.cursor()
+    cursor.row_factory = None
+    return cursor.execute(statement).fetchall()[0]
+
+
+def _is_shared(value: object) -> bool:
+    """Return whether another thread may put items into a queue or take them."""
+    if any(thread.name.startswith("ThreadPoolExecutor") for thread in threading.enumerate()):
+        return True  # An idle worker does not show what it will be given.
+    for frame in _list_frames_of_other_threads():
+        module = frame.f_globals.get("__name__")
+        if is_user_frame(frame) or module == "logging.handlers":
+            return True
+        if module == "queue" and frame.f_locals.get("self") is value:
+            return True
+    return False
+
+
+def _list_frames_of_other_threads() -> Iterator[FrameType]:
+    for ident, innermost in sys._current_frames().items():
+        if ident != threading.get_ident():
+            yield from (frame for frame, _ in traceback.walk_stack(innermost))
+
+
+def is_large(value: Any) -> bool:
+    """Return whether the contents may take too long to read between two saves."""
+    if isinstance(value, io.StringIO):
+        return not value.closed and value.tell() > _LARGE_BYTES
+    if type(value) in _BUFFERS:
+        return sys.getsizeof(value) > _LARGE_BYTES
+    return type(value) not in _QUEUES
+
+
+def read(value: Any) -> Any:
+    """Return a copy of the contents as plain values and uint8 tensors. The items of a queue are not copied.
+
+    Raises:
+        ValueError: They cannot be read.
+    """
+    if type(value) in _QUEUES:
+        return list(value.queue), (value.unfinished_tasks, value.maxsize)
+    if isinstance(value, io.IOBase) and value.closed:
+        return None
+    if isinstance(value, io.StringIO):
+        return value.getvalue(), value.tell()
+    if isinstance(value, io.BytesIO):
+        return from_bytes(value.getvalue()), value.tell()
+    if isinstance(value, bytearray | array.array):
+        return from_bytes(bytes(value)), getattr(value, "typecode", None)
+    try:
+        return from_bytes(value.serialize()), None
+    except (AttributeError, sys.modules["sqlite3"].Error) as error:  # Python 3.10 lacks the method.
+        raise ValueError("the database cannot be read") from error
+
+
+def write(value: Any, contents: Any) -> None:
+    """Give an object a result of `read`, in place.
+
+    Raises:
+        ValueError: It cannot take them.
+    """
+    if contents is None:
+        value.close()
+        return
+    data, detail = contents
+    if type(value) in _QUEUES:
+        if _is_shared(value):
+            raise ValueError("another thread uses the queue")
+        value.queue.clear()
+        value.queue.extend(data)
+        value.unfinished_tasks, value.maxsize = detail
+    elif isinstance(value, io.StringIO | io.BytesIO):
+        _write_file(value, data, detail)
+    elif isinstance(value, bytearray):
+        _write_sequence(value, to_bytes(data))
+    elif isinstance(value, array.array):
+        _write_sequence(value, array.array(detail, to_bytes(data)))
+    else:
+        try:
+            value.rollback()
+            value.deserialize(to_bytes(data))
+        except sys.modules["sqlite3"].Error as error:
+            raise ValueError("the database is in use") from error
+
+
+def _write_file(file: Any, data: Any, position: int) -> None:
+    if isinstance(file, io.BytesIO):
+        data = to_bytes(data)
+    try:
+        file.seek(0)
+        file.truncate()
+        file.write(data)
+    except BufferError as error:
+        raise ValueError("the file has a view") from error
+    if file.getvalue() != data:
+        raise ValueError("the file has translated its line ends again")
+    file.seek(position)
+
+
+def _write_sequence(sequence: Any, items: Any) -> None:
+    try:
+        sequence[:] = items
+    except BufferError as error:
+        raise ValueError("an array with a view cannot be resized") from error
+
+
+def create(name: str, contents: Any) -> Any:
+    """Return an instance of the class with this name that has a result of `read`."""
+    cls = _CREATED[name]
+    created = cls(contents[1]) if cls is array.array else cls()
+    write(created, contents)
+    return created
+
+
+def _summarize(value: Any) -> object:
+    """Return something that changes with the contents."""
+    if type(value) in _QUEUES:
+        return list(map(id, value.queue)), value.unfinished_tasks
+    if isinstance(value, bytearray | array.array):
+        return xxhash.xxh3_64_intdigest(value)
+    if isinstance(value, io.StringIO | io.BytesIO):
+        if value.closed:
+            return None
+        return hash(value.getvalue()), value.tell()
+    with suppress(sys.modules["sqlite3"].Error):
+        return value.total_changes, _query(value, "pragma schema_version")
+    return None
+
+
+class HolderWatcher:
+    """Finds the holders of the set-up whose contents have changed.
+
+    Args:
+        resources: The resources that the set-up has created, by their paths.
+        is_in_library: Whether a path leads through a library's object, whose queues belong to its threads.
+    """
+
+    def __init__(self, resources: Mapping[str, Any], is_in_library: Callable[[str], bool]) -> None:
+        self._values = {
+            path: value
+            for path, value in resources.items()
+            if holds_data(value) and not (type(value) in _QUEUES and is_in_library(path))
+        }
+        self._initial = {path: _summarize(value) for path, value in self._values.items()}
+
+    def __contains__(self, path: str) -> bool:
+        return path in self._values
+
+    def mark_changed(self, path: str) -> None:
+        """Count a holder as changed from now on, because it has been loaded."""
+        self._initial.pop(path, None)
+
+    def list_changed(self) -> list[str]:
+        """Return the holders that `find_changes` has ever found to have changed."""
+        return [path for path in self._values if path not in self._initial]
+
+    def find_changes(self, *, is_deep: bool) -> None:
+        """Compare the contents with the initial ones, and the large ones only with `is_deep`."""
+        for path, value in list(self._values.items()):
+            if type(value) in _QUEUES and _is_shared(value):
+                del self._values[path]
+                continue
+            is_read = path in self._initial and (is_deep or not is_large(value))
+            if is_read and _summarize(value) != self._initial[path]:
+                self.mark_changed(path)
