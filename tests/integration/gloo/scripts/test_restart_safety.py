@@ -34,6 +34,11 @@ for step in range(12):
     train_step(torch.full((4,), float(open(f"item-{step}").read())))
     os.remove(f"item-{step}")
 """,
+    "from a command": """
+import subprocess
+for step in range(12):
+    train_step(torch.full((4,), float(subprocess.check_output(["echo", "1"]))))
+""",
     "from a queue": """
 import queue
 items = queue.Queue()

@@ -115,7 +115,7 @@ class LoopClient(SessionClient):
         self._follower = pacing.SaveFollower()
         self._num_written = RECORDER.num_written
         self._has_saved = False
-        self._outside_input = OutsideInput()
+        self._outside_input = OutsideInput(lambda: self._session.step)
 
     @abstractmethod
     def _capture_position(self) -> bytes:

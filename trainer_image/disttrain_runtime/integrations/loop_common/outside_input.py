@@ -11,10 +11,13 @@ from __future__ import annotations
 import multiprocessing.connection
 import queue
 import socket
+import subprocess
 import sys
 import threading
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
+from types import FrameType
 from typing import Any
 
 from disttrain_runtime.rank import script_files
@@ -23,7 +26,8 @@ from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 
 _RECEIVE = Patch(
     "{socket:socket.recv, socket:socket.recv_into, socket:SocketIO.readinto, queue:Queue.get, "
-    "multiprocessing.connection:Connection.recv, multiprocessing.connection:Connection.recv_bytes}",
+    "multiprocessing.connection:Connection.recv, multiprocessing.connection:Connection.recv_bytes, "
+    "subprocess:Popen.communicate}",
     feature=Feature.RECOVERY,
     scope=Scope.PARENT,
 )
@@ -36,9 +40,12 @@ _SOURCES = (
 
 
 class OutsideInput:
-    """Watches the training thread from the first call of `describe` until `close`."""
+    """Watches the training thread from the first call of `describe` until `close`, given a reader of the step."""
 
-    def __init__(self) -> None:
+    def __init__(self, read_step: Callable[[], int]) -> None:
+        self._read_step = read_step
+        self._command_step: int | None = None
+        """The last step in which the script has read the output of a command."""
         self._patches: ExitStack | None = None
         self._source = ""
         self._has_received = False
@@ -51,6 +58,7 @@ class OutsideInput:
             for source, owner, names in _SOURCES:
                 handlers = dict.fromkeys(names, partial(self._receive, source))
                 self._patches.enter_context(_RECEIVE.apply_each(handlers, owner=owner))
+            self._patches.enter_context(_RECEIVE.apply_each({"communicate": self._run_command}, owner=subprocess.Popen))
         if path := script_files.current.consumed_file:
             self._source = self._source or f"files that it removes, such as {path}"
         return self._source and f"its loop has no DataLoader and takes input from {self._source}"
@@ -68,8 +76,23 @@ class OutsideInput:
             self._patches.close()
 
     def _receive(self, source: str, original: Handler, /, *args: Any, **kwargs: Any) -> Any:
-        is_training_thread = threading.current_thread() is threading.main_thread()
-        if is_training_thread and is_script_call(sys._getframe(), wrappers=__name__):
-            self._source, self._has_received = source, True
-            self.close()
+        if _is_training_call(sys._getframe()):
+            self._record(source)
         return original(*args, **kwargs)
+
+    def _run_command(self, original: Handler, /, *args: Any, **kwargs: Any) -> Any:
+        """Take the output of commands for input if consecutive steps read it. An occasional one only reports."""
+        output, errors = original(*args, **kwargs)
+        if output and _is_training_call(sys._getframe()):
+            previous, self._command_step = self._command_step, self._read_step()
+            if previous == self._command_step - 1:
+                self._record("a command")
+        return output, errors
+
+    def _record(self, source: str) -> None:
+        self._source, self._has_received = source, True
+        self.close()
+
+
+def _is_training_call(frame: FrameType) -> bool:
+    return threading.current_thread() is threading.main_thread() and is_script_call(frame, wrappers=__name__)
