@@ -42,7 +42,8 @@ from disttrain_operator.core.recovery import avoidance, replacement
 from disttrain_operator.core.scheduling import Amounts
 from disttrain_operator.core.timing import earliest
 from disttrain_operator.core.workers.members import member_indices
-from disttrain_operator.kube import logs, observe_agent, runtimes
+from disttrain_operator.core.workers.rank_label import list_label_changes
+from disttrain_operator.kube import claim_deletion, logs, observe_agent, runtimes
 from disttrain_operator.kube.apply import Applier, FailedAction, Postponed
 from disttrain_operator.kube.cache import Cache, CachedJob, Key
 from disttrain_operator.kube.errors import ClusterError, Conflict, NotFound, Rejected, find_pod_refusal
@@ -68,6 +69,8 @@ REQUEUE_NOW = 0.0
 EVENT_WAIT_SECONDS = 0.5
 """How long a reconcile waits for its events to be written. Agents may be waiting for the next reconcile."""
 CA_RETRY = timedelta(seconds=5)
+LABEL_RETRY = timedelta(seconds=1)
+REFUSED_LABEL_RETRY = timedelta(seconds=30)
 CA_DELIVERY_TIME = timedelta(seconds=90)
 """How long a kubelet may take to pass a new CA to an agent: its sync period with jitter. It usually takes a second."""
 REFUSED_JOBS_PER_SECOND = 5
@@ -112,6 +115,7 @@ class JobMemory:
     pending_events: tuple[PendingEvents, ...] = ()
     """Events that are deferred to the reconcile that acts on their status write, so that they do not delay it."""
     owned: OwnedRecord | None = None
+    label_retry_at: datetime | None = None
     ca_retry_at: datetime | None = None
     ca_delivered_at: datetime | None = None
     """Set while agents may still be waiting for a new CA. Their silence then says nothing about their nodes."""
@@ -188,12 +192,36 @@ class Reconciler:
             return None
         job = cached.job
         self.node_records.add_job(job, self.now())
+        if job.deleting and job.has_claim_finalizer:
+            await self._finalize(job)
         if job.deleting or job.spec.managed_by not in (None, CONTROLLER_NAME):
             return None
         if not cached.is_complete:
             await self._complete_job(key, job)
             return await self.reconcile(key)
+        if claim_deletion.needs_finalizer(job) and not self.is_local:
+            await self._set_finalizer(job, is_present=True)
+            return REQUEUE_NOW
         return await self._reconcile_job(key, cached)
+
+    async def _finalize(self, job: Job) -> None:
+        self._require_leadership()
+        if (warning := await claim_deletion.delete_claim(self.api, job)) is not None:
+            await self.recorder.record_warning(job, "ClaimKept", warning, self.now())
+        await self._set_finalizer(job, is_present=False)
+
+    async def _set_finalizer(self, job: Job, *, is_present: bool) -> None:
+        self._require_leadership()
+        try:
+            stored = await claim_deletion.set_finalizer(self.api, job, is_present=is_present)
+        except Rejected as error:
+            message = f"cannot update the finalizer {labels.CLAIM_FINALIZER}: {error}"
+            await self.recorder.record_warning(job, "ActionRefused", message, self.now())
+            raise
+        if stored is None:
+            self.cache.delete_job(job.uid)
+        else:
+            self.cache.update_job(stored, force=True)
 
     async def _reconcile_job(self, key: Key, cached: CachedJob) -> float | None:
         job = cached.job
@@ -241,6 +269,7 @@ class Reconciler:
                 return REQUEUE_NOW
         finally:  # A refused action must not keep the quota from being given back.
             await self._sync_workloads(observed, now)
+            await self._move_rank_label(key, replace(job, status=decision.status), memory, now)
         owned_check = memory.owned.next_check if memory.owned is not None else None
         requeue_at = earliest(
             decision.requeue_at,
@@ -252,6 +281,7 @@ class Reconciler:
             memory.sandboxes.next_read,
             now + RECHECK_INTERVAL if pods_only else owned_check,
             memory.pod_retries.next_retry,
+            memory.label_retry_at,
             memory.ca_retry_at,
             memory.ca_delivered_at,
         )
@@ -273,6 +303,21 @@ class Reconciler:
             memory.ca_delivered_at = now + CA_DELIVERY_TIME
         if refusal := next((f.message for f in failed if _is_reportable(f.error)), None):
             await self.recorder.record_warning(job, "ActionRefused", refusal, now)
+
+    async def _move_rank_label(self, key: Key, job: Job, memory: JobMemory, now: datetime) -> None:
+        """Put the label of rank 0 on the right pod. This follows the plan's actions, so that it delays no recovery."""
+        if self.is_local or (memory.label_retry_at is not None and now < memory.label_retry_at):
+            return
+        memory.label_retry_at = None
+        if not (changes := list_label_changes(job, self.cache.pods(key, job.uid))):
+            return
+        self._require_leadership()
+        failed = await self.applier.apply(job, changes, now)
+        if refusal := next((f.message for f in failed if _is_reportable(f.error)), None):
+            memory.label_retry_at = now + REFUSED_LABEL_RETRY
+            await self.recorder.record_warning(job, "ActionRefused", refusal, now)
+        elif failed:
+            memory.label_retry_at = now + LABEL_RETRY
 
     def _get_write_time(
         self, job: Job, decision: Plan, memory: JobMemory, now: datetime, *, pods_only: bool
@@ -565,5 +610,5 @@ def _build_status_update(job: Job, version: str, wire: Raw) -> Raw:
         "apiVersion": labels.API_VERSION,
         "kind": labels.KIND,
         "metadata": {"name": job.name, "namespace": job.namespace, "uid": job.uid, "resourceVersion": version},
-        "status": shorten_status(wire),
+        "status": shorten_status(wire) | {"selector": f"{labels.JOB}={job.name}"},
     }

@@ -60,6 +60,8 @@ def make_raw_pod(
         "resourceVersion": version or str(next(_versions)),
         "labels": {labels.JOB: job, labels.WORKER_INDEX: str(index), labels.INCARNATION: "1"},
     }
+    if index == 0:
+        metadata["labels"][labels.RANK_ZERO] = "true"
     if owner is not None:
         metadata["ownerReferences"] = [meta.build_owner_reference(make_parsed_job(job, uid=owner))]
     if deleting:

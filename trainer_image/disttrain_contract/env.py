@@ -132,6 +132,14 @@ class InstrumentationLevel(StrEnum):
     NONE = "None"
 
 
+class LogFormat(StrEnum):
+    """How the lines of the ranks appear in the pod's log."""
+
+    RANKED = "Ranked"
+    """Each line names its rank. See `disttrain_contract.log_lines`."""
+    RAW = "Raw"
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckpointConfig:
     """Checkpoint settings. Exactly one of `every_steps` and `every_seconds` is set."""
@@ -234,6 +242,7 @@ class RunConfig:
     preflight: bool = False
     """Whether a preflight check may need GPU memory while the ranks wait for their next group."""
     instrumentation: str = InstrumentationLevel.FULL
+    log_format: str = LogFormat.RANKED
     fails_on_non_finite: bool = False
     """Whether a recovery rule ends a script without snapshots at NaN weights, so that it cannot save them."""
 

@@ -56,6 +56,10 @@ LEASE_SECONDS = 6.0
 """Three heartbeat intervals, because a busy node can miss one heartbeat."""
 EVAL_LOSS = "evalLoss"
 """The name of the metric that every evaluation reports."""
+EVAL_LOSS_NAMES = (EVAL_LOSS, "eval_loss", "val_loss", "eval/loss", "val/loss")
+"""The names of the evaluation loss: that of a task, that of Trainer, and the usual ones in Lightning and in loops."""
+MAX_LIVE_PEERS = 32
+"""Limit on `Report.live_peers`."""
 PROGRESS_SECONDS = 1.0
 REASSIGN_WAIT_SECONDS = 60.0
 """How long an agent with a failed rank waits for a newer incarnation before it exits.
@@ -162,6 +166,8 @@ class Progress:
     """Measured by the agent between two reports, unless the rank has measured it."""
     samples_per_second: float | None = None
     metrics: Mapping[str, float] = field(default_factory=dict)
+    omitted_metrics: int | None = None
+    """The number of further metrics, for which `metrics` has no room."""
     step_times: tuple[StepTimes, ...] = ()
     straggler: Straggler | None = None
     is_balanced: bool = False
@@ -628,6 +634,8 @@ class Report:
     """Set during a pause if a collective is pending or a peer does not answer."""
     waiting: bool | None = None
     """Whether all ranks of the pod have been waiting for other ranks for a while. None if that is not visible."""
+    live_peers: tuple[str, ...] = ()
+    """The UIDs of the pods that have just told this one that they are healthy, but cannot reach the operator."""
     is_idle: bool = False
     """Whether no rank of the pod has computed or waited for a disk for a while."""
     transfer_seconds: int = 0

@@ -83,8 +83,16 @@ spec:
         (variables.spec.containers == dyn(oldObject).spec.containers &&
         variables.spec.?initContainers.orValue([]) == dyn(oldObject).spec.?initContainers.orValue([]) &&
         variables.spec.?schedulingGates.orValue([]) == dyn(oldObject).spec.?schedulingGates.orValue([]) &&
-        object.metadata.?labels.orValue({}) == oldObject.metadata.?labels.orValue({}))
-      message: the operator may not change the containers, labels or scheduling gates of a pod
+        [object, oldObject].all(pod, pod.metadata.?labels.orValue({}).all(key, key == 'disttrain.dev/rank-zero' ||
+        object.metadata.?labels[?key] == oldObject.metadata.?labels[?key])))
+      message: >-
+        the operator may not change the containers, the scheduling gates or the labels of a pod, except for
+        disttrain.dev/rank-zero
+      reason: Forbidden
+    - expression: >-
+        request.operation != 'DELETE' || variables.kind != 'PersistentVolumeClaim' ||
+        oldObject.metadata.?labels[?'disttrain.dev/delete-with-job'].orValue('') == 'true'
+      message: the operator may delete only a claim that has the label disttrain.dev/delete-with-job=true
       reason: Forbidden
     - expression: >-
         request.operation != 'UPDATE' || variables.kind != 'PersistentVolumeClaim' ||

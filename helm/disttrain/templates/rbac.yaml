@@ -18,10 +18,14 @@
 # The objects that a job consists of.
 - apiGroups: [""]
   resources: [pods]
-  verbs: [get, list, watch, create, update, delete]  # An update stops sidecars or passes on a new CA.
+  verbs: [get, list, watch, create, update, delete]  # An update stops sidecars, passes on a new CA or labels rank 0.
 - apiGroups: [""]
   resources: [services, persistentvolumeclaims]
   verbs: [get, create]
+# For spec.checkpoint.volume.whenDeleted. The admission policy limits this to the claims that were created with it.
+- apiGroups: [""]
+  resources: [persistentvolumeclaims]
+  verbs: [delete]
 {{- if .Values.claimExpansionLimit }}
 - apiGroups: [""]
   resources: [persistentvolumeclaims]
@@ -43,7 +47,7 @@
   resources: [networkpolicies]
   verbs: [get, create, update, delete]
 {{- end }}
-# Kueue. The operator updates a job only to set its queue label.
+# Kueue. The operator updates a job only to set its queue label, and the finalizer for whenDeleted.
 - apiGroups: [kueue.x-k8s.io]
   resources: [workloads]
   verbs: [get, watch, create, update, delete]

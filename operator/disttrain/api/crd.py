@@ -231,7 +231,11 @@ def crd() -> Schema:
                     # owner has the scale subresource.
                     "subresources": {
                         "status": {},
-                        "scale": {"specReplicasPath": ".spec.workers", "statusReplicasPath": ".status.workers.ready"},
+                        "scale": {
+                            "specReplicasPath": ".spec.workers",
+                            "statusReplicasPath": ".status.workers.ready",
+                            "labelSelectorPath": ".status.selector",
+                        },
                     },
                     "additionalPrinterColumns": [_printer_column(*c) for c in PRINTER_COLUMNS],
                     "schema": {"openAPIV3Schema": _root_schema(spec, status)},

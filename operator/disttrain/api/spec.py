@@ -77,6 +77,11 @@ class CheckpointVolume(ApiModel):
                 "storageClassName and accessModes apply only to a claim that is created for the job. Remove them, "
                 "or replace claimName with size.",
             ),
+            Rule(
+                "!has(self.claimName) || !has(self.whenDeleted) || self.whenDeleted == 'Retain'",
+                "whenDeleted: Delete applies only to a claim that is created for the job. An existing claim is never "
+                "deleted. Remove whenDeleted, or replace claimName with size.",
+            ),
         )
     )
     claim_name: DnsName | None = Field(
@@ -91,9 +96,14 @@ class CheckpointVolume(ApiModel):
     )
     size: Quantity | None = Field(
         None,
-        description="Creates a claim of this size, named JOB-checkpoints. The claim is kept when the job is deleted; "
-        "remove it with `kubectl delete pvc`. spec.checkpoint.resume decides whether a later job of the same "
-        "name continues from it.",
+        description="Creates a claim of this size, named JOB-checkpoints. By default it outlives the job, and "
+        "spec.checkpoint.resume decides whether a later job of the same name continues from it.",
+    )
+    when_deleted: Literal["Retain", "Delete"] | None = Field(
+        None,
+        description="What becomes of the created claim when the job is deleted. Retain, the default, keeps it. Delete "
+        "deletes it with all of its files, unless another job or pod uses it, it was created without this setting, or "
+        "the job has the annotation disttrain.dev/keep-claim.",
     )
     storage_class_name: DnsName | None = Field(
         None, description="StorageClass of the created claim. Defaults to the cluster's default class."
@@ -539,6 +549,13 @@ class DistTrainJobSpec(ApiModel):
         "work with every value.",
         json_schema_extra=immutable(),
     )
+    log_format: Literal["Ranked", "Raw"] | None = Field(
+        None,
+        description="How the program's lines appear in the pod's log. Ranked, the default, starts a line with "
+        "[rank N], but adds the field disttrain_rank to a line that is a JSON object. Raw leaves all lines unchanged, "
+        "so the pod's log does not show their ranks.",
+        json_schema_extra=editable_while_suspended(),
+    )
     working_dir: Annotated[str, Field(min_length=1, max_length=1024)] | None = Field(
         None,
         description="Working directory of the program. Defaults to the copy of spec.source, or else to the image's "
@@ -678,7 +695,8 @@ class DistTrainJobSpec(ApiModel):
         None,
         ge=0,
         le=MAX_SECONDS,
-        description="The job is deleted this many seconds after it finishes. The checkpoint claim is kept.",
+        description="The job is deleted this many seconds after it finishes. Its claim is kept, unless "
+        "spec.checkpoint.volume.whenDeleted is Delete.",
     )
     clean_pod_policy: Literal["Running", "All", "None"] = Field(
         "Running",

@@ -139,6 +139,9 @@ class ProgressStatus(ApiModel):
     metrics: dict[str, float] | None = Field(
         None, max_length=64, description="Results of the latest evaluation, and metrics that the strategy reports."
     )
+    omitted_metrics: int | None = Field(
+        None, description="The number of further metrics, for which the status has no room. The job's history has all."
+    )
     best: BestEvaluation | None = Field(
         None,
         description="The best evaluation, if spec.evaluation.metric is set. With spec.checkpoint, "
@@ -624,6 +627,7 @@ class DistTrainJobStatus(ApiModel):
     observed_generation: int | None = Field(
         None, description="The generation of the spec on which this status is based, or 0 if the job is new."
     )
+    selector: str | None = Field(None, description="The label selector of the job's pods, for the scale subresource.")
     state: str | None = Field(
         None,
         description="A one-word summary. A finished job has Succeeded or Failed, which never changes again. All other "

@@ -107,6 +107,12 @@ class LocalApiServer:
             asyncio.get_running_loop().call_later(seconds, self._kubelet.kill, uid)
         return pod
 
+    async def list_objects(self, kind: Kind, namespace: str | None, selectors: dict[str, str]) -> AsyncIterator[Raw]:
+        """Yield the objects of a kind."""
+        for (plural, _), obj in list(self._objects.items()):
+            if plural == kind.plural:
+                yield obj
+
     async def list_metadata(
         self, kind: Kind, namespace: str | None, selector: str = ""
     ) -> AsyncIterator[ObjectVersion]:

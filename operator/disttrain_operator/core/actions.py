@@ -81,6 +81,15 @@ class UpdateCa:
 
 
 @dataclass(frozen=True, slots=True)
+class LabelRankZero:
+    """Add or remove the label that selects the pod of rank 0."""
+
+    name: str
+    uid: str
+    is_rank_zero: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Assign:
     """Send an assignment to a pod's agent."""
 
@@ -93,7 +102,18 @@ class DeleteJob:
     """Delete the job because `spec.ttlSecondsAfterFinished` has expired."""
 
 
-Action = CreateService | CreateClaim | ExpandClaim | CreatePod | DeletePod | StopPod | UpdateCa | Assign | DeleteJob
+Action = (
+    CreateService
+    | CreateClaim
+    | ExpandClaim
+    | CreatePod
+    | DeletePod
+    | StopPod
+    | UpdateCa
+    | LabelRankZero
+    | Assign
+    | DeleteJob
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +144,7 @@ class Plan:
     reason: str = ""
 
 
-def describe(action: Action) -> str:
+def describe(action: Action) -> str:  # noqa: C901 - one case for each action
     """Return an action as an imperative phrase for logs and error messages."""
     match action:
         case CreateService():
@@ -142,6 +162,8 @@ def describe(action: Action) -> str:
             return f"stop the sidecars of pod {name}"
         case UpdateCa(name, _):
             return f"give pod {name} the operator's new CA"
+        case LabelRankZero(name, _, _):
+            return f"update the label of rank 0 on pod {name}"
         case Assign(pod_uid, assignment):
             verb = "stop" if assignment.stop else "join" if assignment.membership else "wait for"
             return f"ask pod {pod_uid} to {verb} the group of start {assignment.incarnation}"

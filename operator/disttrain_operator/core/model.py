@@ -184,6 +184,7 @@ class ClaimSpec:
     access_modes: tuple[str, ...] = ("ReadWriteMany",)
     is_limited_to_job_folder: bool = False
     """Whether the pods mount only the job's folder, because other jobs may use the claim too."""
+    is_deleted_with_job: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -716,6 +717,7 @@ class Job:
     has_unsupported_status: bool = False
     """Whether an operator with another format of the status has started the job, so that `status` is incomplete."""
     deleting: bool = False
+    has_claim_finalizer: bool = False
     invalid: str | None = None
     """Why this operator cannot run the spec, for example because the CRD is older or newer."""
     has_invalid_pod: bool = False
@@ -788,6 +790,7 @@ class Pod:
     """The `GangScheduler` whose PodGroup the pod is in."""
     deleting: bool = False
     has_finalizers: bool = False
+    has_rank_zero_label: bool = False
     grace_seconds: float = 0.0
     """The deletion grace period of a terminating pod."""
     deleting_seconds: float = 0.0

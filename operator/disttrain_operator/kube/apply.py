@@ -26,6 +26,7 @@ from disttrain_operator.core.actions import (
     DeleteJob,
     DeletePod,
     ExpandClaim,
+    LabelRankZero,
     StopPod,
     UpdateCa,
     describe,
@@ -145,7 +146,7 @@ class Applier:
         await asyncio.gather(*(work() for _ in actions[:MAX_CONCURRENT_REQUESTS]))
         return [FailedAction(actions[position], errors[position]) for position in sorted(errors)]
 
-    async def _execute(self, job: Job, action: Action, now: datetime) -> None:
+    async def _execute(self, job: Job, action: Action, now: datetime) -> None:  # noqa: C901 - one case for each action
         match action:
             case CreateService():
                 await self._create_service(job)
@@ -161,6 +162,8 @@ class Applier:
                 await self._stop_pod(job, name, uid)
             case UpdateCa(name, uid):
                 await self._update_ca(job, name, uid)
+            case LabelRankZero():
+                await self._label_rank_zero(job, action)
             case Assign(pod_uid, assignment):
                 self.assign(pod_uid, assignment)
             case DeleteJob():
@@ -183,7 +186,7 @@ class Applier:
 
     async def _expand_claim(self, job: Job, name: str, size: int) -> None:
         current = await self.api.get(CLAIMS, job.namespace, name)
-        if claim.is_created_for(job, current) and claim.read_requested_bytes(current) < size:
+        if claim.is_created_for(job.name, current) and claim.read_requested_bytes(current) < size:
             resources = {**current["spec"]["resources"], "requests": {"storage": quantity.format_mebibytes(size)}}
             try:
                 await self.api.replace(CLAIMS, {**current, "spec": {**current["spec"], "resources": resources}})
@@ -255,6 +258,15 @@ class Applier:
             if current["metadata"]["uid"] == uid:
                 current["metadata"].setdefault("annotations", {})[labels.OPERATOR_CA] = self.get_endpoint().ca
                 self.cache.update_pod(await self.api.replace(PODS, current))
+
+    async def _label_rank_zero(self, job: Job, action: LabelRankZero) -> None:
+        with suppress(NotFound):
+            current = await self.api.get(PODS, job.namespace, action.name)
+            metadata = current["metadata"]
+            if metadata["uid"] == action.uid:
+                pod_labels = pod.set_rank_zero_label(metadata.get("labels", {}), is_rank_zero=action.is_rank_zero)
+                changed = current | {"metadata": metadata | {"labels": pod_labels}}
+                self.cache.update_pod(await self.api.replace(PODS, changed))
 
     async def _delete_job(self, job: Job) -> None:
         try:

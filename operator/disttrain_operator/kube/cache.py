@@ -213,6 +213,7 @@ def _drop_large_fields(job: Job) -> Job:
         generation=job.generation,
         created=job.created,
         deleting=job.deleting,
+        has_claim_finalizer=job.has_claim_finalizer,
         spec=Spec(workers=job.spec.workers, managed_by=job.spec.managed_by),
         status=replace(
             job.status,

@@ -14,7 +14,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 from typing_extensions import override
 
-from disttrain_contract.messages import EVAL_LOSS
+from disttrain_contract.messages import EVAL_LOSS_NAMES
 from disttrain_operator.core.admission import CONTROLLER_NAME
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.lifecycle.finish import is_finished
@@ -114,7 +114,8 @@ def list_samples(status: Status, now: datetime) -> Iterator[JobSample]:
         yield JobSample("step", progress.step)
         yield JobSample("total_steps", progress.total_steps)
         yield JobSample("loss", progress.loss)
-        yield JobSample("eval_loss", progress.metrics.get(EVAL_LOSS))
+        losses = (progress.metrics[name] for name in EVAL_LOSS_NAMES if name in progress.metrics)
+        yield JobSample("eval_loss", next(losses, None))
         if _is_making_steps(status):  # The status keeps the last speed after training has stopped.
             yield JobSample("steps_per_second", progress.steps_per_second)
             yield JobSample("samples_per_second", progress.samples_per_second)

@@ -76,3 +76,6 @@ class Api(Protocol):
 
     def list_metadata(self, kind: Kind, namespace: str | None, selector: str = "") -> AsyncIterator[ObjectVersion]:
         """Yield the matching objects from a consistent read. A namespace of None means all namespaces."""
+
+    def list_objects(self, kind: Kind, namespace: str | None, selectors: dict[str, str]) -> AsyncIterator[Raw]:
+        """Yield the whole objects that match the query parameters in `selectors`, from a consistent read."""

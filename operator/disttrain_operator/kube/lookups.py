@@ -125,7 +125,7 @@ def _build_children(job: Job, service: Raw | None, claim: Raw | None, now: datet
     is_resizing = False
     if claim is not None and observed is not None and observed.capacity_bytes:
         is_resizing = read_requested_bytes(claim) > observed.capacity_bytes
-        observed = replace(observed, is_expandable=is_created_for(job, claim) and not is_resizing)
+        observed = replace(observed, is_expandable=is_created_for(job.name, claim) and not is_resizing)
     requested = job.spec.claim
     warnings = []
     is_from_earlier_job = (

@@ -15,7 +15,7 @@ from typing import Any
 
 from disttrain.api.spec import DistTrainJobSpec
 from disttrain_contract import labels
-from disttrain_contract.labels import MAIN_METRIC
+from disttrain_contract.labels import CLAIM_FINALIZER, MAIN_METRIC
 from disttrain_contract.launch_line import find_spec_problem
 from disttrain_contract.messages import MAX_METRIC_NAME
 from disttrain_operator.core.model import (
@@ -85,6 +85,7 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
             status=state,
             has_unsupported_status=has_unsupported_status,
             deleting="deletionTimestamp" in meta,
+            has_claim_finalizer=CLAIM_FINALIZER in raw.items(meta, "finalizers"),
             labels=_parse_inherited_labels(meta),
         )
     own_spec = spec
@@ -110,6 +111,7 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
         status=state,
         has_unsupported_status=has_unsupported_status,
         deleting="deletionTimestamp" in meta,
+        has_claim_finalizer=CLAIM_FINALIZER in raw.items(meta, "finalizers"),
         invalid=invalid,
         template=template if size_error is None else PodTemplate(),
         spec_digest=digest,

@@ -68,6 +68,7 @@ def parse_pod(obj: Raw) -> Pod:
         gang=gang,
         deleting="deletionTimestamp" in meta,
         has_finalizers=bool(meta.get("finalizers")),
+        has_rank_zero_label=labels.RANK_ZERO in pod_labels,
         grace_seconds=raw.integer(meta, "deletionGracePeriodSeconds") or 0,
         exit=terminated,
         # A pod stays Pending while one of its sidecars cannot start.

@@ -142,6 +142,7 @@ def _convert_volume(volume: CheckpointVolume, job_name: str) -> ClaimSpec | None
         size=volume.size,
         storage_class=volume.storage_class_name,
         access_modes=tuple(volume.access_modes or ("ReadWriteMany",)),
+        is_deleted_with_job=volume.when_deleted == "Delete",
     )
 
 
@@ -173,6 +174,7 @@ def build_run_config(spec: DistTrainJobSpec, raw_spec: Raw, job: Job) -> env.Run
         resume_loops=bool(spec.recovery.resume_loops),
         preflight=spec.preflight is not None,
         instrumentation=spec.instrumentation or env.InstrumentationLevel.FULL,
+        log_format=spec.log_format or env.LogFormat.RANKED,
         fails_on_non_finite=job.spec.has_rule_for(FailureClass.NON_FINITE),
     )
 

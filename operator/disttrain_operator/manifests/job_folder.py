@@ -1,9 +1,12 @@
-"""Limits a worker pod to its job's own folder of a claim that other jobs may use too."""
+"""Gives a worker pod's containers the job's directory, and no other job's folder of a claim that several jobs use."""
 
 from __future__ import annotations
 
+from pathlib import PurePosixPath
+
 from disttrain_contract import paths
 from disttrain_operator.core.model import Job
+from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.meta import Manifest
 
 PARENT_VOLUME = "disttrain-folders"
@@ -11,33 +14,59 @@ _CREATE_FOLDER = 'mkdir -p "$0"; exec "$@"'
 """Runs the init container's own command afterwards. If the folder cannot be created, the kubelet tries again."""
 
 
-def limit_to_job_folder(job: Job, spec: Manifest) -> Manifest:
-    """Return the pod spec with only the job's folder mounted in the trainer container, at its usual path.
+def mount_job_folder(job: Job, spec: Manifest) -> Manifest:
+    """Return the pod spec with the job's directory at the same path in the trainer and the user's init containers.
 
-    The spec is unchanged if the claim was created for the job, or if the job asks for all of it. Its first container
-    must be the trainer, and its last init container the runtime's.
+    They see only the job's folder of a claim, unless it was created for the job or the job asks for all of it. An init
+    container that mounts the storage itself is left as it is.
+
+    The first container of `spec` must be the trainer, and its last init container the runtime's. That one creates the
+    folder, so it moves before the first init container that gets it.
     """
-    if job.spec.claim is None or not job.spec.claim.is_limited_to_job_folder:
+    if not job.spec.has_storage:
         return spec
     root = str(paths.CHECKPOINT_MOUNT)
     folder = str(paths.job_dir(paths.CHECKPOINT_MOUNT, job.name))
     trainer = spec["containers"][0]
-    installer = spec["initContainers"][-1]
+    *init_containers, installer = spec["initContainers"]
     whole = next(mount for mount in trainer["volumeMounts"] if mount.get("mountPath") == root)
-    mounts = [
-        *(mount for mount in trainer["volumeMounts"] if mount is not whole),
-        # The parent is read-only, or root could write beside the folder and lose those files with the pod. The kubelet
-        # creates nested mount points in a downwardAPI volume, but not in a read-only emptyDir.
-        {"name": PARENT_VOLUME, "mountPath": root, "readOnly": True},
-        whole | {"mountPath": folder, "subPath": job.name},
-    ]
-    # The kubelet would create the folder as root, which fails or leaves it unwritable without fsGroup, as on NFS.
+    receivers = [i for i, each in enumerate(init_containers) if not _mounts_storage(job, spec, each, whole["name"])]
+    mounts = [whole]
+    volumes = spec["volumes"]
+    if job.spec.claim is not None and job.spec.claim.is_limited_to_job_folder:
+        mounts = [
+            # The parent is read-only, or root could write beside the folder and lose those files with the pod. The
+            # kubelet creates nested mount points in a downwardAPI volume, but not in a read-only emptyDir.
+            {"name": PARENT_VOLUME, "mountPath": root, "readOnly": True},
+            whole | {"mountPath": folder, "subPath": job.name},
+        ]
+        volumes = [*volumes, {"name": PARENT_VOLUME, "downwardAPI": {}}]
+        trainer = trainer | {"volumeMounts": [*(m for m in trainer["volumeMounts"] if m is not whole), *mounts]}
+    elif not receivers:  # The agent creates the folder.
+        return spec
+    # The kubelet would create a subPath as root, which fails or leaves it unwritable without fsGroup, as on NFS.
     installer = installer | {
         "command": ["sh", "-c", _CREATE_FOLDER, folder, *installer["command"]],
-        "volumeMounts": [*installer["volumeMounts"], whole],
+        "volumeMounts": [*installer["volumeMounts"], dict(whole)],
     }
-    return spec | {
-        "initContainers": [*spec["initContainers"][:-1], installer],
-        "containers": [trainer | {"volumeMounts": mounts}, *spec["containers"][1:]],
-        "volumes": [*spec["volumes"], {"name": PARENT_VOLUME, "downwardAPI": {}}],
-    }
+    for position in receivers:
+        container = init_containers[position]
+        own = raw.items(container, "volumeMounts")
+        init_containers[position] = container | {"volumeMounts": [*own, *map(dict, mounts)]}
+    init_containers.insert(min(receivers, default=len(init_containers)), installer)
+    containers = [trainer, *spec["containers"][1:]]
+    return spec | {"initContainers": init_containers, "containers": containers, "volumes": volumes}
+
+
+def _mounts_storage(job: Job, spec: Manifest, container: Manifest, volume_name: str) -> bool:
+    """Return whether a container mounts the job's storage under any name, or has another volume at its path."""
+    names = [volume_name]
+    for volume in raw.objects(spec, "volumes"):
+        claim = raw.text(raw.obj(volume, "persistentVolumeClaim"), "claimName")
+        if job.spec.claim is not None and claim == job.spec.claim.name:
+            names.append(raw.text(volume, "name") or "")
+    for mount in raw.objects(container, "volumeMounts"):
+        path = PurePosixPath("/", raw.text(mount, "mountPath") or "")
+        if mount.get("name") in names or path.is_relative_to(paths.CHECKPOINT_MOUNT):
+            return True
+    return False

@@ -14,12 +14,13 @@ from dataclasses import dataclass, field
 from pathlib import PurePosixPath
 from typing import Any
 
-from disttrain_contract import labels, names, paths
+from disttrain_contract import env, labels, names, paths
 from disttrain_operator.core.admission import is_kept_on_one_node
 from disttrain_operator.core.model import GangScheduler, Job
+from disttrain_operator.core.workers.rank_label import has_rank_zero
 from disttrain_operator.manifests import quantity, raw
 from disttrain_operator.manifests.errors import SpecError
-from disttrain_operator.manifests.job_folder import limit_to_job_folder
+from disttrain_operator.manifests.job_folder import mount_job_folder
 from disttrain_operator.manifests.meta import Manifest, build_owner_reference, child_labels
 from disttrain_operator.manifests.run import container_env
 from disttrain_operator.manifests.security import (
@@ -103,13 +104,14 @@ def build_pod(job: Job, index: int, incarnation: int, endpoint: AgentEndpoint, a
     name = names.pod_name(job.name, index)
     template = build_template(job, endpoint, index, avoid)
     metadata = template["metadata"]
+    pod_labels = metadata["labels"] | {labels.WORKER_INDEX: str(index), labels.INCARNATION: str(incarnation)}
     return {
         "apiVersion": "v1",
         "kind": "Pod",
         "metadata": {
             "name": name,
             "namespace": job.namespace,
-            "labels": metadata["labels"] | {labels.WORKER_INDEX: str(index), labels.INCARNATION: str(incarnation)},
+            "labels": set_rank_zero_label(pod_labels, is_rank_zero=has_rank_zero(job, index)),
             "annotations": metadata["annotations"]
             | {labels.JOB_UID: job.uid, labels.SPEC_GENERATION: str(job.generation), labels.OPERATOR_CA: endpoint.ca},
             "ownerReferences": [build_owner_reference(job)],
@@ -118,11 +120,20 @@ def build_pod(job: Job, index: int, incarnation: int, endpoint: AgentEndpoint, a
     }
 
 
+def set_rank_zero_label(pod_labels: Mapping[str, str], *, is_rank_zero: bool) -> dict[str, str]:
+    """Return the labels with or without the one that selects the pod of rank 0."""
+    result = {name: value for name, value in pod_labels.items() if name != labels.RANK_ZERO}
+    if is_rank_zero:
+        result[labels.RANK_ZERO] = "true"
+    return result
+
+
 def build_template(job: Job, endpoint: AgentEndpoint, index: int = 0, avoid: Sequence[str] = ()) -> Manifest:
     """Return the job's effective pod template: the user's layers, and then disttrain's additions.
 
     The trainer is the first container. Other entries of the user's lists keep their positions, so that the API server's
-    errors refer to the right ones. Only the trainer's environment depends on `index`.
+    errors refer to the right ones, unless the runtime's init container must come first. Only environment variables
+    depend on `index`.
 
     Raises:
         SpecError: The spec cannot be turned into a valid pod.
@@ -136,7 +147,7 @@ def build_template(job: Job, endpoint: AgentEndpoint, index: int = 0, avoid: Seq
             "labels": {**job.labels, **job.template.labels, **child_labels(job), labels.COMPONENT: "worker"},
             "annotations": {"kubectl.kubernetes.io/default-container": names.CONTAINER, **job.template.annotations},
         },
-        "spec": limit_to_job_folder(job, _build_pod_spec(job, index, endpoint, avoid)),
+        "spec": mount_job_folder(job, _build_pod_spec(job, index, endpoint, avoid)),
     }
 
 
@@ -195,6 +206,10 @@ def _build_pod_spec(job: Job, index: int, endpoint: AgentEndpoint, avoid: Sequen
         defaults["automountServiceAccountToken"] = False  # An account that the job names decides for itself.
     if requested.get("hostNetwork"):
         defaults["dnsPolicy"] = "ClusterFirstWithHostNet"  # Otherwise the agent could not resolve the operator.
+    init_containers = [
+        _REPORT_OUTPUT | secure(each) | {"env": _build_init_env(job, index, raw.items(each, "env"))}
+        for each in raw.items(requested, "initContainers")
+    ]
     secrets = raw.items(requested, "imagePullSecrets")
     extended = {
         "imagePullSecrets": [*secrets, *(s for n in endpoint.image.pull_secrets if (s := {"name": n}) not in secrets)],
@@ -207,10 +222,23 @@ def _build_pod_spec(job: Job, index: int, endpoint: AgentEndpoint, avoid: Sequen
         **{name: value for name, value in extended.items() if value},
         "restartPolicy": "Never",
         "securityContext": context,
-        "initContainers": [*(_REPORT_OUTPUT | secure(c) for c in raw.items(requested, "initContainers")), installer],
+        "initContainers": [*init_containers, installer],
         "containers": [trainer, *(secure(c) for c in requested["containers"] if c is not wanted.fields)],
         "volumes": [*raw.items(requested, "volumes"), *volumes],
     }
+
+
+def _build_init_env(job: Job, index: int, own: Sequence[Any]) -> list[Manifest]:
+    """Return the `env` of a user's init container. Its own variables come last, so that they can refer to ours.
+
+    There is no rank, because a pod gets its ranks only when the group forms, and they may change.
+    """
+    values = {"JOB": job.name, "WORKER_INDEX": str(index), "WORKERS": str(job.spec.workers)}
+    variables = {env.PREFIX + name: value for name, value in values.items()}
+    if job.spec.has_storage:
+        variables[env.JOB_DIR] = str(paths.job_dir(paths.CHECKPOINT_MOUNT, job.name))
+    taken = [variable.get("name") for variable in own if isinstance(variable, Mapping)]
+    return [*({"name": name, "value": value} for name, value in variables.items() if name not in taken), *own]
 
 
 def _add_volume_affinity(job: Job, requested: Mapping[str, Any]) -> Mapping[str, Any]:

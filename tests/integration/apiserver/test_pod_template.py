@@ -128,7 +128,7 @@ async def test_host_access_needs_the_charts_permission(
     volumes = {volume["name"]: volume for volume in stored["volumes"]}
     # Kubernetes 1.34 drops an image volume, because its feature gate is off.
     assert {volume["name"] for volume in data["volumes"]} - volumes.keys() <= {"weights"}
-    assert volumes["scripts"] == data["volumes"][5] and stored["initContainers"][0]["name"] == "fetch"
+    assert volumes["scripts"] == data["volumes"][5] and "fetch" in [c["name"] for c in stored["initContainers"]]
     await harness.submit("rdma", **rdma)
     stored = (await get_pod(harness, "rdma-0"))["spec"]
     assert (stored["hostNetwork"], stored["dnsPolicy"]) == (True, "ClusterFirstWithHostNet")

@@ -16,6 +16,7 @@ OPERATOR: Grants = {
     ("disttrain.dev", "disttrainjobs/finalizers", "update"),
     *(("", "pods", verb) for verb in ("get", "list", "watch", "create", "update", "delete")),
     ("", "persistentvolumeclaims", "update"),
+    ("", "persistentvolumeclaims", "delete"),
     *(("", resource, verb) for resource in ("services", "persistentvolumeclaims") for verb in ("get", "create")),
     *(("networking.k8s.io", "networkpolicies", verb) for verb in ("get", "create", "update", "delete")),
     *(("policy", "poddisruptionbudgets", verb) for verb in ("get", "create", "update", "delete")),

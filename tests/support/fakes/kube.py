@@ -182,8 +182,10 @@ class FakeKube:
         if meta.get("uid") not in (None, obj["metadata"]["uid"]):
             raise Conflict(f"{meta['name']}: another UID", code=409)
         section = "status" if sub == "status" else "spec"
-        if obj.get(section) == body.get(section):
+        metadata = {name: meta[name] for name in ("labels", "finalizers") if name in meta and sub is None}
+        if obj.get(section) == body.get(section) and metadata.items() <= obj["metadata"].items():
             return obj
+        obj["metadata"] |= copied(metadata)
         obj[section] = copied(body.get(section))
         return self._store(kind, obj, "MODIFIED")
 

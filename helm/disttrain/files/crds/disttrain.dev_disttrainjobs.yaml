@@ -24,6 +24,7 @@ spec:
       scale:
         specReplicasPath: .spec.workers
         statusReplicasPath: .status.workers.ready
+        labelSelectorPath: .status.selector
     additionalPrinterColumns:
     - name: State
       type: string
@@ -310,6 +311,11 @@ spec:
               message: spec.instrumentation cannot be changed after creation. Delete the job and apply it again; its checkpoints
                 are kept (see spec.checkpoint.resume).
               fieldPath: .instrumentation
+            - rule: oldSelf.suspend || (has(self.logFormat) == has(oldSelf.logFormat) && (!has(self.logFormat) || self.logFormat
+                == oldSelf.logFormat))
+              message: spec.logFormat can be changed only while the job is suspended. Set spec.suspend to true, change the
+                field, and resume the job. If it has finished, delete it and create it again.
+              fieldPath: .logFormat
             - rule: has(self.workingDir) == has(oldSelf.workingDir) && (!has(self.workingDir) || self.workingDir == oldSelf.workingDir)
               message: spec.workingDir cannot be changed after creation. Delete the job and apply it again; its checkpoints
                 are kept (see spec.checkpoint.resume).
@@ -573,6 +579,14 @@ spec:
                   and with spec.recovery.resumeLoops to other training loops. Observe only counts steps, detects hangs and
                   NaN weights, and makes torch.save atomic. None attaches nothing. Explicitly imported integrations work with
                   every value.
+              logFormat:
+                enum:
+                - Ranked
+                - Raw
+                type: string
+                description: How the program's lines appear in the pod's log. Ranked, the default, starts a line with [rank
+                  N], but adds the field disttrain_rank to a line that is a JSON object. Raw leaves all lines unchanged, so
+                  the pod's log does not show their ranks.
               workingDir:
                 maxLength: 1024
                 minLength: 1
@@ -1579,6 +1593,9 @@ spec:
                     - message: storageClassName and accessModes apply only to a claim that is created for the job. Remove
                         them, or replace claimName with size.
                       rule: '!has(self.claimName) || (!has(self.storageClassName) && !has(self.accessModes))'
+                    - message: 'whenDeleted: Delete applies only to a claim that is created for the job. An existing claim
+                        is never deleted. Remove whenDeleted, or replace claimName with size.'
+                      rule: '!has(self.claimName) || !has(self.whenDeleted) || self.whenDeleted == ''Retain'''
                     properties:
                       claimName:
                         maxLength: 253
@@ -1591,15 +1608,22 @@ spec:
                         description: Mounts all of the claim in claimName at /checkpoints, including the folders of other
                           jobs. A claim that is created for the job is always mounted whole.
                       size:
-                        description: Creates a claim of this size, named JOB-checkpoints. The claim is kept when the job is
-                          deleted; remove it with `kubectl delete pvc`. spec.checkpoint.resume decides whether a later job
-                          of the same name continues from it.
+                        description: Creates a claim of this size, named JOB-checkpoints. By default it outlives the job,
+                          and spec.checkpoint.resume decides whether a later job of the same name continues from it.
                         pattern: ^[+-]?([0-9]+|[0-9]+[.][0-9]*|[.][0-9]+)(([KMGTPE]i)|[numkMGTPE]|([eE][+-]?[0-9]+))?$
                         maxLength: 32
                         x-kubernetes-int-or-string: true
                         anyOf:
                         - type: integer
                         - type: string
+                      whenDeleted:
+                        enum:
+                        - Retain
+                        - Delete
+                        type: string
+                        description: What becomes of the created claim when the job is deleted. Retain, the default, keeps
+                          it. Delete deletes it with all of its files, unless another job or pod uses it, it was created without
+                          this setting, or the job has the annotation disttrain.dev/keep-claim.
                       storageClassName:
                         maxLength: 253
                         pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
@@ -1928,7 +1952,8 @@ spec:
                 maximum: 2147483647
                 minimum: 0
                 type: integer
-                description: The job is deleted this many seconds after it finishes. The checkpoint claim is kept.
+                description: The job is deleted this many seconds after it finishes. Its claim is kept, unless spec.checkpoint.volume.whenDeleted
+                  is Delete.
               cleanPodPolicy:
                 default: Running
                 description: 'Which pods are deleted when the job finishes: Running (terminated pods are kept for their logs),
@@ -1959,6 +1984,9 @@ spec:
               observedGeneration:
                 type: integer
                 description: The generation of the spec on which this status is based, or 0 if the job is new.
+              selector:
+                type: string
+                description: The label selector of the job's pods, for the scale subresource.
               state:
                 type: string
                 description: A one-word summary. A finished job has Succeeded or Failed, which never changes again. All other
@@ -2221,6 +2249,9 @@ spec:
                     description: Results of the latest evaluation, and metrics that the strategy reports.
                     additionalProperties:
                       type: number
+                  omittedMetrics:
+                    type: integer
+                    description: The number of further metrics, for which the status has no room. The job's history has all.
                   best:
                     description: The best evaluation, if spec.evaluation.metric is set. With spec.checkpoint, the checkpoint
                       of its step is kept.
@@ -3168,24 +3199,26 @@ spec:
             a Service.
         - rule: '!oldSelf.spec.suspend || !has(oldSelf.status) || !has(oldSelf.status.incarnation) || oldSelf.status.incarnation
             == 0 || (has(oldSelf.status.state) && oldSelf.status.state in [''Suspending'', ''Suspended'']) || ((has(self.spec.image)
-            == has(oldSelf.spec.image) && (!has(self.spec.image) || self.spec.image == oldSelf.spec.image)) && (has(self.spec.elastic)
-            || has(self.spec.workers) == has(oldSelf.spec.workers) && (!has(self.spec.workers) || self.spec.workers == oldSelf.spec.workers))
-            && (has(self.spec.processesPerWorker) == has(oldSelf.spec.processesPerWorker) && (!has(self.spec.processesPerWorker)
-            || self.spec.processesPerWorker == oldSelf.spec.processesPerWorker)) && (has(self.spec.resources) == has(oldSelf.spec.resources)
-            && (!has(self.spec.resources) || self.spec.resources == oldSelf.spec.resources)) && (has(self.spec.sharedMemory)
-            == has(oldSelf.spec.sharedMemory) && (!has(self.spec.sharedMemory) || self.spec.sharedMemory == oldSelf.spec.sharedMemory))
-            && (has(self.spec.volumes) == has(oldSelf.spec.volumes) && (!has(self.spec.volumes) || self.spec.volumes == oldSelf.spec.volumes))
-            && (has(self.spec.volumeMounts) == has(oldSelf.spec.volumeMounts) && (!has(self.spec.volumeMounts) || self.spec.volumeMounts
-            == oldSelf.spec.volumeMounts)) && (has(self.spec.envFrom) == has(oldSelf.spec.envFrom) && (!has(self.spec.envFrom)
-            || self.spec.envFrom == oldSelf.spec.envFrom)) && (has(self.spec.env) == has(oldSelf.spec.env) && (!has(self.spec.env)
-            || self.spec.env == oldSelf.spec.env)) && (has(self.spec.nodeSelector) == has(oldSelf.spec.nodeSelector) && (!has(self.spec.nodeSelector)
-            || self.spec.nodeSelector == oldSelf.spec.nodeSelector)) && (has(self.spec.tolerations) == has(oldSelf.spec.tolerations)
-            && (!has(self.spec.tolerations) || self.spec.tolerations == oldSelf.spec.tolerations)) && (has(self.spec.priorityClassName)
-            == has(oldSelf.spec.priorityClassName) && (!has(self.spec.priorityClassName) || self.spec.priorityClassName ==
-            oldSelf.spec.priorityClassName)) && (has(self.spec.template) == has(oldSelf.spec.template) && (!has(self.spec.template)
-            || self.spec.template == oldSelf.spec.template)) && (has(self.spec.preflight) == has(oldSelf.spec.preflight) &&
-            (!has(self.spec.preflight) || self.spec.preflight == oldSelf.spec.preflight)) && (has(self.spec.queueName) ==
-            has(oldSelf.spec.queueName) && (!has(self.spec.queueName) || self.spec.queueName == oldSelf.spec.queueName)))'
+            == has(oldSelf.spec.image) && (!has(self.spec.image) || self.spec.image == oldSelf.spec.image)) && (has(self.spec.logFormat)
+            == has(oldSelf.spec.logFormat) && (!has(self.spec.logFormat) || self.spec.logFormat == oldSelf.spec.logFormat))
+            && (has(self.spec.elastic) || has(self.spec.workers) == has(oldSelf.spec.workers) && (!has(self.spec.workers)
+            || self.spec.workers == oldSelf.spec.workers)) && (has(self.spec.processesPerWorker) == has(oldSelf.spec.processesPerWorker)
+            && (!has(self.spec.processesPerWorker) || self.spec.processesPerWorker == oldSelf.spec.processesPerWorker)) &&
+            (has(self.spec.resources) == has(oldSelf.spec.resources) && (!has(self.spec.resources) || self.spec.resources
+            == oldSelf.spec.resources)) && (has(self.spec.sharedMemory) == has(oldSelf.spec.sharedMemory) && (!has(self.spec.sharedMemory)
+            || self.spec.sharedMemory == oldSelf.spec.sharedMemory)) && (has(self.spec.volumes) == has(oldSelf.spec.volumes)
+            && (!has(self.spec.volumes) || self.spec.volumes == oldSelf.spec.volumes)) && (has(self.spec.volumeMounts) ==
+            has(oldSelf.spec.volumeMounts) && (!has(self.spec.volumeMounts) || self.spec.volumeMounts == oldSelf.spec.volumeMounts))
+            && (has(self.spec.envFrom) == has(oldSelf.spec.envFrom) && (!has(self.spec.envFrom) || self.spec.envFrom == oldSelf.spec.envFrom))
+            && (has(self.spec.env) == has(oldSelf.spec.env) && (!has(self.spec.env) || self.spec.env == oldSelf.spec.env))
+            && (has(self.spec.nodeSelector) == has(oldSelf.spec.nodeSelector) && (!has(self.spec.nodeSelector) || self.spec.nodeSelector
+            == oldSelf.spec.nodeSelector)) && (has(self.spec.tolerations) == has(oldSelf.spec.tolerations) && (!has(self.spec.tolerations)
+            || self.spec.tolerations == oldSelf.spec.tolerations)) && (has(self.spec.priorityClassName) == has(oldSelf.spec.priorityClassName)
+            && (!has(self.spec.priorityClassName) || self.spec.priorityClassName == oldSelf.spec.priorityClassName)) && (has(self.spec.template)
+            == has(oldSelf.spec.template) && (!has(self.spec.template) || self.spec.template == oldSelf.spec.template)) &&
+            (has(self.spec.preflight) == has(oldSelf.spec.preflight) && (!has(self.spec.preflight) || self.spec.preflight
+            == oldSelf.spec.preflight)) && (has(self.spec.queueName) == has(oldSelf.spec.queueName) && (!has(self.spec.queueName)
+            || self.spec.queueName == oldSelf.spec.queueName)))'
           message: the job can be edited only in the state Suspending or Suspended. Wait until `kubectl get dtj` shows one
             of them. If the job has finished, delete it and create it again.
         - rule: '!has(oldSelf.status) || !has(oldSelf.status.instrumentation) || !has(oldSelf.status.instrumentation.fixedWorkers)

@@ -11,6 +11,7 @@ from datetime import datetime, timedelta
 
 from disttrain_contract.messages import (
     EVAL_LOSS,
+    EVAL_LOSS_NAMES,
     MAX_METRICS,
     Checkpoint,
     CheckpointProblem,
@@ -134,10 +135,16 @@ def _merge_progress(old: Progress | None, new: Progress | None) -> Progress | No
     if old is None:
         return new
     merged = new.metrics if new.evaluated or EVAL_LOSS in new.metrics else {**old.metrics, **new.metrics}
-    metrics = dict(list(merged.items())[:MAX_METRICS]) if len(merged) > len(new.metrics) else new.metrics
+    # Current values come before those of earlier reports, of which the evaluation loss is kept longest.
+    by_priority = sorted(merged, key=lambda name: (name not in new.metrics, name not in EVAL_LOSS_NAMES))
+    kept = frozenset(by_priority[:MAX_METRICS])
+    omitted = max(new.omitted_metrics or 0, len(merged) - len(kept))
+    if merged is not new.metrics:
+        omitted = max(omitted, old.omitted_metrics or 0)
     return replace(
         new,
-        metrics=metrics,
+        metrics={name: value for name, value in merged.items() if name in kept},
+        omitted_metrics=omitted or None,
         best=new.best or old.best,
         step_times=new.step_times or old.step_times,
         strategy=new.strategy or old.strategy,

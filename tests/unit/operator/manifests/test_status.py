@@ -207,6 +207,7 @@ def test_oversized_status_is_shortened_to_the_schema() -> None:
     assert wire["recovery"]["history"][-1]["cause"].startswith("xx"), "the newest entries are kept"
     # These are written only for other values than those of `fill`.
     absent = [
+        "status.selector",  # The reconciler adds it.
         "status.problems",
         "status.workers.ready",
         "status.workers.active",

@@ -33,10 +33,11 @@ def test_unknown_fields_pass_through() -> None:
     assert own.items() <= spec.items() and fields.items() <= spec["containers"][0].items()
 
 
-def test_other_containers_get_only_security_defaults() -> None:
+def test_other_containers_get_security_defaults() -> None:
     sidecar = {"name": "proxy", "image": "p", "restartPolicy": "Always"}
     spec = render({"initContainers": [sidecar], "containers": [{"name": "board", "image": "b"}]})["spec"]
     assert spec["initContainers"][0] == sidecar | {
+        "env": spec["initContainers"][0]["env"],
         "securityContext": RESTRICTED,
         "terminationMessagePolicy": "FallbackToLogsOnError",
     }
