@@ -15,8 +15,8 @@ from disttrain_contract.checkpoint_files import StoredCheckpoint
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint, Fingerprint, ParameterShape
 from disttrain_runtime.checkpoint.task import lazy
 from disttrain_runtime.checkpoint.task.restore import read_checkpoint, verify
-from disttrain_runtime.checkpoint.task.slices import DimSplit, compute_slice_bounds
 from disttrain_runtime.errors import StorageError
+from disttrain_runtime.serialization.splits import DimSplit, compute_slice_bounds
 from disttrain_runtime.serialization.structure import TensorSlice
 from support.checkpoints import SAMPLING, CheckpointDir, capture, flip_last_bit
 from support.task_checkpoints import SOLO

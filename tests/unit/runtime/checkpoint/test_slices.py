@@ -16,7 +16,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from disttrain_runtime.checkpoint.task.slices import DimSplit, compute_slice_bounds, merge_shards
+from disttrain_runtime.checkpoint.task.slices import merge_shards
+from disttrain_runtime.serialization.splits import DimSplit, compute_slice_bounds
 from disttrain_runtime.serialization.structure import TensorSlice, flatten_state, unflatten_state
 
 pytestmark = pytest.mark.torch

@@ -8,7 +8,7 @@ restored with any number of ranks. This module does no I/O, so slices that were 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -17,28 +17,6 @@ from torch import Tensor
 from disttrain_contract.checkpoint_files import is_tiling
 from disttrain_runtime.checkpoint.task.lazy import LazyTensor
 from disttrain_runtime.serialization.structure import TensorSlice
-
-
-@dataclass(frozen=True, slots=True)
-class DimSplit:
-    """One rank's position in a split of one dimension. As in `torch.chunk`, the last chunks may be smaller or empty."""
-
-    dimension: int
-    ranks: int
-    index: int
-
-
-def compute_slice_bounds(shape: Sequence[int], splits: Sequence[DimSplit]) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Return the offsets and sizes of the slice that remains after applying `splits` in order, each within the last."""
-    offsets = [0] * len(shape)
-    sizes = list(shape)
-    for split in splits:
-        size = sizes[split.dimension]
-        chunk = -(-size // split.ranks)
-        first = min(size, split.index * chunk)
-        offsets[split.dimension] += first
-        sizes[split.dimension] = min(size - first, chunk)
-    return tuple(offsets), tuple(sizes)
 
 
 def merge_shards(shards: Sequence[Mapping[str, Any]]) -> dict[str, Any]:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Shard
 
-from disttrain_runtime.checkpoint.task.slices import DimSplit, compute_slice_bounds
+from disttrain_runtime.serialization.splits import DimSplit, compute_slice_bounds
 from disttrain_runtime.serialization.structure import TensorSlice
 from disttrain_runtime.torch_compat.sharding import StridedShard
 
