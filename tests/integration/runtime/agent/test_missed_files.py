@@ -13,7 +13,8 @@ from disttrain_contract import env
 from disttrain_contract.messages import OUTPUTS_CONFLICT
 from disttrain_runtime.agent.bucket.job_files import PodFiles
 from disttrain_runtime.agent.bucket.lost_outputs import list_unwritten
-from disttrain_runtime.checkpoint.remote.index import Index, StoredFile
+from disttrain_runtime.checkpoint.remote.index import Index
+from disttrain_runtime.checkpoint.remote.listing import StoredFile
 from disttrain_runtime.checkpoint.remote.store import connect
 from disttrain_runtime.checkpoint.remote.view import list_job_files
 from disttrain_runtime.errors import StaleFileError

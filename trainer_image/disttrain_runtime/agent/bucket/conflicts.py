@@ -13,7 +13,8 @@ from disttrain_runtime.agent.bucket.cut import find_cut, has_one_writer
 from disttrain_runtime.agent.bucket.kinds import is_output, is_record
 from disttrain_runtime.agent.bucket.lost_outputs import find_lost_writes, list_unwritten
 from disttrain_runtime.agent.bucket.missed_files import ORDER_TOLERANCE_NS, find_missed_files, list_paths
-from disttrain_runtime.checkpoint.remote.index import Index, StoredFile
+from disttrain_runtime.checkpoint.remote.index import Index
+from disttrain_runtime.checkpoint.remote.listing import StoredFile
 from disttrain_runtime.errors import StaleFileError
 from disttrain_runtime.instrumentation.files.journal import get_kind
 

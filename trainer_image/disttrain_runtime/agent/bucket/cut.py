@@ -13,7 +13,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from disttrain_runtime.agent.bucket.kinds import is_output
-from disttrain_runtime.checkpoint.remote.index import Index, StoredFile, merge_indexes
+from disttrain_runtime.checkpoint.remote.index import Index, merge_indexes
+from disttrain_runtime.checkpoint.remote.listing import StoredFile
 from disttrain_runtime.instrumentation.files.journal import get_kind, is_state
 
 MAX_CLOCK_SKEW_NS = 250_000_000

@@ -34,7 +34,6 @@ from disttrain_runtime.checkpoint.job_success import has_all_marks
 from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError
 from disttrain_runtime.checkpoint.remote.index import (
     BASE,
-    FILES,
     LATEST,
     MAX_INDEX_BYTES,
     FileRead,
@@ -42,13 +41,13 @@ from disttrain_runtime.checkpoint.remote.index import (
     Index,
     Listing,
     Snapshot,
-    StoredFile,
     list_generations,
     merge_indexes,
     read_index_files,
     read_indexes,
     write_index,
 )
+from disttrain_runtime.checkpoint.remote.listing import FILES, StoredFile, list_checkpoint_files
 from disttrain_runtime.checkpoint.remote.objects import (
     SMALL_FILE_BYTES,
     add_file,
@@ -58,7 +57,6 @@ from disttrain_runtime.checkpoint.remote.objects import (
     mark_damaged,
 )
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError
-from disttrain_runtime.checkpoint.remote.view import list_checkpoint_files
 from disttrain_runtime.checkpoint.script_record import list_older_checkpoints
 from disttrain_runtime.errors import FencedError
 from disttrain_runtime.instrumentation.files import journal

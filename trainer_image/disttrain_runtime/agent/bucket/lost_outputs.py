@@ -7,7 +7,8 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 
 from disttrain_runtime.agent.bucket.kinds import is_output
-from disttrain_runtime.checkpoint.remote.index import Index, StoredFile, merge_indexes
+from disttrain_runtime.checkpoint.remote.index import Index, merge_indexes
+from disttrain_runtime.checkpoint.remote.listing import StoredFile
 from disttrain_runtime.instrumentation.files.journal import get_kind, is_state
 
 

@@ -18,42 +18,15 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from disttrain_contract.formats import LaterFormatError, encode_versioned, parse_versioned
+from disttrain_runtime.checkpoint.remote.listing import INDEX, StoredFile
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError
 
-FILES = "files"
-INDEX = "index"
 BASE = "base.json"
 LATEST = "latest-"
 MAX_INDEX_BYTES = 512 * 1024 * 1024
 _INDEX_KEY = re.compile(rf"{INDEX}/(\d+)-(\d+)-([^/]+)/([^/]+)")
 _READ_ATTEMPTS = 5
 _CONCURRENT_READS = 8
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoredFile:
-    """One version of a file or a symbolic link, or the record of its deletion."""
-
-    key: str = ""
-    """The object with the contents, or their hold. See `objects.locate_data`."""
-    size: int = 0
-    sha256: str = ""
-    modified_ns: int = 0
-    mode: int = 0o644
-    link: str = ""
-    version: int = 0
-    """The time of the change in nanoseconds, but always above the version that it replaces. The highest one counts."""
-    downloaded_version: int = 0
-    """The last version of another pod that the writer had."""
-    first_version: int = 0
-    """When the writer first gave it other contents in this incarnation, or 0 if it has not."""
-    worker: int = 0
-    """The group rank of the writer."""
-
-    @property
-    def is_deleted(self) -> bool:
-        """Whether this only records a deletion."""
-        return not self.key and not self.link
 
 
 @dataclass(frozen=True, slots=True, order=True)

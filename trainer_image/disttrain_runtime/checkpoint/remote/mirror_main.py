@@ -18,6 +18,7 @@ from disttrain_runtime.checkpoint.commit import classify_os_error, describe_os_e
 from disttrain_runtime.checkpoint.fence import Fence
 from disttrain_runtime.checkpoint.manifest import RejectedError
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
+from disttrain_runtime.checkpoint.remote.listing import list_checkpoint_files
 from disttrain_runtime.checkpoint.remote.mirror_request import (
     ChosenStepAction,
     MirrorRequest,
@@ -25,7 +26,6 @@ from disttrain_runtime.checkpoint.remote.mirror_request import (
     decode_request,
 )
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError, connect
-from disttrain_runtime.checkpoint.remote.view import list_checkpoint_files
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.errors import FencedError, RunChangedError
 from disttrain_runtime.system import process
