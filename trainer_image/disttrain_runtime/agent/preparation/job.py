@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
+from pkgutil import resolve_name
 
 from disttrain_contract import env, paths
 from disttrain_contract.env import ResumePolicy, SourceConfig, WorkerEnv
@@ -35,6 +36,7 @@ from disttrain_runtime.system.durable import ensure_directory
 
 logger = logging.getLogger(__name__)
 
+SHARE_PREPARATION = "disttrain_runtime.agent.preparation.remote:share_preparation"
 _FLUSH_SECONDS = 2.0
 _TEMPORARY_PREFIX = "temporary-"
 _VOLUME_FIXES = {
@@ -108,17 +110,9 @@ def prepare_job(
     run = worker.run
     job_dir = Path(directory)
     if run.checkpoint.is_remote_only:
-        from disttrain_runtime.agent.preparation.remote import RemotePreparation  # Other jobs save its imports.
-
-        remote = RemotePreparation(run.checkpoint.remote or "", job_dir, worker.job_uid, report)
-        archive = run.source.archive if run.source is not None else ""
-        can_change = run.pip is not None or not archive
-        if not (can_change and remote.download_prepared()):
-            if archive:
-                remote.download_archive(archive)
-            if can_change:
-                _prepare_directory(worker, job_dir, environment, report)
-                remote.upload_prepared()
+        resolve_name(SHARE_PREPARATION)(
+            worker, job_dir, report, lambda: _prepare_directory(worker, job_dir, environment, report)
+        )
     return _prepare_directory(worker, job_dir, environment, report)
 
 

@@ -19,6 +19,7 @@ from pathlib import Path, PurePosixPath
 from typing import TypeVar
 
 from disttrain_contract import paths
+from disttrain_contract.env import WorkerEnv
 from disttrain_contract.messages import Preparation
 from disttrain_runtime.agent.preparation.errors import SourceError
 from disttrain_runtime.checkpoint.remote.patience import DENIED, may_pass
@@ -31,6 +32,23 @@ PREPARED = "prepared"
 RETRY_SECONDS = 2.0
 _DIRECTORIES = (paths.WORK, paths.PACKAGES, paths.PREPARATION)
 _DIGEST_BYTES = 64
+
+
+def share_preparation(
+    worker: WorkerEnv, job_dir: Path, report: Callable[[Preparation], None], prepare: Callable[[], object]
+) -> None:
+    """Download the job's source and packages into `job_dir`. If no pod has them yet, call `prepare` and upload them."""
+    run = worker.run
+    remote = RemotePreparation(run.checkpoint.remote or "", job_dir, worker.job_uid, report)
+    archive = run.source.archive if run.source is not None else ""
+    can_change = run.pip is not None or not archive
+    if can_change and remote.download_prepared():
+        return
+    if archive:
+        remote.download_archive(archive)
+    if can_change:
+        prepare()
+        remote.upload_prepared()
 
 
 @dataclass(frozen=True, slots=True)
