@@ -1,7 +1,7 @@
 """A loop that loses one kind of state in a recovery, or that is merely noisy. See `planned_faults` for FAULTS.
 
 hook: a gradient hook from step 11 on. offset: a position that only the kernel keeps. noise: system entropy.
-spool: the files in the folders spool-RANK, which it removes.
+spool: the files in the folders spool-RANK, which it removes. pruned: other parameters from step 11 on.
 With a second argument, the script saves to that file every 8 steps and resumes from it.
 """
 
@@ -12,6 +12,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+import torch.nn.utils.prune
 from planned_faults import reach
 
 kind, *save = sys.argv[1:]
@@ -44,6 +45,8 @@ for step in range(first + 1, 31):
         batch = batch + int.from_bytes(os.urandom(4)) / 2**35
     elif kind == "hook" and step == 11:
         layer.weight.register_hook(torch.sign)
+    elif kind == "pruned" and step == 11:
+        torch.nn.utils.prune.l1_unstructured(layer, "weight", 0.5)
     optimizer.zero_grad()
     (model(batch)[:, 0] - batch.sum(1)).square().mean().backward()
     optimizer.step()

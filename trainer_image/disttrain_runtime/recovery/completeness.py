@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import NoReturn
 
@@ -19,7 +20,7 @@ import xxhash
 from disttrain_contract.rollback import EVERY_STEP, MAX_CAUSE, IncompleteState, identify_call
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.errors import IncompleteStateError
+from disttrain_runtime.errors import IncompleteStateError, WorkerError
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.data.members import DatasetMembers
@@ -166,6 +167,18 @@ class CompletenessGuard:
         """End the process without running the script's handlers, which could save the wrong state."""
         state = self._describe_state(cause, is_unnamed=is_unnamed)
         self._runtime.exit_with_failure(IncompleteStateError(self._restored_step, state), self._step)
+
+    def explain_failed_load(self, list_losses: Callable[[], list[str]]) -> None:
+        """Give up a state that was saved as incomplete if an error precedes the end of its load.
+
+        Such a state may not even fit the set-up, as when training has added parameters.
+        """
+        if self.is_active and self._read_restored is not None:
+            losses = []
+            with suppress(OSError, ValueError, WorkerError):  # The error that is being handled says why.
+                losses = list_losses()
+            if losses:
+                self.give_up("; ".join(losses), is_unnamed=False)
 
     def describe_lost_position(self, problem: str) -> IncompleteState | None:
         """Return the report about a state whose position cannot be reached, or None if going back would not help."""

@@ -87,6 +87,11 @@ class StateRestorer:
         record = self._read_record()
         return record.lineage if record is not None else ""
 
+    def list_incomplete(self) -> list[str]:
+        """Return what the state was known to lack when it was saved, after the same reading."""
+        record = self._read_record()
+        return record.incomplete if record is not None else []
+
     def _read_record(self) -> StateRecord | None:
         if self._saved is not None:
             return StateRecord.from_state_dict(self._saved.read_checked()["record"])

@@ -402,6 +402,8 @@ class TrainingSession:
         if isinstance(error, PositionError) and (state := self._guard.describe_lost_position(error.problem)):
             error.state = state
             runtime.exit_with_failure(error, step)  # The script's handlers could save a state without its position.
+        if self._guard.is_active and isinstance(error, Exception) and not is_peer_failure(error):
+            self._guard.explain_failed_load(self._restorer.list_incomplete)
         if isinstance(error, PeerStoppedError):
             runtime.report_failure(error, step)
             raise TrainingStopped from None

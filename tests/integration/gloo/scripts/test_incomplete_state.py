@@ -99,6 +99,12 @@ def test_stop_leaves_steps_for_a_later_job(tmp_path):
     assert later.digests == compute_digests(tmp_path, "offset")
 
 
+def test_incomplete_checkpoint_that_does_not_fit_leads_back(tmp_path):
+    stop_after(submit(tmp_path, "pruned", "1@never"), 14)
+    later = submit(tmp_path, "pruned", "").run(failures=1)
+    assert later.restores[-1] == "volume 8" and later.digests == compute_digests(tmp_path, "pruned")
+
+
 @pytest.mark.more
 def test_steps_after_a_stop_confirm_the_state(tmp_path):
     first = submit(tmp_path, "plain", "1@never", every_steps=1000)
