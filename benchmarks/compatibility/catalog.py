@@ -13,7 +13,6 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from benchmarks.checkout import build_environment
 from dev.overlays import NATIVE_LIBRARIES, ensure_overlay
 from disttrain_contract.verification import DEFAULT_FAULTS, PlannedFault
 
@@ -115,20 +114,17 @@ class RecipeError(Exception):
     """A recipe cannot be verified, for example because it fails without a fault."""
 
 
-def verify_recipe(
-    recipe: Recipe, directory: Path, options: Sequence[str] = ("--baseline",), checkout: Path | None = None
-) -> dict[str, Any]:
+def verify_recipe(recipe: Recipe, directory: Path, options: Sequence[str] = ("--baseline",)) -> dict[str, Any]:
     """Return the JSON report of `disttrain verify`. Raises `RecipeError`.
 
     Args:
         recipe: The recipe.
         directory: Receives a copy of the recipes, and the logs.
         options: The options that choose the faults.
-        checkout: The code to run instead of the installed disttrain.
     """
     shutil.copytree(SCRIPTS, directory, dirs_exist_ok=True)
     overlay = ensure_overlay(recipe.overlay)
-    inherited = build_environment(checkout) if checkout else dict(os.environ)
+    inherited = dict(os.environ)
     environment = inherited | {
         "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], str(overlay / "bin")]),
         "PYTHONPATH": os.pathsep.join(filter(None, [str(overlay), inherited.get("PYTHONPATH")])),

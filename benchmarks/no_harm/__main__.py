@@ -25,8 +25,6 @@ def main() -> None:
     parser.add_argument("--shapes", nargs="+", choices=SHAPES, default=SHAPES)
     add_options(parser)
     options = parser.parse_args()
-    if options.commit and "fixed" in options.only:
-        parser.error("--commit does not apply to the fixed scripts. Name the other parts with --only.")
     parts = [part for part in options.only if part != "fixed"]
     worse = measure(options, parts) if parts else 0
     if "fixed" in options.only:

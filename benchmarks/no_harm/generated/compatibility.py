@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.compatibility.catalog import RECIPES, RecipeError, verify_recipe
-from benchmarks.no_harm.generated.product import ensure_product
 
 NAMES = [recipe.name for recipe in RECIPES]
 _STEPS_SINCE_SNAPSHOT = 4
@@ -40,7 +39,7 @@ def judge_kill(row: Mapping[str, Any]) -> KillOutcome:
     return KillOutcome(restart, "")
 
 
-def kill_recipes(names: Sequence[str], commit: str | None, deadline: float) -> Iterator[tuple[str, KillOutcome]]:
+def kill_recipes(names: Sequence[str], deadline: float) -> Iterator[tuple[str, KillOutcome]]:
     """Yield the outcome of each named recipe that can be run, and begin none after a time of `time.monotonic`."""
     if unknown := set(names) - set(NAMES):
         raise SystemExit(f"There is no recipe {min(unknown)}. Choose from {', '.join(NAMES)}.")
@@ -49,7 +48,7 @@ def kill_recipes(names: Sequence[str], commit: str | None, deadline: float) -> I
             continue
         folder = Path(tempfile.mkdtemp(prefix=f"disttrain-bench-{recipe.name}-"))
         try:
-            report = verify_recipe(recipe, folder, ["--fault=kill-rank-0"], ensure_product(commit, is_scaled=False))
+            report = verify_recipe(recipe, folder, ["--fault=kill-rank-0"])
         except RecipeError as error:
             print(error, file=sys.stderr)
             continue

@@ -23,7 +23,6 @@ from benchmarks.no_harm.generated.verdicts import FIRST_RECORDED_SEED, Verdict, 
 from benchmarks.targets import record_target
 
 PARTS = ("generated", "healthy", "recipes")
-BASELINE = "98ae67cc"
 FULL_COUNTS = {"generated": 150, "healthy": 30}
 NEEDLESS_STOP = "needless stop"
 _DRAW: dict[str, Callable[[int], Recipe]] = {"generated": draw_recipe, "healthy": draw_healthy_recipe}
@@ -46,7 +45,6 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument("--seeds", nargs="+", type=int, help="run these seeds instead of a range, and record nothing")
     group.add_argument("--recipes", nargs="+", metavar="NAME", help="run only these compatibility recipes")
     group.add_argument("--jobs", type=int, default=3, help="the number of scripts that run at once")
-    group.add_argument("--commit", help="run the disttrain of this commit instead of the working tree's")
     group.add_argument("--minutes", type=float, default=math.inf, help="begin no script after this time")
     group.add_argument("--again", action="store_true", help="replace the verdicts that these scripts already have")
 
@@ -54,14 +52,14 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 def measure(options: argparse.Namespace, parts: Collection[str]) -> int:
     """Run the scripts that have no verdict for this version yet, and return how many of all have a bad one."""
     is_recorded = options.first_seed >= FIRST_RECORDED_SEED and not options.seeds
-    store = VerdictStore(name_version(options.commit), is_recorded)
+    store = VerdictStore(name_version())
     deadline = time.monotonic() + 60 * options.minutes
     bad = 0
     for part in parts:
         if part == "recipes":
             keys = options.recipes or compatibility.NAMES
             missing = [key for key in keys if options.again or key not in store.read(part)]
-            for key, stop in compatibility.kill_recipes(missing, options.commit, deadline):
+            for key, stop in compatibility.kill_recipes(missing, deadline):
                 store.write(part, key, {"labels": [NEEDLESS_STOP] * bool(stop.detail), "restarts": [stop.restart]})
         else:
             seeds = options.seeds or _list_seeds(options.first_seed, options.count or FULL_COUNTS[part])
@@ -73,7 +71,7 @@ def measure(options: argparse.Namespace, parts: Collection[str]) -> int:
         print(f"{store.version} has {len(verdicts)} of {len(keys)} verdicts in the part {part!r}.")
         print(*_summarize(part, verdicts), sep="\n")
         bad += _count(verdicts, (*KINDS, NEEDLESS_STOP))
-    if store.is_recorded and store.version != BASELINE:
+    if is_recorded:
         if "generated" in parts:
             _record_harms(store, options.first_seed)
         if set(parts) != {"generated"}:
@@ -96,7 +94,7 @@ def _run_scripts(
         return
     folder = Path(tempfile.mkdtemp(prefix="disttrain-bench-"))
     print(f"Runs that differ, start over or refuse a size are kept in {folder}.", flush=True)
-    for result in run_recipes(recipes, ensure_product(options.commit), folder, options.jobs, deadline):
+    for result in run_recipes(recipes, ensure_product(), folder, options.jobs, deadline):
         if part == "healthy" and result.has_succeeded and not result.is_interrupted:
             raise RuntimeError(f"The script of seed {result.recipe.seed} was never killed. Correct the generator.")
         labels = _list_labels(result, is_healthy=part == "healthy")
@@ -115,14 +113,13 @@ def _record_harms(store: VerdictStore, first_seed: int) -> None:
     if len(verdicts) < count:
         print(f"wrong_successes and worse_than_torchrun are recorded once {count} scripts have a verdict.")
         return
-    baseline = _read_baseline("generated")
     for target, kinds in (("wrong_successes", WRONG_RESULTS), ("worse_than_torchrun", KINDS)):
         record_target(
             target,
             _count(verdicts, kinds),
             "<= 0",
             ours=_format_count(verdicts, kinds),
-            baseline=f"{_format_count(baseline, kinds)} at {BASELINE}" if baseline else "not measured",
+            baseline="the same scripts under torchrun",
             n=count,
             note=f"Seeds {first_seed} to {first_seed + count - 1}. {_format_observations(verdicts)}",
             commit=store.version,
@@ -149,11 +146,6 @@ def _record_needless_stops(store: VerdictStore, first_seed: int, names: Collecti
         commit=store.version,
         command=f"make bench NAME=no-harm OPTIONS='--only healthy recipes --first-seed {first_seed}'",
     )
-
-
-def _read_baseline(part: str) -> list[Verdict]:
-    stored = VerdictStore(BASELINE, is_recorded=True).read(part)
-    return _select(stored, _draw_recipes(part, {int(key.split("-")[0]) for key in stored}))
 
 
 def _select(stored: Mapping[str, Verdict], keys: Collection[str]) -> list[Verdict]:

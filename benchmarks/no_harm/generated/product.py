@@ -13,7 +13,6 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from benchmarks.checkout import export_commit
 from benchmarks.no_harm.generated.recipes import TIME_SCALE
 from dev.access import REPOSITORY
 
@@ -27,26 +26,22 @@ LIMITS = {
 """The assignments to scale. Limits on starts and heartbeats stay, because imports and the scheduler are no faster."""
 
 
-def ensure_product(commit: str | None, *, is_scaled: bool = True) -> Path:
-    """Return a copy of the code of a commit or of the working tree. Later runs of that version use it again."""
-    folder = CACHE / f"{name_version(commit)}-{'scaled' if is_scaled else 'unchanged'}"
+def ensure_product() -> Path:
+    """Return a copy of the code of the working tree. Later runs of that version use it again."""
+    folder = CACHE / name_version()
     if not folder.exists():
         CACHE.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=CACHE) as partial:
-            export_product(commit, Path(partial) / "product", is_scaled=is_scaled).rename(folder)
+            export_product(Path(partial) / "product").rename(folder)
     return folder
 
 
-def export_product(commit: str | None, folder: Path, *, is_scaled: bool = True) -> Path:
-    """Write the code of a commit, or of the working tree, into a new folder, and return it."""
-    if commit is None:
-        for root in ROOTS:
-            shutil.copytree(REPOSITORY / root, folder / root, ignore=shutil.ignore_patterns("__pycache__"))
-    else:
-        export_commit(commit, folder)
-    if is_scaled:
-        for name, constants in LIMITS.items():
-            (folder / name).write_text(scale_constants((folder / name).read_text(), constants))
+def export_product(folder: Path) -> Path:
+    """Write the code of the working tree into a new folder, and return that."""
+    for root in ROOTS:
+        shutil.copytree(REPOSITORY / root, folder / root, ignore=shutil.ignore_patterns("__pycache__"))
+    for name, constants in LIMITS.items():
+        (folder / name).write_text(scale_constants((folder / name).read_text(), constants))
     for root in ROOTS:
         compileall.compile_dir(folder / root, quiet=1)
     return folder
@@ -64,11 +59,9 @@ def scale_constants(source: str, constants: str) -> str:
     return scaled
 
 
-def name_version(commit: str | None) -> str:
-    """Return the short ID of a commit, or of HEAD with a digest of any uncommitted changes to the product."""
-    name = _run_git("rev-parse", "--short=8", commit or "HEAD")
-    if commit is not None:
-        return name
+def name_version() -> str:
+    """Return the short ID of HEAD, with a digest of any uncommitted changes to the product."""
+    name = _run_git("rev-parse", "--short=8", "HEAD")
     new_files = _run_git("ls-files", "--others", "--exclude-standard", *ROOTS).splitlines()
     changes = _run_git("diff", "HEAD", "--", *ROOTS).encode()
     changes += b"".join((REPOSITORY / file).read_bytes() for file in new_files)

@@ -5,17 +5,14 @@ from __future__ import annotations
 import hashlib
 import json
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, TypedDict
 
 from benchmarks.no_harm.generated.product import CACHE
 from benchmarks.no_harm.generated.recipes import Recipe
 from benchmarks.no_harm.generated.source import render_script
-from benchmarks.targets import TARGETS
 
 FIRST_RECORDED_SEED = 10_000
-RECORDED = TARGETS.with_name("no_harm_generated.json")
-UNRECORDED = CACHE / "verdicts.json"
+VERDICTS = CACHE / "verdicts.json"
 
 
 class Verdict(TypedDict):
@@ -33,10 +30,9 @@ def name_script(recipe: Recipe) -> str:
 
 @dataclass(frozen=True, slots=True)
 class VerdictStore:
-    """The verdicts of one version, in the repository if they are recorded and otherwise in `build/`."""
+    """The verdicts of one version, in a file of `build/`."""
 
     version: str
-    is_recorded: bool
 
     def read(self, part: str) -> dict[str, Verdict]:
         """Return the verdicts of one part of the benchmark by their keys."""
@@ -46,14 +42,10 @@ class VerdictStore:
         """Add or replace a verdict. An interruption leaves the earlier ones intact."""
         verdicts = self._read_all()
         verdicts.setdefault(self.version, {}).setdefault(part, {})[key] = verdict
-        self._path.parent.mkdir(parents=True, exist_ok=True)
-        partial = self._path.with_suffix(".partial")
+        VERDICTS.parent.mkdir(parents=True, exist_ok=True)
+        partial = VERDICTS.with_suffix(".partial")
         partial.write_text(json.dumps(verdicts) + "\n")
-        partial.replace(self._path)
-
-    @property
-    def _path(self) -> Path:
-        return RECORDED if self.is_recorded else UNRECORDED
+        partial.replace(VERDICTS)
 
     def _read_all(self) -> Any:
-        return json.loads(self._path.read_text()) if self._path.exists() else {}
+        return json.loads(VERDICTS.read_text()) if VERDICTS.exists() else {}

@@ -30,7 +30,7 @@ HABITS = {
 
 @pytest.fixture(scope="module")
 def product(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return export_product(None, tmp_path_factory.mktemp("product"))
+    return export_product(tmp_path_factory.mktemp("product"))
 
 
 @pytest.mark.more

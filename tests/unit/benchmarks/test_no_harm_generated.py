@@ -133,12 +133,12 @@ def test_healthy_script_cannot_start_over_unnoticed():
 
 
 def test_verdicts_accumulate_for_each_version(tmp_path, monkeypatch):
-    monkeypatch.setattr(verdicts, "RECORDED", tmp_path / "verdicts.json")
+    monkeypatch.setattr(verdicts, "VERDICTS", tmp_path / "verdicts.json")
     verdict = {"labels": ["continued"], "restarts": ["0:14->0:12"]}
     for version, key in (("a", "1"), ("b", "1"), ("a", "2")):
-        verdicts.VerdictStore(version, is_recorded=True).write("healthy", key, verdict)
-    assert verdicts.VerdictStore("a", is_recorded=True).read("healthy") == {"1": verdict, "2": verdict}
-    assert verdicts.VerdictStore("a", is_recorded=True).read("generated") == {}
+        verdicts.VerdictStore(version).write("healthy", key, verdict)
+    assert verdicts.VerdictStore("a").read("healthy") == {"1": verdict, "2": verdict}
+    assert verdicts.VerdictStore("a").read("generated") == {}
 
 
 def test_limits_are_scaled():
