@@ -65,17 +65,12 @@ from disttrain_operator.core.recovery import (
     upgrade,
 )
 from disttrain_operator.core.reporting import goodput, recoverable
-from disttrain_operator.core.reporting.status import (
-    list_events,
-    next_claim_warning,
-    next_connect_warning,
-    next_scheduler_warning,
-    set_job_condition,
-    update_committed,
-    update_conditions,
-    update_summary,
-)
+from disttrain_operator.core.reporting.checkpoints import update_committed
+from disttrain_operator.core.reporting.events import list_events
+from disttrain_operator.core.reporting.readiness import next_claim_warning, next_connect_warning, next_scheduler_warning
+from disttrain_operator.core.reporting.status import set_job_condition
 from disttrain_operator.core.reporting.strategy import update_strategy_warning
+from disttrain_operator.core.reporting.summary import update_conditions, update_summary
 from disttrain_operator.core.warnings import clear_warnings
 from disttrain_operator.core.wording import format_count
 from disttrain_operator.core.workers import (

@@ -31,7 +31,7 @@ from disttrain_operator.core.model import (
     Tolerance,
     WorkerCounts,
 )
-from disttrain_operator.core.reporting.status import list_problems
+from disttrain_operator.core.reporting.summary import list_problems
 from disttrain_operator.manifests import raw, runtime
 from disttrain_operator.manifests.codec import MAX_TEXT, Field, Layouts, derive_codec, round_measurement
 from disttrain_operator.manifests.meta import rfc3339

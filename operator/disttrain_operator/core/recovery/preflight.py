@@ -23,7 +23,8 @@ from disttrain_operator.core.lifecycle import finish
 from disttrain_operator.core.model import ObservedJob, PreflightSpec, PreflightState, Status
 from disttrain_operator.core.recovery import restart
 from disttrain_operator.core.recovery.preflight_rounds import Verdict, judge_pods
-from disttrain_operator.core.reporting.status import PREFLIGHT_PASSED, set_job_condition, update_workers_ready
+from disttrain_operator.core.reporting.readiness import update_workers_ready
+from disttrain_operator.core.reporting.status import PREFLIGHT_PASSED, set_job_condition
 from disttrain_operator.core.warnings import clear_warnings, set_warning
 from disttrain_operator.core.workers import group, progress
 from disttrain_operator.core.workers.members import member_indices
