@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 from disttrain_runtime.bundle.packages import add_fallback_packages
 
 if TYPE_CHECKING:
-    from disttrain_runtime.instrumentation.loops.marks import log_metrics
     from disttrain_runtime.integrations.protect import LoopSession, protect
+    from disttrain_runtime.rank.script_metrics import log_metrics
     from disttrain_runtime.recovery.tracking.adapters import ignore_state, register_state
     from disttrain_runtime.strategies.extra_state import load_extra_state
     from disttrain_runtime.task import Task
@@ -35,7 +35,7 @@ _MODULES = {
     "protect": "integrations.protect",
     "ignore_state": "recovery.tracking.adapters",
     "load_extra_state": "strategies.extra_state",
-    "log_metrics": "instrumentation.loops.marks",
+    "log_metrics": "rank.script_metrics",
     "register_state": "recovery.tracking.adapters",
 }
 

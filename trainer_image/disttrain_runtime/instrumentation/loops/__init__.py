@@ -3,7 +3,7 @@
 - `loading`: passes the source of a script or of an imported module through `rewrite`.
 - `rewrite`: chooses the loops, and adds calls to them. All statements keep their lines.
 - `imports`: finds the functions of the program's other files that step an optimizer.
-- `marks`: the targets of the added calls, and `log_metrics`.
+- `marks`: the targets of the added calls.
 
 Nothing here imports torch, because it runs before the program does.
 """

@@ -1,4 +1,4 @@
-"""The functions that rewritten code calls, and `log_metrics`, which a script calls itself."""
+"""The functions that rewritten code calls."""
 
 from __future__ import annotations
 
@@ -8,21 +8,6 @@ from types import FrameType, GeneratorType, TracebackType
 from typing import Any, Protocol, TypeVar
 
 T = TypeVar("T")
-
-
-def log_metrics(**values: Any) -> None:
-    """Add values of the current step to the job's status and curves. Outside a protected loop this does nothing.
-
-    Only rank zero's values are kept, except that `loss` is also averaged over the ranks. This does not communicate.
-    Until any rank passes `loss`, the job shows the sum of the values on which each step calls `backward`.
-
-    Example:
-        log_metrics(loss=loss, accuracy=accuracy)
-
-    Args:
-        **values: Numbers, or tensors with one element. A tensor on a GPU is read later, without a wait.
-    """
-    record_metrics(values)
 
 
 class LoopDriver(Protocol):
@@ -39,7 +24,6 @@ class LoopDriver(Protocol):
 
 
 find_driver: Callable[[Loop], LoopDriver | None] = lambda _: None  # noqa: E731 - the integration replaces it
-record_metrics: Callable[[dict[str, Any]], None] = lambda _: None  # noqa: E731 - likewise
 advance: Callable[..., Any] = lambda next_, _, *arguments: next_(*arguments)  # noqa: E731 - likewise
 """Takes the place of `next(name)`, and gets `next`, the text of the name and the arguments."""
 is_compiling: Callable[[], bool] = lambda: False  # noqa: E731 - likewise

@@ -46,6 +46,7 @@ from disttrain_runtime.instrumentation.unapplied_strategy import note_loop_obsta
 from disttrain_runtime.integrations.loop_common.roots import find_objects
 from disttrain_runtime.integrations.loops import cursor, outputs
 from disttrain_runtime.integrations.loops.call import LoopCall
+from disttrain_runtime.rank import script_metrics
 from disttrain_runtime.rank.connection import get_connection
 from disttrain_runtime.rank.features import guard, switch_off
 from disttrain_runtime.recovery import script_group
@@ -72,7 +73,7 @@ def install() -> None:
     if marks.find_driver is _find_driver:
         return
     marks.find_driver = _find_driver
-    marks.record_metrics = disable_dynamo(_record_metrics)
+    script_metrics.record_metrics = disable_dynamo(_record_metrics)
     marks.advance = cursor.advance_named
     marks.is_compiling = torch.compiler.is_dynamo_compiling
     cursor.install()

@@ -22,7 +22,6 @@ from disttrain_runtime.distributed.arrival import wait_for_arrivals
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.errors import EntrypointError, InexactRecoveryError, RecoveryError, UsageError
 from disttrain_runtime.instrumentation.files.recorder import RECORDER
-from disttrain_runtime.instrumentation.loops import marks
 from disttrain_runtime.instrumentation.observer import resume_saves
 from disttrain_runtime.integrations.frames import find_iteration
 from disttrain_runtime.integrations.loop_common import files
@@ -39,6 +38,7 @@ from disttrain_runtime.integrations.protect.arguments import (
 )
 from disttrain_runtime.integrations.protect.loader import EpochPosition, TrainingLoader
 from disttrain_runtime.integrations.protect.usage import UsageCheck
+from disttrain_runtime.rank import script_metrics
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.connection import get_connection, report_fixed_workers
 from disttrain_runtime.rank.features import is_enabled, switch_off
@@ -215,7 +215,9 @@ class ProtectCall(LoopClient):
             stack.enter_context(_CREATE_DDP.apply(self._create_wrapper))
             stack.enter_context(report_split_backward())
             stack.enter_context(self._loss.watch_scalers())
-            stack.enter_context(override_value(marks, "record_metrics", disable_dynamo(partial(self._log_metrics))))
+            stack.enter_context(
+                override_value(script_metrics, "record_metrics", disable_dynamo(partial(self._log_metrics)))
+            )
             if self._loader is not None:
                 stack.enter_context(self._loader.follow(self))
             else:
