@@ -29,7 +29,6 @@ from torch.utils.data import DataLoader, Dataset
 
 from disttrain_contract import env
 from disttrain_runtime.checkpoint.framework.calls import WEIGHTS_VERSION, LoopEntry, hash_description
-from disttrain_runtime.instrumentation.loops import loading
 from disttrain_runtime.instrumentation.observer import read_optimizer_step
 from disttrain_runtime.integrations.data_fingerprint import fingerprint_data, fingerprint_samples
 from disttrain_runtime.integrations.frames import (
@@ -52,9 +51,19 @@ _MIN_CLOCK_READING = 100.0
 _executions: Counter[str] = Counter()
 
 
-def describe_entry(frame: FrameType, key: str, target: str, objects: LoopObjects, iteration: Iteration) -> LoopEntry:
+def describe_entry(
+    frame: FrameType,
+    key: str,
+    target: str,
+    objects: LoopObjects,
+    iteration: Iteration,
+    *,
+    source: str,
+    loops: dict[str, str],
+) -> LoopEntry:
     """Describe a loop that is about to start in `frame`, given its `Loop.key` and `Loop.target`.
 
+    `source` is a digest of the program's code, and `loops` has a digest of the code of each loop, by its key.
     Call this once for each execution.
     """
     callers = list_script_frames(frame)
@@ -96,13 +105,13 @@ def describe_entry(frame: FrameType, key: str, target: str, objects: LoopObjects
         weight_sum=_try_to_sum(weights),
         samples=fingerprint_samples([each for each in data if isinstance(each, DataLoader | Dataset)]),
         has_optimizer_state=any(read_optimizer_step(optimizer) != 0 for optimizer in objects.optimizers),
-        source=hash_description(sorted(loading.source_ids)),
+        source=source,
         loop=key,
         target=target,
         world_size=torch.distributed.get_world_size() if torch.distributed.is_initialized() else 1,
         batch_size=batch_size if type(batch_size) is int else 0,
         can_resize=objects.can_resize,
-        loops=dict(loading.loop_digests),
+        loops=loops,
         seed=str(torch.initial_seed()),
         is_later_call=_executions.total() > 1,
     )

@@ -27,8 +27,10 @@ from typing_extensions import override
 
 from disttrain_contract.paths import parse_call_number
 from disttrain_contract.stall import Phase
+from disttrain_runtime.checkpoint.framework.calls import hash_description
 from disttrain_runtime.errors import PositionError, TrainingStopped, WorkerError
 from disttrain_runtime.instrumentation.files.recorder import RECORDER
+from disttrain_runtime.instrumentation.loops import loading
 from disttrain_runtime.instrumentation.loops.marks import Loop
 from disttrain_runtime.instrumentation.observer import read_optimizer_step
 from disttrain_runtime.instrumentation.records import get_incarnation
@@ -88,7 +90,10 @@ class LoopCall(LoopClient):
         output_files = outputs.take()
         clock = describe_clock(objects.variables.items())
         iteration = find_iteration()
-        entry = describe_entry(loop.frame, loop.key, loop.target, objects, iteration)
+        source = hash_description(sorted(loading.source_ids))
+        entry = describe_entry(
+            loop.frame, loop.key, loop.target, objects, iteration, source=source, loops=dict(loading.loop_digests)
+        )
         has_own_resume = fallback.has_own_resume(entry, _read_own_step(objects))
         super().__init__(objects, entry, iteration.key, has_own_resume=has_own_resume)
         # The ranks may be in different loops.

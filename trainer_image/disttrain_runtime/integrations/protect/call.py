@@ -150,7 +150,7 @@ class ProtectCall(LoopClient):
         iteration = find_iteration()
         key = f"{_KIND}:{caller.f_code.co_name}"
         source = hash_description(linecache.getlines(caller.f_code.co_filename))
-        entry = replace(describe_entry(caller, key, "", objects, iteration), source=source, loops={key: source})
+        entry = describe_entry(caller, key, "", objects, iteration, source=source, loops={key: source})
         objects.variables = {}
         super().__init__(objects, entry, iteration.key, has_own_resume=False)
         group = self._session.group
