@@ -6,7 +6,7 @@ runs the script. Nothing else happens until the program imports one of the modul
 - `launch`: launchers hand their ranks to the agent, and processes report their process group.
 - `observer`, `steps`, `weights`, `resume`, `activity`: step count, NaN weights, the resumed step and signs of life.
 - `unprotected`: reports training that no session protects.
-- `loops`: training loops report their iterations, if the job asks for that.
+- `loop_search`: training loops report their iterations, if the job asks for that.
 - `zero`: a job with DeepSpeed ZeRO keeps its size.
 - `atomic_save`, `files`: saves that a kill cannot tear, and output that a restart does not destroy.
 - `set_up`: a restarted script gets its first seeds again.
@@ -25,8 +25,7 @@ from functools import partial
 from typing import NamedTuple
 
 from disttrain_contract.features import DISABLE_VARIABLE, describe_mistake
-from disttrain_runtime.instrumentation import launch
-from disttrain_runtime.instrumentation.loops import loading
+from disttrain_runtime.instrumentation import launch, loop_search
 from disttrain_runtime.rank.features import guard, is_enabled, switch_off
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.system.patching import Feature
@@ -104,11 +103,9 @@ def install(*, takes_over_script: bool = False, command: Sequence[str] = ()) -> 
     for attachment in ATTACHMENTS:
         if not (attachment.is_integration and level == OBSERVE_LEVEL):
             when_imported(attachment.trigger, partial(_attach, attachment))
-    if level != OBSERVE_LEVEL and loading.is_searching():
-        loading.install()
+    if level != OBSERVE_LEVEL and loop_search.is_searching():
+        loop_search.install(takes_over_script=takes_over_script)
         when_imported(_LOOPS.trigger, partial(_attach, _LOOPS))
-        if takes_over_script:
-            loading.take_over_script()
 
 
 def install_for_task() -> None:
@@ -121,7 +118,7 @@ def install_for_task() -> None:
 
 def list_modules(is_imported: Callable[[str], bool] = sys.modules.__contains__) -> list[str]:
     """Return the modules that `install` would import, so that the fork server can prepare them in advance."""
-    attachments = (*ATTACHMENTS, _LOOPS) if loading.is_searching() else ATTACHMENTS
+    attachments = (*ATTACHMENTS, _LOOPS) if loop_search.is_searching() else ATTACHMENTS
     return [
         attachment.module
         for attachment in attachments

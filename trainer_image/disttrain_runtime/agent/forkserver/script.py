@@ -37,7 +37,7 @@ from disttrain_runtime.agent.forkserver.preload import (
 from disttrain_runtime.agent.launching.launch import build_rank_command
 from disttrain_runtime.agent.launching.python_command import PythonCommand, parse_python_command
 from disttrain_runtime.bundle.bytecode import compile_in_background
-from disttrain_runtime.instrumentation.loops import loading
+from disttrain_runtime.instrumentation import loop_search
 from disttrain_runtime.rank.features import guard
 from disttrain_runtime.rank.heartbeat import enable_stack_dumps
 from disttrain_runtime.system.patching import Feature
@@ -57,8 +57,8 @@ def preload(required: Sequence[str]) -> None:
     program = parse_python_command(build_rank_command(run))
     sys.path[0] = os.devnull  # The working directory may hold the user's modules.
     steps = []
-    if loading.is_searching():  # An installed package may have the training loop.
-        loading.install()
+    if loop_search.is_searching():  # An installed package may have the training loop.
+        loop_search.install()
     if program is not None:
         sys.argv = [program.file or program.module or "-c", *program.arguments]
         with guard(Feature.PRELOADING, "of the script's imports"):
@@ -184,7 +184,7 @@ def _run_as_main(program: PythonCommand) -> None:
         )
         raise SystemExit(2) from None
     # Do not pass on this module's `from __future__` import.
-    rewritten = loading.compile_rewritten(source, str(path.absolute())) if loading.is_installed else None
+    rewritten = loop_search.compile_script(source, str(path.absolute()))
     code = rewritten or compile(source, path.absolute(), "exec", dont_inherit=True)
     exec(code, main_module.__dict__)  # noqa: S102 - running the user's script is this module's purpose
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing_extensions import override
 
 from disttrain_contract import env
+from disttrain_runtime.instrumentation import loop_search
 from disttrain_runtime.instrumentation.files import journal
 from disttrain_runtime.instrumentation.files.cleared import ClearedFiles, may_be_trigger
 from disttrain_runtime.instrumentation.files.history import Change, FileHistory, Position
@@ -29,7 +30,6 @@ from disttrain_runtime.instrumentation.files.lost_rows import EMPTY, LostRows, M
 from disttrain_runtime.instrumentation.files.probes import PathProbes
 from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.instrumentation.files.refusals import handles_taken_name
-from disttrain_runtime.instrumentation.loops import loading
 from disttrain_runtime.instrumentation.set_up import record
 from disttrain_runtime.rank import script_files, training_start
 from disttrain_runtime.rank.features import guard, guarded, is_enabled
@@ -95,7 +95,7 @@ class FileWatcher(ScriptFiles):
     def watch_set_up(self) -> None:
         """Follow the first set-up of the process, until training begins."""
         self.cleared.begin_set_up(record.current, num_calls=0)
-        if not loading.is_searching():  # Otherwise `OutputFiles` lets the set-up accept its folder again.
+        if not loop_search.is_searching():  # Otherwise `OutputFiles` lets the set-up accept its folder again.
             self._probes = PathProbes(record.SetUpRecord(seed=""), may_hide=False, on_new_path=lambda: None)
         training_start.add_listener(self._stop_probing)
 

@@ -12,12 +12,11 @@ from importlib.machinery import FileFinder, SourceFileLoader
 from types import CodeType
 from typing import Any
 
-from disttrain_runtime.rank.features import guard, is_enabled
+from disttrain_runtime.instrumentation import loop_search
+from disttrain_runtime.rank.features import guard
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.system.user_code import is_installed_file
 
-SEARCH_VARIABLE = "DISTTRAIN_RESUME_LOOPS"
-"""The same as `disttrain_contract.env.RESUME_LOOPS`, which takes too long to import for every Python process."""
 _WORDS = (b"backward(", b"train", b"optim")
 _LIBRARIES = frozenset({
     "torch", "torchvision", "torchdata", "transformers", "accelerate", "lightning", "pytorch_lightning",
@@ -35,11 +34,6 @@ is_installed = False
 _GET_CODE = Patch("importlib.machinery:SourceFileLoader.get_code", feature=Feature.LOOPS, scope=Scope.PROCESS)
 _RUN_CODE = Patch("runpy:_run_module_code", feature=Feature.LOOPS, scope=Scope.PROCESS)
 _RUN_MAIN = Patch("runpy:_run_module_as_main", feature=Feature.LOOPS, scope=Scope.PROCESS)
-
-
-def is_searching() -> bool:
-    """Return whether the job asks for its training loops to be found."""
-    return os.environ.get(SEARCH_VARIABLE) == "1" and is_enabled(Feature.LOOPS)
 
 
 def compile_rewritten(source: bytes, path: str) -> CodeType | None:
@@ -90,6 +84,7 @@ def install() -> None:
     if is_installed:
         return
     is_installed = True
+    loop_search.compile_script = compile_rewritten
     _GET_CODE.install(_get_rewritten_code)
     _RUN_CODE.install(_run_rewritten)
 
