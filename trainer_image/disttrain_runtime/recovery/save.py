@@ -28,7 +28,6 @@ from typing import Any
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.checkpoint.manifest import FileEntry
-from disttrain_runtime.checkpoint.pod_transfer import Gathered, list_signatures
 from disttrain_runtime.checkpoint.remote.mirror import FileUpload, make_remote_error
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
 from disttrain_runtime.checkpoint.script_record import SCRIPT_RECORD, add_checkpoint
@@ -40,7 +39,7 @@ from disttrain_runtime.distributed.state_transfer import pack_state, unpack_stat
 from disttrain_runtime.errors import StorageError, is_device_failure, is_peer_failure
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.collective_save import catch_collective_errors
-from disttrain_runtime.recovery.job_directory import JobDirectory
+from disttrain_runtime.recovery.job_directory import Gathered, JobDirectory, list_signatures
 from disttrain_runtime.recovery.rank_state import from_bytes, join_parts, split_parts, to_bytes
 from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.serialization.digests import Hashes, reuse_hashes
@@ -167,7 +166,7 @@ class CheckpointSaver:
         self._group = group
         self._checkpoints = checkpoints
         self._state = state
-        self._transfer = directory.transfer
+        self._directory = directory
         self._write_error: Exception | None = None
         self._failed_upload: MirrorResponse | None = None
         self.job_dir = runtime.config.job_dir
@@ -257,7 +256,7 @@ class CheckpointSaver:
 
     def _record_script_checkpoint(self, save: _ShardedSave, source: Path | None) -> None:
         record = save.draft.with_name(SCRIPT_RECORD)
-        if self._transfer is not None and self.job_dir is not None:
+        if not self._directory.is_shared and self.job_dir is not None:
             if save.is_finished:
                 with suppress(OSError):
                     record.unlink()
@@ -320,7 +319,7 @@ class CheckpointSaver:
 
     def _complete_save(self, *, is_written: bool, is_finished: bool) -> None:
         self._failed_upload = None
-        if is_written and self._transfer is None:
+        if is_written and self._directory.is_shared:
             self.commit_shards()
         if is_finished or not self._config.run.checkpoint.asynchronous:
             self.wait()
@@ -387,7 +386,7 @@ class CheckpointSaver:
             return False
         if not futures.wait([save.written], timeout).done:
             return True
-        if self._transfer is None or save.written.exception():
+        if self._directory.is_shared or save.written.exception():
             return False
         save.upload = save.upload or self._checkpoints.upload_files(save.draft, save.step, save.written.result())
         if save.is_superseded:
@@ -418,8 +417,8 @@ class CheckpointSaver:
         own = _ShardReport(self._errno, entries, upload.reason, upload.message, idle)
         reports = self._group.gather(own)
         lost = ""
-        if self._transfer is not None and not save.is_gathered:
-            gathered = self._transfer.gather(save.draft)
+        if not self._directory.is_shared and not save.is_gathered:
+            gathered = self._directory.gather(save.draft)
             lost, self.is_spread = gathered.problem, gathered.is_spread
         self._heartbeat.enter(phase)
         if not self._group.is_rank_zero:
@@ -477,10 +476,9 @@ class CheckpointSaver:
         Yields:
             A list that then has the results for `source` and for the draft.
         """
-        transfer = self._transfer
         job_dir = self.job_dir
         gathered: list[Gathered] = []
-        if transfer is None or draft is None or job_dir is None:
+        if self._directory.is_shared or draft is None or job_dir is None:
             yield gathered
             return
         is_private = source is not None and source.resolve().is_relative_to(job_dir.resolve())
@@ -490,13 +488,16 @@ class CheckpointSaver:
         with self.catch_write_errors():
             draft.mkdir(parents=True, exist_ok=True)
         yield gathered
-        gathered += [transfer.gather(source, before) if source is not None else Gathered(), transfer.gather(draft)]
+        gathered += [
+            self._directory.gather(source, before) if source is not None else Gathered(),
+            self._directory.gather(draft),
+        ]
         if problem := gathered[0].problem or gathered[1].problem:
             self._write_error = self._write_error or RuntimeError(problem)
 
     def _delete_drafts(self, draft: Path) -> None:
         """Delete a draft in a pod that never commits it, and the drafts that failed groups have left there."""
-        if self._transfer is not None and self._owns_job_dir:
+        if not self._directory.is_shared and self._owns_job_dir:
             for path in draft.parent.glob(f"{WRITING}*"):
                 shutil.rmtree(path, ignore_errors=True)
 

@@ -69,7 +69,7 @@ from disttrain_runtime.recovery.completeness import CompletenessGuard
 from disttrain_runtime.recovery.damage.handler import FindingHandler
 from disttrain_runtime.recovery.find import StateFinder
 from disttrain_runtime.recovery.global_batch import GroupSizes
-from disttrain_runtime.recovery.job_directory import JobDirectory
+from disttrain_runtime.recovery.job_directory import open_job_directory
 from disttrain_runtime.recovery.load import StateRestorer
 from disttrain_runtime.recovery.lockstep import Lockstep, RanksSeparatedError
 from disttrain_runtime.recovery.repeats.check import MEMORY_ROWS, VOLUME_ROWS, RepeatCheck
@@ -206,7 +206,7 @@ class TrainingSession:
         self.status = CallStatus(connection, group, call.identity.framework, snapshots.describe, checkpoints)
         self.sizes = GroupSizes(runtime, self.status)
         self._repeats = _create_repeat_check(runtime, group, call, state.attempt)
-        self.directory = JobDirectory(runtime, group, checkpoints)
+        self.directory = open_job_directory(runtime, group, checkpoints)
         self._saver = CheckpointSaver(runtime, group, checkpoints, state, self.directory)
         handler = FindingHandler(runtime, group, call, snapshots, checkpoints, self._saver)
         guard = self._guard = CompletenessGuard(runtime, checkpoints)

@@ -712,7 +712,7 @@ class TrainerCall(SessionClient):
 
     def _moves_small_files(self, source: Path) -> bool:
         """Return whether the pods send their small files in `source` to rank zero, after the snapshot of a save."""
-        return self._session.directory.transfer is not None and self._is_on_volume(source)
+        return not self._session.directory.is_shared and self._is_on_volume(source)
 
     def _locate_script_checkpoint(self) -> Path:
         return Path(self._trainer._get_output_dir(trial=None), f"checkpoint-{self._trainer.state.global_step}")

@@ -10,48 +10,19 @@ import math
 import shutil
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import torch
 
 from disttrain_contract import paths
 from disttrain_runtime.checkpoint.remote.objects import SMALL_FILE_BYTES
-from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import StorageError
-from disttrain_runtime.rank.heartbeat import Heartbeat
-from disttrain_runtime.system.durable import Signature, read_signature
+from disttrain_runtime.recovery.job_directory import Gathered, list_signatures
+from disttrain_runtime.system.durable import Signature
 
 CHUNK = 16 * 1024 * 1024
-
-
-def list_signatures(directory: Path) -> dict[str, Signature]:
-    """Return the files below a directory, which need not exist, by their relative paths."""
-    files = (path for path in sorted(directory.rglob("*")) if path.is_file())
-    return {str(path.relative_to(directory)): read_signature(path.stat()) for path in files}
-
-
-def open_transfer(config: WorkerConfig, group: Group, heartbeat: Heartbeat) -> PodTransfer | None:
-    """Return the transfers of a group, or None if all of its ranks see the same job directory."""
-    if config.job_dir is None or not config.run.checkpoint.is_remote_only:
-        return None
-    group = replace(group, local_world_size=config.rank_info.local_world_size)
-    if group.world_size <= group.local_world_size:
-        return None
-    return PodTransfer(group, config.job_dir, lambda: heartbeat.enter(heartbeat.phase))
-
-
-@dataclass(frozen=True, slots=True)
-class Gathered:
-    """The result of `PodTransfer.gather`."""
-
-    problem: str = ""
-    """Why files are missing, or an empty string."""
-    is_spread: bool = False
-    """Whether files have stayed in other pods than the pod of rank zero."""
-    kept: tuple[str, ...] = ()
-    """The files in other pods that this rank acts for."""
 
 
 @dataclass(frozen=True, slots=True)
