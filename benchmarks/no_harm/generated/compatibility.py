@@ -17,6 +17,8 @@ from typing import Any
 from benchmarks.compatibility.catalog import RECIPES, RecipeError, verify_recipe
 
 NAMES = [recipe.name for recipe in RECIPES]
+_STEPS = 12
+"""The length of the shortest recipes. Without it, the kill would be planned after their end."""
 _STEPS_SINCE_SNAPSHOT = 4
 """The kill follows the snapshot by three steps, or by four if the script does not call `backward` itself."""
 
@@ -48,7 +50,7 @@ def kill_recipes(names: Sequence[str], deadline: float) -> Iterator[tuple[str, K
             continue
         folder = Path(tempfile.mkdtemp(prefix=f"disttrain-bench-{recipe.name}-"))
         try:
-            report = verify_recipe(recipe, folder, ["--fault=kill-rank-0"])
+            report = verify_recipe(recipe, folder, ["--fault=kill-rank-0", f"--steps={_STEPS}"])
         except RecipeError as error:
             print(error, file=sys.stderr)
             continue
