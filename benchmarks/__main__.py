@@ -35,6 +35,7 @@ BENCHMARKS = {
     ),
     "spot": Benchmark("spot", "Weights and time of a script whose nodes come and go", nodes=3),
     "diagnosis": Benchmark("diagnosis", "Wrong blames and unhealed jobs in 2,000 simulated histories"),
+    "mutants": Benchmark("mutants", "Random mutants of the planner that its unit tests notice"),
     "slow-network": Benchmark("slow_network", "Time to the same loss with each method for scripts (needs root)"),
     "data-position": Benchmark("data_position", "Loaded batches of a recovery late in an epoch"),
     "snapshots": Benchmark("snapshots", "Step time and size of snapshots"),

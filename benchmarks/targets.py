@@ -47,6 +47,7 @@ COUNTS = {
     "jobs_lost_to_services": "Jobs that were lost to passing errors of a bucket",
     "wrong_blames": "Simulated histories, of 2,000, in which a healthy node was blamed",
     "unhealed_histories": "Simulated histories that were not healed",
+    "planner_mutants_caught": "Random mutants of the planner that its unit tests caught",
 }
 """The labels of the targets that count right or wrong outcomes."""
 _COMPARISONS = {"<=": operator.le, ">=": operator.ge}

@@ -55,7 +55,7 @@ def observe(
 
 
 def worker(index: int, *, connected: bool = True, silent: float = 0.0, known: float = inf, **values: Any) -> Pod:
-    """Return a pod on its own node, whose ranks run. Each other keyword sets a field of its `Report` or else its own."""
+    """Return a pod on its own node, whose ranks run. Other keywords set the fields of its `Report`, or its own."""
     if "step" in values:
         values["progress"] = Progress(step=values.pop("step"))
     report = Report(**{"incarnation": 1, "state": AgentState.RUNNING, **_take(values, Report)})

@@ -213,8 +213,8 @@ WARNING = Severity.WARNING
     ),
     (
         {"pods": [probing(0, 1, 2), worker(1), worker(2)]},
-        "the network drops the packets from pod mnist-0 (node node-0) to pod mnist-1 (node node-1), and 1 more pairs of "
-        "pods are cut off too; no step for 30 s after step 7",
+        "the network drops the packets from pod mnist-0 (node node-0) to pod mnist-1 (node node-1), and 1 more pairs "
+        "of pods are cut off too; no step for 30 s after step 7",
     ),
     (
         {"pods": pair(CONNECTING, CONNECTING)},

@@ -1,0 +1,1 @@
+"""Random mutants of the planner, and whether its unit tests notice them."""
