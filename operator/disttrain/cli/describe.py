@@ -260,7 +260,7 @@ def _format_program(spec: Mapping[str, Any]) -> str:
 
 def _format_checkpoint(job: Job, now: datetime) -> str:
     from disttrain.cli.render import formatting
-    from disttrain.sdk.job import parse_time
+    from disttrain_operator.manifests.meta import parse_time
 
     status = job.status.checkpoint
     last = status.last_committed if status is not None else None
@@ -305,7 +305,7 @@ def _print_wait(console: Console, job: Job, now: datetime, printed: list[str]) -
     from rich.text import Text
 
     from disttrain.cli.render import formatting
-    from disttrain.sdk.job import parse_time
+    from disttrain_operator.manifests.meta import parse_time
 
     cause = job.wait_condition
     if cause is None or cause.reason == "WaitingForWorkers":
@@ -327,7 +327,7 @@ def _print_last_failure(
     from rich.text import Text
 
     from disttrain.cli.render import formatting
-    from disttrain.sdk.job import parse_time
+    from disttrain_operator.manifests.meta import parse_time
 
     last = job.status.recovery.last if job.status.recovery is not None else None
     if last is None:
@@ -371,7 +371,7 @@ def print_escalation(console: Console, job: Job, now: datetime) -> None:
     from rich.text import Text
 
     from disttrain.cli.render import formatting
-    from disttrain.sdk.job import parse_time
+    from disttrain_operator.manifests.meta import parse_time
 
     if (recovery := job.status.recovery) is None:
         return
@@ -430,7 +430,7 @@ def _format_node_failures(job: Job) -> str:
 
 def _print_warnings(console: Console, job: Job, now: datetime, printed: list[str]) -> None:
     from disttrain.cli.render import formatting
-    from disttrain.sdk.job import parse_time
+    from disttrain_operator.manifests.meta import parse_time
 
     if not job.status.warnings:
         return
@@ -445,7 +445,7 @@ def _print_warnings(console: Console, job: Job, now: datetime, printed: list[str
 def _print_conditions(console: Console, job: Job, now: datetime, printed: list[str]) -> None:
     from disttrain.api.status import SUMMARY_CONDITIONS
     from disttrain.cli.render import formatting
-    from disttrain.sdk.job import parse_time
+    from disttrain_operator.manifests.meta import parse_time
 
     conditions = [c for c in job.status.conditions or () if c.type not in SUMMARY_CONDITIONS]
     if not conditions:

@@ -19,8 +19,9 @@ from disttrain.cli.render import advice, formatting
 from disttrain.cli.render.palette import TONES, state_style
 from disttrain.cli.render.progress_log import LogEntry, ProgressLog
 from disttrain.sdk import pending
-from disttrain.sdk.job import Job, parse_time
+from disttrain.sdk.job import Job
 from disttrain.sdk.updates import JobUpdated, Tick, Update
+from disttrain_operator.manifests.meta import parse_time
 
 if TYPE_CHECKING:
     from datetime import datetime

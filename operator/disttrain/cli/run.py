@@ -7,7 +7,6 @@ it on a cluster, and `local_run` on this machine.
 from __future__ import annotations
 
 import os
-import re
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
@@ -388,12 +387,13 @@ def is_requirements_file(text: str) -> bool:
 def parse_size(option: str, text: str) -> int:
     """Return the bytes in a quantity such as `500Mi` or `2G`."""
     from disttrain.sdk.errors import BadInput
+    from disttrain_operator.manifests import quantity
 
-    match = re.fullmatch(r"(\d{1,20}(?:\.\d+)?)([kMGT]|[KMGT]i)", text)
-    if match is None:  # Kubernetes would take 16 for 16 bytes, and 16m for a fraction of one.
+    size = quantity.parse(text)
+    # Kubernetes would take 16 for 16 bytes, and 16m for a fraction of one.
+    if size is None or size < 0 or not text.rstrip("i").endswith(tuple("kKMGT")):
         raise BadInput(f"{option} {text} is not a size with a unit", hint="write, for example, 500Mi or 16Gi")
-    base = 1024 if match[2].endswith("i") else 1000
-    return int(float(match[1]) * base ** ("KMGT".index(match[2][0].upper()) + 1))
+    return int(size)
 
 
 def check_size(option: str, text: str | None) -> str | None:

@@ -14,12 +14,13 @@ from typing import Any
 
 from disttrain.api.status import Condition, format_result_problems
 from disttrain.dashboard.text import clean_json
-from disttrain.sdk.job import Job, Worker, parse_time
+from disttrain.sdk.job import Job, Worker
 from disttrain_contract import names
 from disttrain_contract.history import CurveBuilder
 from disttrain_operator.core.conditions import is_problem
 from disttrain_operator.core.reporting.goodput import switch_bucket
 from disttrain_operator.manifests import status as status_manifest
+from disttrain_operator.manifests.meta import parse_time
 from disttrain_operator.manifests.template import fill_short_fields
 
 Json = dict[str, Any]

@@ -7,6 +7,7 @@ from datetime import datetime
 
 from disttrain.sdk import errors, paths
 from disttrain.sdk.transport import Request, Transport
+from disttrain_operator.manifests.meta import parse_time
 
 CONFIG_MAP = "disttrain-client"
 PUBLIC_NAMESPACE = "kube-public"
@@ -75,4 +76,4 @@ def read_operator_heartbeat(transport: Transport, namespace: str) -> datetime | 
         renewed = (transport.send(Request(method="GET", path=path)).body.get("spec") or {}).get("renewTime")
     except errors.DisttrainError:
         return None
-    return datetime.fromisoformat(renewed) if renewed else None
+    return parse_time(renewed)

@@ -17,6 +17,7 @@ from disttrain.sdk.escape import escape_control_chars, escape_strings
 from disttrain_contract import labels, names
 from disttrain_contract.launch_line import count_line_processes
 from disttrain_contract.messages import RecoveryMode
+from disttrain_operator.manifests.meta import parse_time
 from disttrain_operator.manifests.template import parse_template
 
 Raw = Mapping[str, Any]
@@ -332,13 +333,3 @@ class Event:
         stamps = (series.get("lastObservedTime"), self.raw.get("eventTime"), self.raw.get("lastTimestamp"))
         first = next((s for s in stamps if s), self.raw["metadata"].get("creationTimestamp"))
         return parse_time(first)
-
-
-def parse_time(text: object) -> datetime | None:
-    """Parse an RFC 3339 timestamp. Return None if the value is missing or invalid."""
-    if not isinstance(text, str):
-        return None
-    try:
-        return datetime.fromisoformat(text.replace("Z", "+00:00"))
-    except ValueError:
-        return None

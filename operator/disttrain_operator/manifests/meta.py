@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from datetime import UTC, datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from disttrain_contract import labels
-from disttrain_operator.core.model import Job
+
+if TYPE_CHECKING:  # The CLI imports this module for `parse_time`, and would start more slowly with the model.
+    from disttrain_operator.core.model import Job
 
 Manifest = dict[str, Any]
 

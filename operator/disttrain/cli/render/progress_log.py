@@ -9,10 +9,11 @@ from datetime import datetime
 
 from disttrain.api.status import SUMMARY_CONDITIONS, Condition
 from disttrain.cli import session
-from disttrain.sdk.job import Event, Job, parse_time
+from disttrain.sdk.job import Event, Job
 from disttrain.sdk.updates import EventOccurred, JobDeleted, JobUpdated, Tick, Update
 from disttrain_contract.failures import FailureClass
 from disttrain_operator.core.conditions import RESTART_REASONS, is_problem
+from disttrain_operator.manifests.meta import parse_time
 
 ORDER = ("Failed", "Succeeded", "Admitted", "Suspended", "Recoverable", "RecoveryExact", "WorkersReady", "Running")
 """If several conditions have the same message, it is printed for the one that comes first here."""

@@ -12,7 +12,7 @@ from typing import Any
 from disttrain.api.crd import crd
 from disttrain.sdk import errors, pending
 from disttrain.sdk.doctor.state import ClusterState, Unknown, get_environment
-from disttrain.sdk.job import GPU_SUFFIX, Job, parse_time
+from disttrain.sdk.job import GPU_SUFFIX, Job
 from disttrain.sdk.nodes import Node, describe_device_plugin
 from disttrain.sdk.permissions import REQUIRED
 from disttrain.sdk.run import storage
@@ -22,6 +22,7 @@ from disttrain_contract import labels
 from disttrain_operator.core.admission import CONTROLLER_NAME
 from disttrain_operator.core.wording import format_count
 from disttrain_operator.manifests import quantity
+from disttrain_operator.manifests.meta import parse_time
 
 Raw = Mapping[str, Any]
 

@@ -11,7 +11,7 @@ from typing import Any
 from disttrain.sdk import errors, paths, pending
 from disttrain.sdk.helper_pods import create_helper_pod
 from disttrain.sdk.installation import CONFIG_MAP, PUBLIC_NAMESPACE, Installation, find_installation
-from disttrain.sdk.job import Event, Worker, parse_time
+from disttrain.sdk.job import Event, Worker
 from disttrain.sdk.transport import Request, Transport
 from disttrain.sdk.volume import manifest
 from disttrain.sdk.volume.manifest import AccessRequest
@@ -19,6 +19,7 @@ from disttrain.sdk.volume.protocol import IDLE_SECONDS, Session, build_command
 from disttrain_contract import labels, names
 from disttrain_contract.paths import BUNDLE_PYTHON, CHECKPOINT_MOUNT
 from disttrain_operator.core.scheduling import ONE_NODE_FIXES, is_volume_wait
+from disttrain_operator.manifests.meta import parse_time
 from disttrain_operator.manifests.pod import RuntimeImage
 
 Raw = Mapping[str, Any]
