@@ -27,11 +27,11 @@ def test_ranks_get_torchrun_variables(cluster: Cluster) -> None:
     env = [{"name": "USER_VALUE", "value": "hi"}]
     cluster.apply(job("env", image=demo_image(), workers=2, processesPerWorker=2, command=python(code), env=env))
     cluster.job("env").wait("Succeeded")
-    log = cluster.job("env").wait_logs(1, "[rank 2] {", "[rank 3] {")
-    lines = [line.split("] ", 1) for line in log.splitlines() if "RANK" in line and "] " in line]
-    variables = {prefix.strip("[ "): json.loads(body) for prefix, body in lines}
-    assert set(variables) == {"rank 2", "rank 3"}
-    assert variables["rank 3"] == {
+    log = cluster.job("env").wait_logs(1, '"disttrain_rank": 2', '"disttrain_rank": 3')
+    records = [json.loads(line) for line in log.splitlines() if "LOCAL_RANK" in line]
+    variables = {record.pop("disttrain_rank"): record for record in records}
+    assert set(variables) == {2, 3}
+    assert variables[3] == {
         "RANK": "3", "WORLD_SIZE": "4", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2", "MASTER_PORT": "29501",
         "PET_NNODES": "2", "PET_NODE_RANK": "1", "USER_VALUE": "hi",
     }  # fmt: skip

@@ -25,6 +25,7 @@ from disttrain.sdk.run.options import JobOptions, apply_options, build_base_job,
 from disttrain.sdk.run.packages import add_packages
 from disttrain.sdk.updates import EventOccurred, JobUpdated
 from disttrain_contract.failures import FailureClass
+from disttrain_contract.log_lines import split_rank
 from disttrain_contract.messages import LOST_OUTPUT_REASONS
 
 if TYPE_CHECKING:
@@ -33,8 +34,6 @@ if TYPE_CHECKING:
     from disttrain.cli.follow import FollowView
 
 Manifest = dict[str, Any]
-
-_RANK_PREFIX = re.compile(r"\[rank \d+\] ")
 
 
 def run_locally(
@@ -167,8 +166,9 @@ class LocalRunView:
     def show_output(self, worker: int, lines: bytes) -> None:
         with self._lock:
             for line in lines.decode(errors="surrogateescape").removesuffix("\n").split("\n"):
-                prefix = match[0] if (match := _RANK_PREFIX.match(line)) else ""
-                for text in self._filter.feed((worker, prefix), line.removeprefix(prefix)):
+                rank, written = split_rank(line)
+                prefix = "" if rank is None else f"[rank {rank}] "
+                for text in self._filter.feed((worker, prefix), written):
                     self._write_line(worker, prefix + text)
 
     def _write_line(self, worker: int, line: str) -> None:

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from disttrain.sdk.errors import BadInput
+from disttrain_contract.log_lines import split_rank
 
-_RANK = re.compile(r"^\[rank (\d+)\] ?")
 _TIME = re.compile(r"\d{4}-\d\d-\d\dT")
 _RANGE = re.compile(r"^(\d{1,9})(?:-(\d{1,9}))?$")
 MAX_RANK = 1024 * 64
@@ -39,10 +39,8 @@ def parse(pod: str, line: bytes) -> LogLine:
     # The kubelet's own errors have no timestamp, for example "failed to create fsnotify watcher".
     if not _TIME.match(time):
         return LogLine(pod, None, "", line.decode(errors="replace"), note=True)
-    match = _RANK.match(text)
-    if match is None:
-        return LogLine(pod, None, time, text)
-    return LogLine(pod, int(match[1]), time, text[match.end() :])
+    rank, text = split_rank(text)
+    return LogLine(pod, rank, time, text)
 
 
 def split_time(line: bytes) -> tuple[str, str]:

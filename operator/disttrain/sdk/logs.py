@@ -18,6 +18,7 @@ from disttrain.sdk.merging import MergedStream
 from disttrain.sdk.transport import Lines, Request, Transport
 from disttrain.sdk.watching import Change, Watch, WatchEvent
 from disttrain_contract import names
+from disttrain_contract.env import LogFormat
 
 MAX_STREAMS = 64
 """Limit on concurrent log streams. Each one holds a connection to a kubelet through the API server."""
@@ -128,7 +129,12 @@ class Selection:
     """The number of lines to read from the end of each pod's log."""
 
     def includes(self, job: Job, worker: Worker) -> bool:
-        """Return whether the worker's log may contain selected lines."""
+        """Return whether the worker's log may contain selected lines. Raises BadInput if it cannot show that."""
+        if self.ranks is not None and job.spec.get("logFormat") == LogFormat.RAW:
+            raise errors.BadInput(
+                f"job {job.name} has spec.logFormat: Raw, so its pods' logs do not show the rank of a line",
+                hint="remove --rank, or add --all to read each rank's log from the job's volume",
+            )
         return self.ranks is None or any(job.can_have_run(worker.index, rank) for rank in self.ranks)
 
 

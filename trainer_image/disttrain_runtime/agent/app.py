@@ -59,6 +59,7 @@ from disttrain_runtime.agent.ranks.snapshot_transfer import SnapshotTransfers
 from disttrain_runtime.agent.ranks.supervisor import Supervisor
 from disttrain_runtime.agent.reporting.activity import ActivityLog
 from disttrain_runtime.agent.reporting.history import HistoryWriter
+from disttrain_runtime.agent.reporting.liveness import PeerLiveness, is_healthy
 from disttrain_runtime.agent.reporting.output import PodOutput, log_failure
 from disttrain_runtime.agent.reporting.reports import RankReports, apply_opt_out, build_report, number_training
 from disttrain_runtime.agent.reporting.termination import write_termination_message
@@ -154,7 +155,12 @@ class App:
         self._last_group: tuple[Membership, int] | None = None
         self._is_terminating = self._is_whole_group = False
 
-        self._output = PodOutput(get_job_directory(worker), worker.worker_index, self._on_output_drained)
+        self._output = PodOutput(
+            get_job_directory(worker), worker.worker_index, self._on_output_drained, worker.run.log_format
+        )
+        self._liveness = PeerLiveness(
+            worker.pod_uid, worker.pod_ip, self._is_healthy_but_cut_off, self._notify_operator
+        )
         self._output.capture_logging()
         self._history = HistoryWriter(get_job_directory(worker), worker.job_uid, runs_task=self._runs_task)
         gpus = count_visible_gpus(environment)
@@ -233,6 +239,7 @@ class App:
         if not self._storage.is_local or code != ExitCode.DONE:
             write_termination_message(self.report, self._paths.termination_log)
         self._watchdog.close()
+        self._liveness.close()
         self._starter.close()
         await self._command.close(code, max(self._stop_deadline, self._loop.time() + COMMAND_EXIT_SECONDS))
         self._supervisor.kill_orphans()
@@ -344,8 +351,14 @@ class App:
         endpoint = OperatorEndpoint(self._worker.operator_url, self._worker.operator_ca, self._paths.token_file)
         digest = compute_runtime_digest()
         return OperatorClient(
-            endpoint, lambda: replace(self.report, runtime_digest=digest), on_assignment, on_connection_change
+            endpoint,
+            lambda: replace(self.report, runtime_digest=digest, live_peers=self._liveness.live_peers),
+            on_assignment,
+            on_connection_change,
         )
+
+    def _is_healthy_but_cut_off(self) -> bool:
+        return self._client is not None and self._client.is_unanswered and is_healthy(self.report)
 
     def _create_watchdog(self, *, has_gpus: bool) -> Watchdog:
         run = self._worker.run
@@ -444,7 +457,9 @@ class App:
                 self._storage.begin_start()
                 self._exited_step = 0
                 self._activity = ActivityLog(self._loop.time())
-                self._watchdog.set_peers(self._agent.assignment.peers if self._agent.assignment is not None else ())
+                peers = self._agent.assignment.peers if self._agent.assignment is not None else ()
+                self._watchdog.set_peers(peers)
+                self._liveness.set_peers(peers)
                 self._output.is_refused = self._storage.create_refusal_check(members)
                 members = self._command.begin_incarnation(members, group_rank)
                 self._starter.start_when_ready(members, group_rank)
@@ -544,8 +559,8 @@ class App:
     def _has_trained(self) -> bool:
         return any(_read_step(rank) > 0 for rank in self._supervisor.ranks)
 
-    def _redirect_output(self, rank: RankProcess, fd: int, lines: list[bytes]) -> bool:
-        return self._command.redirect_output(rank, fd, lines)
+    def _redirect_output(self, rank: RankProcess, fd: int, data: bytes) -> bool:
+        return self._command.redirect_output(rank, fd, data)
 
     def _on_output_drained(self) -> None:
         """Resume reading from the ranks. This is called on the writer's thread."""

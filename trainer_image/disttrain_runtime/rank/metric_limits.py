@@ -9,11 +9,11 @@ import zlib
 from collections.abc import Mapping
 
 from disttrain_contract.history import MAIN_METRIC_VARIABLE, SENT_BYTES_METRIC
-from disttrain_contract.messages import EVAL_LOSS, MAX_METRIC_NAME, MAX_METRICS
+from disttrain_contract.messages import EVAL_LOSS_NAMES, MAX_METRIC_NAME, MAX_METRICS
 
 logger = logging.getLogger(__name__)
 
-_OWN_METRICS = ("loss", EVAL_LOSS, SENT_BYTES_METRIC, "epsilon", "delta")
+_OWN_METRICS = ("loss", *EVAL_LOSS_NAMES, SENT_BYTES_METRIC, "epsilon", "delta")
 _LISTED = 5
 
 
@@ -44,7 +44,7 @@ class MetricSelector:
         names = ", ".join(map(shorten_name, dropped[:_LISTED]))
         if len(dropped) > _LISTED:
             names += f" and {len(dropped) - _LISTED} more"
-        logger.warning("a report holds at most %d metrics, so the job's status lacks %s", MAX_METRICS, names)
+        logger.warning("the job's status holds at most %d metrics, so only its history has %s", MAX_METRICS, names)
 
 
 def shorten_name(name: str) -> str:

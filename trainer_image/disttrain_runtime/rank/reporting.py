@@ -70,16 +70,17 @@ class Reporter:
 
     def report_metrics(self, step: int, values: Mapping[str, float]) -> None:
         """Report values that belong to exactly this step, for the job's history. Rank zero only."""
-        if selected := self._metrics.select(values):
-            self._send(RankEvent.METRICS, LoggedMetrics(step=step, values=selected))
-        self._report_non_finite(step, values)
+        self._report_to_history(step, values, is_evaluation=False)
 
     def report_evaluation(self, step: int, values: Mapping[str, float]) -> None:
         """Report all metrics of a task's evaluation, for the job's history. Rank zero only."""
+        self._report_to_history(step, values, is_evaluation=True)
+
+    def _report_to_history(self, step: int, values: Mapping[str, float], *, is_evaluation: bool) -> None:
         finite = [(shorten_name(name), value) for name, value in values.items() if math.isfinite(value)]
         for start in range(0, len(finite), MAX_METRICS):
             part = dict(finite[start : start + MAX_METRICS])
-            self._send(RankEvent.METRICS, LoggedMetrics(step=step, values=part, is_evaluation=True))
+            self._send(RankEvent.METRICS, LoggedMetrics(step=step, values=part, is_evaluation=is_evaluation))
         self._report_non_finite(step, values)
 
     def report_instrumentation(self, instrumentation: Instrumentation) -> None:
@@ -149,12 +150,15 @@ class Reporter:
         loss = progress.loss if progress.loss is not None and math.isfinite(progress.loss) else None
         best = progress.best if progress.best is not None and math.isfinite(progress.best.value) else None
         metrics = self._metrics.select(progress.metrics, best.metric if best else None)
-        return replace(progress, loss=loss, metrics=metrics, best=best)
+        omitted = sum(map(math.isfinite, progress.metrics.values())) - len(metrics)
+        return replace(progress, loss=loss, metrics=metrics, omitted_metrics=omitted or None, best=best)
 
     def _report_non_finite(self, step: int, values: Mapping[str, float]) -> None:
         """Report NaN and infinite values as text, so that a curve does not simply leave them out."""
-        found = [(name, value) for name, value in values.items() if not math.isfinite(value)][:MAX_METRICS]
-        if texts := {shorten_name(name): str(value).replace("nan", "NaN") for name, value in found}:
+        found = [(name, value) for name, value in values.items() if not math.isfinite(value)]
+        for start in range(0, len(found), MAX_METRICS):
+            part = found[start : start + MAX_METRICS]
+            texts = {shorten_name(name): str(value).replace("nan", "NaN") for name, value in part}
             self._send(RankEvent.METRICS, LoggedMetrics(step=step, values={}, non_finite=texts))
 
     def _send(self, event: RankEvent, body: RankBody) -> None:

@@ -5,7 +5,7 @@
 | Evidence | After | Indication |
 |---|---|---|
 | A silent agent on a node that is not ready | at once, if a successor is ready | `LOST_PODS` |
-| A silent agent, and its peers wait or cannot reach it | 7 s | `LOST_PODS` |
+| A silent agent that its peers cannot reach, or wait for without hearing from it | 7 s | `LOST_PODS` |
 | A stopped rank, or a task's step beyond the user's timeout | 1.8 s, or that timeout | `HUNG_RANK` |
 | Three failed probes while a rank waits | 20 s | `CUT_LINK` |
 | The same group and number, but another operation or size | 20 s | `MISMATCH` |
@@ -156,10 +156,13 @@ def _get_silence_limit(observed: ObservedJob, members: Sequence[Pod]) -> float:
     """Return how many seconds a member may be silent while no rank has failed.
 
     Training does not need the connection to the operator, so silence matters only if all connected members are waiting
-    for a peer. If no agent is connected, the operator itself may be cut off.
+    for a peer. If no agent is connected, the operator itself may be cut off. A silent member that its peers hear
+    from explains why they wait, because it may be evaluating.
     """
     if not silence.is_group_running(observed):  # No rank is running that could notice the loss.
         return silence.SILENCE_SECONDS if silence.is_operator_reachable(observed) else inf
+    if silence.find_live_members(observed):
+        return inf
     incarnation = observed.job.status.incarnation
     reports = [pod.report for pod in members if pod.agent is not None and pod.agent.connected and not pod.deleting]
     waiting = {r.waiting if r is not None and r.incarnation == incarnation else False for r in reports}

@@ -20,7 +20,7 @@ SILENCE_SECONDS = 7.0
 UNCONFIRMED_SILENCE_SECONDS = 30.0
 """The same if it is unknown whether the group is waiting, as in a save or in a command without heartbeats."""
 LONG_SILENCE_SECONDS = 600.0
-"""The same without any other evidence, if the program can safely continue from a checkpoint."""
+"""The same if no peer hears from it either, and the program can safely continue from a checkpoint."""
 CONNECT_SECONDS = 120.0
 """How long a container may run without its agent connecting. That normally takes a second."""
 RECONNECT_SECONDS = 10.0
@@ -47,6 +47,15 @@ def count_seconds_to_connect(observed: ObservedJob, pod: Pod) -> float:
         return inf
     # Agents that are already connected do not show that the API server reviews the token of a new one.
     return max(CONNECT_SECONDS - pod.running_seconds, RECONNECT_SECONDS - observed.accepting_seconds)
+
+
+def find_live_members(observed: ObservedJob) -> frozenset[str]:
+    """Return the UIDs of the silent members that have just told a connected member that they are healthy."""
+    pods = all_member_pods(observed)
+    if not (silent := frozenset(pod.uid for pod in pods if is_silent(pod))):
+        return silent
+    reports = (pod.agent.report for pod in pods if pod.agent is not None and pod.agent.connected)
+    return silent.intersection(uid for report in reports for uid in report.live_peers)
 
 
 def is_group_running(observed: ObservedJob) -> bool:
@@ -76,6 +85,9 @@ def _list_deadlines(observed: ObservedJob) -> Iterator[tuple[Pod, float]]:
     """Yield each member without a connection, and the seconds until it counts as unreachable."""
     status = observed.job.status
     can_resume = status.checkpoint is not None and status.restart_safety is not None and status.restart_safety.is_safe
+    live = find_live_members(observed)
+    # A pod tells only three peers, which may all have lost the operator with the same node.
+    live_nodes = {pod.node for pod in observed.pods if pod.uid in live}
     for pod in all_member_pods(observed):
         is_connected = pod.agent is not None and pod.agent.connected
         if is_connected or pod.exit is not None or pod.lost is not None or pod.uid in status.replacing:
@@ -85,7 +97,7 @@ def _list_deadlines(observed: ObservedJob) -> Iterator[tuple[Pod, float]]:
             yield pod, inf if is_operator_reachable(observed) else seconds  # Then it needs no successor to be given up.
         elif pod.node in observed.not_ready_nodes:
             yield pod, count_remaining_seconds(pod, 0.0)
-        elif can_resume and not observed.is_local:
+        elif can_resume and not observed.is_local and pod.node not in live_nodes:
             yield pod, count_remaining_seconds(pod, LONG_SILENCE_SECONDS)
 
 

@@ -118,8 +118,9 @@ def test_main_metric_is_kept_among_too_many(caplog: pytest.LogCaptureFixture, mo
     values = {name: 1.0 for name in ("x" * 64 + "a", "x" * 64 + "b", *(f"m{number}" for number in range(40)))}
     reporter.report_progress(Progress(step=1, metrics=values))
     reporter.report_metrics(1, values)
-    progress, logged = pipe.read_messages()
-    assert progress.metrics == logged.values and "m39" in logged.values
-    assert len({name[:64] for name in logged.values}) == MAX_METRICS
+    progress, *logged = pipe.read_messages()
+    assert "m39" in progress.metrics and progress.omitted_metrics == 10
+    assert len({name[:64] for name in progress.metrics}) == MAX_METRICS
+    assert len({name for part in logged for name in part.values}) == len(values), "the history has all"
     (warning,) = (record.message for record in caplog.records if record.levelno == logging.WARNING)
     assert "at most 32 metrics" in warning and "m29, m30, m31, m32, m33 and 5 more" in warning

@@ -197,12 +197,12 @@ class CommandController:
         self._callbacks.on_change()
         return True
 
-    def redirect_output(self, rank: RankProcess, fd: int, lines: list[bytes]) -> bool:
-        """Pass a rank's lines to the launcher if the shell has redirected descriptor `fd`. Return whether it has."""
+    def redirect_output(self, rank: RankProcess, fd: int, data: bytes) -> bool:
+        """Pass a rank's output to the launcher if the shell has redirected descriptor `fd`. Return whether it has."""
         launch = self._launch
         if launch is None or fd not in launch.redirected or rank is launch.command:
             return False
-        launch.connection.send(protocol.Output(fd, (b"\n".join(lines) + b"\n").decode("latin-1")))
+        launch.connection.send(protocol.Output(fd, data.decode("latin-1")))
         if launch.connection.is_full:
             self._supervisor.pause()
         return True

@@ -11,27 +11,41 @@ from disttrain_contract.messages import MAX_MESSAGE_BYTES, RankBody, RankEvent, 
 from disttrain_runtime.system.exception_chain import HEADER
 
 MAX_LINE_BYTES = 16 * 1024
-"""Longer lines are split, as the container runtime would do anyway."""
+"""Longer lines are split, so that the log shows output that has no newlines."""
+MAX_JSON_LINE_BYTES = 1024 * 1024
+"""The same for a line that starts like a JSON object, whose pieces could not be parsed."""
+_CURSOR_UP = b"\x1b[A"
 MAX_TRACEBACK_SECONDS = 10.0
 """Python prints an exception at once. If output continues for longer, the program has survived that exception."""
 _MIN_KEPT_PART = 100
 
 
 class LineBuffer:
-    """Splits a byte stream into lines of at most `limit` bytes."""
+    """Splits a byte stream into lines of at most `limit` bytes, or of `MAX_JSON_LINE_BYTES` for a JSON object."""
 
     def __init__(self, limit: int = MAX_LINE_BYTES) -> None:
         self._rest = bytearray()
         self._limit = limit
+        self._shown = b""
+        """The state of a progress bar that `pop_progress_bar` has returned for the unfinished line."""
+
+    @property
+    def unfinished(self) -> bytes:
+        """The bytes since the last newline."""
+        return bytes(self._rest)
 
     def feed(self, data: bytes) -> list[bytes]:
         """Add bytes and return the lines that they complete, without the newlines."""
         self._rest += data
+        if b"\n" not in data and len(self._rest) <= self._get_limit(self._rest):
+            return []
         *lines, rest = bytes(self._rest).split(b"\n")
+        if lines and self._end_progress_bar(lines[0]):
+            del lines[0]
         complete = [piece for line in lines for piece in self._split(line)]
-        while len(rest) > self._limit:
+        while len(rest) > (limit := self._get_limit(rest)):
             # A progress bar is split between two of its states.
-            end = redraw if (redraw := rest.rfind(b"\r", 0, self._limit)) > 0 else self._limit
+            end = redraw if (redraw := rest.rfind(b"\r", 0, limit)) > 0 else limit
             complete.append(rest[:end])
             rest = rest[end:]
         self._rest = bytearray(rest)
@@ -41,10 +55,40 @@ class LineBuffer:
         """Return the last line if it has no newline."""
         rest = bytes(self._rest)
         self._rest = bytearray()
-        return [rest] if rest else []
+        is_shown = self._end_progress_bar(rest)
+        return [rest] if rest and not is_shown else []
+
+    def pop_progress_bar(self) -> bytes:
+        """Return the last state of the unfinished line if it is new, and drop the earlier states.
+
+        The last state stays in the buffer, because the rest of it may not have arrived yet.
+        """
+        rest = bytes(self._rest)
+        state = _find_last_state(rest)
+        if not state or state == self._shown:
+            return b""
+        del self._rest[: max(0, rest.rfind(b"\r" + state))]
+        self._shown = state
+        return state
+
+    def _end_progress_bar(self, line: bytes) -> bool:
+        """Note that the unfinished line has ended, and return whether its final state has been returned already."""
+        shown = self._shown
+        self._shown = b""
+        return bool(shown) and _find_last_state(line) == shown
+
+    def _get_limit(self, line: bytes | bytearray) -> int:
+        return MAX_JSON_LINE_BYTES if line.startswith(b'{"') else self._limit
 
     def _split(self, line: bytes) -> list[bytes]:
-        return [line[i : i + self._limit] for i in range(0, len(line), self._limit)] or [b""]
+        limit = self._get_limit(line)
+        return [line[i : i + limit] for i in range(0, len(line), limit)] or [b""]
+
+
+def _find_last_state(line: bytes) -> bytes:
+    """Return the last text that was drawn on a line. A nested bar moves the cursor up after each of its states."""
+    states = (state.replace(_CURSOR_UP, b"") for state in reversed(line.split(b"\r")))
+    return next((state for state in states if state.strip()), b"")
 
 
 class TailBuffer:

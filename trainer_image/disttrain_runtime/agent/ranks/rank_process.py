@@ -31,6 +31,8 @@ _MAX_DRAIN_BYTES = 1024 * 1024
 The rank's own output fits in the 64 KiB pipe buffer. The limit keeps an orphan that still writes from blocking the
 agent.
 """
+PROGRESS_BAR_SECONDS = 5.0
+"""The interval at which the state of a progress bar becomes a line of the log."""
 STDERR_TAIL_BYTES = 64 * 1024
 """The reason for an abort comes before faulthandler's output, which has up to 100 frames for each thread."""
 
@@ -41,8 +43,8 @@ class RankListener:
 
     on_lines: Callable[[RankSpec, list[bytes]], None]
     on_message: Callable[[RankSpec, RankEvent, RankBody], None]
-    redirect: Callable[[RankProcess, int, list[bytes]], bool] = lambda *_: False
-    """Receives the lines first, with the rank's descriptor (1 or 2). If it returns True, `on_lines` is not called."""
+    redirect: Callable[[RankProcess, int, bytes], bool] = lambda *_: False
+    """Receives the output first, with the rank's descriptor (1 or 2). If it returns True, `on_lines` is not called."""
 
 
 class RankProcess:
@@ -79,6 +81,7 @@ class RankProcess:
         self._watching_for_kill = False
         self._io_bytes = 0
         self._outputs: dict[int, LineBuffer] = {}
+        self._bar_timers: dict[int, asyncio.TimerHandle] = {}
         self.paused = True
         """Its output is not being read, so it may be blocked on a write."""
         self.pid = self._spawn(launch)
@@ -174,6 +177,8 @@ class RankProcess:
             self._drain(fd, partial(self._read_output, fd, lines))
             if rest := lines.flush():
                 self._emit(fd, rest)
+        for timer in self._bar_timers.values():
+            timer.cancel()
         self._drain(self._socket.fileno(), self._read_report)
         self._drain(self._pipe, self._read_piped_report)
         self._loop.remove_reader(self._pipe)
@@ -220,10 +225,24 @@ class RankProcess:
             self._stderr.feed(data, self._loop.time())
         if complete_lines := lines.feed(data):
             self._emit(fd, complete_lines)
+        if b"\r" in data and fd not in self._bar_timers:
+            self._bar_timers[fd] = self._loop.call_later(PROGRESS_BAR_SECONDS, self._show_progress_bar, fd, lines)
         return len(data)
 
+    def _show_progress_bar(self, fd: int, lines: LineBuffer) -> None:
+        del self._bar_timers[fd]
+        if b"\r" not in lines.unfinished:
+            return
+        if self._redirect(fd, lines.unfinished):  # A file or a pipe gets the bytes as they were written.
+            lines.flush()
+        elif state := lines.pop_progress_bar():
+            self._listener.on_lines(self.spec, [state])
+
+    def _redirect(self, fd: int, data: bytes) -> bool:
+        return self._listener.redirect(self, 2 if fd == self._err else 1, data)
+
     def _emit(self, fd: int, lines: list[bytes]) -> None:
-        if not self._listener.redirect(self, 2 if fd == self._err else 1, lines):
+        if not self._redirect(fd, b"\n".join(lines) + b"\n"):
             self._listener.on_lines(self.spec, lines)
 
     def _read_report(self) -> int:

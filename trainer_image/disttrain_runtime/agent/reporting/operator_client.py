@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import socket
 import ssl
@@ -43,6 +44,8 @@ _NOT_LEADER_DELAY, _NOT_LEADER_MAX_DELAY = 0.05, 1.0
 _UNAVAILABLE = 503
 CONNECT_TIMEOUT_SECONDS = 1.5
 """A running replica accepts within milliseconds. The Service may still route to one whose node failed a minute ago."""
+LATE_ANSWER_SECONDS = 1.0
+"""After this long without an answer to a ping, the pod tells its peers, which leaves them time before its lease ends."""
 QUIET_START_SECONDS = 3.0
 """For this long, failed attempts before the first connection are not logged. They are part of a normal start, because
 the Service also routes to the replica that is not the leader."""
@@ -107,6 +110,12 @@ class OperatorClient:
         """Whether the pod is done. The operator may then close the connection, which is not worth a warning."""
         self._last_problem = ""
         self._quiet_until = 0.0
+        self._answer_due = -math.inf
+
+    @property
+    def is_unanswered(self) -> bool:
+        """Whether there is no connection, or the answer to its last ping is late."""
+        return asyncio.get_running_loop().time() > self._answer_due
 
     def notify_changed(self, urgent: bool) -> None:
         """Signal that the report has changed. A change that is not urgent may be sent up to a second later."""
@@ -165,13 +174,12 @@ class OperatorClient:
             max_size=MAX_MESSAGE_BYTES,
             open_timeout=LEASE_SECONDS,
             close_timeout=1,
-            ping_interval=HEARTBEAT_SECONDS,
-            ping_timeout=LEASE_SECONDS - HEARTBEAT_SECONDS,
+            ping_interval=None,  # The library's own pings do not show that an answer is late.
         ) as connection:
             self._quiet_until = 0.0
             self._log_status("")
             self._on_change(True)
-            tasks = [asyncio.create_task(self._send(connection)), asyncio.create_task(self._receive(connection))]
+            tasks = [asyncio.create_task(run(connection)) for run in (self._send, self._receive, self._ping)]
             try:
                 done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
                 done.pop().result()
@@ -179,7 +187,21 @@ class OperatorClient:
                 self._on_change(False)
                 for task in tasks:
                     task.cancel()
+                self._answer_due = -math.inf
                 await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _ping(self, connection: ClientConnection) -> None:
+        """Renew the pod's lease, and end the connection once the operator has stopped answering."""
+        while True:
+            self._answer_due = math.inf
+            await asyncio.sleep(HEARTBEAT_SECONDS)
+            self._answer_due = asyncio.get_running_loop().time() + LATE_ANSWER_SECONDS
+            try:
+                async with compat.timeout(LEASE_SECONDS - HEARTBEAT_SECONDS):
+                    await (await connection.ping())
+            except TimeoutError:
+                connection.transport.abort()  # A closing handshake would get no answer either.
+                raise ConnectionError("no answer to a ping") from None
 
     async def _send(self, connection: ClientConnection) -> None:
         """Send the current report at once, and again whenever it changes."""

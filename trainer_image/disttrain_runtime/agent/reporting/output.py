@@ -1,6 +1,6 @@
 """Writes the pod's log: the output of the ranks and the agent's own log records.
 
-Each line on stdout starts with `[rank N] ` or `[agent] `, and the SDK parses these prefixes. The output of
+Each line on stdout names its rank (see `disttrain_contract.log_lines`) or starts with `[agent] `. The output of
 each rank and the agent's records are also copied to files on the volume, with a timestamp before each line, so that
 `disttrain logs` can merge them once the pod is gone. All writes run on background threads, so that an unread pipe or a
 hung volume cannot block the event loop and make the agent miss its lease.
@@ -17,7 +17,9 @@ from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from threading import Condition, Thread
 
+from disttrain_contract.env import LogFormat
 from disttrain_contract.failures import FailureClass
+from disttrain_contract.log_lines import add_rank
 from disttrain_contract.messages import Failure
 from disttrain_contract.paths import agent_log_file, log_file, stacks_file
 from disttrain_runtime.agent.launching.launch import RankSpec
@@ -201,13 +203,21 @@ class PodOutput:
         job_directory: The job's directory on the volume, if it has one.
         worker: The index of this worker.
         on_drained: Called on another thread when `is_full` becomes False.
+        log_format: The `LogFormat` of the ranks' lines on stdout.
     """
 
-    def __init__(self, job_directory: PurePosixPath | None, worker: int, on_drained: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        job_directory: PurePosixPath | None,
+        worker: int,
+        on_drained: Callable[[], None],
+        log_format: str = LogFormat.RANKED,
+    ) -> None:
         self.incarnation = 0
         """The incarnation in whose directory the logs are written."""
         self._directory = job_directory
         self._worker = worker
+        self._log_format = log_format
         self._stdout = QueuedWriter("stdout", write_stdout, on_drained)
         self._files = VolumeLogFiles()
         self._agent_files = VolumeLogFiles()
@@ -251,11 +261,13 @@ class PodOutput:
             self._volume.put(self._agent_path, add_timestamps(text.split(b"\n"), time.time_ns()))
 
     def write_rank_lines(self, spec: RankSpec, lines: list[bytes]) -> None:
-        """Write a rank's lines to stdout, with a prefix, and to its log file."""
+        """Write a rank's lines to stdout and to its log file."""
         if not (lines := collapse_progress_bars(lines)):
             return
-        prefix = b"[rank %d] " % spec.rank
-        self._stdout.put("", b"".join(prefix + line + b"\n" for line in lines))
+        shown = lines
+        if self._log_format != LogFormat.RAW:
+            shown = [add_rank(line, spec.rank) for line in lines]
+        self._stdout.put("", b"\n".join(shown) + b"\n")
         if self._volume is not None and self._directory is not None and not self._volume.is_full:
             path = log_file(self._directory, self.incarnation, spec.rank)
             self._volume.put(str(path), add_timestamps(lines, time.time_ns()))
