@@ -173,6 +173,14 @@ def test_operator_writes_only_objects_of_jobs(operator: Account, server: ApiServ
     assert not operator.send("DELETE", f"{path}/mnist-1")
     assert not operator.send("PATCH", f"{path}/mnist-1", deadline, **merge)
     assert "may not change the containers" in operator.send("PATCH", f"{path}/mnist-1", image, **merge)
+    for name, value, is_allowed in (
+        ("disttrain.dev/rank-zero", None, True),
+        ("disttrain.dev/rank-zero", "false", True),
+        ("disttrain.dev/worker-index", None, False),
+        ("app", "database", False),
+    ):
+        refusal = operator.send("PATCH", f"{path}/mnist-1", {"metadata": {"labels": {name: value}}}, **merge)
+        assert not refusal if is_allowed else "labels of a pod" in refusal, (name, refusal)
     assert "belong to a DistTrainJob" in operator.send("DELETE", f"{path}/database")
     assert "belong to a DistTrainJob" in operator.send("PATCH", f"{path}/database", deadline, **merge)
 
@@ -224,4 +232,30 @@ def test_operator_changes_only_the_size_of_a_claim(operator: Account, server: Ap
         change_metadata(claim, labels={}),
     ):
         assert "only the size of a claim" in operator.send("PUT", path, changed)
+    assert "may delete only a claim" in operator.send("DELETE", path)
     server.kubectl("delete", "storageclass", name)
+
+
+async def test_claim_is_deleted_and_label_is_restored(operator: Account, harness: OperatorHarness) -> None:
+    def kubectl(*words: str) -> str:
+        return harness.server.kubectl(*words, "-n", "team")
+
+    harness.start_operator()
+    checkpoint = {"volume": {"size": "1Gi", "whenDeleted": "Delete"}}
+    for name in ("alone", "shared"):
+        await harness.submit(name, checkpoint=checkpoint)
+        await harness.driver.until(lambda name=name: f"{name}-1" in kubectl("get", "pods"))
+    await harness.submit("user", checkpoint={"volume": {"claimName": "shared-checkpoints"}}, suspend=True)
+
+    scale = json.loads(kubectl("get", "dtj/alone", "--subresource=scale", "-o", "json"))
+    assert scale["status"]["selector"] == "disttrain.dev/job=alone"
+    kubectl("label", "pod/alone-0", "disttrain.dev/rank-zero-")
+    selector = "disttrain.dev/job=alone,disttrain.dev/rank-zero=true"
+    await harness.driver.until(lambda: kubectl("get", "pods", "-l", selector, "-o", "name").split() == ["pod/alone-0"])
+
+    kubectl("delete", "dtj", "alone", "shared", "--timeout=60s")
+    claims = json.loads(kubectl("get", "pvc", "-o", "json"))["items"]
+    kept = [each["metadata"]["name"] for each in claims if "deletionTimestamp" not in each["metadata"]]
+    assert kept == ["shared-checkpoints"] and "job user uses it" in kubectl("get", "events")
+    for each in claims:  # No controller removes the finalizer that protects a claim.
+        kubectl("patch", "pvc", each["metadata"]["name"], "-p", '{"metadata": {"finalizers": null}}', "--type=merge")

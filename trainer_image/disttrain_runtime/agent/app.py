@@ -119,7 +119,7 @@ def _read_step(rank: RankProcess) -> int:
 class App:
     """The running agent. Create it on the event loop of the main thread."""
 
-    def __init__(self, worker: WorkerEnv, pod_paths: PodPaths, environment: Mapping[str, str]) -> None:
+    def __init__(self, worker: WorkerEnv, pod_paths: PodPaths, environment: Mapping[str, str]) -> None:  # noqa: PLR0915 - it only connects the parts
         self._worker = worker
         self._paths = pod_paths
         self._port_lock = reserve_port_block() if environment.get(HOST_NETWORK) else None

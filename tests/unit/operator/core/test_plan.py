@@ -862,6 +862,15 @@ def test_extreme_failure_age_is_tolerated() -> None:
     assert decision.status.incarnation == 2
 
 
+def test_new_metrics_displace_old_ones_and_are_counted() -> None:
+    old = {f"old{number}": 1.0 for number in range(31)} | {"eval_loss": 0.5}
+    job = make_job(workers=1, status=running(progress=Progress(step=1, metrics=old)))
+    report = replace(make_report(1), progress=Progress(step=2, metrics={"a": 0.1, "b": 0.2}))
+    progress = run_plan(job, make_pod(0, report)).status.progress
+    assert {"a", "b", "eval_loss"} < progress.metrics.keys()
+    assert (len(progress.metrics), progress.omitted_metrics) == (32, 2)
+
+
 def test_evaluation_replaces_all_metrics() -> None:
     """A metric that has become NaN is omitted from the report, and must not keep its old value."""
     job = make_job(workers=1, status=running(progress=Progress(step=1, metrics={"evalLoss": 0.2, "accuracy": 0.9})))

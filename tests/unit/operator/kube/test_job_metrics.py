@@ -75,6 +75,11 @@ def test_running_job_has_all_metrics() -> None:
     }
 
 
+@pytest.mark.parametrize("name", ["eval_loss", "val_loss"])
+def test_evaluation_loss_of_a_script_has_a_series(name: str) -> None:
+    assert scrape_job(make_job(progress={"step": 3, "metrics": {name: 0.25}}))["eval_loss"] == 0.25
+
+
 def test_unknown_figures_are_absent() -> None:
     assert scrape_job(make_parsed_job()) == {"state New": 1, "recoveries_total": 0}
     values = scrape_job(make_job(progress={"step": 3}, checkpoint={"lastCommitted": {"step": 2, "digest": "d"}}))

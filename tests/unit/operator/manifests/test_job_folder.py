@@ -41,3 +41,31 @@ def test_init_container_creates_the_folder_and_copies_the_bundle(tmp_path: Path)
     subprocess.run(command, check=True)
     assert (tmp_path / "checkpoints/mnist").is_dir() and (tmp_path / "disttrain/bin").is_dir()
     assert list_mounts(container) == [{"name": "checkpoints", "mountPath": "/checkpoints"}]
+
+
+def build_init_containers(volume: dict[str, Any], *containers: dict[str, Any]) -> dict[str, Any]:
+    volumes = [{"name": "own", "persistentVolumeClaim": {"claimName": "team"}}]
+    template = {"spec": {"initContainers": list(containers), "volumes": volumes}}
+    job = make_parsed_job(checkpoint={"volume": volume}, template=template)
+    spec = build_pod(job, 2, 1, AgentEndpoint(url="ws://operator"))["spec"]
+    return {container["name"]: container for container in (*spec["initContainers"], *spec["containers"])}
+
+
+@pytest.mark.parametrize("volume", [{"size": "1Gi"}, {"claimName": "team"}])
+def test_users_init_container_gets_the_directory_and_the_size(volume: dict[str, Any]) -> None:
+    own = {"name": "OUT", "value": "$(DISTTRAIN_JOB_DIR)/data"}
+    found = build_init_containers(volume, {"name": "fetch", "image": "f", "env": [own]})
+    assert list(found) == ["install-disttrain", "fetch", "trainer"]
+    assert "/checkpoints/mnist" in found["install-disttrain"]["command"], "the directory exists when fetch starts"
+    assert list_mounts(found["fetch"]) == list_mounts(found["trainer"])
+    assert [(variable["name"], variable["value"]) for variable in found["fetch"]["env"]] == [
+        ("DISTTRAIN_JOB", "mnist"), ("DISTTRAIN_WORKER_INDEX", "2"), ("DISTTRAIN_WORKERS", "3"),
+        ("DISTTRAIN_JOB_DIR", "/checkpoints/mnist"), ("OUT", own["value"]),
+    ]  # fmt: skip
+
+
+@pytest.mark.parametrize(("name", "path"), [("checkpoints", "/all"), ("own", "/all"), ("scratch", "/checkpoints")])
+def test_init_container_with_its_own_mount_keeps_it_and_its_place(name: str, path: str) -> None:
+    mounts = [{"name": name, "mountPath": path}]
+    found = build_init_containers({"claimName": "team"}, {"name": "chown", "image": "c", "volumeMounts": mounts})
+    assert list(found)[:2] == ["chown", "install-disttrain"] and found["chown"]["volumeMounts"] == mounts

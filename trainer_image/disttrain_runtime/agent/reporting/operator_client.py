@@ -45,7 +45,7 @@ _UNAVAILABLE = 503
 CONNECT_TIMEOUT_SECONDS = 1.5
 """A running replica accepts within milliseconds. The Service may still route to one whose node failed a minute ago."""
 LATE_ANSWER_SECONDS = 1.0
-"""After this long without an answer to a ping, the pod tells its peers, which leaves them time before its lease ends."""
+"""After this long without an answer to a ping, the pod tells its peers, well before its lease ends."""
 QUIET_START_SECONDS = 3.0
 """For this long, failed attempts before the first connection are not logged. They are part of a normal start, because
 the Service also routes to the replica that is not the leader."""

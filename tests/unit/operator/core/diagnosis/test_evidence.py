@@ -104,6 +104,28 @@ def test_long_silence_ends_only_a_program_that_can_resume() -> None:
     assert not list_created(run_plan(make_job(workers=1, status=running()), silent))
 
 
+@pytest.mark.parametrize("waiting", [True, None])
+@pytest.mark.parametrize("seconds", [31.0, 900.0])
+def test_silent_pod_is_kept_while_its_peer_hears_from_it(waiting: bool | None, seconds: float) -> None:
+    status = running(checkpoint=make_checkpoint(5), restart_safety=RestartSafety(is_safe=True))
+    job = make_job(workers=3, status=status)
+    silent = [active(index, connected=False, silent=seconds, node="a") for index in (0, 1)]
+
+    def plan_with(*live_peers: str) -> Plan:
+        return run_plan(job, *silent, make_pod(2, make_report(waiting=waiting, live_peers=live_peers), node="b"))
+
+    decision = plan_with("uid-0")
+    assert decision.status.incarnation == 1 and not list_created(decision) and not decision.status.node_failures
+    assert plan_with().status.replacing == plan_with("uid-of-another-pod").status.replacing == ("uid-0", "uid-1")
+
+
+def test_live_pod_does_not_hide_one_that_answers_no_probe() -> None:
+    probes = (FailedProbe(address="198.18.0.2", failures=1),)
+    peer = pausing(2, "c", make_report(waiting=True, live_peers=("uid-0",)), failed_probes=probes)
+    silent = [active(index, connected=False, silent=9.0, node=node) for index, node in enumerate("ab")]
+    assert run_plan(make_job(workers=3, status=running()), *silent, peer).status.replacing == ("uid-1",)
+
+
 def test_pod_on_dead_node_is_replaced_before_it_starts() -> None:
     job = make_job(workers=1, status=starting())
     pod = make_pod(0, node="a", ip=None)

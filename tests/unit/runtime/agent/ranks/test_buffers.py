@@ -82,3 +82,18 @@ def test_long_exception_keeps_its_start(piece: str, size: int) -> None:
     assert trace.text.startswith(start.strip()) and len(trace.text) < 2000
     buffer.feed(b"training continues\n", 60.0)
     assert find_last_traceback(buffer.text()) is None
+
+
+@pytest.mark.parametrize("template", [b"\r%d%%", b"%d%%\r", b"\r%d%%\x1b[A"])
+def test_each_state_of_a_progress_bar_is_shown_once(template: bytes) -> None:
+    buffer = LineBuffer()
+    assert buffer.feed(template % 1 + template % 2) == []
+    assert (buffer.pop_progress_bar(), buffer.pop_progress_bar()) == (b"2%", b"")
+    assert buffer.feed(template % 3) == [] and buffer.pop_progress_bar() == b"3%"
+    assert buffer.feed(b"\n3%\n") == [b"3%"]
+
+
+def test_line_that_continues_after_a_bar_stays_whole() -> None:
+    buffer = LineBuffer()
+    buffer.feed(b"\r1%\rsav")
+    assert buffer.pop_progress_bar() == b"sav" and buffer.feed(b"ed\n") == [b"\rsaved"]
