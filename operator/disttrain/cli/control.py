@@ -94,13 +94,15 @@ def delete(
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
-    """Delete a job and its pods, but keep its checkpoints."""
+    """Delete a job and its pods, but keep its checkpoints unless its spec says otherwise."""
     from disttrain.cli.render.advice import describe_resume_condition
 
     client = session.client(kubeconfig, context, namespace)
     job = client.delete_job(name, wait=wait, timeout=timeout)
     session.out().print(f"disttrainjob {name} {'deleted' if wait else 'is being deleted'}")
-    if claim := job.claim_name:
+    if job.deletes_claim:
+        session.err().print(f"claim {job.claim_name} is deleted with it (whenDeleted), unless something else uses it")
+    elif claim := job.claim_name:
         # A named claim may also hold the checkpoints of other jobs.
         is_dedicated = not job.spec["checkpoint"]["volume"].get("claimName")
         remove = (

@@ -1,7 +1,8 @@
-"""The `ls`, `cp`, `export` and `checkpoints` commands, which read a job's volume through a short-lived pod."""
+"""The `ls`, `cp`, `export` and `checkpoints` commands, which reach a job's volume through a short-lived pod."""
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -17,6 +18,7 @@ from disttrain_contract.sizes import format_size
 
 if TYPE_CHECKING:
     from disttrain.sdk import CheckpointInfo, Downloaded, Exported, FileInfo
+    from disttrain.sdk.cluster import ClusterClient
     from disttrain.sdk.volume.files import JobFiles
 
 
@@ -29,19 +31,25 @@ class ListFormat(StrEnum):
 
 
 Format = Annotated[ListFormat, typer.Option("--output", "-o", metavar="table|json|name", help="Output format.")]
+_JOB_PATH = re.compile(r"[a-z0-9][-a-z0-9.]*:")
 _PATH_HELP = (
     "PATH is relative to the job's working directory, as in your script. /PATH is in the job's folder on the volume, "
     "and @latest is the newest checkpoint."
 )
 Listed = Annotated[str, typer.Argument(metavar="JOB[:PATH]", help=f"What to list. {_PATH_HELP}", show_default=False)]
 Source = Annotated[
-    str, typer.Argument(metavar="JOB:PATH", help=f"The file or directory to copy. {_PATH_HELP}", show_default=False)
+    str,
+    typer.Argument(
+        metavar="SOURCE",
+        help=f"What to copy: JOB:PATH, or a local path. {_PATH_HELP}",
+        show_default=False,
+    ),
 ]
 Dest = Annotated[
     str,
     typer.Argument(
         metavar="DEST",
-        help="The local path of the copy. With . or a trailing slash, the copy is put into that directory.",
+        help="The path of the copy: a local one, or JOB:PATH. With . or a trailing slash, the copy is put into that directory.",
         show_default=False,
     ),
 ]
@@ -110,16 +118,22 @@ def copy(
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
-    """Download a file or directory of a job, and verify it.
+    """Copy a file or directory from or to a job's volume, and verify it.
 
-    Nothing is replaced before all files are complete. Repeat the command to continue an interrupted download.
+    Nothing is replaced before all files are complete. Repeat the command to continue an interrupted copy.
     """
     from disttrain.sdk.errors import BadInput
 
     name, colon, path = source.partition(":")
+    if _JOB_PATH.match(dest) and (not _JOB_PATH.match(source) or Path(source).exists()):
+        if claim or storage:
+            raise BadInput("an upload goes to the volume of an existing job", hint="remove --claim and --storage")
+        return _upload(session.client(kubeconfig, context, namespace), source, dest)
     if not colon:
-        hint = "cp only downloads" if ":" in dest else f"for example: {session.prog()} cp {source}:out/model ./model"
-        raise BadInput(f"the source must be JOB:PATH, not {source!r}", hint=hint)
+        hint = f"for example: {session.prog()} cp JOB:out/model ./model, or {session.prog()} cp ./data JOB:/data"
+        raise BadInput(
+            f"either the source or the destination must be JOB:PATH, but the source is {source!r}", hint=hint
+        )
     bucket = options.parse_bucket(storage, secret, service_account)
     client = session.client(kubeconfig, context, namespace)
     try:
@@ -135,6 +149,25 @@ def copy(
     for warning in result.warnings:
         session.note(f"warning: {warning}")
     session.out().print(_summarize(result), soft_wrap=True)
+    return CliExitCode.SUCCEEDED
+
+
+def _upload(client: ClusterClient, source: str, dest: str) -> int:
+    from disttrain.cli.render.formatting import pluralize
+    from disttrain.sdk.escape import escape_control_chars
+
+    name, _, path = dest.partition(":")
+    try:
+        with session.interrupt_on_signals(), _show_progress() as on_progress:
+            result = client.upload(name, source, path, on_status=session.note, on_progress=on_progress)
+    except KeyboardInterrupt:
+        session.note("interrupted; repeat the command to continue")
+        return CliExitCode.INTERRUPTED
+    amount = f"{pluralize(result.files, 'file')}, {format_size(result.size)}"
+    if result.transferred < result.size:
+        amount += f", of which {format_size(result.size - result.transferred)} was already there"
+    summary = f"copied {source} to {result.path} in the pods of job {name} ({amount}); digests verified"
+    session.out().print(escape_control_chars(summary), soft_wrap=True)
     return CliExitCode.SUCCEEDED
 
 

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from disttrain.sdk.volume.checkpoints import CheckpointInfo
     from disttrain.sdk.volume.download import Downloaded
     from disttrain.sdk.volume.files import FileInfo, JobFiles
+    from disttrain.sdk.volume.upload import Uploaded
 
 __all__ = [
     "BadInput",
@@ -80,6 +81,7 @@ __all__ = [
     "TimedOut",
     "Unreachable",
     "Update",
+    "Uploaded",
     "VolumeError",
 ]
 
@@ -88,6 +90,8 @@ def __getattr__(name: str) -> Any:
     """Import the classes for a job's files on first use, because most commands do not need them."""
     if name == "Exported":
         return import_module("disttrain.sdk.export").Exported
+    if name == "Uploaded":
+        return import_module("disttrain.sdk.volume.upload").Uploaded
     if name not in ("CheckpointInfo", "Downloaded", "FileInfo", "JobFiles"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module("disttrain.sdk.volume.files"), name)

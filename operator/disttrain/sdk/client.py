@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from disttrain.sdk.volume.checkpoints import CheckpointInfo
     from disttrain.sdk.volume.download import Downloaded
     from disttrain.sdk.volume.files import FileInfo, JobFiles
+    from disttrain.sdk.volume.upload import Uploaded
 
 
 @dataclass(frozen=True, slots=True)
@@ -369,6 +370,7 @@ class Client:
 
         Raises:
             NotFound: If the job does not exist.
+            BadInput: With `with_claim`, if another job or pod uses the claim. Nothing is deleted then.
             TimedOut: If `timeout` seconds pass first. The deletion continues.
         """
         return self._cluster.delete_job(name, wait=wait, timeout=timeout, with_claim=with_claim)
@@ -443,6 +445,25 @@ class Client:
         """
         with self.open_files(name, claim=claim) as files:
             return files.download(path, dest)
+
+    def upload(self, name: str, source: str | Path, path: str) -> Uploaded:
+        """Copy a local file or directory, such as a base model, to a job's volume. Links are followed.
+
+        No file on the volume is replaced before all are complete, and none is deleted. Calling this again sends only
+        what is missing or changed. To have the files in place at the start, submit the job with `spec.suspend`.
+
+        Args:
+            name: The job's name.
+            source: The local file or directory.
+            path: The path of the copy. `/base` is `$DISTTRAIN_JOB_DIR/base`, and a relative path starts in the job's
+                working directory. With a trailing slash, the copy is put into that directory.
+
+        Raises:
+            NotFound: The job does not exist.
+            BadInput: `source` cannot be read or changes, the job has no volume, or `path` is not allowed.
+            VolumeError: The volume cannot be written.
+        """
+        return self._cluster.upload(name, source, path)
 
     def export(
         self,

@@ -18,6 +18,7 @@ from disttrain.sdk.nodes import Node
 from disttrain.sdk.transport import APPLY_PATCH, MERGE_PATCH, Request, Transport
 from disttrain.sdk.updates import JobDeleted, JobUpdated, Update
 from disttrain.sdk.watching import Watch, WatchEvent
+from disttrain_contract import labels
 from disttrain_contract.env import ResumePolicy
 from disttrain_contract.launch_line import find_spec_problem, read_spec_line
 
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from disttrain.sdk.bucket import Bucket
     from disttrain.sdk.volume.access import Volume
     from disttrain.sdk.volume.files import JobFiles
+    from disttrain.sdk.volume.upload import Uploaded
     from disttrain_contract.usage import WorkerUsage
 
 MANAGER = "disttrain"
@@ -349,16 +351,80 @@ class ClusterClient:
     ) -> Job:
         """See `Client.delete_job`."""
         job = self.get_job(name)
+        with_claim = with_claim and self._check_claim_deletion(job)
         # With foreground deletion the job is removed last, so waiting for it also waits for its pods.
         query = {"propagationPolicy": "Foreground" if wait else "Background"}
         self._send("DELETE", paths.job(job.namespace, name), query=query)
-        if with_claim and job.claim_name and "claimName" not in job.spec["checkpoint"]["volume"]:
+        if with_claim:
             with suppress(errors.NotFound):
                 self._send("DELETE", paths.core(job.namespace, "persistentvolumeclaims", job.claim_name))
         if wait:
             with suppress(errors.NotFound):  # It is already gone.
                 self.wait_until(name, until=lambda current: current.uid != job.uid, timeout=timeout)
         return job
+
+    def keep_claim(self, job: Job) -> None:
+        """Override a job's `whenDeleted: Delete`, before the job is replaced by one that continues on its claim."""
+        if job.deletes_claim:
+            body = {"metadata": {"annotations": {labels.KEEP_CLAIM: "true"}}}
+            self._send("PATCH", paths.job(job.namespace, job.name), body=body, content_type=MERGE_PATCH)
+
+    def _check_claim_deletion(self, job: Job) -> bool:
+        """Return whether the job has a claim that was created for it. Raises BadInput if something else uses that."""
+        from disttrain_operator.manifests.claim import is_created_for, is_other_user
+
+        if not job.claim_name or "claimName" in job.spec["checkpoint"]["volume"]:
+            return False
+        try:
+            claim = self._send("GET", paths.core(job.namespace, "persistentvolumeclaims", job.claim_name))
+        except errors.NotFound:
+            return False
+        if not is_created_for(job.name, claim):
+            return False
+        for noun, path in (("job", paths.jobs(job.namespace)), ("pod", paths.core(job.namespace, "pods"))):
+            for obj in self._send("GET", path)["items"]:
+                if is_other_user(obj, job.claim_name, job.uid):
+                    raise errors.BadInput(
+                        f"{noun} {obj['metadata']['name']} also uses claim {job.claim_name}, so nothing was deleted",
+                        hint=f"delete that {noun} first, or delete job {job.name} without its claim",
+                    )
+        return True
+
+    def upload(
+        self,
+        name: str,
+        source: str | Path,
+        path: str,
+        *,
+        on_status: Callable[[str], None] = lambda line: None,
+        on_progress: Callable[[int, int], None] = lambda done, total: None,
+    ) -> Uploaded:
+        """See `Client.upload`."""
+        from disttrain.sdk.volume import upload
+
+        entries = upload.list_local_entries(source)
+        job = self.get_job(name)
+        with self.open_job_volume(job, on_status) as volume:
+            target = upload.choose_target(volume, name, job.spec, path, entries[0])
+            return upload.upload_entries(volume, entries, target, on_progress)
+
+    def open_job_volume(self, job: Job, on_status: Callable[[str], None] = lambda line: None) -> Volume:
+        """Create a pod that can write to a job's claim. A job that was created suspended gets its claim first."""
+        from disttrain.sdk.helper_pods import add_job_labels
+        from disttrain.sdk.run.storage import Claims, build_claim
+
+        if not job.claim_name:
+            raise errors.BadInput(
+                f"job {job.name} has no volume to copy files to",
+                hint="set spec.checkpoint.volume, or let the script read the files from a bucket",
+            )
+        claims = Claims(self.transport, self.namespace)
+        requested = job.spec["checkpoint"]["volume"]
+        if "claimName" not in requested and claims.find(job.claim_name) is None:
+            with suppress(errors.Conflict):  # The operator has just created it.
+                claims.create(build_claim(job.name, requested))
+        spec = add_job_labels(job.spec, job.raw["metadata"])
+        return self.open_volume(job.claim_name, spec, writable=True, on_status=on_status)
 
     def find_job(self, name: str) -> Job | None:
         """Return a job, or None if it does not exist."""

@@ -78,8 +78,14 @@ class ExecPipe:
 
     def write(self, data: bytes) -> None:
         """Send data to the command. Raises Unreachable if the connection was lost."""
+        from websockets.frames import Frame, Opcode
+
+        # The connection's own library masks a frame in Python, which is slower than a fast network.
+        frame = Frame(Opcode.BINARY, bytes([STDIN]) + data).serialize(mask=True)
         with self._guard(WRITE_SECONDS):
-            self._socket.send_binary(bytes([STDIN]) + data)
+            if (connection := self._socket.sock) is None:
+                raise errors.Unreachable("the connection to the pod was closed")
+            connection.sendall(frame)
 
     def read(self, seconds: float) -> bytes:
         """Return the next output of the command. Raises Unreachable if it has ended, or is silent for `seconds`."""

@@ -186,6 +186,13 @@ class Job:
         return str(volume.get("claimName") or (names.claim_name(self.name) if volume.get("size") else ""))
 
     @property
+    def deletes_claim(self) -> bool:
+        """Whether the job asks for its claim to be deleted with it."""
+        volume = (self.spec.get("checkpoint") or {}).get("volume") or {}
+        is_overridden = labels.KEEP_CLAIM in (self.raw["metadata"].get("annotations") or {})
+        return volume.get("whenDeleted") == "Delete" and not is_overridden
+
+    @property
     def storage_url(self) -> str:
         """The URL of the job's folder if it has only a bucket, and otherwise an empty string."""
         bucket = get_bucket(self.spec)

@@ -32,8 +32,8 @@ def agent(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[str,
 
 async def test_json_stays_parseable_and_a_bar_appears(agent: tuple[str, AgentProcess]) -> None:
     log_format, process = agent
-    await until(lambda: "59/60 shards\n" in process.log, "the bar")
-    record, text, *_, bar = [line for line in process.log.split("\n") if line and not line.startswith("[agent]")]
+    await until(lambda: "59/60 shards\n" in process.output, "the bar")
+    record, text, *_, bar = [line for line in process.output.split("\n") if line and not line.startswith("[agent]")]
     if log_format == "Raw":
         assert (record, text, bar) == (json.dumps(RECORD), "text", "59/60 shards")
     else:

@@ -13,11 +13,13 @@ import os
 import re
 import shlex
 import tarfile
+import zlib
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path, PurePath
-from typing import Any
+from typing import IO, Any, cast
 
 from disttrain.sdk.errors import BadInput
 from disttrain.sdk.run.files import (
@@ -33,6 +35,12 @@ from disttrain_contract.sizes import format_size
 
 _MODIFICATION_TIME = 946_684_800
 """The year 2000. A wheel cannot be built from files that are older than 1980."""
+LARGE_FILE_BYTES = 4 * 1024 * 1024
+"""A file of this size is a gzip member of its own, so that the next upload can reuse it and compression can skip it."""
+_SAMPLE_BYTES = 64 * 1024
+_COPY_BYTES = 1024 * 1024
+_USEFUL_RATIO = 0.7
+"""Weights shrink to about 0.8 or 0.9, and compressing them takes several times as long as sending them."""
 _LISTED = 5
 _SEPARATORS = re.compile(r"[\s'\"=;&|<>()]+")
 _SCRIPT_SUFFIXES = (".py", ".sh")
@@ -45,6 +53,52 @@ class Archive:
 
     path: Path
     sha256: str
+    parts: tuple[tuple[str, int, int], ...] = ()
+    """A key, the start and the end of each large file's bytes. Equal bytes have equal keys."""
+
+
+class _HashedFile:
+    """Writes to a file, and keeps the digest and the last eight bytes."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+        self.digest = hashlib.sha256()
+        self.size = 0
+        self.tail = b""
+
+    def write(self, data: bytes) -> int:
+        self.digest.update(data)
+        self.size += len(data)
+        self.tail = (self.tail + data[-8:])[-8:]
+        return self._file.write(data)
+
+
+class _GzipMembers:
+    """The stream of a tar file, compressed as a series of gzip members, which every reader takes for one stream."""
+
+    def __init__(self, file: _HashedFile) -> None:
+        self._file = file
+        self._member: gzip.GzipFile | None = None
+        self._position = 0
+        self.level = 1
+        """For the next member. Higher levels take several times as long, and gain little on data and weights."""
+
+    def write(self, data: bytes) -> int:
+        if self._member is None:
+            file = cast(IO[bytes], self._file)
+            self._member = gzip.GzipFile(filename="", fileobj=file, mode="wb", compresslevel=self.level, mtime=0)
+        self._position += len(data)
+        return self._member.write(data)
+
+    def tell(self) -> int:
+        return self._position
+
+    def close(self) -> None:
+        """End the current member. A later write starts the next."""
+        if self._member is not None:
+            self._member.close()
+        self._member = None
+        self.level = 1
 
 
 def pack_files(selection: FileSelection, path: Path) -> Archive:
@@ -53,16 +107,39 @@ def pack_files(selection: FileSelection, path: Path) -> Archive:
     Raises:
         BadInput: A file cannot be read, or has changed its size since it was selected.
     """
+    parts = []
     with (
         path.open("wb") as file,
-        # Higher levels take several times as long, and gain little on data and weights.
-        gzip.GzipFile(filename="", fileobj=file, mode="wb", compresslevel=1, mtime=0) as compressed,
-        tarfile.open(fileobj=compressed, mode="w", format=tarfile.PAX_FORMAT, encoding="utf-8") as tar,
+        closing(_GzipMembers(packed := _HashedFile(file))) as members,
+        tarfile.open(fileobj=cast(IO[bytes], members), mode="w", format=tarfile.PAX_FORMAT, encoding="utf-8") as tar,
     ):
+        tar.copybufsize = _COPY_BYTES  # type: ignore[attr-defined]
         for entry in selection.entries:
+            if entry.size < LARGE_FILE_BYTES:
+                _add_entry(tar, entry)
+                continue
+            members.close()
+            start = packed.size
+            if not _is_compressible(entry):
+                members.level = 0
             _add_entry(tar, entry)
-    with path.open("rb") as packed:
-        return Archive(path, hashlib.file_digest(packed, "sha256").hexdigest())
+            members.close()
+            # A member ends with the CRC and the size of its data. The archive's digest reveals a wrong match.
+            parts.append((f"{packed.tail.hex()}-{packed.size - start}", start, packed.size))
+    return Archive(path, packed.digest.hexdigest(), tuple(parts))
+
+
+def _is_compressible(entry: Entry) -> bool:
+    """Judge a large file by a sample from its middle, because weights begin with a header of text."""
+    if isinstance(entry.content, bytes):
+        return True
+    try:
+        with entry.content.open("rb") as file:
+            file.seek(entry.size // 2)
+            sample = file.read(_SAMPLE_BYTES)
+    except OSError as error:
+        raise describe_read_error(error) from error
+    return len(zlib.compress(sample, 1)) < _USEFUL_RATIO * len(sample)
 
 
 def _add_entry(tar: tarfile.TarFile, entry: Entry) -> None:

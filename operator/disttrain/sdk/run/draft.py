@@ -141,8 +141,10 @@ def set_digest(job: Manifest, sha256: str) -> Manifest:
 
 
 def set_volume(job: Manifest, volume: Mapping[str, object]) -> Manifest:
-    """Return the job with this `spec.checkpoint.volume`."""
-    return job | {"spec": job["spec"] | {"checkpoint": job["spec"]["checkpoint"] | {"volume": dict(volume)}}}
+    """Return the job with this `spec.checkpoint.volume`, and with the `whenDeleted` that it had."""
+    checkpoint = job["spec"]["checkpoint"]
+    kept = {name: value for name, value in (checkpoint.get("volume") or {}).items() if name == "whenDeleted"}
+    return job | {"spec": job["spec"] | {"checkpoint": checkpoint | {"volume": kept | dict(volume)}}}
 
 
 def list_changes(old: Mapping[str, object], new: Mapping[str, object]) -> list[str]:

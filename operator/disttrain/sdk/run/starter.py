@@ -340,7 +340,7 @@ class RunStarter:
         claim_name = _get_claim_name(job)
         must_find_folder = is_folder_expected and claim is not None and self._options.resume_job is not None
         if claim is None:
-            claim = self._create_claim(name, choice.volume)
+            claim = self._create_claim(name, job["spec"]["checkpoint"]["volume"])
         if upload.files is None and not choice.is_guess and not must_find_folder:
             self._report_storage(job, claim, choice)
             return job
@@ -400,6 +400,7 @@ class RunStarter:
         name = job["metadata"]["name"]
         if previous is not None and (current := self._find_previous()) is not None:
             self._report(f"replacing job {current.name} ({current.state}); its files are kept")
+            self._client.keep_claim(current)
             self._client.delete_job(name, wait=True, timeout=REPLACE_SECONDS)
         if pending is not None:
             pending.forget()  # From here on, the claim may have results, and no other run may take it for abandoned.
@@ -440,7 +441,9 @@ class _Upload:
         self._report(f"uploading {files} as source {digest[:12]}")
         self._reported = time.monotonic()
         target = paths.source_archive(PurePosixPath(job), digest)
-        volume.upload(self._archive.path, str(target), sha256=digest, on_progress=self._report_progress)
+        volume.upload(
+            self._archive.path, str(target), sha256=digest, parts=self._archive.parts, on_progress=self._report_progress
+        )
 
     def _report_progress(self, done: int, total: int) -> None:
         if done < total and time.monotonic() - self._reported > REPORT_SECONDS:

@@ -18,6 +18,7 @@ from typing import Any
 from disttrain.sdk import errors, paths
 from disttrain.sdk.transport import Request, Transport
 from disttrain_contract import labels, names
+from disttrain_operator.manifests.claim import is_deleted_with_job
 
 Raw = Mapping[str, Any]
 
@@ -129,8 +130,13 @@ def count_pods(spec: Raw) -> int:
 
 def build_claim(job: str, volume: Raw) -> dict[str, Any]:
     """Return the claim that the operator would create for a job with this `spec.checkpoint.volume`."""
-    spec = {"accessModes": list(volume["accessModes"]), "resources": {"requests": {"storage": volume["size"]}}}
+    spec = {
+        "accessModes": list(volume.get("accessModes") or [SHARED]),
+        "resources": {"requests": {"storage": volume["size"]}},
+    }
     claim_labels = {labels.JOB: job, labels.MANAGED_BY: labels.MANAGER, labels.COMPONENT: "checkpoints"}
+    if is_deleted_with_job(volume):
+        claim_labels[labels.DELETE_WITH_JOB] = "true"
     return {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -24,6 +24,7 @@ Progress = Callable[[int, int], None]
 RETRY_SECONDS = (0.0, 1.0, 2.0, 5.0, 10.0)
 """The delays after consecutive attempts that transferred nothing."""
 MAX_ATTEMPTS = 100
+KEEP_ALIVE_SECONDS = 15.0
 UPLOAD_CHUNK = 256 * 1024
 
 
@@ -91,10 +92,19 @@ class Volume:
         """Return the SHA-256 digest of a file, which is computed in the pod."""
         return str(self.run(lambda session: session.call("hash", path=path)))
 
-    def upload(self, file: Path, path: str, *, sha256: str, on_progress: Progress = lambda done, total: None) -> bool:
+    def upload(
+        self,
+        file: Path,
+        path: str,
+        *,
+        sha256: str,
+        parts: Sequence[tuple[str, int, int]] = (),
+        on_progress: Progress = lambda done, total: None,
+    ) -> bool:
         """Store a local file. It appears at `path` only once it is complete, durable and has the digest `sha256`.
 
-        An upload of the same content that was interrupted is continued.
+        An upload of the same content that was interrupted is continued. The pod copies each of the `parts` (a key, a
+        start and an end) from an earlier upload that has had the same key.
 
         Returns:
             False if the volume already had the file.
@@ -102,21 +112,15 @@ class Volume:
         send = partial(_upload, file=file, path=path, sha256=sha256, on_progress=on_progress)
         try:
             try:
-                return self.run(send)
+                return self.run(partial(send, parts=parts))
             except errors.VolumeError as error:
                 if error.code != errno.EBADMSG:
                     raise
-                return self.run(send)  # The part that an earlier attempt had stored may have been damaged.
+                return self.run(partial(send, parts=()))  # What an earlier upload had stored may have been damaged.
         except errors.VolumeError as error:
             if error.code is None:
                 raise
-            hints = {
-                errno.ENOSPC: "enlarge the claim, or delete files from it",
-                errno.EACCES: "the job's user (spec.template.spec.securityContext) must be able to write to it",
-                errno.EBADMSG: f"make sure that nothing changes {file} during the upload",
-            }
-            message = f"the upload to {self.description} failed: {error}"
-            raise errors.VolumeError(message, code=error.code, path=path, hint=hints.get(error.code, "")) from error
+            raise explain_upload_error(error, self.description, str(file)) from error
 
     def get_user(self) -> int:
         """Return the UID of the pod's user."""
@@ -182,18 +186,45 @@ def read_file(session: Session, path: str, offset: int = 0, limit: int | None = 
     return b"".join(chunks)
 
 
-def _upload(session: Session, file: Path, path: str, sha256: str, on_progress: Progress) -> bool:
+def make_keep_alive(session: Session) -> Callable[[], None]:
+    """Return a function that keeps the pod from ending while the client hashes large files."""
+    last = time.monotonic()
+
+    def keep_alive() -> None:
+        nonlocal last
+        if time.monotonic() - last > KEEP_ALIVE_SECONDS:
+            session.call("describe", path="")
+            last = time.monotonic()
+
+    return keep_alive
+
+
+def explain_upload_error(error: errors.VolumeError, storage: str, source: str) -> errors.VolumeError:
+    """Return the error of the pod with the name of the storage and a fix."""
+    hints: dict[int | None, str] = {
+        errno.ENOSPC: "enlarge the claim, or delete files from it",
+        errno.EACCES: "the job's user (spec.template.spec.securityContext) must be able to write to it",
+        errno.EBADMSG: f"make sure that nothing changes {source} during the upload",
+    }
+    message = f"the upload to {storage} failed: {error}"
+    return errors.VolumeError(message, code=error.code, path=error.path, hint=hints.get(error.code, ""))
+
+
+def _upload(
+    session: Session, file: Path, path: str, sha256: str, parts: Sequence[tuple[str, int, int]], on_progress: Progress
+) -> bool:
     size = file.stat().st_size
-    session.request("receive", path=path, size=size, sha256=sha256)
+    session.request("receive", path=path, size=size, sha256=sha256, parts=parts)
     if "result" in (reply := session.receive()):
         return False
     with file.open("rb") as source:
-        done = source.seek(reply["offset"])
-        while done < size:
-            if not (chunk := source.read(min(UPLOAD_CHUNK, size - done))):
-                raise errors.BadInput(f"{file} was truncated during its upload")
-            session.write(chunk)
-            done += len(chunk)
-            on_progress(done, size)
+        for start, end in reply["ranges"]:
+            done = source.seek(start)
+            while done < end:
+                if not (chunk := source.read(min(UPLOAD_CHUNK, end - done))):
+                    raise errors.BadInput(f"{file} was truncated during its upload")
+                session.write(chunk)
+                done += len(chunk)
+                on_progress(done, size)
     session.receive()
     return True

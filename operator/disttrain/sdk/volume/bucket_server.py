@@ -15,7 +15,7 @@ import re
 import sys
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -104,7 +104,7 @@ class BucketServer(Server):
         return entries
 
     @override
-    def receive(self, path: str, size: int, sha256: str) -> bool:
+    def receive(self, path: str, size: int, sha256: str, parts: Sequence[tuple[str, int, int]] = ()) -> bool:
         """Store an object at its path below the job's URL. It is always written, which tests the permission."""
 
         def write(store: Store) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import posixpath
 import shutil
 import sys
 from collections.abc import Iterable, Iterator, Sequence
@@ -21,6 +22,8 @@ from disttrain_contract.paths import MANIFEST
 
 STAGING = ".disttrain-partial"
 _LOCK = "lock"
+_BUFFER_BYTES = 8192
+"""With an explicit size, opening a file does not ask whether it is a terminal."""
 
 
 def choose_target(dest: str | os.PathLike[str], name: str, *, is_directory: bool) -> Path:
@@ -55,6 +58,8 @@ class Destination:
         self.target = target
         self._is_directory = is_directory
         self._staging = target / STAGING if is_directory else target.with_name(f"{STAGING}-{_hash_name(target.name)}")
+        self.is_empty = False
+        """Whether the last `check` has found neither partial files nor any file in the target."""
 
     @contextmanager
     def lock(self) -> Iterator[None]:
@@ -80,15 +85,23 @@ class Destination:
 
     def check(self, entries: Iterable[Entry]) -> None:
         """Raise an error if an entry would leave the target, or replace something of another type."""
+        self._check_path(self.target, is_directory=self._is_directory)
+        is_target_empty = self._is_target_empty()
+        self.is_empty = is_target_empty and _has_only(self._staging, _LOCK)
         checked = set()
         for entry in entries:
             if entry.name or self._is_directory:
                 check_name(entry.name)
+            if is_target_empty:  # Nothing can be in the way, which saves several system calls for each file.
+                continue
             for parent in reversed(Path(entry.name).parents):
                 if entry.name and parent not in checked:
                     checked.add(parent)
                     self._check_path(self.target / parent, is_directory=True)
             self._check_path(self.get_final_path(entry.name), is_directory=entry.kind == "directory")
+
+    def _is_target_empty(self) -> bool:
+        return _has_only(self.target, STAGING) if self._is_directory else not self.target.exists()
 
     def get_final_path(self, name: str) -> Path:
         """Return where a file belongs. The name of a single file is empty."""
@@ -101,25 +114,31 @@ class Destination:
     def open_partial(self, entry: Entry, offset: int) -> BinaryIO:
         """Open a partial file for writing at `offset`, and drop the rest of the file. A private file stays private."""
         mode = (entry.mode & 0o111) | (0o666 if entry.mode & 0o044 else 0o600)
-        file = os.fdopen(_open_private(self.get_partial_path(entry.name), mode), "r+b")
-        file.truncate(offset)
-        file.seek(offset)
+        file = os.fdopen(_open_private(f"{self._staging}/{_hash_name(entry.name)}", mode), "wb", _BUFFER_BYTES)
+        if not self.is_empty:
+            file.truncate(offset)
+            file.seek(offset)
         return file
 
     def commit(self, entries: Sequence[Entry], received: Iterable[str]) -> None:
         """Create the directories, and move the received files into place. A manifest comes last."""
         self.check(entries)
+        may_replace = not self._is_target_empty()
         for entry in entries:
             if entry.kind == "directory":
                 self.get_final_path(entry.name).mkdir(parents=True, exist_ok=True)
-        names = sorted(received, key=lambda name: Path(name).name == MANIFEST)
+        names = sorted(received, key=lambda name: posixpath.basename(name) == MANIFEST)
         for name in names:
-            if self.get_final_path(name).exists():  # Otherwise a power failure could lose both versions.
+            if (
+                may_replace and self.get_final_path(name).exists()
+            ):  # Otherwise a power failure could lose both versions.
                 with self.get_partial_path(name).open("r+b") as file:
                     os.fsync(file.fileno())
+        for parent in {posixpath.dirname(name) for name in names if name}:
+            self.get_final_path(parent).mkdir(parents=True, exist_ok=True)
         for name in names:
-            self.get_final_path(name).parent.mkdir(parents=True, exist_ok=True)
-            self.get_partial_path(name).replace(self.get_final_path(name))
+            final = f"{self.target}/{name}" if name else self.target
+            os.replace(f"{self._staging}/{_hash_name(name)}", final)  # noqa: PTH105 - pathlib doubles the time
         shutil.rmtree(self._staging, ignore_errors=True)
 
     @staticmethod
@@ -133,9 +152,15 @@ class Destination:
         raise errors.BadInput(f"{path} {problem}", hint="remove it, or choose another destination")
 
 
+def _has_only(directory: Path, name: str) -> bool:
+    with suppress(FileNotFoundError), os.scandir(directory) as children:
+        return all(child.name == name for child in children)
+    return True
+
+
 def _hash_name(name: str) -> str:
     return hashlib.sha256(name.encode(errors="surrogatepass")).hexdigest()[:24]
 
 
-def _open_private(path: Path, mode: int) -> int:
+def _open_private(path: Path | str, mode: int) -> int:
     return os.open(path, os.O_RDWR | os.O_CREAT | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0), mode)

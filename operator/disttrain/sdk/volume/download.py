@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from disttrain.sdk import errors
-from disttrain.sdk.volume.access import Progress, read_file
+from disttrain.sdk.volume.access import Progress, make_keep_alive, read_file
 from disttrain.sdk.volume.checkpoints import (
     MAX_MANIFEST_BYTES,
     STEP_DIRECTORY,
@@ -28,11 +28,10 @@ from disttrain.sdk.volume.protocol import Entry, Session
 from disttrain_contract import paths
 from disttrain_contract.checkpoint_files import ManifestFile, list_manifest_files, parse_manifest
 
-BATCH_FILES = 256
+BATCH_FILES = 2048
 """The number of files per request, so that small files do not cost a round trip each."""
 SETTLE_SECONDS = 2.0
 """A file that has changed this recently may be half written, so it is watched for this long first."""
-KEEP_ALIVE_SECONDS = 15.0
 TEMPORARY = (
     r"(^|/)(\.(writing|removing|replacing)-[^/]*|\.disttrain-[^/]*|\.[^/]*\.(tmp|partial)|\.nfs[0-9a-f]+|"
     rf"{re.escape(paths.PREPARATION)})$"
@@ -169,7 +168,7 @@ class Download:
         return expected
 
     def _receive_batch(self, session: Session, files: Sequence[Entry], expected: Mapping[str, ManifestFile]) -> None:
-        keep_alive = _make_keep_alive(session)
+        keep_alive = make_keep_alive(session)
         prefixes = [self._hash_local_prefix(file, keep_alive) for file in files]
         requests = [
             {
@@ -211,6 +210,8 @@ class Download:
 
     def _hash_local_prefix(self, file: Entry, keep_alive: Callable[[], None]) -> _LocalPrefix:
         """Hash the partial file of an earlier attempt, or else a file of the right size that is already in place."""
+        if self._destination.is_empty:
+            return _LocalPrefix(0, hashlib.sha256())
         partial = self._destination.get_partial_path(file.name)
         final = self._destination.get_final_path(file.name)
         is_final = not partial.is_file() and final.is_file() and final.stat().st_size == file.size
@@ -253,19 +254,6 @@ class Download:
         """Return the directory of the committed checkpoint that contains an entry or the source, if there is one."""
         match = self._checkpoint.match(self._get_path(entry) if entry is not None else self._source)
         return match[0] if match else ""
-
-
-def _make_keep_alive(session: Session) -> Callable[[], None]:
-    """Return a function that keeps the pod from ending while the client hashes large files."""
-    last = time.monotonic()
-
-    def keep_alive() -> None:
-        nonlocal last
-        if time.monotonic() - last > KEEP_ALIVE_SECONDS:
-            session.call("describe", path="")
-            last = time.monotonic()
-
-    return keep_alive
 
 
 def _explain_damage(session: Session, directory: str, problem: str) -> errors.VolumeError:

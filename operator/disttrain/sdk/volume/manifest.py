@@ -18,7 +18,7 @@ from disttrain_operator.manifests.template import build_user_pod_spec, get_train
 Raw = Mapping[str, Any]
 
 CONTAINER = "files"
-COMPONENT = "volume-access"
+COMPONENT = labels.VOLUME_ACCESS
 """The pod's component label. It has no job label, so that nothing takes it for a worker."""
 DEADLINE_SECONDS = 12 * 3600
 """A transfer that takes longer continues in a new pod."""

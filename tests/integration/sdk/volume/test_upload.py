@@ -9,6 +9,9 @@ from pathlib import Path
 import pytest
 
 from disttrain.sdk import Client, NoSuchFile, VolumeError
+from disttrain.sdk.run.archive import LARGE_FILE_BYTES, pack_files
+from disttrain.sdk.run.files import select_files
+from disttrain_runtime.agent.preparation.files import unpack_archive
 from support.cases import keep_first_in_ci
 from support.fakes.api import until
 from support.fakes.volume_pods import VolumePods
@@ -75,3 +78,35 @@ def test_wrong_digest_stores_nothing(client: Client, pods: VolumePods, tmp_path:
         with pytest.raises(VolumeError, match="leads out of the volume"):
             volume.upload(tmp_path / "a", "../other/file", sha256="0" * 64)
     assert not read_files(claim)
+
+
+def test_large_file_is_neither_compressed_nor_sent_again(client: Client, pods: VolumePods, tmp_path: Path) -> None:
+    claim, project, sent = pods.add_claim("disk"), tmp_path / "project", []
+    pods.to_pod = lambda data, before: sent.append(len(data)) or data
+    project.mkdir()
+    (project / "model.bin").write_bytes(weights := os.urandom(LARGE_FILE_BYTES))
+    (project / "corpus.txt").write_bytes(b"text" * (LARGE_FILE_BYTES // 4))
+
+    def upload_version(number: int) -> tuple[Path, int]:
+        for name in ("a.py", "train.py"):
+            (project / name).write_text(f"version = {10**number}")
+        archive = pack_files(select_files(project), tmp_path / "archive")
+        path = f"job-{number}/sources/{archive.sha256}.tar.gz"
+        sent.clear()
+        volume.upload(archive.path, path, sha256=archive.sha256, parts=archive.parts)
+        assert (claim / path).read_bytes() == archive.path.read_bytes()
+        return claim / path, sum(sent)
+
+    with client._cluster.open_volume("disk", writable=True) as volume:
+        first, size = upload_version(1)
+        assert LARGE_FILE_BYTES < size < 1.1 * LARGE_FILE_BYTES, "the text is compressed"
+        second, size = upload_version(2)
+        assert size < 10_000
+        for archive in (first, second):
+            archive.write_bytes(archive.read_bytes().replace(weights[MIB : MIB + 8], bytes(8)))
+        third, size = upload_version(3)
+        assert size > LARGE_FILE_BYTES, "damaged parts are not reused"
+    (tmp_path / "work").mkdir()
+    with third.open("rb") as file:
+        unpack_archive(file, tmp_path / "work")
+    assert read_files(tmp_path / "work") == read_files(project)
