@@ -1,6 +1,6 @@
 """`transfer_time`: a large file and many small ones, to and from a job's volume, against `kubectl cp`.
 
-Both tools use the same running pod, which is the SDK's own, and take turns. Each copy goes to a new path and is compared
+Both tools use the same running pod, which is the SDK's own, and take turns. Each copy is made anew and compared
 with its source. kubectl's time includes its start, and ours includes the digests and the flush to the disk. The upload
 of `disttrain run`, which also selects and packs the files, is printed beside them.
 """
@@ -31,7 +31,7 @@ from disttrain.sdk.volume.access import Volume
 from disttrain.sdk.volume.files import JobFiles
 from disttrain.sdk.volume.manifest import COMPONENT
 from disttrain_contract import labels
-from support.harness.cluster import Cluster
+from tests.support.harness.cluster import Cluster
 
 JOB = "transfers"
 TRIALS, LARGE_MEGABYTES, SMALL_FILES = 5, 300, 5000

@@ -49,7 +49,8 @@ Dest = Annotated[
     str,
     typer.Argument(
         metavar="DEST",
-        help="The path of the copy: a local one, or JOB:PATH. With . or a trailing slash, the copy is put into that directory.",
+        help="The path of the copy: a local one, or JOB:PATH. With . or a trailing slash, "
+        "the copy is put into that directory.",
         show_default=False,
     ),
 ]
