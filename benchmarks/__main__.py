@@ -46,6 +46,7 @@ BENCHMARKS = {
     "large-state": Benchmark("snapshots.large", "Time and memory per GB of a job that loses a pod (needs 24 GiB)"),
     "no-harm": Benchmark("no_harm", "Results and files of fixed and generated scripts, against torchrun"),
     "storm": Benchmark("recovery.storm", "Identical weights after random faults", nodes=3),
+    "transfers": Benchmark("transfers", "Uploads and downloads, against kubectl cp", nodes=2),
     "partition": Benchmark("recovery.partition", "Fencing of a partitioned node", nodes=2),
     "bucket-restore": Benchmark("services.restore_time", "A restore from a bucket, against one connection and rclone"),
     "services": Benchmark("services.lost_jobs", "Jobs that passing errors of a bucket and its tokens cost"),

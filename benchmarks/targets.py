@@ -27,6 +27,7 @@ SUMMARIES = {
         "bucket_restore_time": "A restore of 2 GB from a bucket with 40 MB/s for each connection",
     },
     "scale": {
+        "transfer_time": "The slowest copy of 300 MB or 5,000 small files, to or from a volume",
         "pods_vs_jobset": "Creating the pods of many jobs",
         "pods_vs_raw": "The same, against the API server's limit",
         "large_job_recovery": "The operator's part of a recovery, with simulated workers",

@@ -147,3 +147,24 @@ def test_large_upload_and_deleted_job_of_another_user_on_a_shared_claim(cluster:
         result = files.download("data.bin", tmp_path / "copy.bin", on_progress=delete_pod_once)
     assert deleted and result.path.read_bytes() == data and result.transferred == len(data)
     assert not list_access_pods(cluster)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("volume", [{"size": "256Mi", "whenDeleted": "Delete"}, {"claimName": "team"}])
+def test_files_reach_a_job_and_only_its_own_claim_is_deleted(cluster: Cluster, tmp_path: Path, volume: Any) -> None:
+    claim = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "256Mi"}}}
+    cluster.apply({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": "team"}, "spec": claim})
+    script = 'cd "$DISTTRAIN_JOB_DIR" && cat base/weights > prepared && echo " $DISTTRAIN_WORKERS" >> prepared'
+    init = {"name": "prepare", "image": trainer_image(), "imagePullPolicy": "IfNotPresent"}
+    template = {"spec": {"initContainers": [init | {"command": ["sh", "-c", script]}]}}
+    code = "import os; print('got', open(os.environ['DISTTRAIN_JOB_DIR'] + '/prepared').read())"
+    cluster.apply(job("train", command=python(code), checkpoint={"volume": volume}, template=template, suspend=True))
+    editor = create_user(cluster, "editor", tmp_path)
+    (tmp_path / "project/model").mkdir()
+    (tmp_path / "project/model/weights").write_text("weights")
+    editor.run("cp", "./model", "train:/base")
+    editor.run("resume", "train")
+    cluster.job("train").wait("Succeeded")
+    assert "got weights 1" in cluster.read_log("train-0")
+    cluster.kubectl("delete", "dtj", "train")
+    cluster.until("only one claim is left", lambda: [c["metadata"]["name"] for c in cluster.list("pvc")] == ["team"])

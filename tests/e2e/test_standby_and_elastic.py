@@ -34,12 +34,14 @@ def test_standby_replaces_deleted_pod(cluster: Cluster) -> None:
     cluster.until("the standby is ready", lambda: train.status["workers"].get("standby") == 1)
     before = train.uids()
     start = train.status  # The standby may have taken the place of a worker that was slow to start.
-    kept, lost = start.get("members", [0, 1])
+    lost, kept = start.get("members", [0, 1])
     (standby,) = {0, 1, 2} - {kept, lost}
     force_delete(cluster, f"spared-{lost}")
     cluster.until("recovered", lambda: train.status.get("recovery", {}).get("last", {}).get("recoverSeconds"))
     status = train.status
-    assert status["members"] == [kept, standby] and status.get("attempts", 0) == 0
+    assert status["members"] == [standby, kept] and status.get("attempts", 0) == 0
+    labeled = cluster.list("pods", f"{train.selector},disttrain.dev/rank-zero=true")
+    assert [pod["metadata"]["name"] for pod in labeled] == [f"spared-{standby}"]
     last = status["recovery"]["last"]
     assert last["class"] == "PodLost" and last["source"] == "memory" and last["lostSteps"] <= SNAPSHOT_STEPS
     train.wait_step(status["progress"]["step"] + 10)

@@ -10,8 +10,8 @@ PORT_SPAN = 100
 """Consecutive incarnations use different ports, so that a late rank cannot join the wrong group."""
 PROBE_PORT = MASTER_PORT_BASE + PORT_SPAN
 """The port to which agents try to connect in order to test a link. Nothing listens on it."""
-LIVENESS_PORT = PROBE_PORT + 1
-"""The port on which an agent hears from peers that cannot reach the operator."""
+LIVENESS_PORT = 29947
+"""The port on which an agent hears from peers that cannot reach the operator. Scripts often take those near 29500."""
 HOST_PORT_BLOCKS = range(20000, 29500, PORT_SPAN)
 """The first ports of the blocks that pods with host networking reserve. They lie below node and ephemeral ports."""
 
