@@ -56,7 +56,7 @@ def add_job(**spec: Any) -> Callable[[FakeKube], object]:
 
 
 def add_pod(kube: FakeKube) -> None:
-    kube.put(PODS, {"metadata": {"name": "notebook", "namespace": "team"}, "spec": {"volumes": VOLUMES}})
+    kube.put(PODS, {"metadata": {"name": "notebook-7", "namespace": "team"}, "spec": {"volumes": VOLUMES}})
 
 
 def refuse_deletions(kube: FakeKube) -> None:
@@ -71,7 +71,7 @@ def refuse_deletions(kube: FakeKube) -> None:
 KEPT = {
     "storage of another job": (add_job(checkpoint={"volume": {"claimName": CLAIM}}, suspend=True), "job other uses"),
     "data of another job": (add_job(template={"spec": {"volumes": VOLUMES}}), "job other uses"),
-    "another pod": (add_pod, "pod notebook uses"),
+    "another pod": (add_pod, "pod notebook-7 uses"),
     "brought by the user": (lambda kube: get_metadata(kube, CLAIMS, CLAIM).pop("labels"), "not created for this job"),
     "retained earlier": (lambda kube: get_metadata(kube, CLAIMS, CLAIM)["labels"].pop(labels.DELETE_WITH_JOB), "lacks"),
     "no permission": (refuse_deletions, "may not delete it"),
