@@ -40,6 +40,15 @@ def stamp(second: int, *lines: str) -> bytes:
     return add_timestamps([line.encode() for line in lines], CREATED_NS + second * 10**9)
 
 
+def test_cp_uploads_a_local_path(cli: Cli, job_dir: Path, tmp_path: Path) -> None:
+    write_files(tmp_path / "data", {"a.txt": b"12"})
+    done = cli("cp", str(tmp_path / "data"), "mnist:/")
+    assert done.code == 0 and "/checkpoints/mnist/data in the pods" in done.out
+    assert read_files(job_dir / "data") == {"a.txt": b"12"}
+    assert "2 B was already there" in cli("cp", str(tmp_path / "data"), "mnist:/data").out
+    assert "must be JOB:PATH" in cli("cp", "a", "b").err
+
+
 def test_ls_and_cp_take_the_paths_of_the_script(cli: Cli, api: FakeApi, job_dir: Path, tmp_path: Path) -> None:
     assert [line.split()[-1] for line in cli("ls", "mnist").out.splitlines()] == [
         "PATH", "out/", "train.py", "/metrics.jsonl",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import subprocess
 import sys
 import tarfile
@@ -264,6 +265,24 @@ def test_repeated_command_replaces_failed_run(cli: Cli, cluster: FakeCluster) ->
     assert edited["source"] != unchanged["source"] and edited["checkpoint"]["resume"] == "Never"
     cluster.api.status("first", **SUCCEEDED)
     assert "already exists" in cli("run", "--name=first", *TRAIN).err
+
+
+def test_resume_keeps_a_claim_that_is_deleted_with_its_job(cli: Cli, cluster: FakeCluster) -> None:
+    spec = {"checkpoint": {"volume": {"size": "1Gi", "whenDeleted": "Delete"}}, "command": ["python", "train.py"]}
+    manifest = {"apiVersion": "disttrain.dev/v1alpha1", "kind": "DistTrainJob", "metadata": {"name": "first"}}
+    Path("job.json").write_text(json.dumps(manifest | {"spec": spec}))
+    start(cli, "--name=first", "-f", "job.json")
+    claim = cluster.api.objects["persistentvolumeclaims", "ml", "first-checkpoints"]
+    assert claim["metadata"]["labels"]["disttrain.dev/delete-with-job"] == "true"
+    cluster.api.status("first", **FAILED)
+    start(cli, "--resume=first")
+    writes = [(r.method, r.body) for r in cluster.api.requests if r.path.endswith("/first") and r.method != "GET"]
+    assert (
+        writes[-2][1]["metadata"]["annotations"] == {"disttrain.dev/keep-claim": "true"} and writes[-1][0] == "DELETE"
+    )
+    successor = cluster.api.objects[JOBS, "ml", "first"]
+    assert successor["spec"]["checkpoint"]["volume"]["whenDeleted"] == "Delete"
+    assert "disttrain.dev/keep-claim" not in successor["metadata"].get("annotations", {})
 
 
 def test_resume(cli: Cli, cluster: FakeCluster) -> None:
