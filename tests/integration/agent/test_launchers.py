@@ -82,6 +82,14 @@ async def test_failed_rank_is_not_hidden_by_pipe(start: Start) -> None:
     assert "args=['fail']" in agent.output and "continued" not in agent.output
 
 
+@pytest.mark.more
+async def test_progress_bar_passes_a_pipe_unchanged(start: Start, tmp_path: Path) -> None:
+    (tmp_path / "job/bar.py").write_text("import os, time; os.write(2, b'\\r1%\\r2%'); time.sleep(100)")
+    agent = start(f"{TORCHRUN} job/bar.py 2>&1 | tee log")
+    await until(lambda: "2%\n" in agent.output)
+    assert b"\r1%\r2%" in (tmp_path / "log").read_bytes() and b"%\n" not in (tmp_path / "log").read_bytes()
+
+
 async def test_failed_command_after_launcher_fails_pod(start: Start) -> None:
     assert await start(f"{TORCHRUN} job/rank.py && exit 5").wait_for_exit() == 5
 

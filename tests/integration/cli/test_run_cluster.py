@@ -46,6 +46,7 @@ class FakeCluster:
         self.api, self.volumes = api, volumes
         VolumePods(api, volumes)
         self.has_shared_storage, self.is_reachable = True, True
+        self.metadata_patches: list[dict[str, Any]] = []
         self.on_upload: Callable[[], None] = lambda: None
         data = {"image": "operator:dev", "defaultImage": "trainer:dev"}
         api.put("configmaps", {"metadata": {"name": "disttrain-client", "namespace": "kube-public"}, "data": data})
@@ -66,6 +67,9 @@ class FakeCluster:
             return self.api.put(CLAIMS, body | {"spec": body["spec"] | {"storageClassName": "standard"}})
         if kind == "pods":
             return body if "dryRun" in request.query else self._start_pod(body)
+        if "spec" not in body:
+            self.metadata_patches.append(body["metadata"])
+            return None
         if problems := check(body):
             raise errors.Invalid("the API server rejected the job", status=422, fields=tuple(problems))
         assert (JOBS, "ml", body["metadata"]["name"]) not in self.api.objects
@@ -276,10 +280,7 @@ def test_resume_keeps_a_claim_that_is_deleted_with_its_job(cli: Cli, cluster: Fa
     assert claim["metadata"]["labels"]["disttrain.dev/delete-with-job"] == "true"
     cluster.api.status("first", **FAILED)
     start(cli, "--resume=first")
-    writes = [(r.method, r.body) for r in cluster.api.requests if r.path.endswith("/first") and r.method != "GET"]
-    assert (
-        writes[-2][1]["metadata"]["annotations"] == {"disttrain.dev/keep-claim": "true"} and writes[-1][0] == "DELETE"
-    )
+    assert cluster.metadata_patches == [{"annotations": {"disttrain.dev/keep-claim": "true"}}]
     successor = cluster.api.objects[JOBS, "ml", "first"]
     assert successor["spec"]["checkpoint"]["volume"]["whenDeleted"] == "Delete"
     assert "disttrain.dev/keep-claim" not in successor["metadata"].get("annotations", {})
