@@ -69,7 +69,7 @@ class FakeCluster:
             return body if "dryRun" in request.query else self._start_pod(body)
         if "spec" not in body:
             self.metadata_patches.append(body["metadata"])
-            return None
+            return body
         if problems := check(body):
             raise errors.Invalid("the API server rejected the job", status=422, fields=tuple(problems))
         assert (JOBS, "ml", body["metadata"]["name"]) not in self.api.objects

@@ -200,7 +200,6 @@ class OperatorClient:
                 async with compat.timeout(LEASE_SECONDS - HEARTBEAT_SECONDS):
                     await (await connection.ping())
             except TimeoutError:
-                connection.transport.abort()  # A closing handshake would get no answer either.
                 raise ConnectionError("no answer to a ping") from None
 
     async def _send(self, connection: ClientConnection) -> None:
