@@ -21,6 +21,7 @@ from disttrain_contract.rollback import EVERY_STEP, MAX_CAUSE, IncompleteState, 
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import IncompleteStateError, WorkerError
+from disttrain_runtime.rank import script_files
 from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.data.members import DatasetMembers
@@ -92,6 +93,7 @@ class CompletenessGuard:
         )
         if restored.consumes_input:  # A second repetition would only use up more, and going back would bring none back.
             self._runtime.checks.explains_differences = True
+            self._yield_to_own_save()
         self._runtime.checks.was_incomplete = bool(restored.incomplete_step)
         if restored.unnamed_loss:
             self._runtime.checks.add_not_restored(restored.unnamed_loss)
@@ -101,6 +103,14 @@ class CompletenessGuard:
             return True
         self._runtime.checks.explains_differences = True
         return restored.job_uid == self.lineage.job_uid
+
+    def _yield_to_own_save(self) -> None:
+        """Give up all states if the script has loaded a later save, because the input of its steps is gone."""
+        own_step = script_files.current.get_loaded_step()
+        if self.is_active and own_step > self._restored_step:
+            state = self._describe_state(f"the input of the steps up to the script's own save of step {own_step}")
+            state = replace(state, first_step=EVERY_STEP)
+            self._runtime.exit_with_failure(IncompleteStateError(self._restored_step, state), self._step)
 
     def find_unnamed_loss(self) -> str:
         """Return the loss that repeated steps have shown for this call, and record it in each state from now on."""

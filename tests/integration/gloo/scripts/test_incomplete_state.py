@@ -83,10 +83,21 @@ def test_noisy_job_pays_for_one_test(tmp_path):
     assert not job.rules.rollbacks and job.rules.tolerates_differences
 
 
-def test_input_that_is_used_up_gets_no_second_repetition(tmp_path):
-    for path in (tmp_path / f"spool-{rank}" / f"{number:02d}" for rank in range(2) for number in range(50)):
+def fill_spools(folder):
+    for path in (folder / f"spool-{rank}" / f"{number:02d}" for rank in range(2) for number in range(50)):
         path.parent.mkdir(exist_ok=True)
         path.touch()
+
+
+@pytest.mark.more
+def test_own_save_that_has_used_up_input_precedes_an_older_snapshot(tmp_path):
+    fill_spools(tmp_path)
+    job = submit(tmp_path, "spool", "0@16", "own.pt", every_steps=1000).run(failures=2)
+    assert job.restores[-1] == "script 16" and list_steps(job) == [*range(1, 31)]
+
+
+def test_input_that_is_used_up_gets_no_second_repetition(tmp_path):
+    fill_spools(tmp_path)
     job = submit(tmp_path, "spool", "1@14", every_steps=1000).run(failures=1)
     assert len(job.restores) == 1 and len(list_steps(job)) <= 33
 
