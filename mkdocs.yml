@@ -48,6 +48,7 @@ nav:
       - scripts.md
       - checkpoints.md
       - recovery.md
+      - update.md
       - elastic.md
       - client.md
       - Training strategies:

@@ -33,6 +33,7 @@ BENCHMARKS = {
     "evidence": Benchmark(
         "faults.evidence", "The cost of losing a job's only node, against JobSet", nodes=3, image="trainer"
     ),
+    "fix": Benchmark("faults.fix", "From a corrected script to its first step, against JobSet", 2, "trainer"),
     "spot": Benchmark("spot", "Weights and time of a script whose nodes come and go", nodes=3),
     "diagnosis": Benchmark("diagnosis", "Wrong blames and unhealed jobs in 2,000 simulated histories"),
     "mutants": Benchmark("mutants", "Random mutants of the planner that its unit tests notice"),

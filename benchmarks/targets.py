@@ -23,6 +23,7 @@ SUMMARIES = {
     "restarts": {
         "kill_cost_vs_jobset": "A killed rank, at a random time",
         "dead_node_vs_jobset": "The loss of a job's only node",
+        "fix_to_step": "From a corrected script to its first new step, for a Trainer with 1 GB of state",
         "spot_time_vs_fixed": "The duration of an elastic job on spot nodes",
         "bucket_restore_time": "A restore of 2 GB from a bucket with 40 MB/s for each connection",
     },

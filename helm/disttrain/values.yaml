@@ -69,6 +69,9 @@ unhealthyNodes:
 # A claim that was created for a job and is too small is expanded up to this size. "" turns that off.
 claimExpansionLimit: 100Gi
 
+# The longest time for which a job keeps its pods while it waits for corrected code. 0 turns that off.
+maxHoldSeconds: 3600
+
 # All pods of a job or none (docs/admin/scheduling.md)
 gang:
   scheduler: kubernetes  # Or volcano, kai, coscheduling or none. kubernetes takes effect if the cluster serves PodGroups.

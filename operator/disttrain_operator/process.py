@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 
 from disttrain_contract.messages import Assignment
@@ -157,6 +157,7 @@ class Operator:
             not_ready_nodes=self.nodes.not_ready,
             node_sizes=self.nodes.sizes,
             max_claim_bytes=self.settings.max_claim_size,
+            max_hold=timedelta(seconds=self.settings.max_hold),
         )
 
     def _list_owned_kinds(self, now: Callable[[], datetime]) -> list[OwnedKind]:

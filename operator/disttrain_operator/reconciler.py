@@ -141,6 +141,7 @@ class Reconciler:
         not_ready_nodes: `NodeWatch.not_ready`.
         node_sizes: `NodeWatch.sizes`.
         max_claim_bytes: The size up to which claims are expanded.
+        max_hold: The longest time for which a job may wait for an update.
         is_local: Whether this is `disttrain run --local`.
         paces_writes: Whether status writes that only record observations are delayed, to protect the API server.
     """
@@ -169,6 +170,7 @@ class Reconciler:
     not_ready_nodes: set[str] = field(default_factory=set)
     node_sizes: dict[str, Amounts] = field(default_factory=dict)
     max_claim_bytes: int = 0
+    max_hold: timedelta = timedelta(0)
     is_local: bool = False
     paces_writes: bool = True
     _memory: dict[Key, JobMemory] = field(default_factory=dict)
@@ -420,6 +422,7 @@ class Reconciler:
             accepting_seconds=self.accepting_seconds(),
             node_sizes=tuple(self.node_sizes.values()),
             max_claim_bytes=self.max_claim_bytes,
+            max_hold=self.max_hold,
             is_local=self.is_local,
             steps_per_second=memory.steps_per_second,
             never_seen=frozenset(member_indices(job)) - memory.seen_indices,

@@ -68,6 +68,8 @@ class Settings(BaseSettings):
     """The node conditions that workers move away from, each as `Type`, which means True, or as `Type=Status`."""
     unhealthy_taints: _Names = ()
     """The same for taints, each as `key` or `key=value`."""
+    max_hold: NonNegativeInt = 3600
+    """The limit on `spec.recovery.holdSeconds`."""
     max_claim_size: Annotated[NonNegativeInt, BeforeValidator(_parse_size)] = 0
     """The bytes up to which the claims that were created for jobs are expanded."""
     job_ingress: Json[tuple[dict[str, Any], ...] | None] = ()

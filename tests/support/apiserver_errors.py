@@ -6,6 +6,8 @@ from typing import Any
 
 Raw = dict[str, Any]
 KNOWN_FIELDS = (
+    "source",
+    "revision",
     "image",
     "command",
     "entrypoint",

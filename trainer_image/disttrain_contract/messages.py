@@ -18,6 +18,7 @@ from typing import Any
 
 from disttrain_contract.compat import StrEnum
 from disttrain_contract.decode import build, parse_object
+from disttrain_contract.env import SourceConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.preflight import MAX_ROUNDS, PreflightReport, PreflightRequest
 from disttrain_contract.rollback import IncompleteState, Repetition, RestoreRules
@@ -27,6 +28,8 @@ from disttrain_contract.step_times import MAX_SHOWN_RANKS, RankTimes, StepTimes,
 VERSION = 2
 MAX_MESSAGE_BYTES = 64 * 1024
 """A typical report has about 1 KB. The operator closes the stream on a message that exceeds this limit."""
+MAX_ASSIGNMENT_BYTES = 512 * 1024
+"""An assignment may contain a `Revision`, whose command is limited only by the size of a spec."""
 MAX_TRACEBACK = 6000
 MAX_TEXT = 1000
 """Length limit for other strings, such as a condition message, a path or a digest."""
@@ -667,6 +670,10 @@ class Report:
     preparation: Preparation | None = None
     """Set until the job's source and packages are ready. Such a pod cannot take an assignment."""
     source: SourceVersion | None = None
+    revision: int | None = None
+    """The `Revision.number` to which `source` belongs. None if the agent cannot take an update, as in 0.6.0."""
+    has_new_source: bool = False
+    """Whether the ConfigMap of `spec.source` has changed since the agent last used it."""
     port_block: int | None = None
     """The first of the ports that a pod with host networking has reserved on its node."""
     snapshot_port: int | None = None
@@ -676,6 +683,21 @@ class Report:
     runtime_digest: str = ""
     """Identifies the pod's build of the runtime. It is empty during the preparation and in a termination message."""
     version: int = VERSION
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Revision:
+    """The code of a job that has been updated. It takes the place of the same fields in the pod's `RunConfig`."""
+
+    number: int
+    """The number of updates so far."""
+    command: tuple[str, ...] = ()
+    args: tuple[str, ...] = ()
+    source: SourceConfig | None = None
+    is_pending: bool = False
+    """Whether this code has yet to make a step. Its ranks then fail instead of starting over."""
+    awaits_mounts: bool = False
+    """Whether the pod mounts a ConfigMap, which is out of date until `paths.REVISION_FILE` has reached `number`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -709,6 +731,8 @@ class Membership:
     """Whether a script may continue with another global batch after its number of ranks has changed."""
     was_oom_killed: bool = False
     """Whether the job's recorded failures include an OOM kill. Its ranks then take no snapshots."""
+    revision: Revision | None = None
+    """None until the job's first update."""
     secret: str = field(default="", repr=False)
     """The job's secret, which a rank must prove before it is sent any state. The planner leaves it empty."""
 
@@ -730,6 +754,8 @@ class Assignment:
     """The previous incarnation ended in an orderly way (a resize, an eviction): its ranks get the grace period."""
     stop_ranks: bool = False
     """Another pod is terminating: stop the ranks with the full grace period, then wait for the next incarnation."""
+    is_held: bool = False
+    """The job waits for an update, so the agent stores its snapshot in case the pod is lost meanwhile."""
     handover_seconds: int = 0
     """How long the ranks keep training after the agent's SIGTERM, because their replacement is starting."""
     finished_launches: int = 0

@@ -6,6 +6,8 @@ CHECKPOINT_MOUNT = PurePosixPath("/checkpoints")
 TOKEN_DIR = PurePosixPath("/var/run/secrets/disttrain")
 TOKEN_FILE = TOKEN_DIR / "token"
 OPERATOR_CA_FILE = TOKEN_DIR / "ca.crt"
+REVISION_FILE = TOKEN_DIR / "revision"
+"""The pod's annotation `labels.REVISION`, as of the last time that the kubelet refreshed the pod's volumes."""
 SCRATCH = PurePosixPath("/scratch")
 """An emptyDir volume for HOME, TMPDIR and caches, so that every user can write to them in every image."""
 CACHE_HOME = SCRATCH / ".cache"

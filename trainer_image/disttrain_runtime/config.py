@@ -22,7 +22,7 @@ from disttrain_contract.remote import SCHEMES, URL_PATTERN
 from disttrain_contract.rollback import RestoreRules
 from disttrain_contract.strategy import StrategyConfig, strategy_from_json
 from disttrain_runtime.errors import EntrypointError
-from disttrain_runtime.run_record import RunRecord, build_record
+from disttrain_runtime.run_record import REVISION_SEPARATOR, RunRecord, build_record
 
 LOCAL_JOB = "local"
 """The job name and UID of a run that no operator started."""
@@ -57,6 +57,10 @@ class JobIdentity:
     job: str = LOCAL_JOB
     job_uid: str = LOCAL_JOB
     incarnation: int = 1
+    revision: int = 0
+    """See `Revision.number`."""
+    is_updating: bool = False
+    """See `Revision.is_pending`."""
     rejects_snapshot: bool = False
     """See `Membership.rejects_snapshot`."""
     uses_plain_resume: bool = False
@@ -71,6 +75,11 @@ class JobIdentity:
     """See `Membership.allows_batch_change`."""
     record: RunRecord | None = field(default=None, compare=False)
     """The identity of the run."""
+
+    @property
+    def code_id(self) -> str:
+        """Identifies the job and its revision, within which the code stays the same. See `run_record.is_update`."""
+        return f"{self.job_uid}{REVISION_SEPARATOR}{self.revision}" if self.revision else self.job_uid
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,6 +117,8 @@ def from_env(env: Mapping[str, str]) -> WorkerConfig:
             job=job,
             job_uid=job_uid,
             incarnation=int(env.get(contract.INCARNATION, "1")),
+            revision=int(env.get(contract.REVISION, "0")),
+            is_updating=env.get(contract.IS_UPDATING) == "1",
             rejects_snapshot=env.get(contract.REJECTS_SNAPSHOT) == "1",
             uses_plain_resume=env.get(contract.PLAIN_RESUME) == "1",
             rules=build(RestoreRules, parse_object(env.get(contract.RESTORE_RULES, "{}"))),

@@ -19,6 +19,7 @@ from disttrain_runtime.errors import RunChangedError
 
 MAX_RECORD_BYTES = 8 * 1024 * 1024
 """Larger than any record that a valid spec can produce."""
+REVISION_SEPARATOR = "#"
 _MAX_VALUE_CHARS = 90
 _MAX_DIFFERENCE_CHARS = 520
 """Failure messages are truncated at 1000 characters, and the advice at their end must survive."""
@@ -55,6 +56,11 @@ class Action(Enum):
     """Keep them under another name and start from step 0."""
     REFUSE = auto()
     """Stop without changing anything."""
+
+
+def is_update(old_id: str, new_id: str) -> bool:
+    """Return whether two values of `JobIdentity.code_id` belong to different revisions of one job."""
+    return old_id != new_id and old_id.partition(REVISION_SEPARATOR)[0] == new_id.partition(REVISION_SEPARATOR)[0]
 
 
 def restore_job_path(text: str, environment: Mapping[str, str]) -> str:

@@ -77,6 +77,8 @@ spec:
               value: {{ join "," (.Values.unhealthyNodes).conditions | quote }}
             - name: DISTTRAIN_UNHEALTHY_TAINTS
               value: {{ join "," (.Values.unhealthyNodes).taints | quote }}
+            - name: DISTTRAIN_MAX_HOLD
+              value: {{ .Values.maxHoldSeconds | int64 | quote }}
             - name: DISTTRAIN_MAX_CLAIM_SIZE
               value: {{ .Values.claimExpansionLimit | default "0" | quote }}
             - name: DISTTRAIN_GANG_SCHEDULER

@@ -208,6 +208,34 @@ def _suspension_observed_rule() -> Schema:
     }
 
 
+def _update_rules() -> Iterator[Schema]:
+    """Yield the rules that refuse new code for a job that cannot continue with it."""
+    fields = ("source", "revision", "command", "args")
+    unchanged = " && ".join(_is_unchanged(name, "self.spec", "oldSelf.spec") for name in fields)
+    recreate = "Delete the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume)."
+    requirements = {
+        "has(self.spec.checkpoint) && has(self.spec.checkpoint.volume)": (
+            f"in a job without spec.checkpoint.volume. {recreate}"
+        ),
+        "!has(self.spec.strategy) || !has(self.spec.strategy.privacy)": f"in a job with strategy.privacy. {recreate}",
+        "!has(oldSelf.status) || !has(oldSelf.status.completionTime)": f"after the job has finished. {recreate}",
+        # An operator that has not recorded the present code could not tell that it has changed.
+        "!has(oldSelf.status) || !has(oldSelf.status.incarnation) || oldSelf.status.incarnation == 0 || "
+        "has(oldSelf.status.revision) || has(oldSelf.status.completionTime)": (
+            "until the operator has set status.revision. Upgrade the operator, or wait until it is running."
+        ),
+    }
+    for requirement, problem in requirements.items():
+        yield {
+            "rule": f"({requirement}) || ({unchanged})",
+            "message": f"spec.source, spec.revision, spec.command and spec.args cannot be changed {problem}",
+        }
+    yield {
+        "rule": "has(self.spec.source) == has(oldSelf.spec.source)",
+        "message": f"spec.source cannot be added or removed, because it sets the working directory. {recreate}",
+    }
+
+
 def crd() -> Schema:
     """Return the CustomResourceDefinition."""
     spec = structural(DistTrainJobSpec, "spec")
@@ -302,6 +330,7 @@ def _root_schema(spec: Schema, status: Schema) -> Schema:
             _suspension_observed_rule(),
             _fixed_size_rule(),
             _global_batch_rule(),
+            *_update_rules(),
         ],
     }
 

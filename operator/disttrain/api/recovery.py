@@ -138,6 +138,15 @@ class Recovery(ApiModel):
         "need this. Requires a command and the instrumentation Full.",
         json_schema_extra=immutable(),
     )
+    hold_seconds: int | None = Field(
+        None,
+        ge=0,
+        le=MAX_SECONDS,
+        description="Seconds for which a job that would fail by an error of its program keeps its pods, its quota and "
+        "its state, and waits for an update in the state WaitingForFix. By default, it waits only if an update fails "
+        "before its first step, and then for 900 s. The chart's maxHoldSeconds limits the time. Can be changed at any "
+        "time, and 0 ends the wait.",
+    )
     require_exact: bool | None = Field(
         None,
         description="If true, the job fails with the reason InexactRecovery when a recovery or a resume does not "

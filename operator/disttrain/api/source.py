@@ -41,7 +41,7 @@ class GitSource(ApiModel):
     revision: Annotated[str, Field(min_length=1, max_length=256)] | None = Field(
         None,
         description="A branch, a tag or a commit. Defaults to the repository's default branch. It is resolved once "
-        "per job, and status.source.commit shows the result.",
+        "per job and again for each update, and status.source.commit shows the result.",
     )
     secret_name: DnsName | None = Field(
         None,
@@ -54,7 +54,8 @@ class ConfigMapFiles(ApiModel):
     """A ConfigMap in which each key is a file."""
 
     name: DnsName = Field(
-        description="Name of the ConfigMap. It is copied once per job, so later changes do not affect the job."
+        description="Name of the ConfigMap. It is copied when the job starts and for each update (see spec.revision). "
+        "A job in the state WaitingForFix takes a change of the ConfigMap by itself."
     )
 
 

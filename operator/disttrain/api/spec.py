@@ -494,10 +494,16 @@ class DistTrainJobSpec(ApiModel):
     )
     source: Source | None = Field(
         None,
-        description="The code to run, if it is not in the image. It is copied once per job to "
-        "$(DISTTRAIN_JOB_DIR)/work on the volume. That copy is the program's working directory, so files that are "
-        "saved to relative paths outlive the pod. Requires spec.checkpoint.",
-        json_schema_extra=immutable(),
+        description="The code to run, if it is not in the image. It is copied to $(DISTTRAIN_JOB_DIR)/work on the "
+        "volume. That copy is the program's working directory, so files that are saved to relative paths outlive the "
+        "pod. Requires spec.checkpoint. A change updates the job (see revision).",
+    )
+    revision: Annotated[str, Field(max_length=256)] | None = Field(
+        None,
+        description="Any text, such as a version. Changing it, source, command or args updates the job: the ranks "
+        "stop, the source is copied again, and training continues from the same state in the same pods. Change this "
+        "field if only the content of a ConfigMap, a git branch or a volume is new. An update needs "
+        "spec.checkpoint.volume, and cannot be combined with strategy.privacy.",
     )
     pip: Pip | None = Field(
         None,
@@ -519,11 +525,12 @@ class DistTrainJobSpec(ApiModel):
         description="The launch line, such as [python, train.py], [torchrun, train.py] or [bash, run.sh]. Each rank "
         "gets RANK, WORLD_SIZE, MASTER_ADDR and the other variables of torchrun; see launch. "
         "It does not run in a shell. $(NAME) is replaced by the value of that "
-        "variable, here and in args.",
-        json_schema_extra=immutable(),
+        "variable, here and in args. A change updates the job (see revision).",
     )
     args: list[Annotated[str, Field(max_length=4096)]] | None = Field(
-        None, max_length=256, description="Arguments for the entry point or the command.", json_schema_extra=immutable()
+        None,
+        max_length=256,
+        description="Arguments for the entry point or the command. A change updates the job (see revision).",
     )
     launch: Literal["Auto", "PerPod", "PerRank"] | None = Field(
         None,

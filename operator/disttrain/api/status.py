@@ -40,8 +40,8 @@ class JobWarning(ApiModel):
     """A problem that does not stop the job."""
 
     type: Annotated[str, Field(max_length=316)] = Field(
-        description="What it is about: Learning, Replicas, Volume, Stuck, Files, Image, Restart, Restore, Checkpoint, "
-        "Snapshot, RemoteCopy, Loss, Node, Preflight, Straggler, Standby, Queue or Strategy."
+        description="What it is about: Learning, Replicas, Volume, Stuck, Files, Image, Source, Restart, Restore, "
+        "Checkpoint, Snapshot, RemoteCopy, Loss, Node, Preflight, Straggler, Standby, Queue or Strategy."
     )
     reason: Annotated[str, Field(max_length=1024)] = Field(
         description="The cause in CamelCase. The corresponding event has the same reason."
@@ -170,6 +170,27 @@ class SourceStatus(ApiModel):
     commit: Annotated[str, Field(max_length=128)] | None = Field(
         None, description="The commit to which spec.source.git.revision was resolved."
     )
+
+
+class RevisionStatus(ApiModel):
+    """The version of spec.source, spec.revision, spec.command and spec.args that the job runs."""
+
+    number: int = Field(0, description="The number of updates so far.")
+    digest: Annotated[str, Field(max_length=64)] = Field(description="A hash of these four fields.")
+    pod_digest: Annotated[str, Field(max_length=64)] | None = Field(
+        None, description="A hash of the parts of them that a running pod cannot change."
+    )
+    incarnation: int | None = Field(None, description="The incarnation with which the last update has begun.")
+    pending: bool | None = Field(None, description="Whether the updated code has yet to make a step.")
+    replaces_pods: bool | None = Field(None, description="Whether the pods from before the update are replaced.")
+
+
+class HoldStatus(ApiModel):
+    """The failure with which the job ends unless it is updated. See spec.recovery.holdSeconds."""
+
+    since: Time = Field(description="When the job began to wait.")
+    reason: Annotated[str, Field(max_length=1024)] = Field(description="The reason for the condition Failed.")
+    message: Text | None = Field(None, description="The message for that condition.")
 
 
 class InstrumentationStatus(ApiModel):
@@ -594,7 +615,7 @@ class Goodput(ApiModel):
     )
     checkpoint_stall_seconds: float | None = Field(None, description="Time for which checkpoints blocked training.")
     stalled_seconds: float | None = Field(
-        None, description="Time in which the ranks were stalled or waited for a straggler."
+        None, description="Time in which the ranks were stalled or waited for a straggler, or the job for a fix."
     )
     detecting_seconds: float | None = Field(
         None,
@@ -695,6 +716,10 @@ class DistTrainJobStatus(ApiModel):
     progress: ProgressStatus | None = Field(None, description="Training progress.")
     image: ImageStatus | None = Field(None, description="The image with which the job started.")
     source: SourceStatus | None = Field(None, description="The code that the job runs. Absent until it is unpacked.")
+    revision: RevisionStatus | None = Field(None, description="The job's updates. Absent until it is admitted.")
+    hold: HoldStatus | None = Field(
+        None, description="Present while the job waits for an update, and if it fails then."
+    )
     runtime: RuntimeStatus | None = Field(
         None, description="The runtime of spec.runtimeRef as it was when the job was accepted. Later edits are ignored."
     )

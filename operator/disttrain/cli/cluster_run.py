@@ -45,6 +45,22 @@ def run_on_cluster(client: ClusterClient, options: JobOptions, *, detach: bool, 
     origin = f"image {job.image}" if job.image else f"runtime {job.spec['runtimeRef']['name']}"
     show_notice(f"job {job.name} created in namespace {job.namespace}, with {origin}")
     show_notice(f"to see its curves and failures: {session.prog()} dashboard {job.name}{session.in_namespace(job)}")
+    return _attach(client, job, detach=detach, output=output)
+
+
+def update_on_cluster(
+    client: ClusterClient, name: str, options: JobOptions, *, detach: bool, output: str | None
+) -> int:
+    """Update a job and return the exit code. See `run_on_cluster` for the arguments."""
+    from disttrain.sdk.run.update import update_job
+
+    with session.interrupt_on_signals():
+        job = update_job(client, name, options, show_notice)
+    # The earlier output ends with the error that has just been corrected.
+    return _attach(client, job, detach=detach, output=output, tail=0)
+
+
+def _attach(client: ClusterClient, job: Job, *, detach: bool, output: str | None, tail: int | None = None) -> int:
     if detach:
         session.print_object(job.raw, output or "name")
         _show_how_to_attach(job, "the job runs in the background")
@@ -52,7 +68,7 @@ def run_on_cluster(client: ClusterClient, options: JobOptions, *, detach: bool, 
     show_notice("Ctrl-C detaches, and the job keeps running")
     output_filter: OutputFilter[LogSource] = OutputFilter()
     try:
-        final = _stream(client, job, output_filter, logs_to_stderr=output is not None)
+        final = _stream(client, job, output_filter, logs_to_stderr=output is not None, tail=tail)
     except KeyboardInterrupt:
         _show_how_to_attach(job, "detached; the job keeps running")
         return CliExitCode.INTERRUPTED
@@ -110,7 +126,7 @@ def show_notice(text: str) -> None:
 
 
 def _stream(
-    client: ClusterClient, job: Job, output_filter: OutputFilter[LogSource], *, logs_to_stderr: bool
+    client: ClusterClient, job: Job, output_filter: OutputFilter[LogSource], *, logs_to_stderr: bool, tail: int | None
 ) -> Job | None:
     """Print logs and progress until the job has ended and its logs are complete. Return it, or None if deleted."""
     from disttrain.cli.follow import FollowView
@@ -120,7 +136,7 @@ def _stream(
     view = FollowView(session.err())
     merged: MergedStream[Update | LogLine] = MergedStream()
     merged.add(_FiniteSource(_watch_until_finished(client, job)), lambda update: update)
-    merged.add(_FiniteSource(_follow_logs(client, job)), lambda line: line)
+    merged.add(_FiniteSource(_follow_logs(client, job, tail)), lambda line: line)
     is_deleted = False
     try:
         for item in merged.read(tick=1.0):  # Without a tick, Windows would not deliver Ctrl-C.
@@ -152,13 +168,13 @@ def _watch_until_finished(client: ClusterClient, job: Job) -> Iterator[Update]:
                 return
 
 
-def _follow_logs(client: ClusterClient, job: Job) -> Iterator[LogLine]:
+def _follow_logs(client: ClusterClient, job: Job, tail: int | None) -> Iterator[LogLine]:
     """Yield the logs. If they cannot be read, the run continues with only its progress."""
     is_large = job.workers + job.standby > MAX_STREAMS
     if is_large:
         yield LogLine(job.name, None, "", "showing only rank 0; disttrain logs --rank shows others", note=True)
     try:
-        yield from client.read_logs(job.name, ranks=frozenset({0}) if is_large else None, follow=True)
+        yield from client.read_logs(job.name, ranks=frozenset({0}) if is_large else None, follow=True, tail=tail)
     except errors.DisttrainError as error:
         yield LogLine(job.name, None, "", f"the logs cannot be shown: {error}", note=True)
 

@@ -7,6 +7,7 @@ it on a cluster, and `local_run` on this machine.
 from __future__ import annotations
 
 import os
+import re
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
@@ -198,6 +199,22 @@ ResumeJob = Annotated[
     str | None,
     _option("--resume", metavar="JOB", help="Continue in the folder of a finished, suspended or deleted job."),
 ]
+UpdateJob = Annotated[
+    str | None,
+    _option(
+        "--update",
+        metavar="JOB",
+        help="Let an unfinished job continue in its pods with the current files, and with the command if one is given.",
+    ),
+]
+Hold = Annotated[
+    str | None,
+    _option(
+        "--hold",
+        metavar="DURATION",
+        help="If an error of the program would fail the job, keep its pods this long for --update. Example: 15m.",
+    ),
+]
 Detach = Annotated[bool, _option("--detach", "-d", help="Print the job's name and exit once it is created.")]
 DryRun = Annotated[bool, _option("--dry-run", help="Print the job's manifest without uploading or creating anything.")]
 ListFiles = Annotated[bool, _option("--list-files", help="Show what would be uploaded and what is left out, and exit.")]
@@ -260,6 +277,8 @@ def run(
     volumes: Volumes = None,
     name: Name = None,
     resume_job: ResumeJob = None,
+    update_job: UpdateJob = None,
+    hold: Hold = None,
     from_step: FromStep = None,
     detach: Detach = False,
     local: Local = False,
@@ -354,10 +373,18 @@ def run(
         allow_incomplete=allow_incomplete,
         allow_batch_change=allow_batch_change,
         snapshot_every_steps=snapshot_every_steps,
+        hold_seconds=parse_duration("--hold", hold) if hold is not None else None,
         preflight=preflight,
         compression=compression,
         synchronization=synchronization,
     )
+    if local and (update_job is not None or hold is not None):
+        raise BadInput(
+            "--update and --hold keep the pods of a job on a cluster, and a local run has none",
+            hint="repeat the local run with the same --output-dir and --checkpoint-resume Always",
+        )
+    if dry_run and update_job is not None:
+        raise BadInput("--dry-run does not apply to --update", hint="--list-files shows what would be uploaded")
     if local and not list_files:
         from disttrain.cli.local_run import run_locally
 
@@ -374,6 +401,8 @@ def run(
     connect = partial(session.client, kubeconfig, context, namespace)
     if dry_run:
         return cluster_run.print_manifest(connect, job, namespace, output or RunOutput.YAML)
+    if update_job is not None:
+        return cluster_run.update_on_cluster(connect(), update_job, job, detach=detach, output=output)
     return cluster_run.run_on_cluster(connect(), job, detach=detach, output=output)
 
 
@@ -394,6 +423,17 @@ def parse_size(option: str, text: str) -> int:
     if size is None or size < 0 or not text.rstrip("i").endswith(tuple("kKMGT")):
         raise BadInput(f"{option} {text} is not a size with a unit", hint="write, for example, 500Mi or 16Gi")
     return int(size)
+
+
+def parse_duration(option: str, text: str) -> int:
+    """Return the seconds in a duration as kubectl takes it, such as `90s`, `15m` or `1h30m`."""
+    from disttrain.sdk.errors import BadInput
+
+    match = re.fullmatch(r"0|(?=.)(?:(\d{1,5})h)?(?:(\d{1,7})m)?(?:(\d{1,9})s)?", text)
+    if match is None:
+        raise BadInput(f"{option} {text} is not a duration with a unit", hint="write, for example, 90s, 15m or 1h30m")
+    hours, minutes, seconds = (int(part or 0) for part in match.groups())
+    return 3600 * hours + 60 * minutes + seconds
 
 
 def check_size(option: str, text: str | None) -> str | None:

@@ -177,6 +177,33 @@ class Client:
 
         return StartedRun(*RunStarter(self._cluster, options, on_progress).start(dry_run=dry_run))
 
+    def update(
+        self, name: str, options: JobOptions | None = None, *, on_progress: Callable[[str], None] = lambda text: None
+    ) -> Job:
+        """Let a job continue from its state with new code, as `disttrain run --update --detach` does.
+
+        A job of `run` gets the local files. Any other job reads its ConfigMap, git revision or volume again.
+
+        Args:
+            name: The job's name.
+            options: The command, `hold_seconds`, and the options that select the files. By default, the current
+                directory is uploaded and the command stays.
+            on_progress: Called with each message for the user.
+
+        Returns:
+            The job with its new spec. Its status changes later.
+
+        Raises:
+            NotFound: If the job does not exist.
+            BadInput: If the job has finished, nothing has changed, or an option would need new pods.
+            Invalid: If the job cannot be updated, because it has no volume or has `strategy.privacy`.
+            VolumeError: If the upload fails.
+        """
+        from disttrain.sdk.run.options import JobOptions
+        from disttrain.sdk.run.update import update_job
+
+        return update_job(self._cluster, name, options or JobOptions(), on_progress)
+
     def submit(
         self,
         job: Mapping[str, Any] | DistTrainJob,

@@ -433,6 +433,13 @@ class ClusterClient:
         except errors.NotFound:
             return None
 
+    def patch_job(self, job: Job, spec: Mapping[str, Any], *, dry_run: bool = False) -> Job:
+        """Merge fields into a job's spec. The API server refuses that for a later job of the same name."""
+        query = {**WRITE_QUERY, **({"dryRun": "All"} if dry_run else {})}
+        body = {"metadata": {"uid": job.uid}, "spec": spec}
+        path = paths.job(job.namespace, job.name)
+        return Job(self._send("PATCH", path, query=query, body=body, content_type=MERGE_PATCH))
+
     def _set_suspend(self, name: str, *, suspend: bool) -> Job:
         path = paths.job(self.namespace, name)
         body = {"spec": {"suspend": suspend}}

@@ -90,6 +90,15 @@ class LabelRankZero:
 
 
 @dataclass(frozen=True, slots=True)
+class RefreshMounts:
+    """Annotate a pod with the job's revision, which makes its kubelet refresh the mounted ConfigMaps at once."""
+
+    name: str
+    uid: str
+    revision: int
+
+
+@dataclass(frozen=True, slots=True)
 class Assign:
     """Send an assignment to a pod's agent."""
 
@@ -110,6 +119,7 @@ Action = (
     | DeletePod
     | StopPod
     | UpdateCa
+    | RefreshMounts
     | LabelRankZero
     | Assign
     | DeleteJob
@@ -164,6 +174,8 @@ def describe(action: Action) -> str:  # noqa: C901 - one case for each action
             return f"give pod {name} the operator's new CA"
         case LabelRankZero(name, _, _):
             return f"update the label of rank 0 on pod {name}"
+        case RefreshMounts(name, _, revision):
+            return f"have the ConfigMaps of pod {name} refreshed for revision {revision}"
         case Assign(pod_uid, assignment):
             verb = "stop" if assignment.stop else "join" if assignment.membership else "wait for"
             return f"ask pod {pod_uid} to {verb} the group of start {assignment.incarnation}"

@@ -14,6 +14,10 @@ MAX_MESSAGE_LENGTH = 4096
 
 RESTART_REASONS = frozenset({"Restarting", "GracefulRestart"})
 """The reasons of Running from a failure until the ranks have started again."""
+WAITING_FOR_FIX = "WaitingForFix"
+"""The reason of Running, and the state, while a job that would have failed waits for an update."""
+UPDATING = "Updating"
+"""The reason of Running, and the state, from an update until the ranks have started again."""
 _PROBLEM_REASONS = frozenset({"ForkServerUnavailable", "MayHaveStartedOver"})
 """These reasons are problems although their condition is not False."""
 _ORDINARY_WAITS = frozenset(
@@ -67,6 +71,7 @@ class WarningType(StrEnum):
     STUCK = "Stuck"
     FILES = "Files"
     IMAGE = "Image"
+    SOURCE = "Source"
     RESTART = "Restart"
     RESTORE = "Restore"
     """The files from which the state was taken. RecoveryExact covers the state that was loaded from them."""
@@ -101,7 +106,7 @@ def is_problem(kind: str, status: str, reason: str) -> bool:
         case ConditionType.FAILED:
             return status == "True"
         case ConditionType.RUNNING:
-            return reason in RESTART_REASONS
+            return reason in RESTART_REASONS or reason == WAITING_FOR_FIX
         case ConditionType.SUSPENDED | ConditionType.SUCCEEDED:
             return False
         case _:

@@ -267,6 +267,8 @@ class Spec:
     runs_task: bool = True
     """Whether the job has an entrypoint, which is known to report steps and checkpoints before any rank says so."""
     recovery_timeout: timedelta | None = None
+    hold: timedelta | None = None
+    """The value of `spec.recovery.holdSeconds`."""
     recovers_from_hangs: bool = False
     """Whether `spec.recovery.hangTimeoutSeconds` is set, which makes a hang of any program a failure."""
     syncs_periodically: bool = False
@@ -553,7 +555,7 @@ class TimeBucket(StrEnum):
     CHECKPOINT_STALL = "checkpointStall"
     """Training is blocked by a checkpoint: by the copy to memory or, at the end, by the disk."""
     STALLED = "stalled"
-    """The ranks wait for a straggler, or make no steps while the job does not treat that as a failure."""
+    """The ranks wait for a straggler or make no steps, without a failure, or the job waits for an update."""
     DETECTING = "detecting"
     """From the last step before a failure, or from the job's end, until the operator responds."""
     RECOVERING = "recovering"
@@ -599,6 +601,43 @@ class ImageVersion:
     digest: str
     is_pinned: bool = False
     """Whether a registry has the digest, so that later pods can name it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CodeSpec:
+    """What the spec says about the job's code. See `update`."""
+
+    digest: str
+    """Identifies the fields whose change is an update."""
+    pod_digest: str = ""
+    """Identifies the parts of these fields that are built into a pod."""
+    mounts_config_map: bool = False
+    has_sub_path: bool = False
+    """Whether the trainer mounts a ConfigMap with a subPath, which the kubelet never refreshes."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RevisionState:
+    """The contents of `status.revision`."""
+
+    number: int = 0
+    digest: str
+    pod_digest: str = ""
+    incarnation: int = 0
+    """The first incarnation of this revision, or 0 for the job's first code."""
+    is_pending: bool = False
+    """See `Revision.is_pending`."""
+    replaces_pods: bool = False
+    """Whether the pods of earlier incarnations cannot run this revision."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Hold:
+    """The failure with which a job ends unless it is updated. See `hold`."""
+
+    since: datetime
+    reason: str
+    message: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -678,6 +717,8 @@ class Status:
     image: ImageVersion | None = None
     source: SourceVersion | None = None
     """The version of `spec.source` that the job runs. None until an agent has reported it."""
+    revision: RevisionState | None = None
+    hold: Hold | None = None
     runtime: Runtime | None = None
     """The job's copy of the runtime in `spec.runtimeRef`."""
     snapshot: SnapshotReport | None = None
@@ -697,6 +738,11 @@ class Status:
     """Recent failures, oldest first. `node_health` turns them into node records."""
     waiver: Waiver | None = None
     goodput: GoodputLedger = field(default_factory=GoodputLedger)
+
+    @property
+    def last_started(self) -> int:
+        """The current incarnation, or the one before a hold, in which no ranks start."""
+        return self.incarnation - (self.hold is not None)
 
     def find_tolerance(self, failure_class: FailureClass, location: str | None = None) -> Tolerance | None:
         """Return the entry of `tolerances` for a finding, or None."""
@@ -728,6 +774,8 @@ class Job:
     """The part of the spec that the agent and the ranks need."""
     template: PodTemplate = field(default_factory=PodTemplate)
     """The runtime's template, `spec.template` and the short fields, merged."""
+    code: CodeSpec | None = None
+    """None if the spec is too large to be parsed."""
     spec_digest: bytes | None = None
     """Identifies the JSON of the spec, so that an unchanged one is not parsed again."""
     labels: Mapping[str, str] = field(default_factory=dict)
@@ -833,6 +881,8 @@ class Pod:
     """The job for which the pod was created, if the pod has no owner any more."""
     is_restoring_volumes: bool = False
     """Whether a backup tool has yet to fill the pod's volumes."""
+    revision: int = 0
+    """The value of the annotation `labels.REVISION`."""
     ca_hash: int | None = None
     """The `hash` of the CA that the pod trusts, or None if the pod cannot be given another."""
     agent: AgentView | None = None
@@ -913,6 +963,8 @@ class ObservedJob:
     """The allocatable resources of each node. It is empty if the operator does not watch nodes."""
     is_local: bool = False
     """Whether the job runs under `disttrain run --local`, which changes only the advice in messages."""
+    max_hold: timedelta = timedelta(0)
+    """The administrator's limit on the time for which a job waits for an update."""
     max_claim_bytes: int = 0
     """The size up to which claims are expanded."""
     steps_per_second: float = 0.0

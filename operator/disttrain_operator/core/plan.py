@@ -45,6 +45,7 @@ from disttrain_operator.core.lifecycle import (
     expansion,
     finish,
     gang,
+    hold,
     orphans,
     queueing,
     refusal,
@@ -62,6 +63,7 @@ from disttrain_operator.core.recovery import (
     replacement,
     restart,
     same_image,
+    update,
     upgrade,
 )
 from disttrain_operator.core.reporting import goodput, recoverable
@@ -141,7 +143,8 @@ def _decide(observed: ObservedJob, now: datetime) -> Plan:
         return decision
     if status.incarnation == 0:
         return _admit(observed, now)
-    if (decision := queueing.wait_for_admission(observed, status, now) or _resume(observed, now)) is not None:
+    decision = hold.fail_if_expired(observed, now) or queueing.wait_for_admission(observed, status, now)
+    if (decision := decision or _resume(observed, now)) is not None:
         return decision
     if (deadline := timing.active_deadline(job)) is not None and deadline <= now:
         message = f"active for longer than spec.activeDeadlineSeconds ({_to_seconds(job.spec.active_deadline)} s)"
@@ -149,7 +152,10 @@ def _decide(observed: ObservedJob, now: datetime) -> Plan:
     if (pod := etcd_rollback.find_pod_ahead(observed)) is not None:
         return etcd_rollback.skip_incarnations(observed, pod, now)
     return (
-        _recover(observed, now)
+        update.begin(observed, now)
+        or hold.wait(observed, now)
+        or hold.hold_instead_of_failing(observed, _recover(observed, now), now)
+        or update.replace_stale_pods(observed, now)
         or same_image.enforce_first_image(observed, now)
         or upgrade.replace_older_pods(observed, now)
         or _reconcile_group(observed, now)
@@ -198,6 +204,8 @@ def _check_method(observed: ObservedJob, now: datetime) -> Plan | None:
     method = fallback.find_pending_method(observed, status)
     if method is None or (obstacle := fallback.describe_obstacle(observed, status, now)) is None:
         return None
+    if update.is_pending(observed, status, now):  # The next method would give up the snapshot.
+        return finish.fail(observed, status, now, update.FAILED, update.describe_failure(obstacle))
     pods = list(group.member_pods(observed).values())
     if pods and any(each.failure_class in LINK_CLASSES for each in status.occurrences):
         # The ranks have waited for each other before, so the link is more likely the cause than the snapshot.
@@ -269,6 +277,8 @@ def _reconcile_group(observed: ObservedJob, now: datetime, *, observe_only: bool
         actions += _create_service_and_claim(observed)
         actions += expansion.expand_claim(observed)
         actions += group.reconcile_pods(observed, now)
+        must_wait = must_wait or update.is_blocking_start(observed)
+        actions += update.refresh_mounts(observed)
         members = None if must_wait else group.build_membership(observed, launch.count_completed_launches(observed))
         actions += replacement.assign_transfers(observed, wait, group.assign_agents(observed, members))
         actions += launch.release_launchers(observed)
@@ -393,6 +403,7 @@ def _update_derived_fields(observed: ObservedJob, status: Status, now: datetime)
     if progress.has_new_checkpoint(observed, status):  # A group that is stopping or has failed can still commit one.
         status = update_committed(observed, status, now)
     if not is_untouched:
+        status = hold.clear_if_suspended(update.track_revision(observed, status, now))
         status = faults.close_ended_faults(observed, status, now)
         status = queueing.update_queue_warning(observed, status, now)
         status = update_strategy_warning(job.run.strategy, status, now)

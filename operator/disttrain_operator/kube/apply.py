@@ -27,6 +27,7 @@ from disttrain_operator.core.actions import (
     DeletePod,
     ExpandClaim,
     LabelRankZero,
+    RefreshMounts,
     StopPod,
     UpdateCa,
     describe,
@@ -161,7 +162,9 @@ class Applier:
             case StopPod(name, uid):
                 await self._stop_pod(job, name, uid)
             case UpdateCa(name, uid):
-                await self._update_ca(job, name, uid)
+                await self._annotate_pod(job, name, uid, {labels.OPERATOR_CA: self.get_endpoint().ca})
+            case RefreshMounts(name, uid, revision):
+                await self._annotate_pod(job, name, uid, {labels.REVISION: str(revision)})
             case LabelRankZero():
                 await self._label_rank_zero(job, action)
             case Assign(pod_uid, assignment):
@@ -252,11 +255,11 @@ class Applier:
         except (NotFound, Rejected):  # Releasing the pod's GPUs matters more than keeping its logs.
             await self._delete_pod(job, name, uid, force=False)
 
-    async def _update_ca(self, job: Job, name: str, uid: str) -> None:
+    async def _annotate_pod(self, job: Job, name: str, uid: str, annotations: dict[str, str]) -> None:
         with suppress(NotFound):
             current = await self.api.get(PODS, job.namespace, name)
             if current["metadata"]["uid"] == uid:
-                current["metadata"].setdefault("annotations", {})[labels.OPERATOR_CA] = self.get_endpoint().ca
+                current["metadata"].setdefault("annotations", {}).update(annotations)
                 self.cache.update_pod(await self.api.replace(PODS, current))
 
     async def _label_rank_zero(self, job: Job, action: LabelRankZero) -> None:

@@ -27,7 +27,7 @@ from disttrain_operator.core.model import (
 from disttrain_operator.core.template import PodTemplate
 from disttrain_operator.kube import observe_spec
 from disttrain_operator.manifests import pod as pod_manifest
-from disttrain_operator.manifests import quantity, queue_names, raw, runtime, status, workload
+from disttrain_operator.manifests import quantity, queue_names, raw, revision, runtime, status, workload
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import parse_time
 from disttrain_operator.manifests.template import parse_template
@@ -119,6 +119,7 @@ def parse_job(obj: Raw, previous: Job | None = None) -> Job:
     )
     if size_error is None:
         job = replace(job, run=observe_spec.build_run_config(model, spec, job))
+        job = replace(job, code=revision.describe_code(job, model.revision))
     if job.invalid is None and state.runtime is not None:
         job = replace(job, invalid=runtime.describe_forbidden_overrides(own_spec, state.runtime))
     lacks_runtime = job.spec.runtime is not None and state.runtime is None

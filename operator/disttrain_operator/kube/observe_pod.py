@@ -85,6 +85,7 @@ def parse_pod(obj: Raw) -> Pod:
         image_digest=_read_image_digest(_get_trainer_status(status)),
         has_registry_digest=_has_registry_digest(image, raw.text(_get_trainer_status(status), "imageID") or ""),
         is_image_pinned="@" in image,
+        revision=_parse_number(raw.text(raw.obj(meta, "annotations"), labels.REVISION)) or 0,
         ca_hash=hash(ca) if ca else None,
         former_job_uid=raw.text(raw.obj(meta, "annotations"), labels.JOB_UID) if is_orphan else None,
         is_restoring_volumes=is_orphan and _is_restoring_volumes(obj),

@@ -114,6 +114,7 @@ def convert_spec(spec: DistTrainJobSpec, raw_spec: Raw, template: PodTemplate, j
         avoid_unhealthy_nodes=recovery.avoid_unhealthy_nodes,
         runs_task=spec.entrypoint is not None,
         recovery_timeout=_convert_seconds(recovery.timeout_seconds),
+        hold=_convert_seconds(recovery.hold_seconds),
         recovers_from_hangs=recovery.hang_timeout_seconds is not None,
         ranks_per_replica=(parallelism.tensor or 1) * (parallelism.stages or 1),
         workers_per_replica=pipeline.stages if pipeline and parallelism.shard == "hybrid" else None,

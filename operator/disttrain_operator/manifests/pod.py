@@ -113,7 +113,8 @@ def build_pod(job: Job, index: int, incarnation: int, endpoint: AgentEndpoint, a
             "namespace": job.namespace,
             "labels": set_rank_zero_label(pod_labels, is_rank_zero=has_rank_zero(job, index)),
             "annotations": metadata["annotations"]
-            | {labels.JOB_UID: job.uid, labels.SPEC_GENERATION: str(job.generation), labels.OPERATOR_CA: endpoint.ca},
+            | {labels.JOB_UID: job.uid, labels.SPEC_GENERATION: str(job.generation), labels.OPERATOR_CA: endpoint.ca}
+            | {labels.REVISION: str(job.status.revision.number if job.status.revision is not None else 0)},
             "ownerReferences": [build_owner_reference(job)],
         },
         "spec": template["spec"] | {"hostname": name, "subdomain": names.service_name(job.name)},
@@ -395,7 +396,7 @@ def _get_cpu_and_memory(owner: Mapping[str, Any]) -> Manifest:
     return {name: amount for name, amount in amounts.items() if name in DEFAULT_REQUESTS}
 
 
-def _find_explicit_python(job: Job) -> str | None:
+def find_explicit_python(job: Job) -> str | None:
     """Return the interpreter that the command names by path or version. The agent must use it to fork ranks."""
     program = next(iter(job.run.command), "")
     return program if _PYTHON.fullmatch(program) and program not in ("python", "python3") else None
@@ -410,7 +411,7 @@ def _build_container(job: Job, index: int, endpoint: AgentEndpoint) -> Manifest:
         "env": container_env(job, pod_name, index, operator_url=endpoint.url, operator_ca=endpoint.ca),
         "terminationMessagePath": str(paths.TERMINATION_LOG),
     }
-    if python := _find_explicit_python(job):
+    if python := find_explicit_python(job):
         container["args"] = [python]
     return container
 
@@ -458,13 +459,13 @@ def _list_runtime_volumes(job: Job) -> Iterator[Manifest]:
     yield {"name": "scratch", "emptyDir": {}}
     yield {"name": "shared-memory", "emptyDir": {"medium": "Memory", "sizeLimit": shared_memory_size(job)}}
     token = {"path": paths.TOKEN_FILE.name, "audience": names.TOKEN_AUDIENCE, "expirationSeconds": TOKEN_SECONDS}
-    ca = {
-        "path": paths.OPERATOR_CA_FILE.name,
-        "fieldRef": {"fieldPath": f"metadata.annotations['{labels.OPERATOR_CA}']"},
-    }
+    annotations = [
+        {"path": file.name, "fieldRef": {"fieldPath": f"metadata.annotations['{key}']"}}
+        for file, key in ((paths.OPERATOR_CA_FILE, labels.OPERATOR_CA), (paths.REVISION_FILE, labels.REVISION))
+    ]
     yield {
         "name": "token",
-        "projected": {"sources": [{"serviceAccountToken": token}, {"downwardAPI": {"items": [ca]}}]},
+        "projected": {"sources": [{"serviceAccountToken": token}, {"downwardAPI": {"items": annotations}}]},
     }
 
 

@@ -87,8 +87,8 @@ def test_submit_uses_server_side_apply(real_cli: Cli) -> None:
     taken_back = real_cli("submit", "-f", "-", stdin=job("applied"))
     assert "disttrainjob applied changed" in taken_back.err
     assert "activeDeadlineSeconds" not in real_cli("get", "applied", "-o", "yaml").out
-    refused = real_cli("submit", "-f", "-", stdin=job("applied", args=["a"]))
-    assert "spec.args: spec.args cannot be changed after creation" in refused.err
+    refused = real_cli("submit", "-f", "-", stdin=job("applied", workingDir="/a"))
+    assert "spec.workingDir: spec.workingDir cannot be changed after creation" in refused.err
 
 
 def test_immutable_field_cannot_be_added_with_its_parent(real_cli: Cli) -> None:

@@ -176,7 +176,7 @@ async def test_only_a_suspended_job_can_be_edited(harness: OperatorHarness) -> N
     await harness.condition("paused", "Suspended", "True")
     for name, value in edits.items():
         assert "patched" in patch(server, "paused", **{name: value})
-    assert "cannot be changed after creation" in patch(server, "paused", command=["other"])
+    assert "cannot be changed after creation" in patch(server, "paused", workingDir="/other")
     assert "patched" in patch(server, "paused", suspend=False)
     spec = (await get_pod(harness, "paused-2"))["spec"]
     assert (spec["containers"][0]["image"], spec["nodeSelector"]) == ("trainer:2", {"pool": "b"})

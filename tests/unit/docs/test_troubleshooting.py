@@ -12,7 +12,7 @@ from pathlib import Path
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import LOST_OUTPUT_REASONS, RESULT_NOT_STORED
-from disttrain_operator.core.conditions import ConditionType, WarningType
+from disttrain_operator.core.conditions import UPDATING, WAITING_FOR_FIX, ConditionType, WarningType
 from support.documentation import DOCS, ROOT
 
 OPERATOR = ROOT / "operator" / "disttrain_operator"
@@ -61,7 +61,7 @@ def find_names(path: Path) -> set[str]:
 
 def test_page_lists_exactly_the_reasons_in_the_source() -> None:
     reasons = (set().union(*map(find_names, SOURCES)) - NOT_REASONS) | set(FailureClass) | KUBELET_REASONS
-    reasons |= {*LOST_OUTPUT_REASONS, RESULT_NOT_STORED}
+    reasons |= {*LOST_OUTPUT_REASONS, RESULT_NOT_STORED, UPDATING, WAITING_FOR_FIX}
     first_cells = re.findall(r"^\| (`.*?) \|", (DOCS / "troubleshooting.md").read_text(), re.MULTILINE)
     documented = {name for cell in first_cells for name in re.findall(r"`(\w+)`", cell)}
     missing, obsolete = sorted(reasons - documented), sorted(documented - reasons)

@@ -12,14 +12,12 @@ import signal
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
 from disttrain_contract import paths
 from disttrain_contract.env import (
     HOST_NETWORK,
-    SOURCE_COMMIT,
-    SOURCE_DIGEST,
     TERMINATION_LOG,
     TOKEN_FILE,
     WorkerEnv,
@@ -39,7 +37,6 @@ from disttrain_contract.messages import (
     RecoveryMode,
     Report,
     Restore,
-    SourceVersion,
 )
 from disttrain_contract.stall import Stall
 from disttrain_contract.topology import master_port
@@ -49,6 +46,7 @@ from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
 from disttrain_runtime.agent.launching.host_network import build_interface_env, reserve_port_block
 from disttrain_runtime.agent.launching.launch import RankSpec, find_interpreter, get_job_directory
 from disttrain_runtime.agent.preflight import PreflightRunner
+from disttrain_runtime.agent.preparation.update import Code, CodeUpdater
 from disttrain_runtime.agent.ranks.group_starter import GroupStarter, StartCallbacks
 from disttrain_runtime.agent.ranks.rank_process import RankListener, RankProcess
 from disttrain_runtime.agent.ranks.snapshot_memory import (
@@ -91,6 +89,11 @@ class PodPaths:
     token_file: PurePosixPath = paths.TOKEN_FILE
     termination_log: PurePosixPath = paths.TERMINATION_LOG
 
+    @property
+    def revision_file(self) -> Path:
+        """The pod's `paths.REVISION_FILE`, which is on the volume of the token."""
+        return Path(self.token_file).with_name(paths.REVISION_FILE.name)
+
     @classmethod
     def from_env(cls, environment: Mapping[str, str]) -> PodPaths:
         """Return the paths in a pod, unless `disttrain run --local` has chosen others."""
@@ -98,12 +101,6 @@ class PodPaths:
             PurePosixPath(environment.get(TOKEN_FILE, paths.TOKEN_FILE)),
             PurePosixPath(environment.get(TERMINATION_LOG, paths.TERMINATION_LOG)),
         )
-
-
-def _read_source_version(environment: Mapping[str, str]) -> SourceVersion | None:
-    if digest := environment.get(SOURCE_DIGEST):
-        return SourceVersion(digest=digest, commit=environment.get(SOURCE_COMMIT, ""))
-    return None
 
 
 def _has_ended(rank: RankProcess) -> bool:
@@ -132,7 +129,9 @@ class App:
         if self._storage.job_dir is not None:
             self._step_rows = StepRowWriter(self._storage.job_dir)
             environment |= self._step_rows.environment
-        self._source = _read_source_version(environment)
+        self._updater = CodeUpdater(
+            Code(worker, environment), pod_paths.revision_file, self._use_code, self._notify_operator
+        )
         self._loop = asyncio.get_running_loop()
         self._config = sm.AgentConfig(
             job_uid=worker.job_uid,
@@ -204,7 +203,8 @@ class App:
             report, pause_diagnostics=self._watchdog.diagnostics if report.state is AgentState.RUNNING else None
         )
         port_block = self._port_lock.getsockname()[1] if self._port_lock is not None else None
-        report = replace(report, source=self._source, port_block=port_block, is_idle=self._watchdog.is_idle)
+        report = replace(report, source=self._updater.source, port_block=port_block, is_idle=self._watchdog.is_idle)
+        report = replace(report, revision=self._updater.number, has_new_source=self._updater.has_new_source)
         seconds = self._watchdog.transfer_seconds + self._starter.evictor.seconds + self._volume.hung_seconds
         report = replace(report, transfer_seconds=int(seconds), is_volume_hanging=self._volume.is_hanging)
         report = replace(report, has_snapshot=self._snapshot_memory.has_snapshot, launch=self._command.state)
@@ -231,7 +231,9 @@ class App:
         elif self._config.standalone:
             self._on_assignment(self._build_standalone_assignment())
         sampling = asyncio.create_task(sample_anonymous_memory(lambda: self._supervisor.ranks))
+        watching = asyncio.create_task(self._updater.watch_config_map())
         code = await self._exit_code
+        watching.cancel()
         sampling.cancel()
         logger.info("exiting: %s, %s", self._agent.state, describe(code))
         if self._client is not None:
@@ -286,6 +288,8 @@ class App:
         if agent.live:
             if storage.failure is not None and self._is_running():
                 self._fail_ranks(storage.failure)
+        elif assignment.is_held:
+            self._updater.store_once(assignment.incarnation, self._starter.evictor.save)
         elif is_excluded:
             storage.leave_group()
         elif members is not None and agent.files_incarnation < members.incarnation:
@@ -460,9 +464,7 @@ class App:
                 peers = self._agent.assignment.peers if self._agent.assignment is not None else ()
                 self._watchdog.set_peers(peers)
                 self._liveness.set_peers(peers)
-                self._output.is_refused = self._storage.create_refusal_check(members)
-                members = self._command.begin_incarnation(members, group_rank)
-                self._starter.start_when_ready(members, group_rank)
+                self._start_when_updated(members, group_rank)
             case sm.KillUnlessSaving(local_ranks):
                 self._supervisor.kill(local_ranks - self._supervisor.saving_ranks)
             case sm.TerminateRanks(skip):
@@ -504,6 +506,26 @@ class App:
         return self._agent.state is AgentState.RUNNING and not self._is_stopping()
 
     # Starting ranks
+
+    def _use_code(self, code: Code) -> None:
+        self._storage.replace_code(code.worker, code.environment)
+        self._command.replace_command(code.worker, code.environment)
+        self._processes = self._command.program.processes
+
+    def _start_when_updated(self, members: Membership, group_rank: int) -> None:
+        if self._is_stopping() or members.incarnation != self._agent.incarnation:
+            return  # A stop or a newer incarnation came during the update.
+        if (update := self._updater.find_prerequisite(members.revision, members.incarnation)) is not None:
+            update.add_done_callback(lambda _: self._start_when_updated(members, group_rank))
+            return
+        if (failure := self._updater.failure) is not None:
+            self._fail_ranks(replace(failure, rank=group_rank * self._processes))
+            return
+        if members.revision is not None:  # The operator knows only the number of ranks of the earlier command.
+            members = replace(members, processes_per_worker=self._processes)
+        self._output.is_refused = self._storage.create_refusal_check(members)
+        members = self._command.begin_incarnation(members, group_rank)
+        self._starter.start_when_ready(members, group_rank)
 
     def _start_launched_ranks(self, members: Membership, group_rank: int) -> None:
         self._agent = sm.record_live_ranks(self._agent, frozenset())

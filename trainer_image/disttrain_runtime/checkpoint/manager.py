@@ -827,6 +827,10 @@ class CheckpointManager(ABC):
         """The value for `Label.call`."""
         return paths.parse_call_number(self.call_name)
 
+    def describe_misfit(self, *, has_other_snapshot: bool) -> str:
+        """Return why the first call after an update would leave the job's state behind, or an empty string."""
+        return "it has another model, optimizer or sample order" if has_other_snapshot else ""
+
     def find_recorded_call(self) -> int:
         """Return the number of the directory that the current call continues, or 0 if the volume has none."""
         return 0

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from disttrain_contract import paths
@@ -123,6 +124,17 @@ def write_record(job_dir: Path, fence: Fence, run: RunRecord) -> None:
         old = read_record(job_dir)
         if old is None or (old.job_uid, old.image, old.env_hashes) != (run.job_uid, run.image, run.env_hashes):
             replace_file(job_dir / paths.RUN_RECORD, encode_record(run))
+
+
+def record_update(job_dir: Path, run: RunRecord) -> None:
+    """Give this job's record its updated code, so that a later job with that code counts as the same run.
+
+    An agent calls this while no rank is running. Raises OSError.
+    """
+    old = read_record(job_dir)
+    if old is not None and old.job_uid == run.job_uid:
+        new = replace(old, entrypoint=run.entrypoint, args=run.args, source_digest=run.source_digest)
+        replace_file(job_dir / paths.RUN_RECORD, encode_record(new))
 
 
 def _finish_archive(job_dir: Path, partial: Path) -> None:

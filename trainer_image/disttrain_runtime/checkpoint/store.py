@@ -422,9 +422,10 @@ class CheckpointStore:
         return verify(path, step, expected)
 
     def _locate_rejection(self, digest: str) -> Path:
-        # A new job, or one that was edited while it was suspended, may have corrected code and tries again.
+        # A new job, an update, or a job that was edited while it was suspended may have corrected code and tries again.
         run = self._run
-        key = json.dumps([digest, run.job_uid, run.image, dict(run.env_hashes)], sort_keys=True)
+        job = self._identity.code_id if self._identity.revision else run.job_uid
+        key = json.dumps([digest, job, run.image, dict(run.env_hashes)], sort_keys=True)
         return self.volume.checkpoints / REJECTIONS / f"{hashlib.sha256(key.encode()).hexdigest()[:32]}.txt"
 
     # Saving

@@ -26,6 +26,7 @@ from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.data.members import DatasetMembers
 from disttrain_runtime.recovery.lineage import Lineage, digest_user_code
+from disttrain_runtime.run_record import is_update
 from disttrain_runtime.serialization.digests import summarize_names
 
 _IMAGE = "<image>"
@@ -97,6 +98,9 @@ class CompletenessGuard:
         self._runtime.checks.was_incomplete = bool(restored.incomplete_step)
         if restored.unnamed_loss:
             self._runtime.checks.add_not_restored(restored.unnamed_loss)
+        if is_update(restored.job_uid or self._runtime.config.identity.job_uid, self.lineage.job_uid):
+            self._runtime.checks.add_change("the update of the code")
+            return False
         if not restored.has_other_program(self.lineage):
             if restored.world_size == self.lineage.world_size:
                 self._unmatched = self._members.select_different(restored.samples)
@@ -239,7 +243,7 @@ class CompletenessGuard:
 def _describe_program(runtime: RankRuntime) -> Lineage:
     identity = runtime.config.identity
     code = digest_user_code()
-    lineage = Lineage(job_uid=identity.job_uid, world_size=runtime.config.rank_info.world_size, code=code)
+    lineage = Lineage(job_uid=identity.code_id, world_size=runtime.config.rank_info.world_size, code=code)
     if identity.record is None:
         return lineage
     if identity.record.image_digest:

@@ -16,6 +16,7 @@ from disttrain_runtime.checkpoint.manager import CheckpointManager, StartingPoin
 from disttrain_runtime.checkpoint.memory_file import Label
 from disttrain_runtime.checkpoint.rollback import make_refusal
 from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.errors import EntrypointError
 from disttrain_runtime.rank import script_files
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.rank.runtime import RankRuntime
@@ -163,6 +164,14 @@ class StateFinder:
         is_lost = self._runtime.config.identity.uses_plain_resume or world_size != self._group.world_size
         return is_lost and self._can_use_own_resume
 
+    def _refuse_to_start_over(self) -> None:
+        """Raise EntrypointError if updated code does not recognize the state that it is meant to continue."""
+        if misfit := self._checkpoints.describe_misfit(has_other_snapshot=self._snapshots.has_other_call):
+            raise EntrypointError(
+                f"the updated code cannot continue from the job's state, because {misfit}. Undo that change, or start "
+                "a new job to train from step 0"
+            )
+
     def _ask_rank_zero(
         self,
         named: Path | None,
@@ -174,6 +183,8 @@ class StateFinder:
         result = None
         uses_snapshots = self._snapshots.is_enabled and not self._uses_framework_resume
         if self._group.is_rank_zero:
+            if self._runtime.config.identity.is_updating:
+                self._refuse_to_start_over()
             found = self._checkpoints.restore(
                 named,
                 read_step,

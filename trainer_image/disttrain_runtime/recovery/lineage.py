@@ -35,7 +35,7 @@ class Lineage:
         consumes_input: Whether the steps use up their input, so that no repetition gets it again.
         samples: The result of `DatasetMembers.digest_changed`.
         world_size: The number of ranks, on which each rank's samples may depend.
-        job_uid: The job that has saved the state.
+        job_uid: The `JobIdentity.code_id` of the ranks that have saved the state.
         run: A digest of its command, image and variables.
         code: The result of `digest_user_code`.
     """

@@ -193,7 +193,7 @@ class TrainingSession:
         checkpoints = self._checkpoints = checkpoints or _begin_call(connection, call, group)
         state = self._state = CheckedState(
             call.device,
-            runtime.config.identity.job_uid,
+            runtime.config.identity.code_id,
             self.checks,
             call.is_sharded,
             adds_optimizers=not call.saves_optimizers,

@@ -277,10 +277,6 @@ spec:
               message: spec.runtimeRef cannot be changed after creation. Delete the job and apply it again; its checkpoints
                 are kept (see spec.checkpoint.resume).
               fieldPath: .runtimeRef
-            - rule: has(self.source) == has(oldSelf.source) && (!has(self.source) || self.source == oldSelf.source)
-              message: spec.source cannot be changed after creation. Delete the job and apply it again; its checkpoints are
-                kept (see spec.checkpoint.resume).
-              fieldPath: .source
             - rule: has(self.pip) == has(oldSelf.pip) && (!has(self.pip) || self.pip == oldSelf.pip)
               message: spec.pip cannot be changed after creation. Delete the job and apply it again; its checkpoints are kept
                 (see spec.checkpoint.resume).
@@ -289,14 +285,6 @@ spec:
               message: spec.entrypoint cannot be changed after creation. Delete the job and apply it again; its checkpoints
                 are kept (see spec.checkpoint.resume).
               fieldPath: .entrypoint
-            - rule: has(self.command) == has(oldSelf.command) && (!has(self.command) || self.command == oldSelf.command)
-              message: spec.command cannot be changed after creation. Delete the job and apply it again; its checkpoints are
-                kept (see spec.checkpoint.resume).
-              fieldPath: .command
-            - rule: has(self.args) == has(oldSelf.args) && (!has(self.args) || self.args == oldSelf.args)
-              message: spec.args cannot be changed after creation. Delete the job and apply it again; its checkpoints are
-                kept (see spec.checkpoint.resume).
-              fieldPath: .args
             - rule: has(self.launch) == has(oldSelf.launch) && (!has(self.launch) || self.launch == oldSelf.launch)
               message: spec.launch cannot be changed after creation. Delete the job and apply it again; its checkpoints are
                 kept (see spec.checkpoint.resume).
@@ -446,9 +434,9 @@ spec:
                     pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                     type: string
               source:
-                description: The code to run, if it is not in the image. It is copied once per job to $(DISTTRAIN_JOB_DIR)/work
-                  on the volume. That copy is the program's working directory, so files that are saved to relative paths outlive
-                  the pod. Requires spec.checkpoint.
+                description: The code to run, if it is not in the image. It is copied to $(DISTTRAIN_JOB_DIR)/work on the
+                  volume. That copy is the program's working directory, so files that are saved to relative paths outlive
+                  the pod. Requires spec.checkpoint. A change updates the job (see revision).
                 type: object
                 x-kubernetes-validations:
                 - message: set exactly one of archive, git and configMap
@@ -489,7 +477,7 @@ spec:
                         minLength: 1
                         type: string
                         description: A branch, a tag or a commit. Defaults to the repository's default branch. It is resolved
-                          once per job, and status.source.commit shows the result.
+                          once per job and again for each update, and status.source.commit shows the result.
                       secretName:
                         maxLength: 253
                         pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
@@ -503,11 +491,18 @@ spec:
                     type: object
                     properties:
                       name:
-                        description: Name of the ConfigMap. It is copied once per job, so later changes do not affect the
-                          job.
+                        description: Name of the ConfigMap. It is copied when the job starts and for each update (see spec.revision).
+                          A job in the state WaitingForFix takes a change of the ConfigMap by itself.
                         maxLength: 253
                         pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                         type: string
+              revision:
+                maxLength: 256
+                type: string
+                description: 'Any text, such as a version. Changing it, source, command or args updates the job: the ranks
+                  stop, the source is copied again, and training continues from the same state in the same pods. Change this
+                  field if only the content of a ConfigMap, a git branch or a volume is new. An update needs spec.checkpoint.volume,
+                  and cannot be combined with strategy.privacy.'
               pip:
                 description: Python packages to add to those of the image. They are resolved and installed once per job, on
                   the volume. Packages of the image that satisfy the requirements, such as torch, are not installed again.
@@ -542,14 +537,15 @@ spec:
                 type: array
                 description: The launch line, such as [python, train.py], [torchrun, train.py] or [bash, run.sh]. Each rank
                   gets RANK, WORLD_SIZE, MASTER_ADDR and the other variables of torchrun; see launch. It does not run in a
-                  shell. $(NAME) is replaced by the value of that variable, here and in args.
+                  shell. $(NAME) is replaced by the value of that variable, here and in args. A change updates the job (see
+                  revision).
                 items:
                   maxLength: 4096
                   type: string
               args:
                 maxItems: 256
                 type: array
-                description: Arguments for the entry point or the command.
+                description: Arguments for the entry point or the command. A change updates the job (see revision).
                 items:
                   maxLength: 4096
                   type: string
@@ -1738,6 +1734,14 @@ spec:
                       and continues them at the step where they stopped. The script needs no checkpoint code. The default
                       is false, with which such a script is restarted and must resume by itself. Hugging Face Trainer and
                       Lightning do not need this. Requires a command and the instrumentation Full.
+                  holdSeconds:
+                    maximum: 2147483647
+                    minimum: 0
+                    type: integer
+                    description: Seconds for which a job that would fail by an error of its program keeps its pods, its quota
+                      and its state, and waits for an update in the state WaitingForFix. By default, it waits only if an update
+                      fails before its first step, and then for 900 s. The chart's maxHoldSeconds limits the time. Can be
+                      changed at any time, and 0 ends the wait.
                   requireExact:
                     type: boolean
                     description: If true, the job fails with the reason InexactRecovery when a recovery or a resume does not
@@ -2061,8 +2065,8 @@ spec:
                   type: object
                   properties:
                     type:
-                      description: 'What it is about: Learning, Replicas, Volume, Stuck, Files, Image, Restart, Restore, Checkpoint,
-                        Snapshot, RemoteCopy, Loss, Node, Preflight, Straggler, Standby, Queue or Strategy.'
+                      description: 'What it is about: Learning, Replicas, Volume, Stuck, Files, Image, Source, Restart, Restore,
+                        Checkpoint, Snapshot, RemoteCopy, Loss, Node, Preflight, Straggler, Standby, Queue or Strategy.'
                       maxLength: 316
                       type: string
                     reason:
@@ -2338,6 +2342,52 @@ spec:
                     maxLength: 128
                     type: string
                     description: The commit to which spec.source.git.revision was resolved.
+              revision:
+                description: The job's updates. Absent until it is admitted.
+                required:
+                - digest
+                type: object
+                properties:
+                  number:
+                    default: 0
+                    description: The number of updates so far.
+                    type: integer
+                  digest:
+                    description: A hash of these four fields.
+                    maxLength: 64
+                    type: string
+                  podDigest:
+                    maxLength: 64
+                    type: string
+                    description: A hash of the parts of them that a running pod cannot change.
+                  incarnation:
+                    type: integer
+                    description: The incarnation with which the last update has begun.
+                  pending:
+                    type: boolean
+                    description: Whether the updated code has yet to make a step.
+                  replacesPods:
+                    type: boolean
+                    description: Whether the pods from before the update are replaced.
+              hold:
+                description: Present while the job waits for an update, and if it fails then.
+                required:
+                - since
+                - reason
+                type: object
+                properties:
+                  since:
+                    description: When the job began to wait.
+                    format: date-time
+                    type: string
+                  reason:
+                    description: The reason for the condition Failed.
+                    maxLength: 1024
+                    type: string
+                  message:
+                    maxLength: 32768
+                    type: string
+                    description: The message for that condition.
               runtime:
                 description: The runtime of spec.runtimeRef as it was when the job was accepted. Later edits are ignored.
                 required:
@@ -3159,7 +3209,7 @@ spec:
                     description: Time for which checkpoints blocked training.
                   stalledSeconds:
                     type: number
-                    description: Time in which the ranks were stalled or waited for a straggler.
+                    description: Time in which the ranks were stalled or waited for a straggler, or the job for a fix.
                   detectingSeconds:
                     type: number
                     description: Time from the last step before a failure, or from the end, until the operator responded.
@@ -3234,3 +3284,35 @@ spec:
             && !(has(oldSelf.spec.recovery) && has(oldSelf.spec.recovery.allowBatchChange) && oldSelf.spec.recovery.allowBatchChange))'
           message: spec.workers must be one of status.instrumentation.workerCounts, because any other number would change
             the global batch. To accept that, set spec.recovery.allowBatchChange.
+        - rule: (has(self.spec.checkpoint) && has(self.spec.checkpoint.volume)) || (has(self.spec.source) == has(oldSelf.spec.source)
+            && (!has(self.spec.source) || self.spec.source == oldSelf.spec.source) && has(self.spec.revision) == has(oldSelf.spec.revision)
+            && (!has(self.spec.revision) || self.spec.revision == oldSelf.spec.revision) && has(self.spec.command) == has(oldSelf.spec.command)
+            && (!has(self.spec.command) || self.spec.command == oldSelf.spec.command) && has(self.spec.args) == has(oldSelf.spec.args)
+            && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args))
+          message: spec.source, spec.revision, spec.command and spec.args cannot be changed in a job without spec.checkpoint.volume.
+            Delete the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume).
+        - rule: (!has(self.spec.strategy) || !has(self.spec.strategy.privacy)) || (has(self.spec.source) == has(oldSelf.spec.source)
+            && (!has(self.spec.source) || self.spec.source == oldSelf.spec.source) && has(self.spec.revision) == has(oldSelf.spec.revision)
+            && (!has(self.spec.revision) || self.spec.revision == oldSelf.spec.revision) && has(self.spec.command) == has(oldSelf.spec.command)
+            && (!has(self.spec.command) || self.spec.command == oldSelf.spec.command) && has(self.spec.args) == has(oldSelf.spec.args)
+            && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args))
+          message: spec.source, spec.revision, spec.command and spec.args cannot be changed in a job with strategy.privacy.
+            Delete the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume).
+        - rule: (!has(oldSelf.status) || !has(oldSelf.status.completionTime)) || (has(self.spec.source) == has(oldSelf.spec.source)
+            && (!has(self.spec.source) || self.spec.source == oldSelf.spec.source) && has(self.spec.revision) == has(oldSelf.spec.revision)
+            && (!has(self.spec.revision) || self.spec.revision == oldSelf.spec.revision) && has(self.spec.command) == has(oldSelf.spec.command)
+            && (!has(self.spec.command) || self.spec.command == oldSelf.spec.command) && has(self.spec.args) == has(oldSelf.spec.args)
+            && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args))
+          message: spec.source, spec.revision, spec.command and spec.args cannot be changed after the job has finished. Delete
+            the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume).
+        - rule: (!has(oldSelf.status) || !has(oldSelf.status.incarnation) || oldSelf.status.incarnation == 0 || has(oldSelf.status.revision)
+            || has(oldSelf.status.completionTime)) || (has(self.spec.source) == has(oldSelf.spec.source) && (!has(self.spec.source)
+            || self.spec.source == oldSelf.spec.source) && has(self.spec.revision) == has(oldSelf.spec.revision) && (!has(self.spec.revision)
+            || self.spec.revision == oldSelf.spec.revision) && has(self.spec.command) == has(oldSelf.spec.command) && (!has(self.spec.command)
+            || self.spec.command == oldSelf.spec.command) && has(self.spec.args) == has(oldSelf.spec.args) && (!has(self.spec.args)
+            || self.spec.args == oldSelf.spec.args))
+          message: spec.source, spec.revision, spec.command and spec.args cannot be changed until the operator has set status.revision.
+            Upgrade the operator, or wait until it is running.
+        - rule: has(self.spec.source) == has(oldSelf.spec.source)
+          message: spec.source cannot be added or removed, because it sets the working directory. Delete the job and apply
+            it again; its checkpoints are kept (see spec.checkpoint.resume).

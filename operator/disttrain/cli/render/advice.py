@@ -39,6 +39,9 @@ def for_job(job: Job, prog: str = "disttrain") -> list[str]:
         pull = next((reason for reason in pending.IMAGE_PULL_REASONS if f": {reason}: " in failed.message), "")
         fixes = pending.explain_pending(pull, failed.message, job.spec) if pull else ["correct what the message names"]
         return [*fixes, f"then {command('delete')} --wait, and start it again"]
+    if job.status.hold is not None and not job.finished:
+        fix = f"after fixing the cause, continue in the same pods: {command('run --update')}"
+        return [f"see the errors: {command('logs')} --errors", fix]
     if job.failed and "archive" in (job.spec.get("source") or {}):
         return [*_script_advice(job), *_failed_run_suggestions(job, command)]
     return [*_script_advice(job), *_suggestions(job, command, blocked), *_suggest_strategy(job)]

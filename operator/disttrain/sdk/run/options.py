@@ -76,6 +76,7 @@ class JobOptions:
         allow_incomplete: Whether the job continues from an incomplete state, instead of going back or failing.
         allow_batch_change: Whether a script may continue with any number of workers, and another global batch.
         snapshot_every_steps: The steps between snapshots in memory. By default, they take about 0.5 % of the time.
+        hold_seconds: How long the job waits for `Client.update` with its pods, if its program would make it fail.
         preflight: Whether the devices and the network are checked before training and after a hardware fault.
         compression: `spec.strategy.compression`, as its method and any further fields, such as `powerSGD,rank=8`.
         synchronization: `spec.strategy.synchronization` in the same form, such as `modelAveraging,everySteps=20`.
@@ -122,6 +123,7 @@ class JobOptions:
     allow_incomplete: bool | None = None
     allow_batch_change: bool | None = None
     snapshot_every_steps: int | None = None
+    hold_seconds: int | None = None
     preflight: bool | None = None
     compression: str | None = None
     synchronization: str | None = None
@@ -178,6 +180,7 @@ def apply_options(job: Manifest, options: JobOptions) -> Manifest:
         allowIncomplete=options.allow_incomplete,
         allowBatchChange=options.allow_batch_change,
         snapshotEverySteps=options.snapshot_every_steps,
+        holdSeconds=options.hold_seconds,
     )
     if settings and isinstance(recovery := spec.get("recovery") or {}, Mapping):
         spec["recovery"] = {**recovery, **settings}

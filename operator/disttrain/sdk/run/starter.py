@@ -109,7 +109,7 @@ class RunStarter:
             choice = self._choose_storage(job, claim)
             job = set_volume(job, choice.volume)
             self._check_node_size(job, choice if claim is None else StorageChoice(storage.describe_claim(claim)))
-            upload = _Upload(draft.files, Path(directory, "source.tar.gz"), self._report)
+            upload = SourceUpload(draft.files, Path(directory, "source.tar.gz"), self._report)
             job = self._compare_runs(job, upload, failed, previous)
             if dry_run:
                 self._report_storage(job, claim, choice)
@@ -128,7 +128,7 @@ class RunStarter:
         spec = add_job_labels(self._apply_runtime(job["spec"]), job["metadata"])
         request = replace(build_bucket_request(get_bucket(spec), namespace, name, spec), writable=True)
         with tempfile.TemporaryDirectory(prefix="disttrain-") as directory:
-            upload = _Upload(files, Path(directory, "source.tar.gz"), self._report)
+            upload = SourceUpload(files, Path(directory, "source.tar.gz"), self._report)
             job = self._compare_runs(job, upload, failed, previous)
             self._report(f"the job's files go to {request.url}")
             if dry_run:
@@ -143,7 +143,7 @@ class RunStarter:
                 upload.send(volume, name)
         return self._submit(job, previous, None, has_new_claim=False), job
 
-    def _compare_runs(self, job: Manifest, upload: _Upload, failed: Job | None, previous: Job | None) -> Manifest:
+    def _compare_runs(self, job: Manifest, upload: SourceUpload, failed: Job | None, previous: Job | None) -> Manifest:
         """Compare the job with the one that it replaces, and return it with its resume policy."""
         if failed is not None:
             return self._choose_resume_policy(failed, upload.add_digest(job))
@@ -333,7 +333,7 @@ class RunStarter:
         self._report(storage.describe_storage(_get_claim_name(job), volume, job["spec"], note or choice.note))
 
     def _upload(
-        self, job: Manifest, claim: Raw | None, choice: StorageChoice, upload: _Upload, *, is_folder_expected: bool
+        self, job: Manifest, claim: Raw | None, choice: StorageChoice, upload: SourceUpload, *, is_folder_expected: bool
     ) -> Manifest:
         """Create the claim if needed, upload the files, and return the job with its storage and digest."""
         name = job["metadata"]["name"]
@@ -416,7 +416,7 @@ class RunStarter:
             raise
 
 
-class _Upload:
+class SourceUpload:
     """The archive of a run, which is packed when it is first needed. Without files, its methods do nothing."""
 
     def __init__(self, files: FileSelection | None, path: Path, report: Callable[[str], None]) -> None:

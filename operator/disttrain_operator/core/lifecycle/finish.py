@@ -276,7 +276,7 @@ def _describe_loss(spec: Spec, status: Status) -> str:
     step = _get_last_step(status)
     lost = _count_lost_steps(spec, status)
     last = status.last_recovery
-    is_lower_bound = last is not None and last.incarnation == status.incarnation and last.step_is_lower_bound
+    is_lower_bound = last is not None and last.incarnation == status.last_started and last.step_is_lower_bound
     loss = f", {'at least ' if is_lower_bound else ''}{format_count(lost, 'step')} lost" if lost is not None else ""
     if status.is_uploaded is False:
         loss = ", and its last checkpoint may not have reached the bucket"
@@ -287,7 +287,7 @@ def _get_last_step(status: Status) -> int | None:
     """Return the last finished step. A rank that failed in this incarnation may have been ahead of its last report."""
     reported = status.progress
     last = status.last_recovery
-    failed_step = last.step if last is not None and last.incarnation == status.incarnation else None
+    failed_step = last.step if last is not None and last.incarnation == status.last_started else None
     if reported is None or failed_step is None:
         return reported.step if reported is not None else failed_step
     return max(reported.step, failed_step)

@@ -44,7 +44,7 @@ from disttrain_operator.core.model import (
     Status,
     Symptom,
 )
-from disttrain_operator.core.recovery import membership
+from disttrain_operator.core.recovery import membership, update
 from disttrain_operator.core.reporting.status import set_job_condition
 from disttrain_operator.core.reporting.tracebacks import shorten_traceback
 from disttrain_operator.core.warnings import clear_warnings, find_warning
@@ -78,6 +78,12 @@ def restart_or_fail(
     status = progress.apply_reports(observed, now)
     if explained := uneven_steps.explain(observed, _explain_early_exit(observed, status, cause)):
         return _decide(observed, explained, Source.MEMORY, (), now)
+    if update.is_pending(observed, status, now):  # The state was good before the update, so none of it is given up.
+        if not update.may_have_caused(observed, cause):
+            return _decide(observed, cause, Source.MEMORY, pods_to_replace, now)
+        cause = _explain_early_exit(observed, status, cause)
+        status = _record_failure(observed.job.spec, status, cause, charged=False, progressed=False, now=now)
+        return finish.fail(observed, status, now, update.FAILED, update.describe_failure(_describe_failure(cause)))
     method = None
     if not volume_hang.may_have_caused(observed, cause):
         method = fallback.find_failed_method(observed, status, cause)
@@ -290,7 +296,8 @@ def _fail_or_skip_restore(
     now: datetime,
 ) -> Plan:
     """Fail the job with this reason and message, unless its script first gets a start as under torchrun."""
-    if not torchrun_fallback.may_help(observed, status, cause):
+    # Whoever has updated a job has asked it to continue, and may correct it again.
+    if update.has_been_updated(status) or not torchrun_fallback.may_help(observed, status, cause):
         return finish.fail(observed, status, now, reason, message)
     history = SourceHistory(
         requires_exact=observed.job.run.require_exact, repeats_little=torchrun_fallback.repeats_little(observed, status)

@@ -183,7 +183,7 @@ def select_bucket(spec: Spec, status: Status) -> TimeBucket | None:
     running = is_true(conditions, ConditionType.RUNNING)
     if _is_queued(status):
         return TimeBucket.QUEUED
-    if running and find_warning(status, WarningType.STUCK):
+    if status.hold is not None or (running and find_warning(status, WarningType.STUCK)):
         return TimeBucket.STALLED
     last = status.last_recovery
     if last is not None and last.incarnation < status.incarnation:

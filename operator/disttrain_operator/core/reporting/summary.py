@@ -12,6 +12,8 @@ from datetime import datetime
 
 from disttrain_operator.core.conditions import (
     RESTART_REASONS,
+    UPDATING,
+    WAITING_FOR_FIX,
     Condition,
     ConditionType,
     WarningType,
@@ -146,12 +148,16 @@ def compute_state(status: Status) -> str:
     running = find(status.conditions, ConditionType.RUNNING)
     if running is not None and running.status == "True":
         return _compute_running_state(status, running)
+    if status.hold is not None:
+        return WAITING_FOR_FIX
     if group.is_resizing(status):
         return "Resizing"
     ready = find(status.conditions, ConditionType.WORKERS_READY)
     # The reason can come from a kubelet or a scheduler, and must not look like an outcome.
     if ready is not None and ready.status == "False" and ready.reason not in {*ROUTINE_REASONS, *_OUTCOMES, "Stopped"}:
         return ready.reason
+    if running is not None and running.reason == UPDATING:
+        return UPDATING
     return "Restarting" if running is not None and running.reason in RESTART_REASONS else "Starting"
 
 
@@ -171,7 +177,7 @@ def list_problems(status: Status) -> list[str]:
     if (failed := find(status.conditions, ConditionType.FAILED)) is not None and failed.status == "True":
         reasons.append(failed.reason)
         # A reason such as BudgetExhausted does not say what went wrong.
-        if (last := status.last_recovery) is not None and last.incarnation == status.incarnation:
+        if (last := status.last_recovery) is not None and last.incarnation == status.last_started:
             reasons.append(last.failure_class)
     return list(dict.fromkeys((*reasons, *list_result_problems(status))))
 

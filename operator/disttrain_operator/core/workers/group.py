@@ -15,11 +15,11 @@ from math import gcd
 
 from disttrain_contract import topology
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Assignment, Membership
+from disttrain_contract.messages import AgentState, Assignment, Membership, Revision
 from disttrain_contract.rollback import RestoreRules
 from disttrain_operator.core import admission, timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
-from disttrain_operator.core.conditions import ConditionType, find, is_true
+from disttrain_operator.core.conditions import UPDATING, ConditionType, find, is_true
 from disttrain_operator.core.model import HARMLESS_LOCATION, Job, ObservedJob, Pod, SnapshotUse, Status
 from disttrain_operator.core.workers import node_health, program, relocation, silence
 from disttrain_operator.core.workers.members import all_member_pods, member_indices
@@ -248,7 +248,7 @@ def is_blocked_by_finalizer(pod: Pod) -> bool:
 def is_planned_restart(status: Status) -> bool:
     """Return whether the current incarnation follows an orderly stop and is not running yet."""
     running = find(status.conditions, ConditionType.RUNNING)
-    orderly = ("Resized", "WorkerReplaced", "StatusRolledBack", "GracefulRestart")
+    orderly = ("Resized", "WorkerReplaced", "StatusRolledBack", "GracefulRestart", UPDATING)
     return running is not None and running.status == "False" and running.reason in orderly
 
 
@@ -279,7 +279,7 @@ def is_reforming(status: Status) -> bool:
     """Return whether a group that has run is between two incarnations, so that its pods may have the training state."""
     running = find(status.conditions, ConditionType.RUNNING)
     is_restarting = running is not None and (running.status, running.reason) == ("False", "Restarting")
-    return status.first_run is not None and (is_restarting or is_planned_restart(status))
+    return status.first_run is not None and (is_restarting or is_planned_restart(status) or status.hold is not None)
 
 
 def describe_process_mismatch(observed: ObservedJob) -> str | None:
@@ -331,6 +331,21 @@ def build_membership(observed: ObservedJob, completed_launches: int = 0) -> Memb
         desired_workers=job.spec.workers,
         allows_batch_change=job.spec.allows_batch_change,
         was_oom_killed=drops_memory(job),
+        revision=_build_revision(job),
+    )
+
+
+def _build_revision(job: Job) -> Revision | None:
+    revision = job.status.revision
+    if revision is None or revision.number == 0:
+        return None
+    return Revision(
+        number=revision.number,
+        command=job.run.command,
+        args=job.run.args,
+        source=job.run.source,
+        is_pending=revision.is_pending,
+        awaits_mounts=job.code is not None and job.code.mounts_config_map,
     )
 
 
@@ -451,6 +466,7 @@ def assign_agents(observed: ObservedJob, membership: Membership | None) -> Itera
     job = observed.job
     wait = Assignment(job_uid=job.uid, incarnation=job.status.incarnation, planned=is_planned_restart(job.status))
     start = replace(wait, tolerated=list_tolerated(job), tolerates_harmless=tolerates_harmless(job))
+    start = replace(start, is_held=job.status.hold is not None)
     members = member_pods(observed)
     for group_rank, pod in members.items():
         if is_ready(pod) and not is_active(pod, wait.incarnation):

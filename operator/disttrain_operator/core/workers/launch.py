@@ -19,6 +19,8 @@ def count_completed_launches(observed: ObservedJob) -> int:
     New pods skip ahead to the launcher whose snapshot is expected. Otherwise all commands start again from the
     beginning, unless they are all inside the same launcher.
     """
+    if (revision := observed.job.status.revision) is not None and revision.is_pending:
+        return 0  # An updated command may have other launchers.
     states = [_get_state(pod) for pod in group.member_pods(observed).values()]
     counts = {state.completed if state.is_active else 0 for state in states}
     if observed.job.status.snapshot_use is SnapshotUse.EXPECTED:

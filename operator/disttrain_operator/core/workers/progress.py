@@ -18,8 +18,10 @@ from disttrain_contract.messages import (
     Progress,
     RecoveryMode,
     RecoveryReport,
+    Report,
     Restore,
     SnapshotReport,
+    SourceVersion,
 )
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import ObservedJob, Recovery, Spec, Status, TimeBucket, WorkerCounts
@@ -49,7 +51,7 @@ def apply_reports(observed: ObservedJob, now: datetime) -> Status:
         workers=_count_workers(observed),
         progress=_merge_progress(status.progress, reported and replace(reported, snapshot=None)),
         instrumentation=program.merge_instrumentation(status, reports, start),
-        source=status.source or next((report.source for report in reports if report.source is not None), None),
+        source=status.source or _find_source(status, reports),
         checkpoint=_find_newest_checkpoint(observed),
         has_finite_trial=status.has_finite_trial or any(report.has_finite_trial for report in reports),
     )
@@ -107,6 +109,12 @@ def has_all_reports(observed: ObservedJob) -> bool:
 def find_checkpoint_problem(observed: ObservedJob) -> CheckpointProblem | None:
     """Return the error if the current incarnation has failed to save since its last commit."""
     return next((r.checkpoint_problem for r in list_current_reports(observed) if r.checkpoint_problem), None)
+
+
+def _find_source(status: Status, reports: tuple[Report, ...]) -> SourceVersion | None:
+    """Return the source of the current revision. An agent reports the previous one until it has copied that."""
+    number = status.revision.number if status.revision is not None else 0
+    return next((r.source for r in reports if r.source is not None and (r.revision or 0) == number), None)
 
 
 def _list_finished_members(observed: ObservedJob) -> tuple[int, ...]:

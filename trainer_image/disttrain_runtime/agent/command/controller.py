@@ -96,9 +96,8 @@ class CommandController:
         self._loop = asyncio.get_running_loop()
         self._server: CommandServer | None = None
         self._directory: Path | None = None
-        self._command = plan_program(worker, environment, processes)
-        if worker.run.entrypoint is None and worker.run.instrumentation != InstrumentationLevel.NONE:
-            self._command = replace(self._command, environment={**self._command.environment, **self._listen()})
+        self._processes = processes
+        self._command = self._plan_command(worker, environment)
         self.program = self._command
         """The program that the agent starts now."""
         self._own_settings: ProcessSettings | None = None
@@ -160,6 +159,13 @@ class CommandController:
             self._use_command()
         self._begin_check(has_trained=False)
         return self._resize(members)
+
+    def replace_command(self, worker: WorkerEnv, environment: Mapping[str, str]) -> None:
+        """Start an updated command from its top in the next incarnation. No rank may be running."""
+        self._end_launch()
+        self._restore_own_settings()
+        self.program = self._command = self._plan_command(worker, environment)
+        self._callbacks.use_program(self._command)
 
     def on_assignment(self, assignment: Assignment) -> None:
         """Let the waiting launcher return, once the operator has seen its ranks finish in all pods."""
@@ -229,25 +235,35 @@ class CommandController:
 
     # Setup
 
-    def _listen(self) -> dict[str, str]:
+    def _plan_command(self, worker: WorkerEnv, environment: Mapping[str, str]) -> Program:
+        command = plan_program(worker, environment, self._processes)
+        if worker.run.entrypoint is not None or worker.run.instrumentation == InstrumentationLevel.NONE:
+            return command
+        return replace(command, environment={**command.environment, **self._listen(command)})
+
+    def _listen(self, command: Program) -> dict[str, str]:
         """Open the socket and the shared directory, and return the variables through which processes find them."""
-        self._server = CommandServer(self._on_message)
+        self._server = self._server or CommandServer(self._on_message)
         variables = {SOCKET_VARIABLE: self._server.name}
-        command = build_rank_command(self._command.worker.run)
-        if self._command.script is not None:
-            variables[SCRIPT_VARIABLE] = self._command.script
-        if self._command.runs_per_pod or not PYTHON.fullmatch(Path(command[0]).name):
+        if command.script is not None:
+            variables[SCRIPT_VARIABLE] = command.script
+        if command.runs_per_pod or not PYTHON.fullmatch(Path(build_rank_command(command.worker.run)[0]).name):
             with suppress(OSError):  # Without a writable directory, only the shims and the lock for pip are missing.
-                self._directory = Path(tempfile.mkdtemp(prefix="disttrain-"))
+                self._directory = self._directory or Path(tempfile.mkdtemp(prefix="disttrain-"))
                 variables[DIRECTORY_VARIABLE] = str(self._directory)
-                variables |= create_shims(self._directory / "bin", self._command.environment)
+                shutil.rmtree(self._directory / "bin", ignore_errors=True)  # It is there after an update.
+                variables |= create_shims(self._directory / "bin", command.environment)
         return variables
 
-    def _use_command(self) -> None:
+    def _restore_own_settings(self) -> None:
         if self.program is not self._command:
             assert self._own_settings is not None
             with suppress(OSError, ValueError):
                 self._own_settings.apply()
+
+    def _use_command(self) -> None:
+        if self.program is not self._command:
+            self._restore_own_settings()
             self.program = self._command
             self._callbacks.use_program(self._command)
 

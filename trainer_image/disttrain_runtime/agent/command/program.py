@@ -189,7 +189,8 @@ def describe_fork_server(program: Program) -> object:
     argv = build_rank_command(program.worker.run)
     script = parse_python_command(argv)
     start = argv[: len(argv) - len(script.arguments)] if script is not None else argv
-    return start, dict(program.environment), program.processes > 1, os.path.realpath("/proc/self/cwd")
+    environment = {k: v for k, v in program.environment.items() if k not in (env.SOURCE_DIGEST, env.SOURCE_COMMIT)}
+    return start, environment, program.processes > 1, os.path.realpath("/proc/self/cwd")
 
 
 def name_script(argv: Sequence[str]) -> str:

@@ -205,6 +205,9 @@ def _build_position_environment(
     incarnation[env.DAMAGED_STEP] = str(members.damaged_step)
     incarnation[env.DESIRED_WORKERS] = str(members.desired_workers)
     incarnation[env.ALLOWS_BATCH_CHANGE] = str(int(members.allows_batch_change))
+    if members.revision is not None:
+        incarnation[env.REVISION] = str(members.revision.number)
+        incarnation[env.IS_UPDATING] = str(int(members.revision.is_pending))
     if members.was_oom_killed:
         incarnation[env.WAS_OOM_KILLED] = "1"
     secret = {env.JOB_SECRET: members.secret}

@@ -17,7 +17,7 @@ from disttrain_contract.env import SourceConfig
 from disttrain_contract.messages import Preparation
 from disttrain_runtime.agent.preparation import git_main
 from disttrain_runtime.agent.preparation.errors import SourceError
-from disttrain_runtime.agent.preparation.files import Listing, TreeWriter, hash_file, unpack_archive
+from disttrain_runtime.agent.preparation.files import EXECUTABLE, Listing, TreeWriter, hash_file, unpack_archive
 from disttrain_runtime.agent.preparation.process import run_program
 
 _POLL_SECONDS = 1.0
@@ -87,7 +87,8 @@ class SourceFetcher:
         with tempfile.TemporaryDirectory() as output:
             command = [sys.executable, "-m", git_main.__name__, source.repository, revision, credentials, output]
             code, lines = run_program(command, self.environment)
-            if code != 0:
+            # A running agent reaps all of its children, so the exit code is lost during an update.
+            if code != 0 or not Path(output, git_main.COMMIT).exists():
                 cause = lines[-1] if lines else f"exit code {code}"
                 raise SourceError(f"cannot fetch {source.repository}: {cause}", "\n".join(lines[:-1]))
             with Path(output, git_main.ARCHIVE).open("rb") as archive:
@@ -114,6 +115,15 @@ class SourceFetcher:
             self.report(Preparation(activity=activity, is_blocked=True))
             time.sleep(_POLL_SECONDS)
         return keys
+
+
+def hash_config_map(mount: Path) -> str:
+    """Return the digest that a copy of a mounted ConfigMap would have, or an empty string if it has no keys."""
+    files = {
+        name: hashlib.sha256(content).hexdigest() + (EXECUTABLE if content.startswith(b"#!") else "")
+        for name, content in _read_keys(mount).items()
+    }
+    return _hash_listing(files) if files else ""
 
 
 def _read_keys(mount: Path) -> dict[str, bytes]:

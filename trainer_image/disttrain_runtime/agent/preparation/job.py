@@ -12,7 +12,8 @@ import signal
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path, PurePosixPath
 from pkgutil import resolve_name
 
@@ -24,13 +25,15 @@ from disttrain_contract.messages import AgentState, Preparation, Report
 from disttrain_runtime.agent.launching.launch import get_job_directory
 from disttrain_runtime.agent.launching.working_directory import find_working_directory
 from disttrain_runtime.agent.preparation.earlier_saves import set_aside_earlier_saves
-from disttrain_runtime.agent.preparation.errors import PreparationError
-from disttrain_runtime.agent.preparation.fetch import SourceFetcher
+from disttrain_runtime.agent.preparation.errors import PackageError, PreparationError, SourceError
+from disttrain_runtime.agent.preparation.fetch import FetchedSource, SourceFetcher
+from disttrain_runtime.agent.preparation.records import read_record, write_record
 from disttrain_runtime.agent.preparation.reporter import PreparationReporter
 from disttrain_runtime.agent.preparation.work_copy import SourceRecord, WorkCopy
 from disttrain_runtime.agent.reporting.output import PodOutput
 from disttrain_runtime.agent.reporting.termination import build_failed_report
 from disttrain_runtime.checkpoint.locks import file_lock
+from disttrain_runtime.checkpoint.previous_run import record_update
 from disttrain_runtime.run_record import RunRecord, build_record, describe_ways_forward
 from disttrain_runtime.system.durable import ensure_directory
 
@@ -153,6 +156,16 @@ def _prepare_source(
     copy = WorkCopy(job_dir, worker.job_uid)
     if (record := copy.find_record()) is not None:
         return record
+    with _fetch_source(source, job_dir, environment, report) as fetched:
+        advice = describe_ways_forward(environment.get(env.IMAGE, ""))
+        return copy.install(fetched, _identify_run(worker, environment), worker.run.checkpoint.resume, advice)
+
+
+@contextmanager
+def _fetch_source(
+    source: SourceConfig, job_dir: Path, environment: Mapping[str, str], report: Callable[[Preparation], None]
+) -> Iterator[FetchedSource]:
+    """Yield the source in a temporary directory on the volume, from which the block moves it to the working copy."""
     for abandoned in (job_dir / paths.PREPARATION).glob(f"{_TEMPORARY_PREFIX}*"):
         shutil.rmtree(abandoned, ignore_errors=True)
     temporary = Path(tempfile.mkdtemp(prefix=_TEMPORARY_PREFIX, dir=job_dir / paths.PREPARATION))
@@ -160,13 +173,72 @@ def _prepare_source(
         # The name cannot be guessed, so no link can leave the directory and enter it again by its name.
         (root := temporary / temporary.name).mkdir()
         fetched = SourceFetcher(source, job_dir, environment, report).fetch(root)
-        advice = describe_ways_forward(environment.get(env.IMAGE, ""))
-        record = copy.install(fetched, _identify_run(worker, environment), worker.run.checkpoint.resume, advice)
+        yield fetched
     finally:
         shutil.rmtree(temporary, ignore_errors=True)
-    version = f"commit {record.commit}" if record.commit else record.digest[:19]
+    version = f"commit {fetched.commit}" if fetched.commit else fetched.digest[:19]
     logger.info("the source (%s) is in %s", version, job_dir / paths.WORK)
-    return record
+
+
+@dataclass(frozen=True, slots=True)
+class RevisionRecord:
+    """The last update that is complete on the volume."""
+
+    job_uid: str
+    number: int
+
+
+def prepare_revision(worker: WorkerEnv, environment: Mapping[str, str], number: int) -> dict[str, str]:
+    """Copy the source of an update unless another pod has, and return the variables that change with it.
+
+    Args:
+        worker: The pod's configuration, with the source and the command of the update.
+        environment: The environment of the job's programs.
+        number: The number of the revision.
+
+    Raises:
+        PreparationError: The source is unusable or needs other packages. The working copy is unchanged.
+        OSError: The volume has failed.
+    """
+    job_dir = Path(get_job_directory(worker) or "")
+    path = job_dir / paths.PREPARATION / "revision.json"
+    variables = {}
+    with _lock(job_dir / paths.PREPARATION):
+        last = read_record(path, RevisionRecord)
+        is_installed = last is not None and last.job_uid == worker.job_uid and last.number >= number
+        if (source := worker.run.source) is not None:
+            copy = WorkCopy(job_dir, worker.job_uid)
+            if (record := copy.find_record()) is None:
+                raise SourceError(f"the record of the job's source in {path.parent} was deleted. Submit the job again")
+            if not is_installed:
+                with _fetch_source(source, job_dir, environment, partial(_refuse_to_wait, source)) as fetched:
+                    _check_requirements(worker, job_dir, fetched)
+                    record = copy.update(record, fetched, _identify_run(worker, environment))
+            variables = {env.SOURCE_DIGEST: record.digest, env.SOURCE_COMMIT: record.commit}
+        if not is_installed:
+            record_update(job_dir, build_record(worker.job_uid, worker.run, {**environment, **variables}))
+            write_record(path, RevisionRecord(worker.job_uid, number))
+    return variables
+
+
+def _refuse_to_wait(source: SourceConfig, preparation: Preparation) -> None:
+    """Fail an update whose ConfigMap or Secret is missing. Waiting would keep the lock from the next update."""
+    if preparation.is_blocked:
+        name = f"ConfigMap {source.config_map}" if source.config_map else f"Secret {source.secret}"
+        raise SourceError(f"{name} of spec.source does not exist or is empty. Create it, and change spec.revision")
+
+
+def _check_requirements(worker: WorkerEnv, job_dir: Path, source: FetchedSource) -> None:
+    """Refuse other packages, because the fork servers have imported the installed ones."""
+    name = worker.run.pip.requirements_file if worker.run.pip is not None else ""
+    if not name or Path(name).is_absolute():
+        return
+    old, new = (root / name for root in (job_dir / paths.WORK, source.root))
+    if old.is_file() and not (new.is_file() and new.read_bytes() == old.read_bytes()):
+        raise PackageError(
+            f"the update changes {name}, but a running job cannot get other packages. Undo that change, or create "
+            "the job again with spec.checkpoint.resume: Always"
+        )
 
 
 def _identify_run(worker: WorkerEnv, environment: Mapping[str, str]) -> RunRecord:

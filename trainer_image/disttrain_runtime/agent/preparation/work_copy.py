@@ -46,7 +46,7 @@ class SourceRecord:
     """The origin of the writable copy."""
 
     job_uid: str = ""
-    """The job for which the copy is complete, or empty while it is being changed."""
+    """The job for which the copy is complete, or empty while it is being changed for another job."""
     digest: str = ""
     commit: str = ""
     run: str = ""
@@ -106,6 +106,14 @@ class WorkCopy:
         write_record(self._record_path, record)
         return record
 
+    def update(self, old: SourceRecord, source: FetchedSource, run: RunRecord) -> SourceRecord:
+        """Apply a later revision of this job's source. The directories stay, because the agents are inside them."""
+        self._update(old, source)
+        record = replace(old, digest=source.digest, commit=source.commit, files=source.files)
+        record = replace(record, run=encode_record(run).decode())
+        write_record(self._record_path, record)
+        return record
+
     def _must_be_unchanged(self, old: SourceRecord, policy: str) -> bool:
         recorded = decode_record(old.run.encode())
         resolved = resolve_policy(policy, recorded.job_uid if recorded else "", partial(has_succeeded, self._job_dir))
@@ -142,7 +150,9 @@ class WorkCopy:
 
     def _begin_change(self, old: SourceRecord, names: set[str]) -> None:
         files = old.files | dict.fromkeys(names, _BEING_REPLACED)
-        write_record(self._record_path, replace(old, job_uid="", files=files))
+        # After a crash in an update, the next agent must not take the job's own files for those of an earlier job.
+        job_uid = old.job_uid if old.job_uid == self._job_uid else ""
+        write_record(self._record_path, replace(old, job_uid=job_uid, files=files))
 
     def _replace(self, old: SourceRecord, source: FetchedSource) -> None:
         """Replace a copy that has no saved files."""

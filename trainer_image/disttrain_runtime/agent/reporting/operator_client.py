@@ -25,6 +25,7 @@ from disttrain_contract import compat, paths
 from disttrain_contract.messages import (
     HEARTBEAT_SECONDS,
     LEASE_SECONDS,
+    MAX_ASSIGNMENT_BYTES,
     MAX_MESSAGE_BYTES,
     PROGRESS_SECONDS,
     Assignment,
@@ -171,7 +172,7 @@ class OperatorClient:
             user_agent_header="disttrain-agent",
             proxy=None,
             compression=None,
-            max_size=MAX_MESSAGE_BYTES,
+            max_size=MAX_ASSIGNMENT_BYTES,
             open_timeout=LEASE_SECONDS,
             close_timeout=1,
             ping_interval=None,  # The library's own pings do not show that an answer is late.

@@ -74,6 +74,11 @@ class PodStorage:
         Without `needs_files`, the ranks of a pod that keeps its place need not wait for the files of other pods.
         """
 
+    def replace_code(self, worker: WorkerEnv, environment: Mapping[str, str]) -> None:
+        """Describe the run with the command and the source of an update from now on."""
+        self._worker = worker
+        self._environment = environment
+
     def begin_start(self) -> None:
         """Take note that the ranks of a new incarnation are about to start."""
 

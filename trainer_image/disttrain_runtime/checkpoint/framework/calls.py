@@ -34,7 +34,7 @@ class LoopEntry:
     It has no declared settings, and any of these may change in a restart.
 
     Attributes:
-        run: A hash of the job, its image and its variables.
+        run: A hash of the job, its revision, its image and its variables.
         callers: A hash of the lines of the script that have led to the loop.
         is_named: Whether `CallIdentity.iteration` tells the iterations of the loops around this one apart.
         is_repeated: Whether the loop is inside another, or the same lines have led to it before.
@@ -58,6 +58,7 @@ class LoopEntry:
         loops: A digest of the code of each known loop, by its key.
         seed: The seed of torch's default generator.
         is_later_call: Whether the process has entered a training loop before.
+        revision: The number of the job's updates.
     """
 
     run: str
@@ -85,6 +86,7 @@ class LoopEntry:
     weights_version: int = field(default=0, compare=False)
     weight_sum: int = field(default=0, compare=False)
     samples: str = field(default="", compare=False)
+    revision: int = field(default=0, compare=False)
 
     def has_same_weights(self, old: LoopEntry) -> bool:
         """Return whether an earlier start has begun with the same weights."""
@@ -124,7 +126,7 @@ class LoopEntry:
 
         A search may draw other settings in a restart, whereas a loop that runs once may draw a seed or a port.
         """
-        if self.has_resumed_since(old):
+        if self.has_resumed_since(old) or self.revision > old.revision:
             return True
         if (self.source, self.world_size) != (old.source, old.world_size):  # Any setting may follow from these.
             return self.callers == old.callers or self.source != old.source
@@ -181,6 +183,14 @@ class CallRecord:
     """Whether a loop has finished by reaching its end, so that a longer one can continue from its result."""
     world_size: int = 0
     """The number of ranks, from which a script may derive its settings. It is 0 in a record of 0.6.0 or earlier."""
+    revision: int = 0
+    """The number of the job's updates."""
+    command: str = ""
+    """A hash of `spec.command` and `spec.args`, which explains other arguments after an update."""
+
+    def is_from_earlier_revision(self, call: CallRecord) -> bool:
+        """Return whether the job has been updated between this record and a call."""
+        return self.job_uid == call.job_uid and self.revision < call.revision
 
 
 def hash_description(description: object) -> str:
@@ -306,6 +316,21 @@ def find_used_directories(first_call: CallRecord, records: Mapping[str, CallReco
     )
 
 
+def is_same_result(record: CallRecord, call: CallRecord) -> bool:
+    """Return whether a call after an update is the finished one of the record, and not the next one of a sweep.
+
+    A script may skip its finished calls, so that the next one has the same position.
+    """
+    old, new = record.identity, call.identity
+    if (record.position, old.iteration) != (call.position, new.iteration):
+        return False
+    if record.program_without_times != call.program_without_times and record.command == call.command:
+        return False
+    if old.entry is not None and new.entry is not None:
+        return old.entry.loop == new.entry.loop or old.entry.loop not in new.entry.loops
+    return old.output_dir == new.output_dir or old.settings == new.settings
+
+
 def rate_match(record: CallRecord, call: CallRecord, *, allow_changes: bool) -> int:
     """Return how well a record fits a call, from 0 (it is of another call) to 4.
 
@@ -313,7 +338,10 @@ def rate_match(record: CallRecord, call: CallRecord, *, allow_changes: bool) -> 
         record: A record from the volume or from remote storage.
         call: The call that begins.
         allow_changes: Whether a call of an earlier job is continued with other settings (`resume: Always`).
+            The call that an update has interrupted always is.
     """
+    is_updated = record.is_from_earlier_revision(call) and (not record.is_finished or is_same_result(record, call))
+    allow_changes = is_updated or (allow_changes and not record.is_from_earlier_revision(call))
     old = record.identity
     new = call.identity
     if old.entry is not None and new.entry is not None and new.entry.has_same_weights(old.entry):
@@ -358,7 +386,7 @@ def _rate_framework_call(record: CallRecord, call: CallRecord, *, allow_changes:
         is_same_result = record.program == call.program and old.output_dir == new.output_dir
         if not record.is_finished or (is_same_result and not list_edited_settings(record, call)):
             return 2
-    return 1 if allow_changes and record.job_uid != call.job_uid else 0
+    return 1 if allow_changes and (record.job_uid, record.revision) != (call.job_uid, call.revision) else 0
 
 
 def _rate_finished_loop(

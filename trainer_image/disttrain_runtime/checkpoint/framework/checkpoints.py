@@ -39,6 +39,7 @@ from disttrain_runtime.checkpoint.framework.files import (
     read_call_records,
     verify_checkpoint,
 )
+from disttrain_runtime.checkpoint.framework.updates import describe_misfit
 from disttrain_runtime.checkpoint.fresh_start import is_earlier_save
 from disttrain_runtime.checkpoint.manager import CheckpointManager, StartingPoint
 from disttrain_runtime.checkpoint.manifest import (
@@ -106,6 +107,8 @@ class FrameworkCheckpoints(CheckpointManager):
                 program_without_times=hash_without_times(arguments),
                 job_uid=self._store.holder.job_uid,
                 world_size=self._config.rank_info.world_size,
+                revision=self._config.identity.revision,
+                command=hash_description([self._config.run.command, self._config.run.args]),
             )
         )
         self._reset_call()
@@ -223,6 +226,24 @@ class FrameworkCheckpoints(CheckpointManager):
         return f"{self._config.run.stage} {call.position} {identity}{loop} {call.program_without_times}"
 
     @override
+    def describe_misfit(self, *, has_other_snapshot: bool) -> str:
+        if self._config.job_dir is None:
+            return ""
+        own, _ = self._locate_call()
+        if _has_state(own):
+            return ""
+        records = read_call_records(own.job_dir)
+        used = self._used or frozenset()
+        passed = {*used, *choose_directories(self._calls, records, allow_changes=self._allows_changes, used=used)}
+        others = {
+            name: record
+            for name, record in records.items()
+            if name not in passed
+            and (_has_state(Volume(own.job_dir, name)) or (has_other_snapshot and not record.is_finished))
+        }
+        return describe_misfit(self._calls[-1], others, has_other_snapshot=has_other_snapshot)
+
+    @override
     def find_recorded_call(self) -> int:
         with suppress(OSError):
             if self.is_enabled and (located := self._locate_call())[1] is not None:
@@ -336,6 +357,10 @@ class FrameworkCheckpoints(CheckpointManager):
     @property
     def _expected(self) -> ExpectedCheckpoint:
         return ExpectedCheckpoint(job=self._config.identity.job, sampling=NO_SAMPLING, fingerprint=NO_FINGERPRINT)
+
+
+def _has_state(volume: Volume) -> bool:
+    return volume.checkpoints.is_dir() and bool(volume.steps() or list(list_stored(volume)))
 
 
 def _check_formats(job_dir: Path) -> None:

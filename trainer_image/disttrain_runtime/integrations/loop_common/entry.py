@@ -86,8 +86,11 @@ def describe_entry(
         elif issubclass(type(value), Dataset) or type(value).__name__ in ("Tensor", "ndarray", "memmap", "DataFrame"):
             data.append(value)
     weights = [p for p in objects.local_weights if not (torch.nn.parameter.is_lazy(p) or p.is_meta)]
+    run = [os.environ.get(name) for name in (env.PREFIX + "JOB_UID", env.IMAGE, env.ENV_HASHES)]
+    revision = int(os.environ.get(env.REVISION, "0"))
     return LoopEntry(
-        run=hash_description([os.environ.get(name) for name in (env.PREFIX + "JOB_UID", env.IMAGE, env.ENV_HASHES)]),
+        run=hash_description([*run, revision] if revision else run),
+        revision=revision,
         callers=lines,
         is_named=iteration.is_named,
         is_repeated=bool(iteration.key) or _executions[lines] > 1,

@@ -34,6 +34,7 @@ from disttrain_runtime.recovery.snapshots.state_file import StateFile, build_sta
 from disttrain_runtime.recovery.tracking.carried import CarriedState, Export, checksum_entries, infer_kind
 from disttrain_runtime.recovery.tracking.optimizers import OptimizerState
 from disttrain_runtime.recovery.tracking.tracker import LOST_SET_UP, StateRoots
+from disttrain_runtime.run_record import is_update
 from disttrain_runtime.serialization.digests import (
     DEVICE_DIGEST_VERSION,
     digest_state,
@@ -177,7 +178,7 @@ class CheckedState:
     def __init__(
         self,
         device: torch.device,
-        job_uid: str,
+        code_id: str,
         checks: RecoveryChecks,
         is_sharded: bool = False,
         *,
@@ -188,6 +189,7 @@ class CheckedState:
         """Prepare the records.
 
         Args:
+            code_id: The value of `JobIdentity.code_id`, which a record has as its `job_uid`.
             adds_optimizers: Whether each checkpoint gets the optimizers.
             num_shards: How many ranks, counted from rank zero, save the result of `StateRoots.read_state`.
             omits_frozen: Whether snapshots may leave out frozen weights.
@@ -196,7 +198,7 @@ class CheckedState:
         self._adds_optimizers = adds_optimizers
         self.is_sharded = is_sharded
         self._device = device
-        self._job_uid = job_uid
+        self._code_id = code_id
         self._checks = checks
         self.carried = CarriedState(device)
         self.are_replicas_equal = self.are_optimizers_equal = True
@@ -293,7 +295,7 @@ class CheckedState:
             optimizer={},
             is_client_plain=all(type(x.detach()) is Tensor for x in tree_leaves(client) if isinstance(x, Tensor)),
             layout=self._layout,
-            job_uid=self._job_uid,
+            job_uid=self._code_id,
             are_replicas_equal=self.are_replicas_equal,
             are_optimizers_equal=self.are_optimizers_equal,
             has_trained=self.has_trained,
@@ -374,13 +376,14 @@ class CheckedState:
         """
         assert self.optimizers is not None
         record = StateRecord.from_state_dict(packed["record"])
+        allows_changes = allows_changes or is_update(record.job_uid, self._code_id)
         self._weights = {}
         if is_resized and not (record.are_replicas_equal and record.are_optimizers_equal):
             lost = "each rank's own weights and optimizer state in a group of another size"
             self._checks.add_not_restored(lost, Check.WEIGHTS, Check.OPTIMIZER, kind=Deviation.CHOSEN)
         self.optimizers.load_state_dict(packed["optimizers"])
         export = replace(record.export, checksums={}) if is_resized else record.export
-        if allows_changes and record.job_uid != self._job_uid:
+        if allows_changes and record.job_uid != self._code_id:
             export, can_refuse = replace(export, checksums={}, constants={}), False
         self._load_record(record, export, allows_changes=allows_changes)
         self._check_weights(record, record, omitted=record.frozen)
@@ -403,7 +406,7 @@ class CheckedState:
 
     def _load_record(self, record: StateRecord, export: Export, *, allows_changes: bool) -> None:
         self._misfit = Deviation.INCOMPLETE
-        if allows_changes and record.job_uid != self._job_uid:
+        if allows_changes and record.job_uid != self._code_id:
             self._misfit = Deviation.CHOSEN
         if LOCAL_STEPS_STATE in export.entries and LOCAL_STEPS_STATE not in self._roots.objects:
             raise EntrypointError(
@@ -484,7 +487,7 @@ class CheckedState:
             rank: This rank.
             is_resized: Whether another number of ranks wrote the checkpoint.
             allows_changes: Whether the script may differ from the script of an earlier job. Its constants are then
-                kept.
+                kept, as they always are after an update.
 
         Raises:
             StateMismatchError: A weight differs from the one that was saved.
@@ -495,7 +498,8 @@ class CheckedState:
             return
         record = (_read_record(directory, rank, first) if rank else None) or first
         export = record.export
-        if is_resized or record.layout != self._layout or (allows_changes and record.job_uid != self._job_uid):
+        allows_changes = allows_changes or is_update(record.job_uid, self._code_id)
+        if is_resized or record.layout != self._layout or (allows_changes and record.job_uid != self._code_id):
             export = replace(export, checksums={}, constants={})
         if self._roots.is_tracked and (path := find_tensors_file(directory, rank, is_resized=is_resized)) is not None:
             self._load_tensors(StateFile(path, os.O_RDONLY).read())
@@ -542,7 +546,7 @@ class CheckedState:
         for name, (initial, _) in describe_buffers(self._roots.models).items():
             first, last = saved.get(name, (initial, initial))
             # Within a job, the script's own resume may have loaded any earlier form of a buffer that grows.
-            if initial not in (first, last) and (first == last or record.job_uid != self._job_uid):
+            if initial not in (first, last) and (first == last or record.job_uid != self._code_id):
                 raise StateMismatchError(
                     f"the script creates the buffer {name} as {initial}, but the saved run created it as {first}. "
                     "Undo that change, or start a new job"
