@@ -21,6 +21,10 @@ from disttrain_runtime.recovery.status import CallStatus
 T = TypeVar("T")
 OWN_LOOP = "the script's own loop decides the batches of an update"
 UNKNOWN_BATCH = "that state does not describe batches that can be divided in another way"
+REGROUPED = (
+    "another batch size with the same samples in each step, with which rounding, dropout masks, batch normalization "
+    "and losses that compare the samples of a batch may differ"
+)
 _POLL_SECONDS = 0.05
 _ALLOW_CHANGE = "set spec.recovery.allowBatchChange (--allow-batch-change) to continue with another global batch"
 

@@ -116,6 +116,10 @@ class ResizeProof:
 
     # The updates
 
+    def forget_updates(self) -> None:
+        """Do not compare the next updates with the earlier ones, because the user has edited the optimizer."""
+        self._updates.clear()
+
     def begin_trial(
         self,
         batch: GlobalBatch,

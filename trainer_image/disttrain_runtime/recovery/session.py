@@ -221,7 +221,7 @@ class TrainingSession:
         self._strategy = ScriptStrategy()
         self._arrivals: ArrivalMonitor | None = None
         """Exists until all ranks have ended their local steps."""
-        self._is_finished = self._has_restored_files = self.is_dry_run = False
+        self._is_finished = self._has_restored_files = self._is_edited = self.is_dry_run = False
         if isinstance(group, LinkedGroup):  # After the collectives above, no rank is in an earlier call.
             group.links.close_retired_channels()
 
@@ -383,15 +383,14 @@ class TrainingSession:
                 "the state in memory was not used, because this training call was not recognized as the interrupted "
                 "one. Keep its settings and the variables of the loops around it the same in each start"
             )
-        if isinstance(start, FromCheckpoint):
-            self._note_changed_settings(start.changed_settings)
 
-    def _note_changed_settings(self, names: str) -> None:
-        if names:
-            self.status.add_note(
-                f"settings have changed ({names}), but the framework takes those of the "
-                "optimizer, such as the learning rate, from the checkpoint"
-            )
+    @property
+    def changed_settings(self) -> str:
+        """The settings that differ from those of a state from the volume, for a message."""
+        start = self._restorer.start
+        if isinstance(start, FromCheckpoint):
+            return start.changed_settings
+        return self._snapshots.changed_settings
 
     def _handle_failure(self, error: BaseException) -> None:
         """Report an error that ends the rank. Return if the script should see it."""
@@ -500,11 +499,16 @@ class TrainingSession:
                 self.checks.add_unchecked(description)
         is_plain = self._runtime.config.identity.uses_plain_resume  # The next steps then have other batches.
         can_compare = self._guard.inherit(self._state.restored_lineage)
-        attempt = self._state.restored_attempt if can_compare and not is_plain else ""
+        attempt = self._state.restored_attempt if can_compare and not (is_plain or self._is_edited) else ""
         was_damaged = self.step < self._runtime.config.identity.damaged_step
         self._repeats.start_comparison(attempt, self.step, self._points.client.list_weights, was_damaged=was_damaged)
         self._reviewer.record_start(self._points.client, self.step)
-        self._note_changed_settings(self._snapshots.changed_settings)
+
+    def report_edit(self, description: str) -> None:
+        """Report an edit, as a noun phrase, with which the repeated steps must differ. They are then not compared."""
+        self.checks.add_change(description)
+        self._is_edited = True
+        self._repeats.cancel_comparison()
 
     def restore_again(self) -> None:
         """Undo what has changed since `restore`, before the first step. The session does not communicate for this."""

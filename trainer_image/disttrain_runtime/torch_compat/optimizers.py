@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import re
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import (
     _global_optimizer_post_hooks,
@@ -105,6 +106,21 @@ def is_bookkeeping(name: object) -> bool:
 def get_scheduled_rate(scheduler: Any) -> Any:
     """Return the rate that a scheduler has last set for the first group, or None. `get_last_lr` may raise an error."""
     return getattr(scheduler, "_last_lr", [None])[0]
+
+
+def scale_scheduled_rates(scheduler: Any, group: dict[str, Any], scale: Callable[[float], float]) -> None:
+    """Pass the rates that a scheduler and its parts hold for one parameter group through `scale`."""
+    scheduler = getattr(scheduler, "scheduler", scheduler)  # Accelerate wraps it.
+    groups = getattr(getattr(scheduler, "optimizer", None), "param_groups", ())
+    index = next((index for index, each in enumerate(groups) if each is group), None)
+    for name in ("base_lrs", "max_lrs", "_last_lr"):
+        rates = vars(scheduler).get(name)
+        if index is not None and isinstance(rates, list) and index < len(rates):
+            if isinstance(rates[index], Tensor) and rates[index] is group["lr"]:  # It was scaled in place.
+                continue
+            vars(scheduler)[name] = [*rates[:index], scale(rates[index]), *rates[index + 1 :]]
+    for inner in list_inner_schedulers(scheduler):
+        scale_scheduled_rates(inner, group, scale)
 
 
 def list_inner_schedulers(scheduler: Any) -> list[Any]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import sys
 import time
 from collections.abc import Callable
@@ -15,7 +16,7 @@ from pathlib import Path
 from typing_extensions import override
 
 from disttrain_contract import paths
-from disttrain_contract.env import DEFAULT_KEEP, JOB_DIR, ResumePolicy
+from disttrain_contract.env import DEFAULT_KEEP, IMAGE, JOB_DIR, ResumePolicy
 from disttrain_contract.messages import Restore
 from disttrain_runtime.checkpoint import space
 from disttrain_runtime.checkpoint.drafts import CALL_RECORD
@@ -55,14 +56,16 @@ from disttrain_runtime.checkpoint.search import make_foreign_error, truncate_rea
 from disttrain_runtime.checkpoint.stored_snapshots import list_stored
 from disttrain_runtime.checkpoint.volume import WRITING, CheckpointReader, Volume
 from disttrain_runtime.config import WorkerConfig
-from disttrain_runtime.errors import EntrypointError
+from disttrain_runtime.errors import EntrypointError, RunChangedError
 from disttrain_runtime.rank.identity import identify_training
 from disttrain_runtime.rank.reporting import Reporter
-from disttrain_runtime.run_record import restore_job_path
+from disttrain_runtime.run_record import describe_ways_forward, restore_job_path
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.durable import replace_file, sync_directory, write_file
 
 logger = logging.getLogger(__name__)
+
+_RATE_SETTING = re.compile(r"(^|[._])(lr|learning_rate)$")
 
 
 class FrameworkCheckpoints(CheckpointManager):
@@ -125,6 +128,7 @@ class FrameworkCheckpoints(CheckpointManager):
         self._check_shards(volume, recorded)
         if recorded is None:
             _check_formats(volume.job_dir)
+            self._refuse_edited_rate(volume.job_dir)
         self._volume = volume
         volume.create()
         sync_directory(root.checkpoints)
@@ -287,6 +291,26 @@ class FrameworkCheckpoints(CheckpointManager):
             volume = Volume(own.job_dir, name)
             if conflict and name not in (self._used or ()) and (volume.steps() or list(list_stored(volume))):
                 raise EntrypointError(conflict)
+
+    def _refuse_edited_rate(self, job_dir: Path) -> None:
+        """Refuse to start over beside an earlier job's unfinished call that has had another learning rate.
+
+        The rate may come from a mounted file, so that the record of the run shows no change.
+        """
+        call = self._calls[-1]
+        if self._config.run.checkpoint.resume in (ResumePolicy.ALWAYS, ResumePolicy.NEVER):
+            return
+        for name, record in read_call_records(job_dir).items():
+            is_same_program = record.program_without_times == call.program_without_times
+            if record.is_finished or record.job_uid == call.job_uid or not is_same_program:
+                continue
+            rates = list(filter(_RATE_SETTING.search, list_edited_settings(record, call)))
+            volume = Volume(job_dir, name)
+            if rates and rate_match(record, call, allow_changes=True) and (volume.steps() or list_stored(volume)):
+                raise RunChangedError(
+                    f"the checkpoints in {volume.checkpoints} are from a different run: {summarize_names(rates)} has "
+                    f"changed. Nothing was trained. {describe_ways_forward(os.environ.get(IMAGE, ''))}"
+                )
 
     def _describe_other_calls(self) -> list[str]:
         """Say why the current call does not continue the checkpoints that could be taken for its own."""

@@ -128,14 +128,17 @@ class DataTracker:
         finally:
             self._is_starting_epoch = False
 
-    def resume_epoch(self, on_run_start: Callable[[], None], position: BatchPosition) -> None:
-        """Let the epoch loop start, with an iterator whose next batch is the batch at `position`. Collective."""
+    def resume_epoch(self, on_run_start: Callable[[], None], position: BatchPosition, *, is_regrouped: bool) -> None:
+        """Let the epoch loop start, with an iterator whose next batch is the batch at `position`. Collective.
+
+        If the samples are regrouped into batches of another size, only their order is taken from the record.
+        """
         recorder = self._recorder
         fetcher = self._loop._data_fetcher
         on_run_start()
         self._start = position.start
         recorder.load(position.record)
-        if not position.record:
+        if is_regrouped or not position.record:
             recorder.move_to(position.index + 1)
         can_skip = all(is_standard_class(type(loader)) for loader in self._loaders)
         methods = [method for method in Method if can_skip or method is not Method.SKIP]

@@ -34,6 +34,7 @@ from typing_extensions import override
 
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.instrumentation.unprotected import ignore_training
+from disttrain_runtime.integrations.hyperparameters import InitialHyperparameters
 from disttrain_runtime.integrations.lightning import files, resize, resume, shards, snapshot, support
 from disttrain_runtime.integrations.lightning.data import DataTracker
 from disttrain_runtime.integrations.lightning.resume import ResumePoint
@@ -61,7 +62,7 @@ from disttrain_runtime.recovery.client import (
 )
 from disttrain_runtime.recovery.data.passes import OtherLoaders
 from disttrain_runtime.recovery.dtensors import get_local_tensor, list_local_tensors
-from disttrain_runtime.recovery.global_batch import UNKNOWN_BATCH
+from disttrain_runtime.recovery.global_batch import REGROUPED, UNKNOWN_BATCH
 from disttrain_runtime.recovery.load import convert_to_recovery_error
 from disttrain_runtime.recovery.rank_state import (
     export_shard,
@@ -102,7 +103,7 @@ _CONNECTOR = Patch(
 )
 _STRATEGY = Patch(
     "lightning.pytorch.strategies:Strategy.{load_checkpoint, load_model_state_dict, load_optimizer_state_dict, "
-    "lightning_module_state_dict, optimizer_state, optimizer_step}",
+    "lightning_module_state_dict, optimizer_state, optimizer_step, setup_optimizers}",
     feature=Feature.LIGHTNING,
     scope=Scope.BLOCK,
 )
@@ -200,7 +201,7 @@ class FitCall(SessionClient):
         self._point: ResumePoint | None = None
         """Where to resume, until that is done."""
         self._load_postponed: Callable[[], None] = _skip
-        self._has_started = self._has_resized = self._is_in_batch = False
+        self._has_started = self._has_resized = self._is_regrouped = self._is_in_batch = False
         self._packed: Mapping[str, Any] = {}
         self._saved_weights: Mapping[str, Tensor] = {}
         """Lightning's checkpoint and the weights of a snapshot, until they are restored."""
@@ -218,6 +219,7 @@ class FitCall(SessionClient):
         self._global_batch: resize.SampledBatch | None = None
         self._batch_obstacle = ""
         self._proof = ResizeProof(session.group, session.sizes)
+        self._hyperparameters = InitialHyperparameters(session)
         self._update_loss: Tensor | float = 0.0
         self._max_steps = self._proof.keep_setting("max_steps", trainer.max_steps, None)
         self._accumulation = trainer.accumulate_grad_batches
@@ -251,6 +253,9 @@ class FitCall(SessionClient):
             patches.enter_context(self._data.attach(is_resuming=is_resuming or self._is_finished))
             patches.callback(self._proof.close)
             patches.enter_context(_TRAINER.apply(self._run_stage, owner=trainer, name="_run_stage"))
+            patches.enter_context(
+                _STRATEGY.apply(self._set_up_optimizers, owner=trainer.strategy, name="setup_optimizers")
+            )
             # Lightning's handler communicates at whatever point the signal arrives, which can hang.
             patches.enter_context(_SIGNALS.apply(_skip, owner=trainer._signal_connector))
             if has_point:
@@ -348,7 +353,14 @@ class FitCall(SessionClient):
     def _capture_shared(self) -> snapshot.SharedSnapshot:
         shared = snapshot.capture_shared(self._trainer, self._files)
         updates = self._proof.save(snapshot.list_schedulers(self._trainer))
-        return replace(shared, global_batch=self._global_batch, batch_obstacle=self._batch_obstacle, updates=updates)
+        return replace(
+            shared,
+            global_batch=self._global_batch,
+            batch_obstacle=self._batch_obstacle,
+            updates=updates,
+            hyperparameters=self._hyperparameters.save(),
+            accumulation=self._accumulation,
+        )
 
     def _export_weights(self) -> dict[str, Tensor]:
         return export_shard(self._model) if self._is_parallel else export_weights(self._model)
@@ -476,6 +488,8 @@ class FitCall(SessionClient):
             if self._is_finished:
                 snapshot.restore(trainer, point.shared, point.own, session.checks)
             self._finish_resume()
+            if not self._is_finished:
+                self._apply_hyperparameters(point)
 
     # Steps
 
@@ -492,7 +506,7 @@ class FitCall(SessionClient):
         if (point.world_size, point.shared.num_batches) != (trainer.world_size, trainer.num_training_batches):
             point = self._point = self._adapt_to_epoch(point)
         assert point.own.data is not None
-        self._data.resume_epoch(partial(on_run_start, fetcher), point.own.data)
+        self._data.resume_epoch(partial(on_run_start, fetcher), point.own.data, is_regrouped=self._is_regrouped)
         index = point.shared.batch_index
         vars(trainer.fit_loop.epoch_loop.batch_progress.current).update(
             ready=index, started=index, processed=index, completed=index
@@ -520,7 +534,13 @@ class FitCall(SessionClient):
         trainer = self._trainer
         if self._global_batch is not None and self._global_batch == point.shared.global_batch:
             self._has_resized = True
-            return resume.scale_point(point, trainer.world_size)
+            return resume.scale_point(point, point.world_size, trainer.world_size)
+        is_same_group = point.world_size == trainer.world_size and self._scaled_batch is None
+        if is_same_group and resume.has_same_steps(point, trainer.num_training_batches, self._accumulation):
+            self._is_regrouped = True
+            self._session.report_edit(REGROUPED)
+            point = resume.regroup_point(point, trainer.num_training_batches, self._accumulation)
+            return replace(point, shared=snapshot.replace_accumulation(trainer, point.shared))
         kind = Deviation.CHOSEN  # `GroupSizes` has refused a resize that the user has not allowed.
         if point.world_size == trainer.world_size:
             if is_from_memory(self._start):
@@ -639,6 +659,15 @@ class FitCall(SessionClient):
             session.status.progress.read_later(metrics, session.status.update_metrics)
 
     # Resuming
+
+    def _set_up_optimizers(self, set_up: Handler, *args: Any, **kwargs: Any) -> None:
+        set_up(*args, **kwargs)
+        self._hyperparameters.read(self._trainer.optimizers)
+
+    def _apply_hyperparameters(self, point: ResumePoint) -> None:
+        schedulers = snapshot.list_schedulers(self._trainer)
+        if self._hyperparameters.apply(point.shared.hyperparameters, self._trainer.optimizers, schedulers):
+            self._proof.forget_updates()
 
     def _note_buffers(self, restore: Handler, *args: Any, **kwargs: Any) -> None:
         list_buffers(self._model)  # A load and the sanity check both come before the session tracks the model.
@@ -767,6 +796,7 @@ class FitCall(SessionClient):
         self._point = None
         self._finish_resume()
         snapshot.check_schedule(trainer, point.shared, self._session.checks)
+        self._apply_hyperparameters(point)
         if self._has_resized and self._global_batch is not None:
             self._proof.begin_trial(
                 self._global_batch.batch,

@@ -187,11 +187,30 @@ def convert_batch_index(point: ResumePoint, world_size: int, num_batches: float,
     return int(min(max(consumed // accumulate, 1) * accumulate, num_batches)) - 1
 
 
-def scale_point(point: ResumePoint, world_size: int) -> ResumePoint:
-    """Return the point for ranks that share the same batches in another way. They keep the random state."""
+def has_same_steps(point: ResumePoint, num_batches: float, accumulation: int) -> bool:
+    """Return whether another batch size and another accumulation give an epoch the same steps, except a partial one."""
+    old = point.shared
+    if old.accumulation in (0, accumulation) or not math.isfinite(old.num_batches + num_batches):
+        return False
+    return abs(old.num_batches / old.accumulation - num_batches / accumulation) < 1
+
+
+def regroup_point(point: ResumePoint, num_batches: int, accumulation: int) -> ResumePoint:
+    """Convert a point for which `has_same_steps` holds. It keeps the record of the order of the data."""
+    scaled = scale_point(point, accumulation, point.shared.accumulation)
+    index = min(scaled.shared.batch_index, num_batches - 1)
+    if point.shared.batch_index + 1 >= point.shared.num_batches:
+        index = num_batches - 1
+    assert point.own.data is not None
+    own = replace(point.own, data=replace(point.own.data, index=index))
+    return replace(move_to_batch(scaled, index), own=own)
+
+
+def scale_point(point: ResumePoint, new_batches: int, old_batches: int) -> ResumePoint:
+    """Return the point for ranks that make `new_batches` in place of `old_batches`. They keep the random state."""
 
     def scale(batches: int) -> int:
-        return batches * point.world_size // world_size
+        return batches * new_batches // old_batches
 
     moved = move_to_batch(point, scale(point.shared.batch_index + 1) - 1)
     total, current = moved.shared.counters[1]

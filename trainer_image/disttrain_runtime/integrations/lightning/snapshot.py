@@ -53,6 +53,8 @@ class SharedSnapshot:
         global_batch: The division of the data that another number of ranks can keep, or None if none can.
         batch_obstacle: Why none can.
         updates: The result of `ResizeProof.save`. Checkpoints of 0.6 do not have it.
+        hyperparameters: The result of `InitialHyperparameters.save`. They do not have it either.
+        accumulation: The script's own value of `accumulate_grad_batches`, or 0 in those checkpoints.
     """
 
     step: int
@@ -67,6 +69,8 @@ class SharedSnapshot:
     global_batch: SampledBatch | None = None
     batch_obstacle: str = ""
     updates: str = ""
+    hyperparameters: str = ""
+    accumulation: int = 0
 
 
 @dataclass(kw_only=True)

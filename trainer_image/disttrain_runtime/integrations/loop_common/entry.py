@@ -1,4 +1,4 @@
-"""Describes the settings of a loop, which tell its executions apart, and applies the settings of a later run.
+"""Describes the settings of a loop, which tell its executions apart.
 
 ```python
 for rate in (1e-3, 1e-4):
@@ -10,7 +10,6 @@ for rate in (1e-3, 1e-4):
 
 from __future__ import annotations
 
-import json
 import linecache
 import os
 import time
@@ -38,6 +37,7 @@ from disttrain_runtime.integrations.frames import (
     list_script_frames,
     read_frame,
 )
+from disttrain_runtime.integrations.hyperparameters import list_hyperparameters, read_hyperparameters
 from disttrain_runtime.integrations.loop_common.roots import LoopObjects, list_outer_variables
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type
 from disttrain_runtime.run_record import restore_job_path
@@ -97,10 +97,7 @@ def describe_entry(
         arguments=hash_description([texts.get(name) or numbers.get(name) for name in arguments]),
         numbers=numbers,
         texts=texts,
-        hyperparameters={
-            name: json.dumps(group.get("initial_lr", group[k]) if k == "lr" else group[k], default=float)
-            for name, group, k in _list_hyperparameters(objects.optimizers)
-        },
+        hyperparameters=read_hyperparameters(objects.optimizers),
         schedule=hash_description([_list_lengths(x) for x in objects.others.values() if isinstance(x, LRScheduler)]),
         data=fingerprint_data(data),
         weights=digest_tensors(weights),  # A later run may use another kind of device.
@@ -137,34 +134,6 @@ def list_values(frame: FrameType, objects: LoopObjects) -> Iterator[tuple[str, A
     return _walk(objects.variables | dict(list_outer_variables(frame)))
 
 
-def apply_hyperparameters(optimizers: Sequence[Optimizer], old: LoopEntry, new: LoopEntry) -> None:
-    """Give restored optimizers the values that this run sets differently. A schedule keeps its progress."""
-    for name, group, key in _list_hyperparameters(optimizers):
-        before, after = (json.loads(entry.hyperparameters.get(name, "null")) for entry in (old, new))
-        if before is None or after is None or before == after:
-            continue
-        value = tuple(after) if isinstance(after, list) else after
-        if key == "lr" and "initial_lr" in group:
-            _assign(group, "initial_lr", after)
-        if key == "lr" and before and ("initial_lr" in group or float(group[key]) != after):
-            value = after * (float(group[key]) / before)
-        _assign(group, key, value)
-
-
-def _assign(group: dict[str, Any], key: str, value: Any) -> None:
-    group[key] = group[key].fill_(value) if isinstance(group[key], Tensor) else value
-
-
-def _list_hyperparameters(optimizers: Sequence[Optimizer]) -> Iterator[tuple[str, dict[str, Any], str]]:
-    groups = [group for optimizer in optimizers for group in getattr(optimizer, "param_groups", ())]
-    for index, group in enumerate(groups):
-        for key, value in group.items():
-            is_number = isinstance(value, int | float) or (key == "lr" and type(value) is Tensor and value.numel() == 1)
-            is_pair = isinstance(value, tuple | list) and len(value) == 2 and all(type(x) is float for x in value)
-            if (is_number or is_pair) and key != "initial_lr":
-                yield f"param_groups[{index}].{key}", group, key
-
-
 def _list_lengths(value: Any, depth: int = 4) -> object:
     """Return the integers in a scheduler and in the schedulers that it consists of."""
     items = list_items(vars(value) if isinstance(value, LRScheduler) else value) if depth else []
@@ -173,7 +142,7 @@ def _list_lengths(value: Any, depth: int = 4) -> object:
 
 def has_zero_rates(optimizers: Sequence[Optimizer]) -> bool:
     """Return whether all learning rates are zero, as at the end of many schedules."""
-    rates = [group[key] for _, group, key in _list_hyperparameters(optimizers) if key == "lr"]
+    rates = [group[key] for _, group, key in list_hyperparameters(optimizers) if key == "lr"]
     return bool(rates) and not any(rates)
 
 

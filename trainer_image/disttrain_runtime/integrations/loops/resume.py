@@ -25,8 +25,8 @@ from disttrain_runtime.checkpoint.framework.calls import LoopEntry
 from disttrain_runtime.errors import EntrypointError, InexactRecoveryError, PositionError, RecoveryError
 from disttrain_runtime.instrumentation.observer import resume_saves
 from disttrain_runtime.integrations.frames import write_frame
+from disttrain_runtime.integrations.hyperparameters import apply_hyperparameters
 from disttrain_runtime.integrations.loop_common.client import get_config
-from disttrain_runtime.integrations.loop_common.entry import apply_hyperparameters
 from disttrain_runtime.integrations.loops import fallback, initial_values
 from disttrain_runtime.integrations.loops.cursor import Cursor
 from disttrain_runtime.integrations.loops.layers import keep_own_state, list_layers, needs_variables
@@ -343,7 +343,9 @@ class Resume:
         if not (changed := self._entry.list_changed_settings(self.position.entry)):
             return
         session = self._session
-        apply_hyperparameters(self._state.objects.optimizers, self.position.entry, self._entry)
+        apply_hyperparameters(
+            self._state.objects.optimizers, self.position.entry.hyperparameters, self._entry.hyperparameters
+        )
         session.checks.add_change(f"settings that have changed ({summarize_names(changed)})")
         if replaced := [name for name in changed if name in self._nest.outermost.assigned]:
             session.status.add_note(

@@ -24,9 +24,10 @@ from disttrain_runtime.errors import EntrypointError, InexactRecoveryError, Reco
 from disttrain_runtime.instrumentation.files.recorder import RECORDER
 from disttrain_runtime.instrumentation.observer import resume_saves
 from disttrain_runtime.integrations.frames import find_iteration
+from disttrain_runtime.integrations.hyperparameters import apply_hyperparameters
 from disttrain_runtime.integrations.loop_common import files
 from disttrain_runtime.integrations.loop_common.client import LoopClient, get_config
-from disttrain_runtime.integrations.loop_common.entry import apply_hyperparameters, describe_entry, has_zero_rates
+from disttrain_runtime.integrations.loop_common.entry import describe_entry, has_zero_rates
 from disttrain_runtime.integrations.loop_common.loss import StepLoss
 from disttrain_runtime.integrations.loop_common.pipelines import ShapeInference
 from disttrain_runtime.integrations.loop_common.roots import LoopObjects
@@ -448,7 +449,7 @@ class ProtectCall(LoopClient):
         if is_edited := self._entry.source != earlier.source:
             checks.add_change("the edit of the script")
         if changed := self._entry.list_changed_settings(earlier):
-            apply_hyperparameters(self._objects.optimizers, earlier, self._entry)
+            apply_hyperparameters(self._objects.optimizers, earlier.hyperparameters, self._entry.hyperparameters)
             checks.add_change(f"settings that have changed ({summarize_names(changed)})")
         return is_edited or bool(changed)
 

@@ -35,6 +35,7 @@ from typing_extensions import override
 
 from disttrain_contract.paths import CHECKPOINTS, step_dir_name
 from disttrain_contract.stall import Phase
+from disttrain_runtime.integrations.hyperparameters import InitialHyperparameters
 from disttrain_runtime.integrations.transformers import weights
 from disttrain_runtime.integrations.transformers.best_model import (
     BestModelCopies,
@@ -162,6 +163,9 @@ class TrainerCall(SessionClient):
         self._step_loss: Tensor | None = None
         self._has_finished = False
         self._loop = LoopState(trainer, DataRecorder(session.checks, opens_lazily=True))
+        self._hyperparameters = InitialHyperparameters(session)
+        self._loop.describe_hyperparameters = self._hyperparameters.save
+        self._has_new_hyperparameters = False
         self._other_loaders = OtherLoaders(lambda: [trainer.callback_handler.train_dataloader])
         self._saved: SavedLoop | None = None
         self._learning_rate: float | None = None
@@ -308,6 +312,7 @@ class TrainerCall(SessionClient):
     # Resuming
 
     def _on_train_begin(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        self._read_hyperparameters()
         control = original(*args, **kwargs)
         roots = find_state_roots(self._trainer, is_sharded=self._is_sharded)
         roots = replace(roots, track_loaders=self._other_loaders.track)
@@ -319,6 +324,11 @@ class TrainerCall(SessionClient):
             self._record_metrics({name: value for name, value in logs.items() if name != "step"})
         return control
 
+    def _read_hyperparameters(self) -> None:
+        """Record the optimizer's settings before the trainer loads a checkpoint, or else before training begins."""
+        if not self._trainer.is_deepspeed_enabled:  # Its engine has already loaded the checkpoint.
+            self._hyperparameters.read([self._trainer.optimizer])
+
     def _restore(self, saved: SavedLoop) -> StepPart:
         """Restore and check the state that the trainer has not loaded, and return how far the last step had come."""
         step_part = self._loop.restore(saved, is_finished=self._is_restored_result)
@@ -329,6 +339,10 @@ class TrainerCall(SessionClient):
                 loaders.report_unknown(self._session.checks)
         if names := self._loop.compare_schedule(saved.schedule):
             self._session.checks.add_not_restored(f"the learning rate schedule ({summarize_names(names)})")
+        if not self._is_restored_result:
+            self._has_new_hyperparameters = self._hyperparameters.apply(
+                saved.common.get("hyperparameters", ""), [self._trainer.optimizer], [self._trainer.lr_scheduler]
+            )
         self._session.status.enter_phase(Phase.BETWEEN_STEPS)
         return step_part
 
@@ -454,6 +468,7 @@ class TrainerCall(SessionClient):
 
     def _load_optimizer(self, original: Method, checkpoint: str | None) -> None:
         """Load to `cpu` where older versions of transformers ask for `cpu:0`, which torch rejects."""
+        self._read_hyperparameters()
         if self._is_snapshot_pending:
             return
         has_no_optimizer = (

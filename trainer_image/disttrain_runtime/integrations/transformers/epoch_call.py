@@ -24,7 +24,7 @@ from disttrain_runtime.integrations.transformers.loop_state import SavedLoop, St
 from disttrain_runtime.rank.checks import Check, Deviation
 from disttrain_runtime.recovery.client import WeightReview, get_saved_world_size
 from disttrain_runtime.recovery.data.passes import is_stream
-from disttrain_runtime.recovery.global_batch import UNKNOWN_BATCH
+from disttrain_runtime.recovery.global_batch import REGROUPED, UNKNOWN_BATCH
 from disttrain_runtime.recovery.resize_proof import ResizeProof, list_script_buffers
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.system.patching import Feature, Patch, Scope, override_value
@@ -103,12 +103,11 @@ class EpochTrainerCall(TrainerCall):
             if self._has_new_batching:
                 self._loop.position = data.convert_position(self._loop.position, old, self._loop.batching)
             if has_changed and not self._is_restored_result:
-                self._report_not_restored(
-                    "the division of the data into batches",
-                    f"a step had {old.samples_per_batch * old.batches_per_step} samples and has {samples_per_step} "
-                    f"after step {self._start.step}, and training continues at the same place in the data",
-                    Check.DATA_POSITION,
-                    kind=Deviation.CHOSEN,  # Only a setting changes the batch, or a resize that a setting allows.
+                # Other ranks may divide a stream or a loader of the script's own in any way.
+                is_same_group = get_saved_world_size(self._start) == args.world_size
+                is_same_order = is_same_group or not resize.find_obstacle(self._trainer, loader)
+                self._report_new_batching(
+                    old.samples_per_batch * old.batches_per_step, samples_per_step, is_same_order=is_same_order
                 )
             if self._loop.is_resized:
                 max_steps, planned_epochs = data.plan_remaining_training(
@@ -117,6 +116,19 @@ class EpochTrainerCall(TrainerCall):
                 epochs = epochs if epochs == sys.maxsize else planned_epochs
             epochs = max(epochs, self._loop.position.epoch + 1)
         return epochs, steps_per_epoch, examples, samples, samples_per_step, batches_per_epoch, max_steps
+
+    def _report_new_batching(self, old_samples: int, new_samples: int, *, is_same_order: bool) -> None:
+        """Report other batches than the saved ones, given the samples in a step of each."""
+        if old_samples == new_samples and is_same_order:
+            self._session.report_edit(REGROUPED)
+            return
+        self._report_not_restored(
+            "the division of the data into batches",
+            f"a step had {old_samples} samples and has {new_samples} after step {self._start.step}, and training "
+            "continues at the same place in the data",
+            Check.DATA_POSITION,
+            kind=Deviation.CHOSEN,  # Only a setting changes the batch, or a resize that a setting allows.
+        )
 
     def _plan_global_batch(self, loader: Any) -> None:
         """Scale the gradient accumulation if other ranks have begun the training, and report the possible sizes."""
@@ -221,6 +233,8 @@ class EpochTrainerCall(TrainerCall):
         """Restore the state, complete the last step and run the rest of its epoch."""
         trainer = self._trainer
         step_part = self._restore(saved)
+        if self._has_new_hyperparameters:
+            self._proof.forget_updates()
         if self._has_new_batching and (batch := self._loop.global_batch) and batch == saved.global_batch:
             self._proof.begin_trial(
                 batch,

@@ -148,6 +148,7 @@ class LoopState:
         global_batch: The division of the data that another number of ranks can keep, or None if none can.
         is_resized: Whether earlier steps had another number of samples.
         describe_updates: Returns the result of `ResizeProof.save`.
+        describe_hyperparameters: Returns the result of `InitialHyperparameters.save`.
         is_exhausted: Whether the current epoch has no more batches.
         is_epoch_ending: Whether `on_epoch_end` has been sent for the current epoch.
     """
@@ -163,6 +164,7 @@ class LoopState:
         self.learning_rate: float | None = None
         self.is_resized = False
         self.describe_updates: Callable[[], str] = str
+        self.describe_hyperparameters: Callable[[], str] = str
         self.is_exhausted = False
         self.is_epoch_ending = False
 
@@ -198,6 +200,7 @@ class LoopState:
             "global_batch": self.global_batch and asdict(self.global_batch),
             "is_resized": self.is_resized,
             "updates": self.describe_updates(),  # Checkpoints of 0.6 do not have it.
+            "hyperparameters": self.describe_hyperparameters(),  # Nor do they have this.
             "max_steps": trainer.state.max_steps,
             "control": control,
             "losses": _get_attributes(trainer, _LOSS_ATTRIBUTES),

@@ -100,6 +100,11 @@ class RepeatCheck:
         self._comparison = StepComparison(earlier, self._restored, was_damaged=was_damaged)
         self._checks.is_comparing = self.is_comparing or self.is_second_repetition
 
+    def cancel_comparison(self) -> None:
+        """Undo `start_comparison` before the first step."""
+        self._comparison = StepComparison((), self._restored)
+        self._checks.is_comparing = self.is_second_repetition
+
     def _read_steps(self, attempt: str, after_step: int) -> list[StepOutcome]:
         found = (history.read(f"{self._scope} {attempt}", after_step) for history in self._last_steps)
         return max([[], *found], key=len)

@@ -1,0 +1,143 @@
+"""Lets the optimizer settings of an edited script take effect, although its optimizers are restored.
+
+A restored value may have moved since the start, as a scheduled learning rate does. So an edit is found by comparing
+the values with which the two runs have created their optimizers, and a rate is scaled instead of replaced.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from disttrain_contract import env
+from disttrain_runtime.checkpoint.framework.calls import follows_size, hash_description
+from disttrain_runtime.serialization.digests import summarize_names
+from disttrain_runtime.torch_compat.optimizers import scale_scheduled_rates
+
+if TYPE_CHECKING:
+    from disttrain_runtime.recovery.session import TrainingSession
+
+
+def read_hyperparameters(optimizers: Sequence[Optimizer]) -> dict[str, str]:
+    """Return the settings of all parameter groups as JSON, with each learning rate as it was before its schedule."""
+    return {
+        name: json.dumps(group.get("initial_lr", group[key]) if key == "lr" else group[key], default=float)
+        for name, group, key in list_hyperparameters(optimizers)
+    }
+
+
+def list_hyperparameters(optimizers: Sequence[Optimizer]) -> Iterator[tuple[str, dict[str, Any], str]]:
+    """Yield the name, the parameter group and the key of each setting that is a number or a pair of numbers."""
+    groups = [group for optimizer in optimizers for group in getattr(optimizer, "param_groups", ())]
+    for index, group in enumerate(groups):
+        for key, value in group.items():
+            is_number = isinstance(value, int | float) or (key == "lr" and type(value) is Tensor and value.numel() == 1)
+            is_pair = isinstance(value, tuple | list) and len(value) == 2 and all(type(x) is float for x in value)
+            if (is_number or is_pair) and key != "initial_lr":
+                yield f"param_groups[{index}].{key}", group, key
+
+
+def apply_hyperparameters(
+    optimizers: Sequence[Optimizer], old: Mapping[str, str], new: Mapping[str, str], schedulers: Iterable[Any] = ()
+) -> None:
+    """Give restored optimizers the values in which two results of `read_hyperparameters` differ.
+
+    A schedule keeps its progress. Pass the `schedulers` if their base rates have been restored too.
+    """
+    schedulers = list(schedulers)
+    for name, group, key in list_hyperparameters(optimizers):
+        before, after = (json.loads(values.get(name, "null")) for values in (old, new))
+        if before is None or after is None or before == after:
+            continue
+        if key != "lr":
+            _assign(group, key, tuple(after) if isinstance(after, list) else after)
+            continue
+
+        def scale(rate: float, before: float = before, after: float = after) -> float:
+            if not before:
+                return after
+            return after * (rate / before)
+
+        if "initial_lr" in group:
+            _assign(group, "initial_lr", scale(float(group["initial_lr"])))
+        if "initial_lr" in group or float(group[key]) != after:
+            _assign(group, key, scale(float(group[key])))
+        for scheduler in schedulers:
+            scale_scheduled_rates(scheduler, group, scale)
+
+
+def _assign(group: dict[str, Any], key: str, value: Any) -> None:
+    group[key] = group[key].fill_(value) if isinstance(group[key], Tensor) else value
+
+
+class InitialHyperparameters:
+    """The settings with which Trainer or Lightning has created its optimizers, before it loads any state into them.
+
+    Within one run, the saved settings stay, as they would without the restart: the script may have drawn or measured
+    its rate. So do settings that follow from the number of ranks, because a resize keeps the global batch.
+    """
+
+    def __init__(self, session: TrainingSession) -> None:
+        self._session = session
+        config = session.sizes.runtime.config
+        self._may_be_edited = config.run.checkpoint.resume == env.ResumePolicy.ALWAYS
+        names = (env.IMAGE, env.ENV_HASHES, env.SOURCE_DIGEST)
+        self._run = hash_description(
+            [config.identity.job_uid, config.run.command, config.run.args, *map(os.getenv, names)]
+        )
+        self._world_size = session.group.world_size
+        self._values: dict[str, str] | None = None
+
+    def read(self, optimizers: Sequence[Optimizer]) -> None:
+        """Record the settings of new optimizers. Only the first call counts."""
+        if self._values is None:
+            self._values = read_hyperparameters(optimizers)
+
+    def save(self) -> str:
+        """Return the record for a snapshot or a checkpoint."""
+        return json.dumps({"run": self._run, "world_size": self._world_size, "values": self._values})
+
+    def apply(self, record: str, optimizers: Sequence[Optimizer], schedulers: Iterable[Any]) -> bool:
+        """Apply this run's edits to restored optimizers and schedulers, and return whether there are any.
+
+        Args:
+            record: The result of `save` in the restored state. It is empty in the state of 0.6 and earlier.
+            optimizers: The optimizers, after all loads and checks.
+            schedulers: Their schedulers.
+        """
+        session = self._session
+        saved = json.loads(record or "{}")
+        old, new = saved.get("values"), self._values
+        if not old or not new:
+            if session.changed_settings:
+                session.status.add_note(
+                    f"settings have changed ({session.changed_settings}), but the framework takes those of the "
+                    "optimizer, such as the learning rate, from the checkpoint"
+                )
+            return False
+        if saved["run"] == self._run:
+            self._values, self._world_size = old, saved["world_size"]
+            return False
+        ratio = saved["world_size"] / self._world_size
+        edits = {name: new[name] for name in new if name in old and self._is_edit(old[name], new[name], ratio)}
+        if not edits:
+            return False
+        apply_hyperparameters(optimizers, old, edits, schedulers)
+        changes = summarize_names([f"{name} from {old[name]} to {value}" for name, value in edits.items()])
+        session.report_edit(f"the optimizer's new settings ({changes})")
+        session.status.log(f"training continues with the optimizer's new settings: {changes}")
+        return True
+
+    def _is_edit(self, old: str, new: str, size_ratio: float) -> bool:
+        if old == new or size_ratio == 1:
+            return old != new
+        with suppress(ValueError):  # A pair of numbers or a flag does not follow from the size.
+            if follows_size(float(old), float(new), size_ratio):
+                return False
+        return self._may_be_edited
