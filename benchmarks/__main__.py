@@ -35,6 +35,7 @@ BENCHMARKS = {
     ),
     "fix": Benchmark("faults.fix", "From a corrected script to its first step, against JobSet", 2, "trainer"),
     "spot": Benchmark("spot", "Weights and time of a script whose nodes come and go", nodes=3),
+    "bugs": Benchmark("bugs", "Starts and new pods that ten kinds of bug in a script cost"),
     "diagnosis": Benchmark("diagnosis", "Wrong blames and unhealed jobs in 2,000 simulated histories"),
     "mutants": Benchmark("mutants", "Random mutants of the planner that its unit tests notice"),
     "slow-network": Benchmark("slow_network", "Time to the same loss with each method for scripts (needs root)"),

@@ -46,6 +46,7 @@ COUNTS = {
     "needless_stops": "Healthy programs that one kill stopped or sent back too far",
     "wrong_splits": "Generated tasks that a split trained wrongly",
     "split_share": "Share of those without any coupling that were accepted and matched",
+    "bug_attempts": "The cost of ten kinds of bug, in the set-up, a step, an evaluation or the final save",
     "jobs_lost_to_services": "Jobs that were lost to passing errors of a bucket",
     "wrong_blames": "Simulated histories, of 2,000, in which a healthy node was blamed",
     "unhealed_histories": "Simulated histories that were not healed",

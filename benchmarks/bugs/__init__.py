@@ -1,0 +1,1 @@
+"""Counts the starts and the new pods that a bug in a script costs."""
