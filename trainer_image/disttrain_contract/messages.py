@@ -433,6 +433,8 @@ class Instrumentation:
     """A clause that says why the program's set-up or data may not be repeatable, or an empty string."""
     own_resume_step: int = 0
     """The step of a save from this training that the script has asked to continue from, or 0."""
+    reads_own_files: bool = False
+    """Whether the set-up may depend on a file that the script has written while an earlier start trained."""
     uneven_steps: UnevenSteps | None = None
 
 
@@ -658,6 +660,8 @@ class Report:
     """The latest message of the lowest local rank that has sent one."""
     has_snapshot: bool = False
     """Whether the agent's memory holds a part of a snapshot. Only the next ranks can tell whether that is complete."""
+    stored_step: int = 0
+    """In the final report, the step of a snapshot that this pod has found to be complete on the volume, or 0."""
     finding: Finding | None = None
     has_finite_trial: bool = False
     """Whether the program is a sweep, of which a trial has ended with finite weights. See `Trials`."""
@@ -1039,6 +1043,7 @@ def _shrink_report(report: Report) -> Iterator[Report]:
         failure=reduced.failure,
         finding=report.finding if reduced.failure is None else None,
         has_finite_trial=report.has_finite_trial,
+        stored_step=report.stored_step,
         checkpoint_problem=report.checkpoint_problem if reduced.failure is None else None,
         file_warning=report.file_warning if reduced.failure is None else None,
         terminating=report.terminating,

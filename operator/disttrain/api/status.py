@@ -253,6 +253,9 @@ class CheckpointStatus(ApiModel):
         description="In a job without a volume, whether lastCommitted is known to be in the bucket. Until then, it "
         "can be lost with its pod.",
     )
+    stored_snapshot_step: int | None = Field(
+        None, description="Step of a snapshot that the pods have stored as they exited. It is newer than lastCommitted."
+    )
     inherited_step: int | None = Field(
         None,
         description="Step of the earlier job's checkpoint from which this job resumed. "
@@ -266,7 +269,7 @@ class CheckpointStatus(ApiModel):
     )
     lost_steps: int | None = Field(
         None,
-        description="For a suspended or failed job, the completed steps that no checkpoint contains; 0 means that the "
+        description="For a suspended or failed job, the completed steps that are not stored; 0 means that the "
         "last step was saved. For a running job, the completed steps that had to be repeated after its last "
         "resize.",
     )
@@ -361,6 +364,7 @@ class Occurrence(ApiModel):
     ambiguous: bool | None = Field(None, description="Whether only one of the suspects is the cause.")
     may_be_mount: bool | None = Field(None, description="Whether a dead mount could look like this.")
     has_control: bool | None = Field(None, description="Whether workers on other nodes did the same work without it.")
+    unrestored: bool | None = Field(None, description="Whether the ranks had started without a restore.")
     response: Annotated[str, Field(max_length=64)] | None = Field(None, description="The stage of the escalation.")
     targets: list[Suspect] | None = Field(None, max_length=512, description="The workers that were replaced or moved.")
 

@@ -23,6 +23,7 @@ from disttrain_contract.sizes import format_size
 if TYPE_CHECKING:
     from rich.console import Console
 
+    from disttrain.cli.render.rerun import Invocation
     from disttrain.sdk import Job
     from disttrain.sdk.cluster import ClusterClient
 
@@ -31,12 +32,15 @@ LogSource = tuple[str, int | None]
 """A pod and a rank."""
 
 
-def run_on_cluster(client: ClusterClient, options: JobOptions, *, detach: bool, output: str | None) -> int:
+def run_on_cluster(
+    client: ClusterClient, options: JobOptions, invocation: Invocation, *, detach: bool, output: str | None
+) -> int:
     """Start a run and return the exit code.
 
     Args:
         client: The client.
         options: The run.
+        invocation: The command line, for the command that continues a failed job.
         detach: Whether to return as soon as the job is created.
         output: The format in which to print the job on stdout, which sends the workers' output to stderr.
     """
@@ -45,11 +49,11 @@ def run_on_cluster(client: ClusterClient, options: JobOptions, *, detach: bool, 
     origin = f"image {job.image}" if job.image else f"runtime {job.spec['runtimeRef']['name']}"
     show_notice(f"job {job.name} created in namespace {job.namespace}, with {origin}")
     show_notice(f"to see its curves and failures: {session.prog()} dashboard {job.name}{session.in_namespace(job)}")
-    return _attach(client, job, detach=detach, output=output)
+    return _attach(client, job, invocation, detach=detach, output=output)
 
 
 def update_on_cluster(
-    client: ClusterClient, name: str, options: JobOptions, *, detach: bool, output: str | None
+    client: ClusterClient, name: str, options: JobOptions, invocation: Invocation, *, detach: bool, output: str | None
 ) -> int:
     """Update a job and return the exit code. See `run_on_cluster` for the arguments."""
     from disttrain.sdk.run.update import update_job
@@ -57,10 +61,18 @@ def update_on_cluster(
     with session.interrupt_on_signals():
         job = update_job(client, name, options, show_notice)
     # The earlier output ends with the error that has just been corrected.
-    return _attach(client, job, detach=detach, output=output, tail=0)
+    return _attach(client, job, invocation, detach=detach, output=output, tail=0)
 
 
-def _attach(client: ClusterClient, job: Job, *, detach: bool, output: str | None, tail: int | None = None) -> int:
+def _attach(
+    client: ClusterClient,
+    job: Job,
+    invocation: Invocation,
+    *,
+    detach: bool,
+    output: str | None,
+    tail: int | None = None,
+) -> int:
     if detach:
         session.print_object(job.raw, output or "name")
         _show_how_to_attach(job, "the job runs in the background")
@@ -68,7 +80,7 @@ def _attach(client: ClusterClient, job: Job, *, detach: bool, output: str | None
     show_notice("Ctrl-C detaches, and the job keeps running")
     output_filter: OutputFilter[LogSource] = OutputFilter()
     try:
-        final = _stream(client, job, output_filter, logs_to_stderr=output is not None, tail=tail)
+        final = _stream(client, job, output_filter, invocation, logs_to_stderr=output is not None, tail=tail)
     except KeyboardInterrupt:
         _show_how_to_attach(job, "detached; the job keeps running")
         return CliExitCode.INTERRUPTED
@@ -77,7 +89,7 @@ def _attach(client: ClusterClient, job: Job, *, detach: bool, output: str | None
         raise
     if final is not None and output is not None:
         session.print_object(final.raw, output)
-    _show_result(job, final, output_filter)
+    _show_result(job, final, output_filter, invocation)
     return for_job(final)
 
 
@@ -126,14 +138,20 @@ def show_notice(text: str) -> None:
 
 
 def _stream(
-    client: ClusterClient, job: Job, output_filter: OutputFilter[LogSource], *, logs_to_stderr: bool, tail: int | None
+    client: ClusterClient,
+    job: Job,
+    output_filter: OutputFilter[LogSource],
+    invocation: Invocation,
+    *,
+    logs_to_stderr: bool,
+    tail: int | None,
 ) -> Job | None:
     """Print logs and progress until the job has ended and its logs are complete. Return it, or None if deleted."""
-    from disttrain.cli.follow import FollowView
+    from disttrain.cli.follow import FollowView, wait_for_stored_step
 
     log_console = session.err() if logs_to_stderr else session.out()
     # The view is not entered, because the workers' output would break a live display.
-    view = FollowView(session.err())
+    view = FollowView(session.err(), has_shown=output_filter.has_shown, invocation=invocation)
     merged: MergedStream[Update | LogLine] = MergedStream()
     merged.add(_FiniteSource(_watch_until_finished(client, job)), lambda update: update)
     merged.add(_FiniteSource(_follow_logs(client, job, tail)), lambda line: line)
@@ -149,7 +167,9 @@ def _stream(
     finally:
         for (pod, rank), text in output_filter.flush():
             _show_line(LogLine(pod, rank, "", text), log_console)
-    return None if is_deleted else view.job
+    if is_deleted or view.job is None:
+        return None
+    return wait_for_stored_step(client, view.job)
 
 
 def _show_line(line: LogLine, console: Console) -> None:
@@ -202,11 +222,14 @@ def _show_how_to_attach(job: Job, state: str) -> None:
     _show_download(job)
 
 
-def _show_result(job: Job, final: Job | None, output_filter: OutputFilter[LogSource]) -> None:
+def _show_result(job: Job, final: Job | None, output_filter: OutputFilter[LogSource], invocation: Invocation) -> None:
     from disttrain.cli.follow import summary
 
-    summary(final, session.err(), session.prog(), output_filter.has_shown)
-    if final is None or not final.failed or final.status.progress is not None:
+    is_failed = final is not None and final.failed
+    if final is not None and is_failed and final.status.progress is not None:  # The cause and the fix come last.
+        _show_download(job)
+    summary(final, session.err(), session.prog(), output_filter.has_shown, invocation)
+    if not is_failed:
         _show_download(job)
 
 

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from rich.table import Table
 
     from disttrain.api.status import RecoveryEvent
+    from disttrain.cli.render.rerun import Invocation
     from disttrain.sdk.job import Event, Job, Worker
     from disttrain_contract.usage import WorkerUsage
 
@@ -72,12 +73,16 @@ def describe(
 
 
 def print_local_summary(
-    console: Console, job: Job, output_dir: Path, has_shown: Callable[[str], bool] = lambda _: False
+    console: Console,
+    job: Job,
+    output_dir: Path,
+    has_shown: Callable[[str], bool] = lambda _: False,
+    invocation: Invocation | None = None,
 ) -> None:
-    """Print the result of `disttrain run --local`, without cluster details or a traceback that it `has_shown`."""
+    """Print the result of `disttrain run --local`. See `print_ending` for `has_shown`."""
     from rich.text import Text
 
-    from disttrain.cli.render import advice, formatting
+    from disttrain.cli.render import advice, formatting, rerun
     from disttrain.cli.render.palette import TONES, state_style
 
     now = session.now()
@@ -93,12 +98,35 @@ def print_local_summary(
         console,
         rows | {"image": "", "runtime": "", "volume": "", "checkpoint": rows["checkpoint"] if has_checkpoint else ""},
     )
-    if outcome is None or outcome.reason != FailureClass.RUN_CHANGED:  # No rank is at fault.
-        _print_last_failure(console, job, now, [], lambda text: text in detail or has_shown(text))
+    if not job.failed:
+        _print_last_failure(console, job, now, [], has_shown)
     print_escalation(console, job, now)
     console.print()
     for suggestion in advice.for_local_run(job, output_dir):
         console.print(Text(f"→ {suggestion}"), soft_wrap=True)
+    print_ending(console, job, has_shown, rerun.for_local_run(job, output_dir, invocation))
+
+
+def print_ending(console: Console, job: Job, has_shown: Callable[[str], bool], steps: Sequence[str]) -> None:
+    """Print the traceback with which a job has failed or is held, and the `steps` with which it continues.
+
+    Of a traceback that the command `has_shown` among the workers' output, only the user's own frames are repeated.
+    """
+    from rich.text import Text
+
+    from disttrain_operator.core.reporting.tracebacks import select_user_frames
+
+    outcome = job.condition("Failed") if job.failed else job.status.hold
+    last = job.status.recovery.last if job.status.recovery is not None else None
+    # A job whose result is wrong has recovered from its last failure, and no rank is at fault for a changed run.
+    is_cause = last is not None and last.recover_seconds is None and last.failure_class != FailureClass.RUN_CHANGED
+    if outcome and last and last.traceback and is_cause and last.traceback.strip() not in outcome.message:
+        text = select_user_frames(last.traceback) if has_shown(last.traceback) else last.traceback
+        rank = f"rank {last.rank} in " if last.rank is not None else ""
+        _print_title(console, f"{last.failure_class}: {rank}{last.pod or 'origin unknown'}")
+        console.print(Text("\n".join(f"  │ {line}" for line in text.rstrip().splitlines())), soft_wrap=True)
+    for step in steps:
+        console.print(Text(f"→ {step}"), soft_wrap=True)
 
 
 def _if_allowed(fetch: Any) -> Any:
@@ -264,6 +292,9 @@ def _format_checkpoint(job: Job, now: datetime) -> str:
 
     status = job.status.checkpoint
     last = status.last_committed if status is not None else None
+    if status is not None and status.stored_snapshot_step:
+        committed_step = f"; the last committed checkpoint has step {last.step}" if last is not None else ""
+        return f"step {status.stored_snapshot_step}, a snapshot that the pods have stored{committed_step}"
     if last is None and status is not None and status.inherited_path:
         return f"step {status.inherited_step}, from an earlier job, {status.inherited_path}"
     if last is None and job.spec.get("checkpoint") and job.status.progress and not job.has_managed_checkpoints:
@@ -356,7 +387,7 @@ def _print_last_failure(
         traceback = ""
     lines = traceback.splitlines()
     # The traceback of a hang contains only frames.
-    if cause not in traceback and not (job.failed and has_shown(cause)):
+    if cause not in traceback:
         lines += cause.splitlines()
     if lines := _abbreviate_frames("\n".join(lines), printed).splitlines():
         console.print(Text("\n".join(f"  │ {line}" for line in lines), style="dim"), soft_wrap=True)
@@ -518,10 +549,10 @@ def _print_events(console: Console, events: Sequence[Event] | None, now: datetim
 def _print_next_steps(console: Console, job: Job) -> None:
     from rich.text import Text
 
-    from disttrain.cli.render import advice
+    from disttrain.cli.render import advice, rerun
 
     _print_title(console, "Next")
-    for suggestion in advice.for_job(job, session.prog()):
+    for suggestion in (*advice.for_job(job, session.prog()), *rerun.for_job(job)):
         console.print(Text(f"  {suggestion}"), soft_wrap=True)
     if job.succeeded and (job.claim_name or job.storage_url) and job.spec.get("source"):
         console.print(Text(f"  download the results: {advice.format_download_command(job)}"), soft_wrap=True)

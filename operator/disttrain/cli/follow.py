@@ -10,17 +10,20 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING
 
 from disttrain.cli import session
-from disttrain.cli.describe import print_escalation
-from disttrain.cli.render import advice, formatting
+from disttrain.cli.describe import print_ending, print_escalation
+from disttrain.cli.render import advice, formatting, rerun
 from disttrain.cli.render.palette import TONES, state_style
 from disttrain.cli.render.progress_log import LogEntry, ProgressLog
-from disttrain.sdk import pending
+from disttrain.sdk import errors, pending
 from disttrain.sdk.job import Job
 from disttrain.sdk.updates import JobUpdated, Tick, Update
+from disttrain_contract.messages import RecoveryMode
+from disttrain_operator.core.lifecycle.finish import ADVICE_SEPARATOR
 from disttrain_operator.manifests.meta import parse_time
 
 if TYPE_CHECKING:
@@ -29,6 +32,10 @@ if TYPE_CHECKING:
     from rich.console import Console, RenderableType
     from rich.live import Live
 
+    from disttrain.sdk.cluster import ClusterClient
+
+STORE_SECONDS, STORE_POLL_SECONDS = 60.0, 0.5
+"""How long and how often the command asks for the step that the pods of a failed job have stored."""
 PLAIN_EVERY_SECONDS = 10.0
 """Interval between progress lines when the output is not a terminal."""
 REFRESH_PER_SECOND = 4
@@ -39,7 +46,17 @@ NO_STATUS_SECONDS = 20.0
 class FollowView:
     """A context manager that renders the updates of `Client.watch`."""
 
-    def __init__(self, console: Console, *, plain_every: float = PLAIN_EVERY_SECONDS) -> None:
+    def __init__(
+        self,
+        console: Console,
+        *,
+        plain_every: float = PLAIN_EVERY_SECONDS,
+        has_shown: Callable[[str], bool] = lambda _: False,
+        invocation: rerun.Invocation | None = None,
+    ) -> None:
+        self._has_shown = has_shown
+        self._invocation = invocation
+        self._held_since: object = None
         self._advice: set[str] = set()
         self._console = console
         self._live: Live | None = None
@@ -81,6 +98,7 @@ class FollowView:
             self._print(line)
         if isinstance(update, JobUpdated):
             self._print_advice(pending.explain_job(update.job))
+            self._print_hold(update.job)
         elif isinstance(update, Tick):
             self._warn_if_no_status()
         if self._live is None:
@@ -105,6 +123,12 @@ class FollowView:
             if suggestion not in self._advice:
                 self._advice.add(suggestion)
                 self.print_line(f"→ {suggestion}")
+
+    def _print_hold(self, job: Job) -> None:
+        """Print the error and the command that continues, once for each hold. The summary comes only after it."""
+        if (hold := job.status.hold) is not None and not job.finished and hold.since != self._held_since:
+            self._held_since = hold.since
+            print_ending(self._console, job, self._has_shown, rerun.for_held_job(job, self._invocation))
 
     def _warn_if_no_status(self) -> None:
         has_no_status = self.job is not None and not self.job.has_status
@@ -175,16 +199,20 @@ def _bar(job: Job) -> list[RenderableType]:
 
 
 def summary(
-    job: Job | None, console: Console, prog: str = "disttrain", has_shown: Callable[[str], bool] = lambda _: False
+    job: Job | None,
+    console: Console,
+    prog: str = "disttrain",
+    has_shown: Callable[[str], bool] = lambda _: False,
+    invocation: rerun.Invocation | None = None,
 ) -> None:
-    """Print the result of a job, the traceback of its failure unless `has_shown` it, and suggested next steps."""
+    """Print the result of a job and suggested next steps. See `print_ending` for `has_shown`."""
     from rich.text import Text
 
     if job is None:
         return
     ended = job.condition("Failed" if job.failed else "Succeeded")
     style = TONES["bad" if job.failed or job.status.problems else "good"] if job.finished else ""
-    detail = f": {ended.message}" if ended is not None else ""
+    detail = f": {ended.message.partition(ADVICE_SEPARATOR)[0]}" if ended is not None else ""
     console.print(Text.assemble((formatting.format_outcome(job, job.state), f"bold {style}"), detail), soft_wrap=True)
     if pace := formatting.format_progress(job):
         console.print(Text(f"  step {formatting.format_steps(job)}  {pace}"))
@@ -195,8 +223,23 @@ def summary(
         style = TONES["bad"] if job.is_recovery_exact is False else ""
         console.print(Text(f"  exact: {exactness}", style=style), soft_wrap=True)
     print_escalation(console, job, session.now())
-    last = job.status.recovery.last if job.status.recovery is not None else None
-    if job.failed and last is not None and last.traceback and not has_shown(last.traceback):
-        console.print(Text("\n".join(f"  │ {line}" for line in last.traceback.rstrip().splitlines()), style="dim"))
     for suggestion in advice.for_job(job, prog):
         console.print(Text(f"  → {suggestion}"), soft_wrap=True)
+    print_ending(console, job, has_shown, rerun.for_job(job, invocation))
+
+
+def wait_for_stored_step(client: ClusterClient, job: Job) -> Job:
+    """Return a failed job once its pods have stored their snapshot and exited, or as it is if that takes long."""
+    deadline = time.monotonic() + STORE_SECONDS
+    with suppress(errors.DisttrainError, KeyboardInterrupt):
+        while _may_store_snapshot(job) and time.monotonic() < deadline:
+            time.sleep(STORE_POLL_SECONDS)
+            job = client.get_job(job.name)
+    return job
+
+
+def _may_store_snapshot(job: Job) -> bool:
+    status = job.status
+    is_counted = status.checkpoint is not None and status.checkpoint.lost_steps is not None
+    takes_snapshots = status.instrumentation is not None and status.instrumentation.recovery == RecoveryMode.MEMORY
+    return takes_snapshots and not is_counted and not job.storage_url and bool(job.claim_name and rerun.for_job(job))

@@ -31,12 +31,19 @@ if TYPE_CHECKING:
     from rich.console import Console
 
     from disttrain.cli.follow import FollowView
+    from disttrain.cli.render.rerun import Invocation
 
 Manifest = dict[str, Any]
 
 
 def run_locally(
-    options: JobOptions, output_dir: Path | None, output: str | None, *, detach: bool, dry_run: bool
+    options: JobOptions,
+    output_dir: Path | None,
+    output: str | None,
+    invocation: Invocation,
+    *,
+    detach: bool,
+    dry_run: bool,
 ) -> int:
     """Run a job on this machine and return the exit code.
 
@@ -44,6 +51,7 @@ def run_locally(
         options: The job.
         output_dir: The job's directory, or None for a new one.
         output: The format in which to print the final job on stdout, which sends the workers' output to stderr.
+        invocation: The command line, for the command that continues the run.
         detach: Whether --detach was given, which has no effect.
         dry_run: Whether to only print the job.
     """
@@ -80,7 +88,7 @@ def run_locally(
         literal = {v["name"]: expand_references(v["value"], {}) for v in final.spec.get("env") or () if "value" in v}
         os.environ.update({**literal, **local_job.referenced_env})  # The job may have the bucket's credentials.
         _download_results(final.storage_url, output_dir / "bucket-copy", view)
-    view.show_summary(final, output_dir)
+    view.show_summary(final, output_dir, invocation)
     if output is not None:
         session.print_object(result.job, output)
     return _get_exit_code(final, result.stop_signal)
@@ -188,14 +196,14 @@ class LocalRunView:
             self._follow.show(JobUpdated(Job(job)))
         self._flush_rendered()
 
-    def show_summary(self, job: Job, output_dir: Path) -> None:
+    def show_summary(self, job: Job, output_dir: Path, invocation: Invocation | None = None) -> None:
         """Print the result of the run and the next steps."""
         from disttrain.cli.describe import print_local_summary
 
         with self._lock:
             for (worker, prefix), text in self._filter.flush():
                 self._write_line(worker, prefix + text)
-            print_local_summary(self._create_console(), job, output_dir, self._filter.has_shown)
+            print_local_summary(self._create_console(), job, output_dir, self._filter.has_shown, invocation)
         self._flush_rendered()
 
     def _create_console(self) -> Console:

@@ -11,11 +11,14 @@ import re
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from disttrain.cli import options, session
+
+if TYPE_CHECKING:
+    from disttrain.cli.render.rerun import Invocation
 
 
 class RunOutput(StrEnum):
@@ -262,6 +265,7 @@ Remote = Annotated[
 
 
 def run(
+    parsed: typer.Context,
     command: Command = None,
     workers: Workers = None,
     gpus: Gpus = None,
@@ -388,7 +392,7 @@ def run(
     if local and not list_files:
         from disttrain.cli.local_run import run_locally
 
-        return run_locally(job, output_dir, output, detach=detach, dry_run=dry_run)
+        return run_locally(job, output_dir, output, _read_invocation(parsed), detach=detach, dry_run=dry_run)
     from disttrain.cli import cluster_run
 
     if list_files:
@@ -402,8 +406,28 @@ def run(
     if dry_run:
         return cluster_run.print_manifest(connect, job, namespace, output or RunOutput.YAML)
     if update_job is not None:
-        return cluster_run.update_on_cluster(connect(), update_job, job, detach=detach, output=output)
-    return cluster_run.run_on_cluster(connect(), job, detach=detach, output=output)
+        return cluster_run.update_on_cluster(
+            connect(), update_job, job, _read_invocation(parsed), detach=detach, output=output
+        )
+    return cluster_run.run_on_cluster(connect(), job, _read_invocation(parsed), detach=detach, output=output)
+
+
+def _read_invocation(parsed: typer.Context) -> Invocation:
+    """Return the options that the command line has set, and its command."""
+    from disttrain.cli.render.rerun import Invocation
+
+    given: list[tuple[str, str | None]] = []
+    for parameter in parsed.command.params:
+        source = parsed.get_parameter_source(parameter.name or "")
+        if parameter.name == "command" or source is None or source.name != "COMMANDLINE":
+            continue
+        value = parsed.params[parameter.name or ""]
+        name = max(parameter.secondary_opts if value is False else parameter.opts, key=len)
+        if isinstance(value, bool):
+            given.append((name, None))
+        else:
+            given += [(name, str(each)) for each in (value if parameter.multiple else [value])]
+    return Invocation(given, tuple(parsed.params["command"] or ()))
 
 
 def is_requirements_file(text: str) -> bool:

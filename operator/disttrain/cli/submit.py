@@ -89,7 +89,7 @@ def follow(
 
 def watch(client: ClusterClient, name: str) -> int:
     """Display the job until it finishes or is deleted, and return the exit code."""
-    from disttrain.cli.follow import FollowView, summary
+    from disttrain.cli.follow import FollowView, summary, wait_for_stored_step
     from disttrain.sdk.updates import JobDeleted
 
     console = session.out()
@@ -104,7 +104,7 @@ def watch(client: ClusterClient, name: str) -> int:
                     break
     except KeyboardInterrupt:  # Handled after the view has closed, because closing it erases the lines below it.
         return _interrupted(view.job, name)
-    summary(view.job, console, session.prog())
+    summary(view.job and wait_for_stored_step(client, view.job), console, session.prog())
     return CliExitCode.SUCCEEDED if view.job is not None and view.job.succeeded else CliExitCode.FAILED
 
 

@@ -69,6 +69,8 @@ class Symptom(StrEnum):
     """The ranks cannot continue, for a reason that may pass with time."""
     EXCEPTION = "Exception"
     """An error that the same steps would raise again, and that has come without progress since the last failure."""
+    BUG = "Bug"
+    """An exception that no pod or node causes. See `bugs`."""
     HARDWARE = "Hardware"
     HUNG_MOUNT = "HungMount"
     CUT_LINK = "CutLink"
@@ -445,6 +447,8 @@ class Occurrence:
     """Whether a dead mount could look like this."""
     has_control: bool = False
     """Whether it began on a single node, while workers on other nodes did the same work without it."""
+    is_unrestored: bool = False
+    """Whether the ranks are known to have started without any state from the runtime."""
     response: Response | None = None
     targets: tuple[Suspect, ...] = ()
     """See `Experiment.targets`."""
@@ -704,6 +708,8 @@ class Status:
     checkpoint: Checkpoint | None = None
     is_uploaded: bool | None = None
     """Whether `checkpoint` is known to be in the bucket of a job without a volume. None for other jobs."""
+    stored_snapshot_step: int | None = None
+    """The step of a snapshot that the agents have stored on the volume as they exited, unless `checkpoint` has it."""
     inherited_step: int | None = None
     """The step of the earlier job's checkpoint from which training resumed. Cleared by this job's first commit."""
     inherited_path: str | None = None

@@ -38,7 +38,7 @@ from disttrain_operator.core.diagnosis import (
     standby,
     volume_hang,
 )
-from disttrain_operator.core.diagnosis.escalation import LINK_CLASSES, Conclusion
+from disttrain_operator.core.diagnosis.escalation import LINK_CLASSES, PROGRAM_SYMPTOMS, Conclusion
 from disttrain_operator.core.diagnosis.failure import MemberFailure
 from disttrain_operator.core.lifecycle import (
     etcd_rollback,
@@ -53,7 +53,7 @@ from disttrain_operator.core.lifecycle import (
     startup,
     waiting,
 )
-from disttrain_operator.core.model import ObservedJob, Pod, Status, Symptom
+from disttrain_operator.core.model import ObservedJob, Pod, Status
 from disttrain_operator.core.recovery import (
     avoidance,
     elastic,
@@ -352,7 +352,7 @@ def _handle_failures(observed: ObservedJob, failures: tuple[MemberFailure, ...],
 def _find_members_to_compare(observed: ObservedJob, cause: MemberFailure) -> tuple[Pod, ...]:
     """Return the members that may be about to report an error that has occurred before."""
     signatures = {each.signature for each in observed.job.status.occurrences}
-    has_program_error = any(each.symptom is Symptom.EXCEPTION for each in observed.job.status.occurrences)
+    has_program_error = any(each.symptom in PROGRAM_SYMPTOMS for each in observed.job.status.occurrences)
     if has_program_error and cause.failure_class is FailureClass.NETWORK and cause.seconds_ago < _EXIT_SECONDS:
         return failure.find_running_members(observed)
     is_recent = cause.exit_code is not None and cause.seconds_ago < SECONDARY_FAILURE_DELAY_SECONDS

@@ -133,6 +133,7 @@ _LAYOUTS: Layouts = {
         "first_spike_step": Field(parent="progress"),
         "checkpoint": Field("lastCommitted", parent="checkpoint"),
         "is_uploaded": Field("uploaded", parent="checkpoint"),
+        "stored_snapshot_step": _IN_CHECKPOINT,
         "inherited_step": _IN_CHECKPOINT,
         "inherited_path": _IN_CHECKPOINT,
         "lost_steps": _IN_CHECKPOINT,
@@ -183,7 +184,8 @@ _LAYOUTS: Layouts = {
     Instrumentation: dict.fromkeys(
         ("not_recoverable", "is_incomplete", "is_unprotected", "restart_obstacle", "own_resume_step", "awaits_workers"),
         None,
-    ),
+    )
+    | {"reads_own_files": None},
     Repetition: {"is_retry": Field("retry"), "is_noise": Field("noise")},
     Rollback: {"is_unnamed": Field("unnamed"), "cause": _MAY_BE_EMPTY},
     RevisionState: {"number": _ALWAYS, "is_pending": Field("pending")},
@@ -203,7 +205,11 @@ _LAYOUTS: Layouts = {
     },
     NodeFailure: {"failure_class": Field("class")},
     Replacement: {"failure_class": Field("class"), "is_working": Field("working")},
-    Occurrence: {"failure_class": Field("class"), "is_ambiguous": Field("ambiguous")},
+    Occurrence: {
+        "failure_class": Field("class"),
+        "is_ambiguous": Field("ambiguous"),
+        "is_unrestored": Field("unrestored"),
+    },
     Tolerance: {"failure_class": Field("class")},
     GoodputLedger: {"seconds": None, "timeline": None, "last_step_at": Field("lastStepTime")},
 }

@@ -231,12 +231,7 @@ BEST = {"step": 20, "best": {"metric": "f1", "value": 0.8, "step": 10}}
             ),
             "the best model (f1 0.8 at step 10): claim mnist-checkpoints, mnist/checkpoints/step-00000010",
         ),
-        (job_with_status(condition("Failed", "True"), checkpoint=CHECKPOINT), "it resumes from step 20"),
-        (job_with_status(condition("Failed", "True")), "it resumes only if it loads its own checkpoints"),
-        (
-            job_with_status(condition("Failed", "True"), spec={"command": None, "entrypoint": "a:b"}),
-            "it starts from step 0",
-        ),
+        (job_with_status(condition("Failed", "True")), "--wait, then submit it again"),
         (job_with_status(condition("Suspended", "True")), "disttrain resume mnist"),
         (job_with_status(condition("Admitted", "False", "ClaimNotFound", "create the claim")), "create the claim"),
         (

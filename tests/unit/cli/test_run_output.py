@@ -40,7 +40,7 @@ def test_traceback_is_printed_once(ranks: int, capfd: pytest.CaptureFixture[str]
     last = {"class": "CodeError", "cause": TRACEBACK[-1], "traceback": "\n".join(TRACEBACK)}
     view.show_summary(build_job("Failed", "NoProgress", TRACEBACK[-1], recovery={"count": 2, "last": last}), Path())
     printed = capfd.readouterr().err
-    assert printed.count(HEADER) == printed.count("step()") == 1
+    assert printed.count(HEADER) == printed.count("│     step()") == 1  # The summary repeats the user's frames.
     assert " \n" not in printed
     assert "0 of 5 used (progress refills it" in " ".join(printed.split())
 

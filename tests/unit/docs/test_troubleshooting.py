@@ -18,7 +18,7 @@ from support.documentation import DOCS, ROOT
 OPERATOR = ROOT / "operator" / "disttrain_operator"
 RUNTIME = ROOT / "trainer_image" / "disttrain_runtime"
 SOURCES = [
-    *(path for path in (OPERATOR / "core").rglob("*.py") if path.name != "conditions.py"),
+    *(path for path in (OPERATOR / "core").rglob("*.py") if path.name not in ("conditions.py", "bugs.py")),
     OPERATOR / "reconciler.py",
     *(path for path in (RUNTIME / "checkpoint").rglob("*.py") if path.name != "__init__.py"),
     RUNTIME / "agent" / "bucket" / "conflicts.py",
@@ -34,7 +34,7 @@ NOT_REASONS = {
     "Loop", "Script", "Expected", "Retried", "Rejected", "Records",
     # The responses, symptoms, conclusions, verdicts and evidence of the escalation.
     "Warn", "RestartRanks", "ReplacePods", "LeaveNode",
-    "Error", "Exception", "HungMount", "LongPause", "Pause", "Slowness", "WrongState",
+    "Bug", "Error", "Exception", "HungMount", "LongPause", "Pause", "Slowness", "WrongState",
     "Retry", "Tolerate", "Pod", "Program", "Transient", "Confirmed", "Left", "Suspected", "Withdrawn",
     # The rows of the table of evidence, and a state of the preflight check.
     "CutLink", "Deadlock", "HungRank", "LostPods", "Mismatch", "Overdue", "Requested",

@@ -213,6 +213,7 @@ class App:
         )
         report = replace(report, snapshot_port=self._transfers.port, transfer=self._transfers.result)
         report = replace(report, preflight=self._preflight.report, previous_step=self._previous_step)
+        report = replace(report, stored_step=self._starter.evictor.stored_step)
         report = self._storage.complete_report(report)
         if self._activity is not None:
             activity = self._activity.describe(report, self._watchdog.stepped_at, self._loop.time())
@@ -248,6 +249,9 @@ class App:
         if self._agent.state is AgentState.FINISHED:
             await self._storage.record_success(self._last_group, self._rank_reports.checkpoint_problem)
         await self._starter.evictor.save(self._config.stop_seconds)
+        if self._starter.evictor.stored_step:
+            write_termination_message(self.report, self._paths.termination_log)
+            self._notify_operator()
         if self._storage.is_local:
             code = await self._store_files(code)
             write_termination_message(self.report, self._paths.termination_log)

@@ -74,7 +74,9 @@ class SnapshotStore:
     job: str
     holder: FenceHolder
 
-    def store(self, files: Iterable[int], *, only_completes: bool = False) -> bool:
+    def store(
+        self, files: Iterable[int], *, only_completes: bool = False, on_complete: Callable[[int], None] = lambda _: None
+    ) -> bool:
         """Store the parts that no checkpoint has, and return whether the files can be dropped without a loss.
 
         This blocks.
@@ -82,6 +84,8 @@ class SnapshotStore:
         Args:
             files: The descriptors of files with a `Label`, or without contents.
             only_completes: Whether to leave out a snapshot of which the volume has no other part.
+            on_complete: Is called with a step if the volume now has its whole state. Of several pods, at least the
+                one that finishes last finds that.
         """
         held: defaultdict[Label, dict[Label, int]] = defaultdict(dict)
         for fd in files:
@@ -94,6 +98,7 @@ class SnapshotStore:
                     return False
                 write = partial(self._store_version, volume, version, held[version], only_completes=only_completes)
                 if self._retry_without_caches(write):
+                    on_complete(version.step)
                     break
         except FencedError as error:
             logger.info("the snapshot in memory was not stored, because %s", error)

@@ -86,10 +86,10 @@ class InitialHyperparameters:
     def __init__(self, session: TrainingSession) -> None:
         self._session = session
         config = session.sizes.runtime.config
-        self._may_be_edited = config.run.checkpoint.resume == env.ResumePolicy.ALWAYS
+        self._may_be_edited = config.run.checkpoint.resume == env.ResumePolicy.ALWAYS or config.identity.revision > 0
         names = (env.IMAGE, env.ENV_HASHES, env.SOURCE_DIGEST)
         self._run = hash_description(
-            [config.identity.job_uid, config.run.command, config.run.args, *map(os.getenv, names)]
+            [config.identity.code_id, config.run.command, config.run.args, *map(os.getenv, names)]
         )
         self._world_size = session.group.world_size
         self._values: dict[str, str] | None = None

@@ -60,6 +60,10 @@ class ScriptFiles:
         """Return the step of the newest save of its own that the script has read in its set-up, or 0."""
         return 0
 
+    def reads_own_files(self) -> bool:
+        """Return whether the set-up may depend on a file that the script has written while an earlier start trained."""
+        return False
+
     def is_from_training(self, path: Path) -> bool:
         """Return whether a file or folder was written while an earlier start of the program trained."""
         return False

@@ -18,6 +18,7 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.background import BackgroundTransfer
 from disttrain_runtime.distributed.group import Group
+from disttrain_runtime.rank import script_files
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.rank.connection import Connection
 from disttrain_runtime.rank.progress import ProgressTracker
@@ -61,6 +62,7 @@ class CallStatus:
             recovery=RecoveryMode.RESTART,
             can_resize=False,
             restart_obstacle=_LATER_CALL if connection.has_trained else "",
+            reads_own_files=script_files.current.reads_own_files(),
         )
         self._notes = list[str]()
         self._loss: float | None = None

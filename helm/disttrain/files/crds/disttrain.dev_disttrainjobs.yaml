@@ -2504,6 +2504,9 @@ spec:
                     type: boolean
                     description: In a job without a volume, whether lastCommitted is known to be in the bucket. Until then,
                       it can be lost with its pod.
+                  storedSnapshotStep:
+                    type: integer
+                    description: Step of a snapshot that the pods have stored as they exited. It is newer than lastCommitted.
                   inheritedStep:
                     type: integer
                     description: Step of the earlier job's checkpoint from which this job resumed. Set until this job commits
@@ -2515,9 +2518,8 @@ spec:
                       model.
                   lostSteps:
                     type: integer
-                    description: For a suspended or failed job, the completed steps that no checkpoint contains; 0 means that
-                      the last step was saved. For a running job, the completed steps that had to be repeated after its last
-                      resize.
+                    description: For a suspended or failed job, the completed steps that are not stored; 0 means that the
+                      last step was saved. For a running job, the completed steps that had to be repeated after its last resize.
                   resizedAtStep:
                     type: integer
                     description: The last step before a resize or before a command was suspended, while steps are repeated.
@@ -2920,6 +2922,9 @@ spec:
                         hasControl:
                           type: boolean
                           description: Whether workers on other nodes did the same work without it.
+                        unrestored:
+                          type: boolean
+                          description: Whether the ranks had started without a restore.
                         response:
                           maxLength: 64
                           type: string

@@ -1,4 +1,4 @@
-"""Suggest next steps for a job, based on its status. `describe` and `follow` print the suggestions."""
+"""Suggest next steps for a job, based on its status. `describe` and `follow` print them, followed by `rerun`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from disttrain.cli import session
+from disttrain.cli.render import rerun
 from disttrain.sdk import pending
 from disttrain.sdk.job import Job
 from disttrain_contract.env import InstrumentationLevel, ResumePolicy
@@ -69,9 +70,8 @@ def _failed_run_suggestions(job: Job, command: Callable[[str], str]) -> Iterator
         return
     is_launch_error = failed is not None and failed.reason == FailureClass.LAUNCH
     yield LAUNCH_ADVICE if is_launch_error else f"see the errors: {command('logs')} --errors"
-    yield "after fixing the cause: repeat the command; with the same --name, it replaces this job"
-    if job.status.checkpoint is not None and job.status.checkpoint.last_committed is not None:
-        yield f"to continue from its checkpoint, add {resume}, and --checkpoint-resume Always if you changed anything"
+    if not rerun.for_job(job):
+        yield "after fixing the cause: repeat the command; with the same --name, it replaces this job"
 
 
 def _would_gain_from_resume_loops(job: Job) -> bool:
@@ -80,6 +80,8 @@ def _would_gain_from_resume_loops(job: Job) -> bool:
     is_full = job.spec.get("instrumentation") in (None, InstrumentationLevel.FULL)
     is_set = (job.spec.get("recovery") or {}).get("resumeLoops")
     if attached is None or attached.integration != "Script" or not is_full or is_set:
+        return False
+    if job.status.recovery is not None and job.status.recovery.torchrun_fallback is not None:  # It may be a Trainer.
         return False
     last = job.status.recovery.last if job.status.recovery is not None else None
     return bool(last is not None and last.lost_steps) or job.warning("Restart") is not None
@@ -137,11 +139,7 @@ def _local_suggestions(job: Job, output_dir: Path) -> list[str]:
         return []  # The message names both ways forward.
     if failed is not None and failed.reason == FailureClass.LAUNCH:
         return [LAUNCH_ADVICE, logs]
-    if job.failed and job.status.progress is None and job.status.checkpoint is None:
-        return [logs]
-    action = "after fixing the cause" if job.failed else "to continue"
-    repeat = f"run the command again with --output-dir {directory} directly after --local"
-    return [logs, f"{action}: {repeat}"]
+    return [logs]
 
 
 def _suggestions(job: Job, command: Callable[[str], str], blocked: Sequence[str]) -> Iterator[str]:
@@ -152,12 +150,8 @@ def _suggestions(job: Job, command: Callable[[str], str], blocked: Sequence[str]
         yield f"first delete this job; the checkpoints are kept: {command('delete')} --wait"
         yield "to continue from them: set spec.checkpoint.resume to Always and submit it again"
         yield "to start from step 0 and keep them under another name: submit it again with --fresh"
-    elif failed is not None and failed.reason == FailureClass.LAUNCH:
-        yield LAUNCH_ADVICE
-        yield f"then replace the job: {command('delete')} --wait, and submit it again"
     elif job.failed:
-        yield f"see the errors: {command('logs')} --errors"
-        yield f"after fixing the cause: {command('delete')} --wait, then submit it again; {_describe_rerun(job)}"
+        yield from _failed_job_suggestions(job, command)
     elif job.suspended:
         yield f"resume it: {command('resume')}"
     elif not job.has_status:
@@ -171,6 +165,16 @@ def _suggestions(job: Job, command: Callable[[str], str], blocked: Sequence[str]
         yield f"follow it: {command('follow')}"
         if not blocked or job.is_condition_true("Running"):
             yield f"stream the logs: {command('logs')} -f"
+
+
+def _failed_job_suggestions(job: Job, command: Callable[[str], str]) -> Iterator[str]:
+    if (failed := job.condition("Failed")) is not None and failed.reason == FailureClass.LAUNCH:
+        yield LAUNCH_ADVICE
+        yield f"then replace the job: {command('delete')} --wait, and submit it again"
+        return
+    yield f"see the errors: {command('logs')} --errors"
+    if not rerun.for_job(job):
+        yield f"after fixing the cause: {command('delete')} --wait, then submit it again"
 
 
 def _model_locations(job: Job) -> Iterator[str]:
@@ -196,21 +200,6 @@ def _describe_remote_copy(job: Job) -> Iterator[str]:
         yield f"remote storage: {job.status.checkpoint.remote_copy}"
     if (files := job.warning("Files")) is not None:
         yield f"check the result: {files.message}"
-
-
-def _describe_rerun(job: Job) -> str:
-    checkpoints = job.status.checkpoint
-    committed = checkpoints.last_committed if checkpoints is not None else None
-    step = (
-        committed.step if committed is not None else (checkpoints.inherited_step if checkpoints is not None else None)
-    )
-    if step is None and not job.has_managed_checkpoints:
-        return "it resumes only if it loads its own checkpoints"
-    if checkpoints is not None and checkpoints.uploaded is False:
-        return f"it resumes from the newest checkpoint that reached the bucket{describe_resume_condition(job)}"
-    if not step:
-        return "it starts from step 0"
-    return f"it resumes from step {step}{describe_resume_condition(job)}"
 
 
 def describe_resume_condition(job: Job) -> str:

@@ -13,6 +13,7 @@ from disttrain.sdk.job import Event, Job
 from disttrain.sdk.updates import EventOccurred, JobDeleted, JobUpdated, Tick, Update
 from disttrain_contract.failures import FailureClass
 from disttrain_operator.core.conditions import RESTART_REASONS, is_problem
+from disttrain_operator.core.lifecycle.result import DEFECT_PREFIX
 from disttrain_operator.manifests.meta import parse_time
 
 ORDER = ("Failed", "Succeeded", "Admitted", "Suspended", "Recoverable", "RecoveryExact", "WorkersReady", "Running")
@@ -27,6 +28,8 @@ REPEATED_EVENTS = frozenset({"FailedScheduling"})
 SHORT_MESSAGES: dict[str, str] = {
     FailureClass.RUN_CHANGED: "the job cannot continue the earlier run",
     FailureClass.ENTRYPOINT: "the job cannot run as written",
+    "NoProgress": "a restart would not help, so the job has failed",
+    "BudgetExhausted": "the job has failed too often",
 }
 MAX_RECENT = 64
 PREFIX_LENGTH = 200
@@ -56,10 +59,13 @@ class ProgressLog:
         match update:
             case JobUpdated(job):
                 lines = (*self._list_new_notices(job), *self._changes(job))
-                return [_shorten(line) for line in lines if self._is_new(line.message)]
+                return [line for line in map(_shorten, lines) if self._is_new(line.message)]
             case EventOccurred(event):
                 is_shown = event.reason not in QUIET | REPEATED_EVENTS
-                return [_shorten(_from_event(event))] if self._is_new(event.message) and is_shown else []
+                full = _from_event(event)
+                line = _shorten(full)
+                is_new = self._is_new(event.message if line == full else line.message)
+                return [line] if is_new and is_shown else []
             case JobDeleted(job):
                 return [LogEntry(None, "Deleted", f"job {job.name} was deleted; its checkpoints are kept", "bad")]
             case Tick():
@@ -98,6 +104,8 @@ class ProgressLog:
 
 def _shorten(entry: LogEntry) -> LogEntry:
     """Leave the explanation of a mistake that ends the job to the summary, which always follows."""
+    if entry.message.startswith(DEFECT_PREFIX):
+        return replace(entry, message="the program has finished, but its result is not valid")
     return replace(entry, message=SHORT_MESSAGES.get(entry.reason, entry.message))
 
 

@@ -9,7 +9,8 @@ Take a GPU that computes NaN on node-3, which runs worker 1:
    verdict is that the node was faulty.
 
 If the NaN had appeared on the new node too, no experiment would be left. The fault would be the program's, and a
-`Conclusion` would say whether the job fails, retries or continues.
+`Conclusion` would say whether the job fails, retries or continues. An error that no machine causes, such as a KeyError,
+needs only the first experiment.
 
 `choose_response` makes the decisions of steps 1 to 3 from the fault's history alone, in the same way for tasks and
 scripts. The caller keeps that history and gives the verdict. See docs/design/0075-escalation.md.
@@ -59,6 +60,9 @@ _TOLERABLE = frozenset({Symptom.PAUSE, Symptom.LONG_PAUSE, Symptom.WRONG_STATE, 
 """The program can continue with these symptoms, as it would under torchrun."""
 _VARYING_STEP_CLASSES = frozenset({FailureClass.OOM, FailureClass.NON_FINITE, FailureClass.DIVERGENCE})
 """Which allocation fails, and after which step the state is checked, differs between attempts."""
+PROGRAM_SYMPTOMS = frozenset({Symptom.EXCEPTION, Symptom.BUG})
+"""The errors that the same steps would raise again."""
+_MACHINE_CLASSES = frozenset({FailureClass.DEVICE, FailureClass.HARDWARE})
 
 
 def choose_response(
@@ -120,6 +124,13 @@ def _respond_to_known_cause(
     # No pod or node makes ranks call different collectives. A race between them may not recur.
     if current.symptom is Symptom.MISMATCH:
         if same:
+            return Conclusion.FAIL
+        return RESTART
+
+    # After a fault of a mount or a device, a set-up may fail on an empty list of files or GPUs, which looks like a bug.
+    follows_bad_pod = any(each.may_be_mount or each.failure_class in _MACHINE_CLASSES for each in history)
+    if current.symptom is Symptom.BUG and not follows_bad_pod:
+        if same and same[-1] is history[-1] and (same[-1].step or 0) == (current.step or 0):
             return Conclusion.FAIL
         return RESTART
     return None
@@ -244,7 +255,7 @@ def _conclude(
     if not is_consecutive:
         return Conclusion.RETRY
     previous = same[-1]
-    is_deterministic = previous.symptom is Symptom.EXCEPTION and current.symptom is Symptom.EXCEPTION
+    is_deterministic = {previous.symptom, current.symptom} <= PROGRAM_SYMPTOMS
     is_same_step = previous.step == current.step or current.failure_class in _VARYING_STEP_CLASSES
     if is_deterministic and is_same_step:
         return Conclusion.FAIL

@@ -23,7 +23,7 @@ from disttrain_contract.messages import MAX_SUSPECTS, Progress
 from disttrain_contract.step_times import LENIENT, MIN_EXCESS
 from disttrain_operator.core import admission
 from disttrain_operator.core.conditions import ConditionType, is_true
-from disttrain_operator.core.diagnosis import escalation, failure
+from disttrain_operator.core.diagnosis import bugs, escalation, failure
 from disttrain_operator.core.diagnosis.escalation import Conclusion, Experiment
 from disttrain_operator.core.diagnosis.failure import MemberFailure
 from disttrain_operator.core.model import (
@@ -82,7 +82,7 @@ def build_occurrence(observed: ObservedJob, status: Status, cause: MemberFailure
     # A dead mount appears as a storage error, as an OSError in the script, or as a read that never returns. A file that
     # is missing before the first step is the user's mistake instead.
     is_os_error = cause.failure_class is FailureClass.CODE and "[Errno" in cause.message
-    has_lost_file = is_os_error and status.progress is not None
+    has_lost_file = is_os_error and status.progress is not None and not bugs.is_bug(cause.message)
     may_be_mount = cause.failure_class is FailureClass.STORAGE or has_lost_file or bool(cause.pause_location)
     return Occurrence(
         incarnation=status.incarnation,
@@ -96,7 +96,17 @@ def build_occurrence(observed: ObservedJob, status: Status, cause: MemberFailure
         is_ambiguous=is_ambiguous,
         may_be_mount=may_be_mount,
         has_control=not is_ambiguous and _has_control(observed, cause, pods),
+        is_unrestored=_is_unrestored(observed, status),
     )
+
+
+def _is_unrestored(observed: ObservedJob, status: Status) -> bool:
+    """Return whether the ranks are known to have run as under torchrun, without any state from the runtime."""
+    restore = progress.find_restore(observed)
+    if restore is not None and restore.source in progress.RESTORED_SOURCES:
+        return False
+    # A later incarnation may not have reported its restore yet, or may have restored an earlier training call.
+    return status.incarnation == 1 or (restore is not None and restore.call <= 1)
 
 
 def _has_control(observed: ObservedJob, cause: MemberFailure, suspects: Sequence[Pod]) -> bool:
@@ -155,6 +165,8 @@ def _classify_error(observed: ObservedJob, status: Status, cause: MemberFailure,
         return Symptom.HARDWARE
     if cause.failure_class not in _DETERMINISTIC_CLASSES:
         return Symptom.ERROR
+    if cause.failure_class is FailureClass.CODE and bugs.is_bug(cause.message):
+        return Symptom.BUG
     # A shell script that exits with 1 twice may have had two different reasons.
     is_vague = cause.failure_class is FailureClass.CODE and cause.is_inconclusive
     has_no_location = cause.step is None and not cause.traceback
@@ -219,6 +231,9 @@ def choose_response(
         restarts = sum(each.pause_location == cause.pause_location for each in _list_recoveries(status))
         if restarts == 1:
             return current, Conclusion.TOLERATE
+    # A worker that has finished has no pod any more, so a retry would need a new one only to meet the same bug.
+    if current.symptom is Symptom.BUG and status.finished and not observed.job.spec.has_rule_for(cause.failure_class):
+        return current, Conclusion.FAIL
     history = list_history(status, cause.failure_class)
     choice = escalation.choose_response(
         history,

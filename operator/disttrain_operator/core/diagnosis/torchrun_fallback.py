@@ -2,6 +2,7 @@
 
 A restore can itself be the cause: it sets variables back that the script has changed to avoid the error, or it repeats
 a step whose output already exists. The job then continues without restores, and its checkpoints stay where they are.
+An ordinary bug gets no such start, because its first attempt has already been one.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from dataclasses import replace
 
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.features import DISABLE_VARIABLE, Feature
-from disttrain_operator.core.diagnosis import rollback
+from disttrain_operator.core.diagnosis import faults, rollback
 from disttrain_operator.core.diagnosis.failure import MemberFailure
 from disttrain_operator.core.model import (
     MAX_CAUSE_LENGTH,
@@ -27,7 +28,6 @@ DESCRIPTION = (
     "own saves. The job's checkpoints are kept, but it gets no new ones"
 )
 _PROGRAM_ERRORS = frozenset({FailureClass.CODE, FailureClass.OOM, FailureClass.RECOVERY})
-_RESTORED_SOURCES = ("memory", "volume", "remote")
 
 
 def may_help(observed: ObservedJob, status: Status, cause: MemberFailure) -> bool:
@@ -36,8 +36,17 @@ def may_help(observed: ObservedJob, status: Status, cause: MemberFailure) -> boo
         return False
     restore = progress.find_restore(observed)
     sources = [restore and restore.source, *(each.source for each in status.earlier_recoveries[-1:])]
-    has_restored = cause.failure_class is FailureClass.RECOVERY or any(each in _RESTORED_SOURCES for each in sources)
-    return has_restored and cause.failure_class in _PROGRAM_ERRORS
+    has_restored = cause.failure_class is FailureClass.RECOVERY or not progress.RESTORED_SOURCES.isdisjoint(sources)
+    return has_restored and cause.failure_class in _PROGRAM_ERRORS and not _would_repeat(observed, status, cause)
+
+
+def _would_repeat(observed: ObservedJob, status: Status, cause: MemberFailure) -> bool:
+    """Return whether a start without a restore has failed in this way, and another would find the same inputs."""
+    attached = filter(None, (report.instrumentation for report in list_current_reports(observed)))
+    if any(each.own_resume_step or each.reads_own_files for each in attached):
+        return False
+    signature = faults.compute_signature(cause)
+    return any(each.is_unrestored and each.signature == signature for each in status.occurrences)
 
 
 def repeats_little(observed: ObservedJob, status: Status) -> bool:
@@ -76,6 +85,7 @@ def begin(status: Status, cause: MemberFailure, message: str) -> Status:
     step = max(cause.step or 0, (status.last_recovery and status.last_recovery.step) or 0)
     return replace(
         status,
+        progress=status.progress and replace(status.progress, metrics={}),  # An observed script reports none.
         torchrun_fallback=TorchrunFallback(
             incarnation=status.incarnation + 1, step=step, cause=message[:MAX_CAUSE_LENGTH]
         ),

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
 
+from disttrain_contract.failures import FailureClass
 from disttrain_operator.core import timing
 from disttrain_operator.core.actions import Action, DeleteJob, DeletePod, Plan, StopPod
 from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
@@ -25,12 +26,22 @@ STOP_GRACE = timedelta(seconds=15)
 """How long the agents of a finished job have to exit before their pods are deleted. An exited pod keeps its logs."""
 _LOSS_SEPARATOR = "; training ended"
 """Separates the cause from the lost steps in the message of a failed job."""
+ADVICE_SEPARATOR = ". After a fix, "
+"""Begins the instructions for kubectl in the message of a failed job. The CLI prints its own command instead."""
+_ERROR_REASONS = frozenset({"NoProgress", "BudgetExhausted", *FailureClass})
+_OWN_ADVICE = frozenset({FailureClass.INEXACT, FailureClass.RUN_CHANGED, FailureClass.LAUNCH})
+"""The failures whose message says what to do, which is not just to continue."""
 _STOP_REASON = "the job has finished"
 
 
 def is_finished(status: Status) -> bool:
     """Return whether the job has succeeded or failed. Both are final."""
     return is_true(status.conditions, ConditionType.SUCCEEDED) or is_true(status.conditions, ConditionType.FAILED)
+
+
+def can_continue(reason: str) -> bool:
+    """Return whether a corrected job should continue from the state of one that has failed for this reason."""
+    return reason in _ERROR_REASONS and reason not in _OWN_ADVICE
 
 
 def conclude(observed: ObservedJob, status: Status, now: datetime) -> Plan:
@@ -88,11 +99,14 @@ def _complete(observed: ObservedJob, status: Status, now: datetime, message: str
 def _describe_nothing_to_train(observed: ObservedJob, status: Status) -> str:
     early_end = status.progress.ended if status.progress is not None else None
     detail = f" ({early_end.message})" if early_end is not None else ""
+    rest = ""
+    if not observed.job.spec.runs_task:  # That may be all that the user wants, as after the fix of a final save.
+        rest = " The rest of the program has run."
     if observed.is_local:
         origin = ", possibly with other code or arguments" if observed.job.spec.resumes_always else ""
         return (
             f"trained 0 steps: an earlier run in this directory had already reached step {status.inherited_step}"
-            f"{detail}{origin}, and its model is in {status.inherited_path}. To train again, add --fresh"
+            f"{detail}{origin}, and its model is in {status.inherited_path}.{rest} To train again, add --fresh"
         )
     # With any other policy a changed run does not resume. Reports do not tell whether this one has changed.
     caveat = (
@@ -103,7 +117,7 @@ def _describe_nothing_to_train(observed: ObservedJob, status: Status) -> str:
     )
     return (
         f"trained 0 steps: an earlier job of this name had already reached step {status.inherited_step}{detail}, and "
-        f"its model is in {status.inherited_path}.{caveat} To train again, delete this job and submit it with "
+        f"its model is in {status.inherited_path}.{rest}{caveat} To train again, delete this job and submit it with "
         "spec.checkpoint.resume: Never (--fresh)"
     )
 
@@ -135,18 +149,35 @@ def clean_up(observed: ObservedJob, now: datetime) -> Plan:
 
 
 def _record_lost_steps(observed: ObservedJob, status: Status) -> Status:
-    """Add the last step and the lost steps to a failed job's message, once all members have saved and exited.
+    """Add the lost steps and the way to continue to a failed job's message, once all members have saved and exited.
 
     The result is the same on every call, so it is written once.
     """
     failed = find(status.conditions, ConditionType.FAILED)
+    if len(status.finished) == len(member_indices(observed.job)):  # Its result is wrong, but no step is missing.
+        return status
     loss = _describe_loss(observed.job.spec, status)
     may_save = any(pod.exit is None and pod.lost is None for pod in all_member_pods(observed))
     if failed is None or failed.status != "True" or may_save or not loss:
         return status
     message = f"{failed.message.partition(_LOSS_SEPARATOR)[0]}{_LOSS_SEPARATOR}{loss}"
+    message += _describe_way_to_continue(observed, status, failed.reason)
     conditions = (replace(c, message=message) if c.message == failed.message else c for c in status.conditions)
     return replace(status, conditions=tuple(conditions), lost_steps=_count_lost_steps(observed.job.spec, status))
+
+
+def _describe_way_to_continue(observed: ObservedJob, status: Status, reason: str) -> str:
+    """Return the sentences that tell a user of kubectl how a corrected program continues, or an empty string."""
+    step = _find_stored_step(observed.job.spec, status)
+    source = observed.job.run.source
+    has_manifest = not (observed.is_local or (source is not None and source.archive))
+    if not step or not has_manifest or not can_continue(reason):
+        return ""
+    text = f"{ADVICE_SEPARATOR}continue from the stored step {step} with spec.checkpoint.resume: Always in the manifest"
+    text += " and: kubectl replace --force -f FILE"
+    if status.last_recovery is not None and status.last_recovery.traceback:
+        text += ". The traceback is in status.recovery.last.traceback"
+    return text
 
 
 def _clean_up_pods(observed: ObservedJob, now: datetime) -> Iterator[Action]:
@@ -294,12 +325,23 @@ def _get_last_step(status: Status) -> int | None:
 
 
 def _count_lost_steps(spec: Spec, status: Status) -> int | None:
-    """Return the number of finished steps that are in no checkpoint of this or an earlier job, if that is known."""
+    """Return the number of finished steps that a later job would have to repeat, if that is known."""
+    step, stored = _get_last_step(status), _find_stored_step(spec, status)
+    if step is None or stored is None:
+        return None
+    return max(0, step - stored)
+
+
+def _find_stored_step(spec: Spec, status: Status) -> int | None:
+    """Return the step of the newest state that this or an earlier job has stored, if that is known."""
     if status.is_uploaded is False:
         return None
-    step = _get_last_step(status)
-    own_save = status.progress.saved_step if status.progress is not None and spec.has_storage else None
-    if step is not None and own_save is not None and not program.is_managed(spec, status):
-        return max(0, step - own_save)
     saved = status.checkpoint.step if status.checkpoint is not None else status.inherited_step or 0
-    return max(0, step - saved) if step is not None and program.knows_checkpoints(spec, status) else None
+    if status.stored_snapshot_step is not None:
+        return status.stored_snapshot_step
+    # A job that has given up its restores keeps its checkpoints, and the next job continues from them.
+    if program.knows_checkpoints(spec, status) or (status.torchrun_fallback is not None and saved):
+        return saved
+    if status.progress is not None and spec.has_storage and not program.is_managed(spec, status):
+        return status.progress.saved_step
+    return None

@@ -13,6 +13,8 @@ from disttrain_contract.messages import LOST_OUTPUT_REASONS, RESULT_NOT_STORED
 from disttrain_operator.core.model import Spec, Status
 from disttrain_operator.core.reporting.status import NON_FINITE_WEIGHTS, REPLICA_DAMAGED
 
+DEFECT_PREFIX = "the program has finished, but "
+
 
 class Defect(NamedTuple):
     """The reason and the message of the condition Failed."""
@@ -25,7 +27,7 @@ def find_defect(spec: Spec, status: Status) -> Defect | None:
     """Return the most serious reason why the result is wrong or gone, or None if the job has succeeded."""
     for warning in status.warnings:
         if (problem := _describe_problem(spec, status, warning.reason)) is not None:
-            message = f"the program has finished, but {problem}: {warning.message.rstrip('. ')}. All files are kept"
+            message = f"{DEFECT_PREFIX}{problem}: {warning.message.rstrip('. ')}. All files are kept"
             return Defect(warning.reason, message)
     return None
 

@@ -250,7 +250,7 @@ def _decide(
         experiment = choice if isinstance(choice, Experiment) else escalation.RESTART
         status, action_text = _start_experiment(observed, status, cause, current, experiment, now)
         message += action_text
-        if is_free or (current.symptom is Symptom.EXCEPTION and experiment != escalation.RESTART):
+        if is_free or (current.symptom in escalation.PROGRAM_SYMPTOMS and experiment != escalation.RESTART):
             delay = timedelta(0)  # Waiting helps only with an error that may pass.
         elif retries is not None:
             delay = timing.outage_delay(retries)
@@ -305,8 +305,9 @@ def _fail_or_skip_restore(
     source = choose_source(history, SourceFault.KEEPS_FAILING)
     if source is Source.STOP:
         return finish.fail(observed, status, now, reason, f"{message}. {torchrun_fallback.describe_refusal(observed)}")
+    message = _describe_failure(cause)
     status = replace(torchrun_fallback.begin(status, cause, message), recoveries=status.recoveries + 1)
-    message = f"{_describe_failure(cause)}; {torchrun_fallback.DESCRIPTION}"
+    message = f"{message}; {torchrun_fallback.DESCRIPTION}"
     delay = timedelta(0)
     return _start_next_incarnation(observed, status, cause.failure_class, message, source, pods_to_replace, delay, now)
 
@@ -357,13 +358,16 @@ def _find_exceeded_limit(spec: Spec, status: Status, cause: MemberFailure, messa
 
 
 def _describe_repetition(status: Status, cause: MemberFailure) -> str:
+    if status.finished and status.without_progress < 2:
+        return "the error is the program's and other workers have finished, so the job is not restarted"
     step = f" at step {cause.step}" if cause.step is not None else ""
     error = "for lack of memory" if cause.failure_class is FailureClass.OOM else f"with the same error{step}"
     obstacle = faults.find_obstacle(status, cause.failure_class)
-    return (
-        f"{status.without_progress} failures in a row without progress, the last two {error}, so the job is not "
-        f"restarted{f' (no other node could be tried: {obstacle})' if obstacle else ''}"
-    )
+    count = f"{status.without_progress} failures in a row without progress, the last two"
+    if status.without_progress <= 2:
+        count = "2 failures in a row"
+    note = f" (no other node could be tried: {obstacle})" if obstacle else ""
+    return f"{count} {error}, so the job is not restarted{note}"
 
 
 def _start_next_incarnation(

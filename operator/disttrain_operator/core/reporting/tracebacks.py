@@ -29,6 +29,15 @@ def shorten_traceback(text: str, limit: int) -> str:
     return keep_last_lines("".join(part[0] for part in parts), limit)
 
 
+def select_user_frames(text: str) -> str:
+    """Return the frames of the user's code in the last traceback of a chain, and the exception."""
+    parts = list(_PART.finditer(text.rpartition("Traceback (most recent call last):\n")[2]))
+    frames = [part for part in parts if _get_file(part)]
+    own = [each for each in frames if not any(p.search(_get_file(each)) for p in (_RUNTIME_FILE, _LIBRARY_FILE))]
+    kept = own or frames[-1:]
+    return "".join(part[0] for part in parts if part in kept or not _get_file(part))
+
+
 def _get_file(part: re.Match[str]) -> str:
     return part["file"] or part["sampled_file"] or ""
 

@@ -36,7 +36,8 @@ def merge_instrumentation(status: Status, reports: Iterable[Report], start: Rest
         known = None
     # The Recoverable condition keeps these two.
     selected = replace(_select_mode(known, reported), not_recoverable=None, is_incomplete=False, is_unprotected=False)
-    selected = replace(selected, restart_obstacle="", own_resume_step=0)  # They hold for one incarnation.
+    # These hold for one incarnation.
+    selected = replace(selected, restart_obstacle="", own_resume_step=0, reads_own_files=False)
     if status.torchrun_fallback is not None:  # The ranks name a variable that the user has not set.
         selected = replace(selected, message="restores were given up (see the condition Recoverable)")
     selected = replace(selected, worker_counts=counts, size_limit=size_limit, awaits_workers=False)

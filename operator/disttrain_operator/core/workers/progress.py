@@ -23,13 +23,15 @@ from disttrain_contract.messages import (
     SnapshotReport,
     SourceVersion,
 )
-from disttrain_operator.core.conditions import ConditionType, find
+from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.model import ObservedJob, Recovery, Spec, Status, TimeBucket, WorkerCounts
 from disttrain_operator.core.workers import budget, group, program, step_times
-from disttrain_operator.core.workers.members import list_current_reports, member_indices
+from disttrain_operator.core.workers.members import all_member_pods, list_current_reports, member_indices
 from disttrain_operator.core.workers.stragglers import add_observed_times
 
 _STORAGE_SOURCES = ("volume", "remote")
+RESTORED_SOURCES = frozenset({"memory", *_STORAGE_SOURCES})
+"""The sources of state that the runtime, and not the script, has loaded."""
 UNKNOWN_SOURCE = "unknown"
 """A script has loaded something, but its step cannot be told."""
 
@@ -59,6 +61,7 @@ def apply_reports(observed: ObservedJob, now: datetime) -> Status:
     status = replace(status, is_uploaded=_is_uploaded(observed, status.checkpoint))
     status = replace(status, inherited_step=_get_inherited_step(status, restores))
     status = replace(status, inherited_path=_get_inherited_path(status, restores))
+    status = replace(status, stored_snapshot_step=_find_stored_snapshot(observed, status))
     status = _track_startup(observed, status, now)
     if start is None or not program.precedes_training(start, status):
         status = _track_resize(status, restore, reported)
@@ -187,6 +190,23 @@ def _find_newest_checkpoint(observed: ObservedJob) -> Checkpoint | None:
     restored = (report.restore.checkpoint for report in list_current_reports(observed) if report.restore is not None)
     commits = (c for c in (*reported, observed.job.status.checkpoint, *restored) if c is not None)
     return max(commits, key=_get_commit_order, default=None)
+
+
+def _find_stored_snapshot(observed: ObservedJob, status: Status) -> int | None:
+    """Return the step of the snapshot that the exiting members have stored, until training goes on or commits it."""
+    reports = (pod.report for pod in all_member_pods(observed) if pod.report is not None)
+    step = max((each.stored_step for each in reports if each.incarnation == status.incarnation), default=0)
+    if not step and not is_true(status.conditions, ConditionType.RUNNING):
+        step = status.stored_snapshot_step or 0
+    saved = status.checkpoint
+    committed = status.inherited_step or 0
+    if saved is not None:
+        start = find_restore(observed)
+        is_later_call = start is not None and start.call > program.get_call(saved)  # It counts its steps from 0.
+        committed = 0 if is_later_call or (start is None and step == status.stored_snapshot_step) else saved.step
+    if step > committed:
+        return step
+    return None
 
 
 def _is_uploaded(observed: ObservedJob, checkpoint: Checkpoint | None) -> bool | None:

@@ -126,7 +126,7 @@ async def test_agent_refuses_a_changed_digest_and_leaves_the_logs(job_dir: Path,
     try:
         agent.configure(job="job").start()
         await until(lambda: rig.hub.assign(UID, first), "the agent")
-        await until(lambda: "[rank 0] RunChangedError" in agent.output, "the refusal", seconds=90)
+        await until(lambda: "are from a different run" in agent.output, "the refusal", seconds=90)
         rig.hub.assign(UID, replace(first, stop="the job has finished"))
         assert await agent.wait_for_exit() == 64, agent.output
     finally:

@@ -100,7 +100,11 @@ class GroupStarter:
         def try_again(_: object = None) -> None:
             self.start_when_ready(members, group_rank)
 
-        if (prerequisite := self._starter.find_prerequisite()) is not None:
+        if (check := self._storage.check_run(members)) is not None:
+            check.add_done_callback(try_again)
+            return
+        # A refusal does not wait for the imports of the fork server.
+        if self._storage.failure is None and (prerequisite := self._starter.find_prerequisite()) is not None:
             prerequisite.add_done_callback(try_again)
             return
         if not self._callbacks.approve_start(members):

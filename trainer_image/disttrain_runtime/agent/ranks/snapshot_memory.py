@@ -136,6 +136,7 @@ class SnapshotEvictor:
 
     Attributes:
         store: Writes as the last incarnation of which this pod is or was a member. None without a volume.
+        stored_step: The step whose whole state the last `save` has found on the volume, or 0.
     """
 
     def __init__(
@@ -156,6 +157,7 @@ class SnapshotEvictor:
         self._labels_at_start: set[Label | None] = set()
         self._began = self._ended = 0.0
         self.store: SnapshotStore | None = None
+        self.stored_step = 0
 
     @property
     def _pending(self) -> asyncio.Task[None] | None:
@@ -241,9 +243,13 @@ class SnapshotEvictor:
         if (store := self.store) is None or not self._snapshots.has_snapshot:
             return False
         result: asyncio.Future[bool] = self._loop.create_future()
+        self.stored_step = 0
+
+        def note_step(step: int) -> None:
+            self.stored_step = step
 
         def write() -> None:
-            is_stored = store.store(self._snapshots.files)
+            is_stored = store.store(self._snapshots.files, on_complete=note_step)
             with suppress(RuntimeError):  # The event loop is closed.
                 self._loop.call_soon_threadsafe(result.set_result, is_stored)
 

@@ -232,6 +232,7 @@ def build_report(
             not_recoverable=not_recoverable,
             is_unprotected=is_unprotected,
             restart_obstacle=obstacle,
+            reads_own_files=any(body.reads_own_files for body in attached),
             uneven_steps=uneven,
         )
     return Report(

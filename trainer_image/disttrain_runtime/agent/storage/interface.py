@@ -6,6 +6,7 @@ its files through a bucket. A subclass overrides the methods for which its kind 
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -90,6 +91,10 @@ class PodStorage:
 
     def create_refusal_check(self, members: Membership) -> Callable[[], bool] | None:
         """Return a function that tells whether the directory belongs to another run, whose logs must not change."""
+        return None
+
+    def check_run(self, members: Membership) -> asyncio.Future[Failure | None] | None:
+        """Return the future after which `failure` tells of a changed run, or None if there is nothing to wait for."""
         return None
 
     def create_snapshot_store(self, incarnation: int) -> SnapshotStore | None:

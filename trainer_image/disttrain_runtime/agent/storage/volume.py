@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -12,8 +13,9 @@ from pkgutil import resolve_name
 from typing import Protocol
 
 from disttrain_contract.env import POD_CACHE, WorkerEnv
-from disttrain_contract.messages import Assignment, CheckpointProblem, Membership, Preparation, Report
+from disttrain_contract.messages import Assignment, CheckpointProblem, Failure, Membership, Preparation, Report
 from disttrain_runtime.agent.group_fence import GroupFence
+from disttrain_runtime.agent.storage import run_check
 from disttrain_runtime.agent.storage.interface import PodStorage, StorageCallbacks
 from disttrain_runtime.checkpoint.fence import FenceHolder
 from disttrain_runtime.checkpoint.previous_run import is_run_refused
@@ -42,6 +44,8 @@ class VolumeStorage(PodStorage):
         super().__init__(worker, environment, callbacks)
         self._fence: GroupFence | None = None
         self._caches: Caches | None = None
+        self._may_be_refused = run_check.may_be_refused(worker.run, environment)
+        self._run_check: asyncio.Future[Failure | None] | None = None
         if self.job_dir is not None and worker.operator_url:
             self._fence = GroupFence(self.job_dir, worker.job_uid, callbacks.on_fenced)
         if self.job_dir is not None and POD_CACHE in environment:
@@ -68,6 +72,21 @@ class VolumeStorage(PodStorage):
         if self.job_dir is None:
             return None
         return partial(is_run_refused, self.job_dir, self._describe_run(members), self._worker.run.checkpoint.resume)
+
+    def check_run(self, members: Membership) -> asyncio.Future[Failure | None] | None:
+        is_needed = self._may_be_refused and not members.expects_snapshot  # Otherwise the job has trained already.
+        if self._run_check is None and self.job_dir is not None and is_needed:
+            policy = self._worker.run.checkpoint.resume
+            self._run_check = run_check.start_check(self.job_dir, self._describe_run(members), policy)
+        if self._run_check is None or self._run_check.done():
+            return None
+        return self._run_check
+
+    @property
+    def failure(self) -> Failure | None:
+        if self._run_check is None or not self._run_check.done():
+            return None
+        return self._run_check.result()
 
     def create_snapshot_store(self, incarnation: int) -> SnapshotStore | None:
         if self.job_dir is None:

@@ -118,6 +118,11 @@ class ClearedFiles:
         if self.is_repeated and len(self._read) < MAX_FILES and self.is_result(path):
             self._read.add(path)
 
+    @property
+    def has_read_result(self) -> bool:
+        """Whether the latest set-up has read a file that was last changed during training."""
+        return bool(self._read)
+
     def note_native_file(self, path: str) -> None:
         """Note that a library opens a file for changes that cannot be seen."""
         if self.is_watching and len(self._native) < MAX_FILES:

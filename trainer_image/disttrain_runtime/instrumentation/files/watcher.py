@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from enum import Enum, auto
 from functools import cache, partial
+from itertools import islice
 from pathlib import Path
 
 from typing_extensions import override
@@ -323,6 +324,15 @@ class FileWatcher(ScriptFiles):
     @override
     def get_loaded_step(self) -> int:
         return RECORDER.loaded_step if RECORDER.has_loaded_state else 0
+
+    @override
+    def reads_own_files(self) -> bool:
+        if not self.cleared.is_repeated or is_volume_hanging():
+            return False
+        # An empty file is a marker. Nothing opens it, because the script only tests whether it exists.
+        written = (path for path in self._history.list_written() if not journal.is_log_or_cache(path))
+        markers = (path for path in islice(written, _MAX_SAVED_PATHS) if os.path.lexists(path) and _is_empty(path))
+        return self.cleared.has_read_result or any(markers)
 
     @override
     def is_from_training(self, path: Path) -> bool:

@@ -513,6 +513,7 @@ def test_hang_that_never_ends_is_not_allowed_again() -> None:
 
 def fail_after_restores(job: LoopJob, steps_per_second: float = 1.0) -> Plan:
     """Fail at step 30 on both pods until the job gives up its restores."""
+    job.attached = replace(job.attached, reads_own_files=True)
     error = {"state": AgentState.FAILED, "failure": replace(failed("a bug", ago=1.0), step=30)}
     for _ in range(min(3, job.job.spec.max_failures + 1)):
         decision = job.report(30, error, error, steps_per_second=steps_per_second)
