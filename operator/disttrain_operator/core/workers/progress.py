@@ -195,7 +195,7 @@ def _find_newest_checkpoint(observed: ObservedJob) -> Checkpoint | None:
 def _find_stored_snapshot(observed: ObservedJob, status: Status) -> int | None:
     """Return the step of the snapshot that the exiting members have stored, until training goes on or commits it."""
     reports = (pod.report for pod in all_member_pods(observed) if pod.report is not None)
-    step = max((each.stored_step for each in reports if each.incarnation == status.incarnation), default=0)
+    step = max((each.stored_step for each in reports if each.incarnation >= status.last_started), default=0)
     if not step and not is_true(status.conditions, ConditionType.RUNNING):
         step = status.stored_snapshot_step or 0
     saved = status.checkpoint
