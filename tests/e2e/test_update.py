@@ -26,7 +26,8 @@ def make_job(**spec: Any) -> Wire:
     return job(
         "typo", image=demo_image(), workers=2, command=["python", "train.py", "loop"],
         source={"configMap": {"name": "code"}}, checkpoint={"volume": {"size": "64Mi"}},
-        recovery={"holdSeconds": 900, "resumeLoops": True, "snapshotEverySteps": 5}, **spec,
+        recovery={"holdSeconds": 900, "resumeLoops": True, "snapshotEverySteps": 5},
+        resources={"requests": {"cpu": "500m"}}, **spec,
     )  # fmt: skip
 
 
