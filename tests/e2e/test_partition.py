@@ -146,8 +146,11 @@ dist.barrier()
 def test_evaluating_pod_that_loses_the_operator_is_kept(
     cluster: Cluster, system: Cluster, node_network: NodeNet
 ) -> None:
-    apart = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"disttrain.dev/job": "eval"}}}
-    affinity = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}}
+    same_job = {
+        "topologyKey": "kubernetes.io/hostname",
+        "labelSelector": {"matchLabels": {"disttrain.dev/job": "eval"}},
+    }
+    affinity = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [same_job]}}
     env = [
         {"name": "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}},
         {"name": "EVALUATING_NODE", "value": node_network.name},

@@ -156,11 +156,12 @@ def copy(
 def _upload(client: ClusterClient, source: str, dest: str) -> int:
     from disttrain.cli.render.formatting import pluralize
     from disttrain.sdk.escape import escape_control_chars
+    from disttrain.sdk.job_upload import upload_to_job
 
     name, _, path = dest.partition(":")
     try:
         with session.interrupt_on_signals(), _show_progress() as on_progress:
-            result = client.upload(name, source, path, on_status=session.note, on_progress=on_progress)
+            result = upload_to_job(client, name, source, path, on_status=session.note, on_progress=on_progress)
     except KeyboardInterrupt:
         session.note("interrupted; repeat the command to continue")
         return CliExitCode.INTERRUPTED

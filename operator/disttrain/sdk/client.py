@@ -490,7 +490,9 @@ class Client:
             BadInput: `source` cannot be read or changes, the job has no volume, or `path` is not allowed.
             VolumeError: The volume cannot be written.
         """
-        return self._cluster.upload(name, source, path)
+        from disttrain.sdk.job_upload import upload_to_job
+
+        return upload_to_job(self._cluster, name, source, path)
 
     def export(
         self,

@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from disttrain.sdk.bucket import Bucket
     from disttrain.sdk.volume.access import Volume
     from disttrain.sdk.volume.files import JobFiles
-    from disttrain.sdk.volume.upload import Uploaded
     from disttrain_contract.usage import WorkerUsage
 
 MANAGER = "disttrain"
@@ -389,42 +388,6 @@ class ClusterClient:
                         hint=f"delete that {noun} first, or delete job {job.name} without its claim",
                     )
         return True
-
-    def upload(
-        self,
-        name: str,
-        source: str | Path,
-        path: str,
-        *,
-        on_status: Callable[[str], None] = lambda line: None,
-        on_progress: Callable[[int, int], None] = lambda done, total: None,
-    ) -> Uploaded:
-        """See `Client.upload`."""
-        from disttrain.sdk.volume import upload
-
-        entries = upload.list_local_entries(source)
-        job = self.get_job(name)
-        with self.open_job_volume(job, on_status) as volume:
-            target = upload.choose_target(volume, name, job.spec, path, entries[0])
-            return upload.upload_entries(volume, entries, target, on_progress)
-
-    def open_job_volume(self, job: Job, on_status: Callable[[str], None] = lambda line: None) -> Volume:
-        """Create a pod that can write to a job's claim. A job that was created suspended gets its claim first."""
-        from disttrain.sdk.helper_pods import add_job_labels
-        from disttrain.sdk.run.storage import Claims, build_claim
-
-        if not job.claim_name:
-            raise errors.BadInput(
-                f"job {job.name} has no volume to copy files to",
-                hint="set spec.checkpoint.volume, or let the script read the files from a bucket",
-            )
-        claims = Claims(self.transport, self.namespace)
-        requested = job.spec["checkpoint"]["volume"]
-        if "claimName" not in requested and claims.find(job.claim_name) is None:
-            with suppress(errors.Conflict):  # The operator has just created it.
-                claims.create(build_claim(job.name, requested))
-        spec = add_job_labels(job.spec, job.raw["metadata"])
-        return self.open_volume(job.claim_name, spec, writable=True, on_status=on_status)
 
     def find_job(self, name: str) -> Job | None:
         """Return a job, or None if it does not exist."""

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from disttrain.sdk import BadInput, Client, VolumeError
+from disttrain.sdk.job_upload import upload_to_job
 from disttrain_contract import labels
 from support.api_objects import job
 from support.fakes.api import JOBS, until
@@ -80,7 +81,7 @@ def test_interrupted_upload_is_invisible_and_continues(client: Client, job_dir: 
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        client._cluster.upload("mnist", model, "/base", on_progress=interrupt)
+        upload_to_job(client._cluster, "mnist", model, "/base", on_progress=interrupt)
     assert not (job_dir / "base").exists()
     assert client.upload("mnist", model, "/base").transferred <= 2 * MIB
     assert read_files(job_dir) == {f"base/{name}": data for name, data in read_files(model).items()}
@@ -89,8 +90,12 @@ def test_interrupted_upload_is_invisible_and_continues(client: Client, job_dir: 
 def test_changed_data_replaces_no_file(client: Client, pods: VolumePods, job_dir: Path, model: Path) -> None:
     (job_dir / "base").write_text("old")
     with pytest.raises(BadInput, match="changed during the upload"):
-        client._cluster.upload(
-            "mnist", model / "weights.bin", "/base", on_progress=lambda *_: os.utime(model.parent / "blob", (1, 1))
+        upload_to_job(
+            client._cluster,
+            "mnist",
+            model / "weights.bin",
+            "/base",
+            on_progress=lambda *_: os.utime(model.parent / "blob", (1, 1)),
         )
     pods.to_pod = lambda data, before: bytes(len(data)) if len(data) > 100_000 else data
     (model.parent / "blob").write_bytes(os.urandom(MIB))
