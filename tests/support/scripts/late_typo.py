@@ -60,5 +60,5 @@ if sys.argv[1] == "trainer":
 else:
     use_loop(model, rows)
 digest = hashlib.sha256(nn.utils.parameters_to_vector(model.parameters()).detach().numpy().tobytes()).hexdigest()
-print(f"final rank={dist.get_rank()} world={dist.get_world_size()} step={STEPS} digest={digest[:16]}", flush=True)
+sys.stdout.write(f"final rank={dist.get_rank()} world={dist.get_world_size()} step={STEPS} digest={digest[:16]}\n")
 dist.destroy_process_group()
