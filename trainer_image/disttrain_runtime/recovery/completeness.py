@@ -182,11 +182,13 @@ class CompletenessGuard:
         state = self._describe_state(cause, is_unnamed=is_unnamed)
         self._runtime.exit_with_failure(IncompleteStateError(self._restored_step, state), self._step)
 
-    def explain_failed_load(self, list_losses: Callable[[], list[str]]) -> None:
-        """Give up a state that was saved as incomplete if an error precedes the end of its load.
+    def explain_failure(self, list_losses: Callable[[], list[str]]) -> None:
+        """Blame an error on the restored state if that is incomplete, given the losses that were saved with it.
 
-        Such a state may not even fit the set-up, as when training has added parameters.
+        Such a state may not even fit the set-up, as when training has added parameters, and a framework's hooks may use
+        it before the first step.
         """
+        self.check()
         if self.is_active and self._read_restored is not None:
             losses = []
             with suppress(OSError, ValueError, WorkerError):  # The error that is being handled says why.

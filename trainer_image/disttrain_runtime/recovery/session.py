@@ -402,7 +402,7 @@ class TrainingSession:
             error.state = state
             runtime.exit_with_failure(error, step)  # The script's handlers could save a state without its position.
         if self._guard.is_active and isinstance(error, Exception) and not is_peer_failure(error):
-            self._guard.explain_failed_load(self._restorer.list_incomplete)
+            self._guard.explain_failure(self._restorer.list_incomplete)
         if isinstance(error, PeerStoppedError):
             runtime.report_failure(error, step)
             raise TrainingStopped from None
