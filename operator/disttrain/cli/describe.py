@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from disttrain.cli import options, session
 from disttrain.cli.exits import CliExitCode
 from disttrain_contract.failures import FailureClass
+from disttrain_operator.core.wording import format_count
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -210,7 +211,7 @@ def _build_overview(job: Job, now: datetime, claim: Mapping[str, Any] | None) ->
     counts = job.status.workers
     is_over = job.succeeded or job.failed
     active = f" connected, {counts.active or 0} training" if counts is not None and not is_over else ""
-    standbys = formatting.pluralize(job.standby, "standby")
+    standbys = format_count(job.standby, "standby")
     standby = f"; {counts.standby or 0} of {standbys} ready" if counts is not None and job.standby else ""
     return {
         "problems": job.status.problems or "",
@@ -220,7 +221,7 @@ def _build_overview(job: Job, now: datetime, claim: Mapping[str, Any] | None) ->
         "runs": _format_program(job.spec),
         "integration": formatting.format_instrumentation(job),
         "workers": f"{formatting.format_workers(job)}{active}; "
-        f"{formatting.pluralize(job.processes, 'process', 'processes')} each{standby}",
+        f"{format_count(job.processes, 'process', 'processes')} each{standby}",
         "sizes": formatting.format_sizes(job),
         "progress": f"step {formatting.format_steps(job)}  {formatting.format_progress(job)}"
         if job.status.progress is not None
@@ -441,7 +442,6 @@ def _describe_recovery(last: RecoveryEvent) -> tuple[str, str]:
 
 def _format_node_failures(job: Job) -> str:
     """Describe the failures that count against nodes, such as `node-1 (2 failures: Hang, Signal)`."""
-    from disttrain.cli.render import formatting
     from disttrain_operator.core.model import Evidence
 
     by_node: dict[str, list[str]] = {}
@@ -452,7 +452,7 @@ def _format_node_failures(job: Job) -> str:
     if not by_node:
         return ""
     listed = ", ".join(
-        f"{node} ({formatting.pluralize(len(kinds), 'failure')}: {', '.join(sorted(set(kinds)))})"
+        f"{node} ({format_count(len(kinds), 'failure')}: {', '.join(sorted(set(kinds)))})"
         for node, kinds in by_node.items()
     )
     shared = any(failure.evidence != Evidence.LEFT for failure in failures)

@@ -63,8 +63,8 @@ def doctor(
 def _print_findings(location: str, findings: Sequence[Finding]) -> None:
     from rich.text import Text
 
-    from disttrain.cli.render.formatting import pluralize
     from disttrain.sdk.escape import escape_control_chars
+    from disttrain_operator.core.wording import format_count
 
     console = session.out()
     console.print(Text(f"checking {location}", style="dim"), soft_wrap=True)
@@ -75,6 +75,6 @@ def _print_findings(location: str, findings: Sequence[Finding]) -> None:
         if finding.fix:
             console.print(Text(f"{'':<22}→ {escape_control_chars(finding.fix)}"), soft_wrap=True)
     counts = Counter(finding.status.value for finding in findings)
-    problems = [pluralize(counts[status], status) for status in ("error", "warning") if counts[status]]
-    unknown = f"; {pluralize(counts['unknown'], 'check')} could not be completed" if counts["unknown"] else ""
+    problems = [format_count(counts[status], status) for status in ("error", "warning") if counts[status]]
+    unknown = f"; {format_count(counts['unknown'], 'check')} could not be completed" if counts["unknown"] else ""
     console.print(Text(f"\n{', '.join(problems) or 'no problems found'}{unknown}", style="bold"))

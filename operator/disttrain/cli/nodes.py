@@ -32,8 +32,8 @@ def nodes(
     Each row says for how long the jobs of a namespace avoid a node, unless it is in the chart's trustedNodes.
     The command needs access to a ConfigMap in the operator's namespace.
     """
-    from disttrain.cli.render.formatting import pluralize
     from disttrain.sdk import errors, node_records
+    from disttrain_operator.core.wording import format_count
     from disttrain_operator.core.workers.node_health import ALL_NODES, is_confirmed
 
     words = [*(words or ()), *([ALL_NODES] if all_nodes else ())]
@@ -42,7 +42,7 @@ def nodes(
     client = session.client(kubeconfig, context, namespace)
     if words:
         count = node_records.clear_records(client.transport, client.namespace, words[1], session.now())
-        print(f"cleared {pluralize(count, 'record')}")
+        print(f"cleared {format_count(count, 'record')}")
         return
     history = node_records.read_records(client.transport, client.namespace)
     if records := tuple(filter(is_confirmed, history.records)):

@@ -154,9 +154,9 @@ def copy(
 
 
 def _upload(client: ClusterClient, source: str, dest: str) -> int:
-    from disttrain.cli.render.formatting import pluralize
     from disttrain.sdk.escape import escape_control_chars
     from disttrain.sdk.job_upload import upload_to_job
+    from disttrain_operator.core.wording import format_count
 
     name, _, path = dest.partition(":")
     try:
@@ -165,7 +165,7 @@ def _upload(client: ClusterClient, source: str, dest: str) -> int:
     except KeyboardInterrupt:
         session.note("interrupted; repeat the command to continue")
         return CliExitCode.INTERRUPTED
-    amount = f"{pluralize(result.files, 'file')}, {format_size(result.size)}"
+    amount = f"{format_count(result.files, 'file')}, {format_size(result.size)}"
     if result.transferred < result.size:
         amount += f", of which {format_size(result.size - result.transferred)} was already there"
     summary = f"copied {source} to {result.path} in the pods of job {name} ({amount}); digests verified"
@@ -261,13 +261,13 @@ def _find_local_folder(source: str, *, local: bool, names_cluster: bool) -> Path
 
 
 def _print_export(result: Exported) -> None:
-    from disttrain.cli.render.formatting import pluralize
     from disttrain.sdk.escape import escape_control_chars
     from disttrain_contract.export import BASE_FOLDER, MODEL_WEIGHTS
+    from disttrain_operator.core.wording import format_count
 
     for warning in result.warnings:
         session.note(escape_control_chars(f"warning: {warning}"))
-    amount = f"{pluralize(len(result.files), 'file')}, {format_size(result.size)}"
+    amount = f"{format_count(len(result.files), 'file')}, {format_size(result.size)}"
     if "adapter_config.json" in result.files:
         advice = "load it with peft's PeftModel.from_pretrained"
         if BASE_FOLDER + MODEL_WEIGHTS in result.files:
@@ -345,10 +345,10 @@ def _format_checkpoint(checkpoint: CheckpointInfo) -> Sequence[str]:
 
 
 def _summarize(result: Downloaded) -> str:
-    from disttrain.cli.render.formatting import pluralize
     from disttrain.sdk.escape import escape_control_chars
+    from disttrain_operator.core.wording import format_count
 
-    amount = f"{pluralize(result.files, 'file')}, {format_size(result.size)}"
+    amount = f"{format_count(result.files, 'file')}, {format_size(result.size)}"
     if result.transferred < result.size:
         amount += f", of which {format_size(result.size - result.transferred)} was already here"
     manifest = f", {result.in_manifest} against the checkpoint's manifest" if result.in_manifest else ""

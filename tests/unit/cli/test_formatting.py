@@ -8,6 +8,7 @@ import pytest
 
 from disttrain.cli.render import formatting
 from disttrain.sdk.job import Job
+from disttrain_operator.core.wording import format_count
 from support.api_objects import job
 
 
@@ -36,7 +37,7 @@ def test_format_age_and_numbers() -> None:
     assert formatting.format_age(None, now) == "-"
     assert [formatting.format_number(x) for x in (None, 0.123456, 1234567.0, 3.0)] == ["-", "0.1235", "1.235e+06", "3"]
     assert formatting.format_metrics({"accuracy": 0.97219, "f1": 1.0}) == "accuracy 0.9722, f1 1"
-    assert [formatting.pluralize(n, "step") for n in (0, 1, 2)] == ["0 steps", "1 step", "2 steps"]
+    assert [format_count(n, "step") for n in (0, 1, 2)] == ["0 steps", "1 step", "2 steps"]
 
 
 def test_goodput_includes_current_interval_and_excludes_suspension() -> None:

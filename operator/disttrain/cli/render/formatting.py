@@ -9,6 +9,7 @@ from disttrain.api.status import RecoveryEvent, format_result_problems
 from disttrain.sdk.job import Job
 from disttrain_contract.history import SENT_BYTES_METRIC
 from disttrain_contract.sizes import format_size
+from disttrain_operator.core.wording import format_count
 
 NONE = "-"
 RECOVERY_TEXT = {
@@ -54,11 +55,6 @@ def format_metrics(values: Mapping[str, float] | None) -> str:
         f"sent {format_size(value)}/step" if name == SENT_BYTES_METRIC else f"{name} {format_number(value)}"
         for name, value in (values or {}).items()
     )
-
-
-def pluralize(n: int, noun: str, plural_form: str = "") -> str:
-    """Return a count with its noun, such as `1 worker` or `3 workers`. `plural_form` overrides adding an s."""
-    return f"{n} {noun if n == 1 else plural_form or noun + 's'}"
 
 
 def format_steps(job: Job) -> str:
@@ -116,7 +112,7 @@ def format_lost_steps(recovery: RecoveryEvent) -> str:
     """Format a clause such as `, at least 4 steps lost`, or return nothing if nothing is known."""
     if recovery.lost_steps is None or (recovery.step_is_lower_bound and not recovery.lost_steps):
         return ""
-    return f", {'at least ' if recovery.step_is_lower_bound else ''}{pluralize(recovery.lost_steps, 'step')} lost"
+    return f", {'at least ' if recovery.step_is_lower_bound else ''}{format_count(recovery.lost_steps, 'step')} lost"
 
 
 def format_recoverable(job: Job) -> str:

@@ -8,13 +8,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from disttrain.cli import session
-from disttrain.cli.render import formatting
 from disttrain.sdk.escape import escape_control_chars
 from disttrain.sdk.function import SCRIPT_NAME
 from disttrain.sdk.job import Job
 from disttrain_contract.credentials import find_credential
 from disttrain_contract.env import ResumePolicy
 from disttrain_operator.core.lifecycle.finish import can_continue
+from disttrain_operator.core.wording import format_count
 
 _ALWAYS = f"--checkpoint-resume {ResumePolicy.ALWAYS}"
 _START_OPTIONS = frozenset({"--fresh", "--from-step", "--resume", "--update", "--output-dir", "--local", "--namespace"})
@@ -129,7 +129,7 @@ def describe_stored_state(job: Job) -> str:
         return "no step is stored, so training starts from step 0"
     if lost is None:
         return f"step {step} is stored {place}"
-    loss = f"{formatting.pluralize(lost, 'step')} will be repeated" if lost else "no step is lost"
+    loss = f"{format_count(lost, 'step')} will be repeated" if lost else "no step is lost"
     return f"step {step} is stored {place}, so {loss}"
 
 
