@@ -39,6 +39,7 @@ BENCHMARKS = {
     "diagnosis": Benchmark("diagnosis", "Wrong blames and unhealed jobs in 2,000 simulated histories"),
     "mutants": Benchmark("mutants", "Random mutants of the planner that its unit tests notice"),
     "slow-network": Benchmark("slow_network", "Time to the same loss with each method for scripts (needs root)"),
+    "input-wait": Benchmark("input_wait", "Wrong and missing warnings about slow data loading"),
     "data-position": Benchmark("data_position", "Loaded batches of a recovery late in an epoch"),
     "snapshots": Benchmark("snapshots", "Step time and size of snapshots"),
     "protect": Benchmark("protect", "Recovery of four libraries with `protect`, and its cost for a step"),

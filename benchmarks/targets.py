@@ -48,6 +48,7 @@ COUNTS = {
     "split_share": "Share of those without any coupling that were accepted and matched",
     "bug_attempts": "The cost of ten kinds of bug, in the set-up, a step, an evaluation or the final save",
     "jobs_lost_to_services": "Jobs that were lost to passing errors of a bucket",
+    "false_input_warnings": "Jobs with a wrong or a missing warning about slow data loading",
     "wrong_blames": "Simulated histories, of 2,000, in which a healthy node was blamed",
     "unhealed_histories": "Simulated histories that were not healed",
     "planner_mutants_caught": "Random mutants of the planner that its unit tests caught",

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import time
 import uuid
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -112,3 +114,36 @@ def test_logs_continue_in_replacement_pod(kubeconfig: Path, client: Client) -> N
         texts = [line.text for line in seen if line.rank == rank]
         assert texts.count("step 0") == 2
         assert texts[-steps:] == [f"step {s}" for s in range(steps)]
+
+
+def test_stacks_and_debug_reach_a_rank_at_a_breakpoint(kubeconfig: Path, client: Client) -> None:
+    code = (
+        "import os, time, torch\n"
+        "torch.distributed.init_process_group('gloo')\n"
+        "def sleep_forever():\n    time.sleep(3600)\n"
+        "answer = 6 * 7\n"
+        "if os.environ['RANK'] == '1':\n    breakpoint()\n    print('continued with', answer)\n"
+        "sleep_forever()"
+    )
+    client.submit(job("paused", code, resources={"requests": {"memory": "256Mi"}, "limits": {"memory": "1Gi"}}))
+    with closing(client._cluster.read_logs("paused", follow=True)) as lines:
+        notice = next(line.text for line in lines if "waits in the debugger" in line.text)
+    assert f"disttrain debug paused -n {client.namespace}" in notice
+
+    def wait_for(expected: dict[tuple[int, ...], str]) -> None:
+        deadline = time.monotonic() + 120
+        while True:
+            stacks = client.get_job_stacks("paused")
+            if {group.ranks: group.frames[-1].function for group in stacks.groups} == expected:
+                return
+            assert time.monotonic() < deadline, stacks
+
+    wait_for({(0,): "sleep_forever", (1,): "_receive"})
+    status, output = finish(start(kubeconfig, client, "debug", "paused"), "answer\nanswer += 1\ncontinue\n")
+    assert status == 0 and "connected to rank 1 in paused-1" in output and "(Pdb) 42\n" in output, output
+    wait_for({(0, 1): "sleep_forever"})
+    status, output = finish(start(kubeconfig, client, "stacks", "paused"))
+    assert status == 0 and "2 ranks: 0-1" in output, output
+    assert "continued with 43" in client.get_job_logs("paused", step="node-1")
+    assert client.get_job("paused").status.incarnation == 1
+    client.delete_job("paused")

@@ -11,7 +11,7 @@ from disttrain.cli.main import run
 
 COMMANDS = (
     "run", "submit", "follow", "list", "get", "describe", "logs", "ls", "cp", "export", "checkpoints", "dashboard",
-    "explain", "suspend", "resume", "delete", "wait", "verify", "doctor", "nodes", "tune", "unpack",
+    "explain", "suspend", "resume", "delete", "wait", "verify", "doctor", "nodes", "tune", "unpack", "stacks", "debug",
 )  # fmt: skip
 
 

@@ -102,13 +102,18 @@ class Feature(str, Enum):
     )  # fmt: skip
     STACK_SAMPLING = (
         "stack-sampling", "stack sampling",
-        "Samples the training thread, so that the agent can tell slow work from a hang.",
+        "Samples the training thread, so that the agent can tell slow work from a hang, and to name slow lines.",
         "Hangs are judged with less evidence",
     )  # fmt: skip
     STEP_TIMING = (
         "step-timing", "step timing",
         "Times the parts of a step, also in a task.",
         "Slow ranks and slow loaders are not found",
+    )  # fmt: skip
+    DEBUGGER = (
+        "debugger", "the connection to pdb",
+        "Lets pdb take its commands from `disttrain debug`.",
+        "A breakpoint fails the rank, which has no terminal",
     )  # fmt: skip
     EXIT_DETECTION = (
         "exit-detection", "detection of hidden crashes",

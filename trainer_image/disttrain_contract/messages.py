@@ -20,6 +20,7 @@ from disttrain_contract.compat import StrEnum
 from disttrain_contract.decode import build, parse_object
 from disttrain_contract.env import SourceConfig
 from disttrain_contract.failures import FailureClass
+from disttrain_contract.input_wait import InputWait, truncate_input_wait
 from disttrain_contract.preflight import MAX_ROUNDS, PreflightReport, PreflightRequest
 from disttrain_contract.rollback import IncompleteState, Repetition, RestoreRules
 from disttrain_contract.stall import PauseDiagnostics, Stall
@@ -667,6 +668,8 @@ class Report:
     """Whether the program is a sweep, of which a trial has ended with finite weights. See `Trials`."""
     rank_times: tuple[RankTimes, ...] = ()
     """Set only for a script that is only observed."""
+    input_wait: InputWait | None = None
+    """Set while a rank of the pod waits for its data for much of its steps."""
     launch: LaunchState | None = None
     """None for a task, and for a command without instrumentation."""
     fork_server_error: str | None = None
@@ -789,6 +792,7 @@ class RankEvent(StrEnum):
     INSTRUMENTATION = "instrumentation"
     FINDING = "finding"
     TIMES = "times"
+    INPUT_WAIT = "inputWait"
     TRIALS = "trials"
     FAILURE = "failure"
     """The rank cannot continue and is about to exit."""
@@ -805,6 +809,7 @@ RankBody = (
     | Instrumentation
     | Finding
     | RankTimes
+    | InputWait
     | Trials
     | Failure
 )
@@ -820,6 +825,7 @@ BODY_TYPES: dict[RankEvent, type[RankBody]] = {
     RankEvent.INSTRUMENTATION: Instrumentation,
     RankEvent.FINDING: Finding,
     RankEvent.TIMES: RankTimes,
+    RankEvent.INPUT_WAIT: InputWait,
     RankEvent.TRIALS: Trials,
     RankEvent.FAILURE: Failure,
 }
@@ -931,6 +937,7 @@ def truncate_report(report: Report) -> Report:
         pause=_truncate_stall(report.pause),
         pause_diagnostics=_truncate_diagnostics(report.pause_diagnostics),
         finding=_truncate_finding(report.finding),
+        input_wait=truncate_input_wait(report.input_wait),
     )
 
 
@@ -1012,7 +1019,8 @@ def encode_within(report: Report, limit: int) -> str:
 def _shrink_report(report: Report) -> Iterator[Report]:
     """Yield the report, followed by progressively smaller versions of it."""
     yield report
-    report = replace(report, rank_times=(), progress=report.progress and replace(report.progress, step_times=()))
+    report = replace(report, rank_times=(), input_wait=None)
+    report = replace(report, progress=report.progress and replace(report.progress, step_times=()))
     yield report
     if report.pause is not None:
         report = replace(report, pause=None, pause_diagnostics=None)

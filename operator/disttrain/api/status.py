@@ -41,7 +41,7 @@ class JobWarning(ApiModel):
 
     type: Annotated[str, Field(max_length=316)] = Field(
         description="What it is about: Learning, Replicas, Volume, Stuck, Files, Image, Source, Restart, Restore, "
-        "Checkpoint, Snapshot, RemoteCopy, Loss, Node, Preflight, Straggler, Standby, Queue or Strategy."
+        "Checkpoint, Snapshot, RemoteCopy, Loss, Node, Preflight, Straggler, Input, Standby, Queue or Strategy."
     )
     reason: Annotated[str, Field(max_length=1024)] = Field(
         description="The cause in CamelCase. The corresponding event has the same reason."

@@ -9,7 +9,7 @@ from os.path import commonprefix
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from disttrain.cli import options, session
+from disttrain.cli import local_target, options, session
 from disttrain.cli.exits import CliExitCode
 from disttrain_contract.failures import FailureClass
 from disttrain_operator.core.wording import format_count
@@ -33,7 +33,8 @@ _FRAMES = re.compile(r"(?:Traceback \(most recent call last\):)?(?:\n  .*)+")
 
 
 def describe(
-    name: options.Name,
+    name: local_target.Name,
+    local: local_target.Local = False,
     namespace: options.Namespace = None,
     context: options.Context = None,
     kubeconfig: options.Kubeconfig = None,
@@ -45,6 +46,8 @@ def describe(
     """
     from disttrain.sdk.errors import NotFound
 
+    if (output_dir := local_target.find_local_run(name, local, kubeconfig, context, namespace)) is not None:
+        return _describe_local_run(output_dir)
     client = session.client(kubeconfig, context, namespace)
     try:
         job = client.get_job(name)
@@ -70,6 +73,41 @@ def describe(
     _print_events(console, events, now, printed)
     _print_next_steps(console, job)
     session.warn_if_stale(client, job)
+    return CliExitCode.SUCCEEDED
+
+
+def _describe_local_run(output_dir: Path) -> int:
+    from rich.text import Text
+
+    from disttrain.cli.render import advice, formatting
+    from disttrain.cli.render.palette import state_style
+    from disttrain.local import directory
+    from disttrain.local.inspection import LocalAccess, measure_usage
+    from disttrain.sdk.job import Event
+
+    is_running = directory.is_in_use(output_dir)  # First, because a run writes its final status before it unlocks.
+    job = local_target.read_local_job(output_dir)
+    console = session.out()
+    now = session.now()
+    state = job.state
+    if not (is_running or job.finished):  # The status of a run that was killed still says that it is running.
+        state = "Stopped"
+    console.print(Text.assemble((job.name, "bold"), "  ", (state, f"bold {state_style(state)}")))
+    age = formatting.format_age(job.created, now)
+    console.print(Text(f"local run in {output_dir}, started {age} ago", style="dim"), soft_wrap=True)
+    _print_rows(console, _build_overview(job, now, None) | {"image": "", "runtime": "", "volume": ""})
+    printed: list[str] = []
+    _print_last_failure(console, job, now, printed)
+    print_escalation(console, job, now)
+    _print_warnings(console, job, now, printed)
+    _print_conditions(console, job, now, printed)
+    _print_step_times(console, job)
+    workers = LocalAccess(output_dir).list_workers()
+    _print_usage(console, workers, measure_usage(workers))
+    _print_events(console, [Event(event) for event in directory.read_events(output_dir)], now, printed)
+    if not is_running and (suggestions := advice.for_local_run(job, output_dir)):
+        _print_title(console, "Next")
+        console.print(Text("\n".join(f"  {suggestion}" for suggestion in suggestions)), soft_wrap=True)
     return CliExitCode.SUCCEEDED
 
 
@@ -102,7 +140,11 @@ def print_local_summary(
     if not job.failed:
         _print_last_failure(console, job, now, [], has_shown)
     print_escalation(console, job, now)
+    if not job.failed:
+        _print_step_times(console, job)
     console.print()
+    if (slow := job.warning("Input")) is not None:
+        console.print(Text(f"→ {slow.message}"), soft_wrap=True)
     for suggestion in advice.for_local_run(job, output_dir):
         console.print(Text(f"→ {suggestion}"), soft_wrap=True)
     print_ending(console, job, has_shown, rerun.for_local_run(job, output_dir, invocation))

@@ -11,6 +11,7 @@ from typing_extensions import override
 COMMAND_GROUPS = {
     "Start jobs": ("run", "submit", "tune"),
     "Watch jobs": ("list", "get", "describe", "follow", "logs", "wait", "dashboard"),
+    "Debug jobs": ("stacks", "debug"),
     "Get results": ("ls", "cp", "export", "checkpoints"),
     "Control jobs": ("suspend", "resume", "delete"),
     "Check a script, a job file or a cluster": ("verify", "explain", "doctor", "nodes"),

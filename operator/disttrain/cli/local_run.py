@@ -24,12 +24,14 @@ from disttrain.sdk.run.options import JobOptions, apply_options, build_base_job,
 from disttrain.sdk.run.packages import add_packages
 from disttrain.sdk.updates import EventOccurred, JobUpdated
 from disttrain_contract.failures import FailureClass
+from disttrain_contract.inspection import DEBUGGER_NOTICE
 from disttrain_contract.log_lines import split_rank
 from disttrain_contract.messages import LOST_OUTPUT_REASONS
 
 if TYPE_CHECKING:
     from rich.console import Console
 
+    from disttrain.cli.debug import LocalPrompt
     from disttrain.cli.follow import FollowView
     from disttrain.cli.render.rerun import Invocation
 
@@ -81,6 +83,7 @@ def run_locally(
     dashboard = f"to see its curves and failures: {session.prog()} dashboard {shlex.quote(str(output_dir))}"
     for notice in (f"the output directory is {output_dir}", dashboard, *local_job.notices):
         view.show_notice(notice)
+    view.answer_debuggers(output_dir)
     result = runner.run_job(local_job, output_dir, view)
     final = Job(result.job)
     has_wrong_result = (failed := final.condition("Failed")) is not None and failed.reason in _WRONG_RESULTS
@@ -166,6 +169,17 @@ class LocalRunView:
         self._filter: OutputFilter[tuple[int, str]] = OutputFilter()
         self._rendered = io.StringIO()
         self._follow: FollowView | None = None
+        self._prompt: LocalPrompt | None = None
+
+    def answer_debuggers(self, output_dir: Path) -> None:
+        """Connect standard input to each rank of this run that reaches a breakpoint."""
+        from disttrain.cli.debug import LocalPrompt
+        from disttrain.local.inspection import LocalAccess
+
+        def show(text: str) -> None:
+            self._write(sys.stderr, text.encode(errors="replace"))
+
+        self._prompt = LocalPrompt(LocalAccess(output_dir), show, self.show_notice)
 
     def show_notice(self, text: str) -> None:
         self._write(sys.stderr, f"disttrain: {text}\n".encode(errors="replace"))
@@ -177,6 +191,8 @@ class LocalRunView:
                 prefix = "" if rank is None else f"[rank {rank}] "
                 for text in self._filter.feed((worker, prefix), written):
                     self._write_line(worker, prefix + text)
+        if self._prompt is not None and DEBUGGER_NOTICE.encode() in lines:
+            self._prompt.connect()
 
     def _write_line(self, worker: int, line: str) -> None:
         if line.startswith("[agent] "):  # All workers share one log here, so the prefix has to say which one it is.

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import closing
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from disttrain.cli import options, session
+from disttrain.cli import local_target, options, session
 from disttrain.cli.exits import CliExitCode
 
 if TYPE_CHECKING:
@@ -38,13 +39,14 @@ Tail = Annotated[
 
 
 def logs(
-    name: options.Name,
+    name: local_target.Name,
     rank: Ranks = None,
     follow: FollowLog = False,
     errors: Errors = False,
     previous: Previous = False,
     tail: Tail = None,
     all_incarnations: All = False,
+    local: local_target.Local = False,
     claim: options.Claim = None,
     storage: options.Storage = None,
     secret: options.StorageSecrets = None,
@@ -60,6 +62,9 @@ def logs(
     if follow and (errors or previous or all_incarnations or claim or storage):
         raise BadInput("--follow cannot be combined with --errors, --previous, --all, --claim or --storage")
     ranks = log_lines.parse_ranks(rank) if rank is not None else None
+    cluster_options = kubeconfig, context, namespace, claim, storage, secret, service_account, previous
+    if (output_dir := local_target.find_local_run(name, local, *cluster_options)) is not None:
+        return _print_local_logs(output_dir, ranks, tail, follow=follow, errors=errors, earlier_runs=all_incarnations)
     client = session.client(kubeconfig, context, namespace)
     console = session.out()
     bucket = options.parse_bucket(storage, secret, service_account)
@@ -81,6 +86,30 @@ def logs(
         session.err().print("no log output" + (" from these ranks" if ranks is not None else ""))
     if not (follow or all_incarnations or claim or storage):
         _point_to_volume(client, name, previous=previous)
+    return CliExitCode.SUCCEEDED
+
+
+def _print_local_logs(
+    output_dir: Path, ranks: frozenset[int] | None, tail: int | None, *, follow: bool, errors: bool, earlier_runs: bool
+) -> int:
+    from disttrain.local.logs import read_local_logs
+    from disttrain.sdk.errors import BadInput
+
+    job = local_target.read_local_job(output_dir)
+    if job.storage_url:
+        raise BadInput(f"the run in {output_dir} has stored its logs in {job.storage_url}, and not in that directory")
+    if not job.spec.get("checkpoint"):
+        raise BadInput(f"the run in {output_dir} has stored no logs, because its job has no spec.checkpoint")
+    since = job.created
+    if earlier_runs:
+        since = None
+    if errors:
+        lines = read_local_logs(output_dir, job.name, ranks=ranks, since=since)
+        return _print_errors(job, job.name, lines, ranks, session.out())
+    if not show(
+        read_local_logs(output_dir, job.name, ranks=ranks, tail=tail, since=since, follow=follow), session.out()
+    ):
+        session.err().print("no log output")
     return CliExitCode.SUCCEEDED
 
 

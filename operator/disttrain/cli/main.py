@@ -13,6 +13,7 @@ import typer
 from disttrain.cli import (
     control,
     dashboard,
+    debug,
     describe,
     doctor,
     explain,
@@ -21,6 +22,7 @@ from disttrain.cli import (
     nodes,
     results,
     session,
+    stacks,
     submit,
     tune,
     unpack,
@@ -60,6 +62,8 @@ app.command("list")(listing.list_jobs)
 app.command("get")(listing.get)
 app.command("describe")(describe.describe)
 app.command("logs")(logs.logs)
+app.command("stacks")(stacks.stacks)
+app.command("debug")(debug.debug)
 app.command("ls")(results.list_files)
 app.command("cp")(results.copy)
 app.command("export")(results.export)

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import subprocess
-import sys
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -15,11 +13,10 @@ from disttrain.dashboard.files import HistoryReader
 from disttrain.dashboard.logs import LogQuery, read_stored_log
 from disttrain.dashboard.views import JobEntry, Json
 from disttrain.local import directory
-from disttrain.local.kubelet import get_pod_pid
+from disttrain.local.inspection import measure_usage
 from disttrain.sdk.errors import NotFound
 from disttrain.sdk.job import Job, Worker
-from disttrain.sdk.usage import collect_usage
-from disttrain_contract.usage import MODULE, WorkerUsage
+from disttrain_contract.usage import WorkerUsage
 
 
 def get_run_id(output_dir: Path) -> str:
@@ -72,7 +69,7 @@ class LocalSource:
         return _read_entry(job_id, path), sorted(map(Worker, directory.read_pods(path)), key=lambda pod: pod.index)
 
     def measure_usage(self, entry: JobEntry, workers: Sequence[Worker]) -> Mapping[str, WorkerUsage]:
-        return collect_usage(() if entry.is_abandoned else workers, _measure_processes)
+        return measure_usage(() if entry.is_abandoned else workers)
 
     def read_history(self, job_id: str) -> Json:
         path = self._get_directory(job_id)
@@ -91,11 +88,6 @@ class LocalSource:
         if (path := self._find_directories().get(job_id)) is None:
             raise NotFound("the run's output directory no longer contains a run", status=404)
         return path
-
-
-def _measure_processes(worker: Worker) -> str:
-    command = [sys.executable, "-P", "-m", MODULE, str(get_pod_pid(dict(worker.raw)))]
-    return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
 
 def _read_entry(job_id: str, path: Path) -> JobEntry:

@@ -41,6 +41,7 @@ from disttrain.sdk.updates import EventOccurred, JobDeleted, JobUpdated, Tick, U
 
 if TYPE_CHECKING:
     from disttrain.sdk.export import Exported
+    from disttrain.sdk.inspection import JobStacks, StackGroup
     from disttrain.sdk.volume.checkpoints import CheckpointInfo
     from disttrain.sdk.volume.download import Downloaded
     from disttrain.sdk.volume.files import FileInfo, JobFiles
@@ -67,6 +68,7 @@ __all__ = [
     "JobFailed",
     "JobFiles",
     "JobOptions",
+    "JobStacks",
     "JobUpdated",
     "LogLine",
     "NoCluster",
@@ -75,6 +77,7 @@ __all__ = [
     "NotFound",
     "PickleNotAllowed",
     "Refused",
+    "StackGroup",
     "StartedRun",
     "Submitted",
     "Tick",
@@ -87,11 +90,13 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    """Import the classes for a job's files on first use, because most commands do not need them."""
+    """Import the classes for a job's files and stacks on first use, because most commands do not need them."""
     if name == "Exported":
         return import_module("disttrain.sdk.export").Exported
     if name == "Uploaded":
         return import_module("disttrain.sdk.volume.upload").Uploaded
+    if name in ("JobStacks", "StackGroup"):
+        return getattr(import_module("disttrain.sdk.inspection"), name)
     if name not in ("CheckpointInfo", "Downloaded", "FileInfo", "JobFiles"):
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module("disttrain.sdk.volume.files"), name)

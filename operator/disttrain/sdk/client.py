@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from disttrain.api import DistTrainJob
     from disttrain.sdk.bucket import Bucket
     from disttrain.sdk.export import Exported
+    from disttrain.sdk.inspection import JobStacks
     from disttrain.sdk.run.options import JobOptions
     from disttrain.sdk.volume.checkpoints import CheckpointInfo
     from disttrain.sdk.volume.download import Downloaded
@@ -339,6 +340,22 @@ class Client:
             curves = build_curves(files.read(str(history_file(PurePosixPath("/")))), job.uid if job else None)
             return curves[-1].series if curves else {}
         return {}
+
+    def get_job_stacks(self, name: str, *, seconds: float = 0.0) -> JobStacks:
+        """Return the Python stacks of a running job's ranks, with equal ones grouped. Training continues meanwhile.
+
+        Args:
+            name: The job's name.
+            seconds: If it is above 0, the ranks are sampled for this long, up to 300, and the result is a profile.
+
+        Raises:
+            NotFound: If the job does not exist.
+            BadInput: If no worker is running, or `seconds` is out of range.
+            NotAllowed: Without the permission for `pods/exec`.
+        """
+        from disttrain.sdk.inspection import read_stacks
+
+        return read_stacks(self._cluster.open_workers(name), seconds)
 
     def get_runtime(self, name: str, kind: str | None = None, namespace: str | None = None) -> Mapping[str, Any]:
         """Return a runtime as raw JSON.

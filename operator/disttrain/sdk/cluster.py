@@ -25,6 +25,7 @@ from disttrain_contract.launch_line import find_spec_problem, read_spec_line
 if TYPE_CHECKING:
     from disttrain.api import DistTrainJob
     from disttrain.sdk.bucket import Bucket
+    from disttrain.sdk.inspection import WorkerAccess
     from disttrain.sdk.volume.access import Volume
     from disttrain.sdk.volume.files import JobFiles
     from disttrain_contract.usage import WorkerUsage
@@ -217,6 +218,13 @@ class ClusterClient:
         from disttrain.sdk.usage import collect_usage, measure_in_pod
 
         return collect_usage(workers, lambda worker: measure_in_pod(self.transport, job.namespace, worker))
+
+    def open_workers(self, name: str) -> WorkerAccess:
+        """Return the access to the stacks and the debuggers of a job's ranks."""
+        from disttrain.sdk.inspection import PodAccess
+
+        job = self.get_job(name)
+        return PodAccess(self.transport, job.namespace, lambda: self.workers(job))
 
     def list_events(self, job: Job) -> Sequence[Event]:
         """Return the job's events and the warnings about its pods, oldest first."""

@@ -82,6 +82,7 @@ class WarningType(StrEnum):
     NODE = "Node"
     PREFLIGHT = "Preflight"
     STRAGGLER = "Straggler"
+    INPUT = "Input"
     STANDBY = "Standby"
     ELASTIC = "Elastic"
     QUEUE = "Queue"

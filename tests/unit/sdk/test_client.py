@@ -270,9 +270,9 @@ def test_public_names() -> None:
     assert disttrain.sdk.__all__ == [
         "BadInput", "Bucket", "Busy", "CheckpointInfo", "Client", "Conflict", "DigestMismatch", "DisttrainError",
         "Downloaded", "Event", "EventOccurred", "Exported", "FieldError", "FileInfo", "Invalid", "Job", "JobDeleted",
-        "JobFailed", "JobFiles", "JobOptions", "JobUpdated", "LogLine", "NoCluster", "NoSuchFile",
-        "NotAllowed", "NotFound", "PickleNotAllowed", "Refused", "StartedRun", "Submitted", "Tick", "TimedOut",
-        "Unreachable", "Update", "VolumeError",
+        "JobFailed", "JobFiles", "JobOptions", "JobStacks", "JobUpdated", "LogLine", "NoCluster", "NoSuchFile",
+        "NotAllowed", "NotFound", "PickleNotAllowed", "Refused", "StackGroup", "StartedRun", "Submitted", "Tick",
+        "TimedOut", "Unreachable", "Update", "Uploaded", "VolumeError",
     ]  # fmt: skip
     assert until(lambda: all(hasattr(disttrain.sdk, name) for name in disttrain.sdk.__all__))
 

@@ -10,6 +10,7 @@ runs the script. Nothing else happens until the program imports one of the modul
 - `zero`: a job with DeepSpeed ZeRO keeps its size.
 - `atomic_save`, `files`: saves that a kill cannot tear, and output that a restart does not destroy.
 - `set_up`: a restarted script gets its first seeds again.
+- `debugger`: pdb takes its commands from `disttrain debug`.
 - `trackers`: a restarted rank continues its runs in MLflow, Weights & Biases and TensorBoard.
 
 This module and its imports load in every process, such as pip, so they import little.
@@ -67,6 +68,7 @@ ATTACHMENTS = (
     Attachment(Feature.TRACKERS, "mlflow.tracking.client", f"{__name__}.trackers.mlflow", True, "in MLflow"),
     Attachment(Feature.TRACKERS, "wandb", f"{__name__}.trackers.wandb", True, "in Weights & Biases"),
     Attachment(Feature.TRACKERS, "torch", f"{__name__}.trackers.tensorboard", True, "in TensorBoard"),
+    Attachment(Feature.DEBUGGER, "pdb", f"{__name__}.debugger"),
     Attachment(Feature.ZERO_DETECTION, "deepspeed.runtime.engine", f"{__name__}.zero"),
     Attachment(Feature.TRAINER, "transformers.trainer", "disttrain_runtime.integrations.transformers", True),
     Attachment(Feature.LIGHTNING, "lightning.pytorch", _LIGHTNING, True),
@@ -109,10 +111,11 @@ def install(*, takes_over_script: bool = False, command: Sequence[str] = ()) -> 
 
 
 def install_for_task() -> None:
-    """Attach the features for the files and the trackers of a task's callbacks."""
+    """Attach the features for the files, the trackers and the breakpoints of a task's code."""
     _report_preload_conflict()
+    features = Feature.REPEATED_FILES, Feature.TRACKERS, Feature.DEBUGGER
     for attachment in ATTACHMENTS:
-        if attachment is _FILE_CALLS or attachment.feature in (Feature.REPEATED_FILES, Feature.TRACKERS):
+        if attachment is _FILE_CALLS or attachment.feature in features:
             when_imported(attachment.trigger, partial(_attach, attachment))
 
 

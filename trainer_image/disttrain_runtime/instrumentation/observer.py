@@ -287,15 +287,18 @@ class ScriptObserver:
                 self.report_progress()
 
     def _time_step(self, parameter: Tensor | None) -> None:
-        """Measure and report the steps of a rank that may wait for others."""
-        if parameter is None or not has_default_group():
+        """Measure and report the steps of this rank."""
+        if parameter is None:
             return
         now = time.monotonic()
         if not TIMER.is_started:
-            TIMER.start(parameter.device)
+            TIMER.start(parameter.device, self.connection.reporter.report_observation)
             self._times_due_at = now + TIMES_SECONDS
         TIMER.end_step(self._counted_step)
-        if now >= self._times_due_at and (world_size := torch.distributed.get_world_size()) > 1:
+        if now >= self._times_due_at:
+            world_size = 1
+            if has_default_group():
+                world_size = torch.distributed.get_world_size()
             self._times_due_at = now + max(TIMES_SECONDS, world_size / MAX_TIMES_PER_SECOND)
             if (times := TIMER.summarize(records.get_rank(), TIMED_STEPS)).steps >= TIMED_STEPS:
                 self.connection.reporter.report_observation(times)

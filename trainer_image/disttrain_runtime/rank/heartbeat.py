@@ -7,6 +7,7 @@ in this order:
 - the current step and phase, and the durations of recent steps, for hang detection;
 - a liveness lock, which the rank holds until it dies;
 - a semaphore with which the agent asks for the pending collective, and the answer;
+- a request of `disttrain stacks`, which the same semaphore announces;
 - the time at which the agent of a terminating pod kills the rank;
 - the peak of the rank's anonymous memory, which the agent samples;
 - the classes of finding on which the operator acts;
@@ -33,12 +34,13 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from threading import Thread, current_thread, main_thread
+from threading import Thread, current_thread, get_ident, main_thread
 
 from disttrain_contract.compat import IntEnum
 from disttrain_contract.env import HEARTBEAT_FILE
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.stall import PendingCollective, Phase
+from disttrain_runtime.rank.profile import start_profile
 from disttrain_runtime.system import syscalls
 from disttrain_runtime.torch_compat.flight_recorder import list_pending_collectives
 from disttrain_runtime.torch_compat.lazy import find_compiler_callbacks
@@ -76,6 +78,9 @@ _SIZE = struct.Struct("=q")
 _TRAINED_OFFSET = _PEAK_OFFSET + _SIZE.size
 _INJECTED_OFFSET = _TRAINED_OFFSET + 1
 _AT_STORE_OFFSET = _INJECTED_OFFSET + 1
+_STACK_REQUEST_OFFSET = _AT_STORE_OFFSET + 1
+_STACK_REQUEST = struct.Struct("=64pd")
+"""The address to which the rank sends its stacks, or nothing, and the seconds for which it samples them."""
 _HARMLESS_OFFSET = PAGE - 3
 _FINDING_OFFSETS = {FailureClass.NON_FINITE: PAGE - 2, FailureClass.DIVERGENCE: PAGE - 1}
 """Each byte is set if the operator acts on that class, so a rank without an operator tolerates both."""
@@ -172,13 +177,18 @@ class Heartbeat:
             return cls()
         heartbeat = cls(page, armed=True)
         with suppress(RuntimeError):  # No more threads can be started.
-            Thread(target=heartbeat._answer_requests, name="flight-recorder", daemon=True).start()
+            Thread(target=heartbeat._answer_requests, args=(get_ident(),), name="flight-recorder", daemon=True).start()
         return heartbeat
 
-    def _answer_requests(self) -> None:
+    def _answer_requests(self, training_thread: int) -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         semaphore = _get_semaphore(self._page)
         while _libc.sem_wait(semaphore) == 0:
+            address, seconds = _STACK_REQUEST.unpack_from(self._page, _STACK_REQUEST_OFFSET)
+            if address:
+                self._page[_STACK_REQUEST_OFFSET] = 0
+                start_profile(address.decode(), seconds, training_thread)
+                continue
             since = self._since
             if (pending := list_pending_collectives(self._began_ns)) is not None:
                 first = pending[0] if pending else PendingCollective(operation="", number=0)
@@ -390,6 +400,32 @@ class HeartbeatPage:
         self._last = self.read()
         self._page.close()
         os.close(self._fd)
+
+
+class AttachedPage(HeartbeatPage):
+    """An agent's page, opened by another process of the pod. It discards no dump, which the agent may be reading.
+
+    Raises:
+        OSError: The agent has closed the page.
+    """
+
+    def __init__(self, path: str) -> None:
+        self._last = None
+        self._cleared_bytes = 0
+        self._fd = os.open(path, os.O_RDWR)
+        self._page = mmap.mmap(self._fd, PAGE)
+        self._dump_start = PAGE
+
+    def request_stacks(self, address: str, seconds: float) -> None:
+        """Ask a rank that writes heartbeats to call `start_profile`."""
+        _STACK_REQUEST.pack_into(self._page, _STACK_REQUEST_OFFSET, address.encode(), seconds)
+        _libc.sem_post(_get_semaphore(self._page))
+
+    def clear_stacks(self) -> None:  # type: ignore[explicit-override]  # Scripts would import typing_extensions.
+        self._dump_start = os.fstat(self._fd).st_size
+
+    def read_stacks(self) -> str:  # type: ignore[explicit-override]
+        return os.pread(self._fd, MAX_STACK_BYTES, self._dump_start).decode(errors="replace")
 
 
 def read_heartbeat(page: mmap.mmap | bytearray) -> HeartbeatRecord | None:

@@ -16,6 +16,7 @@ from dataclasses import replace
 from typing_extensions import override
 
 from disttrain_contract.history import LOSS, PROGRESS_LINE_PREFIX, SENT_BYTES_METRIC
+from disttrain_contract.input_wait import InputWait
 from disttrain_contract.messages import (
     BODY_TYPES,
     MAX_METRICS,
@@ -88,7 +89,9 @@ class Reporter:
         not_recoverable = merge_not_recoverable([instrumentation])  # The agent drops a line that is too long.
         self._send(RankEvent.INSTRUMENTATION, replace(instrumentation, not_recoverable=not_recoverable))
 
-    def report_observation(self, body: Progress | RankTimes | Restore | Finding | Trials | CheckpointProblem) -> None:
+    def report_observation(
+        self, body: Progress | RankTimes | InputWait | Restore | Finding | Trials | CheckpointProblem
+    ) -> None:
         """Report an observation of the optimizer hooks or of a review, without adding to the script's output."""
         self._send(next(event for event, kind in BODY_TYPES.items() if isinstance(body, kind)), body)
 

@@ -6,7 +6,13 @@ import gc
 import linecache
 import re
 import sys
+from collections.abc import Callable
 from types import FrameType
+from typing import TypeVar
+
+from disttrain_contract.inspection import Frame
+
+T = TypeVar("T")
 
 _COLLECTIVE_FILES = re.compile(
     r"/torch/(distributed/|autograd/|cuda/|nn/parallel/distributed\.py)|/distributed/link|/torch_compat/waits"
@@ -39,14 +45,27 @@ def is_wait(stack: Stack) -> bool:
 
 def read_stack(thread_id: int) -> Stack:
     """Return the stack of a thread. A backward pass on a GPU continues it in another thread, and may compile there."""
-    stacks = _read_all_stacks()
+    stacks = _read_all_stacks(_get_position)
     stack = stacks.get(thread_id, ())
     others = stacks.values() if stack and "/torch/autograd/" in stack[0][0] else ()
     return next((other for other in others if "/torch/autograd/" in other[-1][0]), ()) + stack
 
 
-def _read_all_stacks() -> dict[int, Stack]:
-    """Return the stack of each thread. This is the only code that reads the frames of other threads."""
+def read_frames(thread_id: int) -> tuple[Frame, ...]:
+    """Return the stack of a thread with the names of its functions, or nothing if it cannot be read."""
+    return _read_all_stacks(_describe_frame, thread_id).get(thread_id, ())
+
+
+def _get_position(frame: FrameType) -> tuple[str, int]:
+    return frame.f_code.co_filename, frame.f_lineno or 0
+
+
+def _describe_frame(frame: FrameType) -> Frame:
+    return Frame(*_get_position(frame), frame.f_code.co_name)
+
+
+def _read_all_stacks(describe: Callable[[FrameType], T], only: int | None = None) -> dict[int, tuple[T, ...]]:
+    """Return the stack of each thread, or of only one. This is the only code that reads the frames of other threads."""
     if not getattr(sys, "_is_gil_enabled", lambda: True)():  # Only the GIL makes this safe (python/cpython#118680).
         return {}
     # Before Python 3.12, creating a frame object can start a collection. Its finalizers may let the frame's thread run
@@ -56,16 +75,16 @@ def _read_all_stacks() -> dict[int, Stack]:
         gc.disable()
     frames = sys._current_frames()
     try:
-        return {thread_id: _list_frames(frame) for thread_id, frame in frames.items()}
+        return {thread: _list_frames(frame, describe) for thread, frame in frames.items() if only in (None, thread)}
     finally:
         frames.clear()  # It contains this frame, and that cycle would keep the variables of all the others alive.
         if pauses_collector:
             gc.enable()
 
 
-def _list_frames(frame: FrameType | None) -> Stack:
+def _list_frames(frame: FrameType | None, describe: Callable[[FrameType], T]) -> tuple[T, ...]:
     frames = []
     while frame is not None:
-        frames.append((frame.f_code.co_filename, frame.f_lineno or 0))
+        frames.append(describe(frame))
         frame = frame.f_back
     return tuple(frames)

@@ -20,8 +20,10 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 
 from disttrain_contract.compat import IntEnum
+from disttrain_contract.input_wait import InputWait
 from disttrain_contract.step_times import MIN_STEPS, RankTimes
 from disttrain_runtime.rank.features import guarded
+from disttrain_runtime.rank.input_wait import InputMonitor
 from disttrain_runtime.system.patching import Feature, Patch, Scope
 from disttrain_runtime.torch_compat import waits
 from disttrain_runtime.torch_compat.autograd import is_backward_running, is_capturing_graph
@@ -83,6 +85,8 @@ class StepTimer:
         """Empty unless the current step is measured."""
         self._unread: deque[tuple[_Marks, int]] = deque(maxlen=MAX_STEPS)
         self._steps: deque[MeasuredStep] = deque(maxlen=MAX_STEPS)
+        self._input = InputMonitor(self._find_loading_thread)
+        self._usual_loads = 0
 
     @property
     def is_started(self) -> bool:
@@ -90,9 +94,13 @@ class StepTimer:
         return self._device is not None
 
     @guarded(Feature.STEP_TIMING)
-    def start(self, device: torch.device) -> None:
-        """Forget earlier steps, and measure from the end of the next one, which may compile and connect."""
+    def start(self, device: torch.device, report: Callable[[InputWait], None] = lambda _: None) -> None:
+        """Forget earlier steps, and measure from the end of the next one, which may compile and connect.
+
+        `report` is called at the end of a step if this rank has begun or ceased to wait for its data for long.
+        """
         self.stop()
+        self._input.report = report
         self._marks = []
         self._unread.clear()
         self._steps.clear()
@@ -156,8 +164,10 @@ class StepTimer:
             self._unread.append((marks, count))
             self._num_marks += len(marks)
         while self._unread and (not is_gpu or self._unread[0][0][-1][1].query()):
-            self._steps.append(_read_step(*self._unread.popleft(), is_gpu=is_gpu))
+            self._add_step(_read_step(*self._unread.popleft(), is_gpu=is_gpu))
         now = time.monotonic()
+        if self._input.end_step(now):
+            self._update_usual_loads()
         if self._num_marks <= (now - self._counted_since) * MARKS_PER_SECOND:
             self._num_marks, self._counted_since = 0, now
         if self._num_marks < MARKS_PER_SECOND:
@@ -175,6 +185,27 @@ class StepTimer:
             recent.append(step)
             seconds += step.data + step.compute + step.wait
         return summarize_steps(recent, rank, self.stage)
+
+    def note_loader(self, iterator: Any) -> None:
+        """Record the iterator of a `DataLoader` that is asked for a batch."""
+        self._input.loader_workers = waits.count_loader_workers(iterator)
+
+    def _add_step(self, step: MeasuredStep) -> None:
+        self._steps.append(step)
+        if len(self._steps) < MIN_STEPS:
+            self._update_usual_loads()
+        # The end of an epoch asks for one more batch, and an evaluation for at least two.
+        if step.loads <= self._usual_loads + 1:
+            self._input.add_step(step.data, step.data + step.compute + step.wait)
+
+    def _update_usual_loads(self) -> None:
+        self._usual_loads = median_low([step.loads for step in self._steps] or [0])
+
+    def _find_loading_thread(self) -> int | None:
+        marks = self._marks
+        if self._device is not None and marks and marks[-1][0] is Part.DATA:
+            return self._thread
+        return None
 
     def _read_clock(self) -> Any:
         return time.monotonic() if self._stream is None else _record_event(self._stream)
@@ -227,7 +258,7 @@ TIMER = StepTimer()
 def _install_wrappers() -> None:
     from disttrain_runtime.distributed.linked_group import LinkedGroup
 
-    for function in (StepTimer.switch, StepTimer.is_measuring, is_backward_running):
+    for function in (StepTimer.switch, StepTimer.is_measuring, StepTimer.note_loader, is_backward_running):
         skip_compilation(function)
     switch = TIMER.switch
     own_collectives = [
@@ -235,7 +266,7 @@ def _install_wrappers() -> None:
     ]
     for place in (*waits.list_waits(), *own_collectives):
         waits.wrap_function(place, switch, Part.WAIT)
-    waits.wrap_function(waits.NEXT_BATCH, switch, Part.DATA)
+    waits.wrap_function(waits.NEXT_BATCH, switch, Part.DATA, TIMER.note_loader)
     waits.wrap_backward(switch, Part.WAIT, TIMER.is_measuring)
     waits.watch_pipeline_stage(partial(setattr, TIMER, "stage"))
     os.register_at_fork(after_in_child=TIMER.stop)

@@ -333,7 +333,7 @@ class TrainingSession:
         self._connection.is_repeating_call = isinstance(start, Finished)
         self._heartbeat.enter(Phase.STARTING, start.step)
         self.status.progress.report_next_step(start.step)
-        TIMER.start(self._call.device)
+        TIMER.start(self._call.device, self._connection.reporter.report_observation)
         try:
             # Pretrained weights are equal from the start, and comparing them is faster than sending them.
             with skip_equal_broadcast(self._are_equal) if isinstance(start, FromSnapshot) else nullcontext():

@@ -17,6 +17,18 @@ def is_installed_file(path: str) -> bool:
     return "/site-packages/" in path or "/dist-packages/" in path
 
 
+def is_runtime_file(path: str) -> bool:
+    """Return whether a file belongs to disttrain."""
+    return any(f"/{package}/" in path for package in OWN_PACKAGES)
+
+
+def is_user_file(path: str) -> bool:
+    """Return whether the file of a frame is the user's, where the name of its module is unknown."""
+    _, separator, rest = path.partition("/python3.")
+    is_standard = path.startswith("<frozen ") or bool(separator and rest.partition("/")[0].rstrip("t").isdecimal())
+    return not (is_standard or is_installed_file(path) or is_runtime_file(path))
+
+
 def is_user_module(name: str, path: str) -> bool:
     """Return whether the module with this name and file is the user's. The main module is, wherever it is installed."""
     package = name.partition(".")[0]

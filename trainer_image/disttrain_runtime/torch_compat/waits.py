@@ -69,8 +69,18 @@ def list_device_waits() -> list[Place]:
     return [*collectives, (_WAIT_EVENT, torch.cuda.Stream, "wait_event")]
 
 
-def wrap_function(place: Place, switch: Callable[[T], T | None], state: T) -> None:
-    """Call `switch(state)` before a function, and afterward pass its result back to it unless that is None."""
+def count_loader_workers(iterator: Any) -> int:
+    """Return the number of worker processes behind the iterator of a `DataLoader`."""
+    return int(getattr(iterator, "_num_workers", 0))
+
+
+def wrap_function(
+    place: Place, switch: Callable[[T], T | None], state: T, on_call: Callable[[Any], None] | None = None
+) -> None:
+    """Call `switch(state)` before a function, and afterward pass its result back to it unless that is None.
+
+    `on_call` gets the function's first argument.
+    """
     patch, owner, name = place
     original = getattr(owner, name)
     is_compiling = torch.compiler.is_compiling
@@ -78,6 +88,8 @@ def wrap_function(place: Place, switch: Callable[[T], T | None], state: T) -> No
     @functools.wraps(original)
     def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         previous = None if is_compiling() else switch(state)
+        if on_call is not None and not is_compiling():
+            on_call(self)
         try:
             return original(self, *args, **kwargs)
         finally:

@@ -2066,7 +2066,7 @@ spec:
                   properties:
                     type:
                       description: 'What it is about: Learning, Replicas, Volume, Stuck, Files, Image, Source, Restart, Restore,
-                        Checkpoint, Snapshot, RemoteCopy, Loss, Node, Preflight, Straggler, Standby, Queue or Strategy.'
+                        Checkpoint, Snapshot, RemoteCopy, Loss, Node, Preflight, Straggler, Input, Standby, Queue or Strategy.'
                       maxLength: 316
                       type: string
                     reason:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -25,6 +26,9 @@ TRIAL = f"{labels.GROUP}/trial"
 """Label with the job's trial number."""
 STUDY_ID = f"{labels.GROUP}/study-id"
 """Annotation that distinguishes two searches with the same name."""
+_SHELL = re.compile(r"(/\S*/)?(ba|da|a|z|k)?sh")
+_TEXT_OPTION = re.compile(r"-[a-z]*c[a-z]*")
+_ALL_ARGUMENTS = re.compile(r"\$\{?[@*]")
 
 Value = int | float | str | bool
 Argument = Annotated[str, Field(pattern=r"^[A-Za-z][\w-]*$", max_length=64)]
@@ -129,8 +133,11 @@ class Search(ApiModel):
             raise ValueError(
                 "spec.ttlSecondsAfterFinished could delete a trial before the tuner reads its result; remove the field"
             )
-        if spec.get("command"):
-            raise ValueError("a search compares the evaluations of a task, which a command lacks; use spec.entrypoint")
+        if _drops_arguments(spec):
+            raise ValueError(
+                "the parameters are appended to the command, but its shell would not pass them on, so all trials would "
+                """be equal; write it as [sh, -c, 'python train.py "$@"', sh], or without a shell"""
+            )
         if isinstance(spec.get("checkpoint"), dict) and spec["checkpoint"].get("resume") == ResumePolicy.ALWAYS:
             raise ValueError(
                 "with spec.checkpoint.resume: Always a trial could report the result of an earlier search's "
@@ -231,6 +238,11 @@ def read(path: str | Path, *, local: bool = False) -> Search:
         raise BadInput(
             f"{path}: the job would be rejected: " + "; ".join(f"{e.field}: {e.message}" for e in field_errors)
         )
+    if result.prune is not None and (result.job.get("spec") or {}).get("command"):
+        raise BadInput(
+            f"{path}: prune compares trials at the same step, but the steps of a script's evaluations are not known",
+            hint="remove prune",
+        )
     if result.prune is not None and result.every_steps is None:
         raise BadInput(
             f"{path}: prune needs evaluations during training, but the job has none",
@@ -262,6 +274,22 @@ def _keep_texts(search: Search, documents: Sequence[Any]) -> Search:
         if isinstance(parameter, Choices):
             parameters[name] = parameter.with_texts(typed[name]["choices"])
     return search.model_copy(update={"parameters": parameters})
+
+
+def _drops_arguments(spec: Mapping[str, Any]) -> bool:
+    """Return whether a command ends in `sh -c TEXT`, whose text ignores further arguments or gets the first as $0."""
+    parts = spec.get("command"), spec.get("args")
+    words = [str(word) for part in parts if isinstance(part, list) for word in part]
+    shell = next((index for index, word in enumerate(words) if _SHELL.fullmatch(word)), None)
+    if shell is None or not spec.get("command"):
+        return False
+    for index in range(shell + 1, len(words)):
+        if _TEXT_OPTION.fullmatch(words[index]):
+            text_and_name = words[index + 1 : index + 3]
+            return len(text_and_name) < 2 or not _ALL_ARGUMENTS.search(text_and_name[0])
+        if not words[index].startswith("-") and not words[index - 1].endswith("o"):  # A script, which gets them all.
+            break
+    return False
 
 
 def _has_args_list(job: Mapping[str, Any]) -> bool:

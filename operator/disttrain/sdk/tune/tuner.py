@@ -14,6 +14,7 @@ from disttrain.sdk import errors
 from disttrain.sdk.job import Job
 from disttrain.sdk.tune.search import STUDY, STUDY_ID, TRIAL, Search
 from disttrain.sdk.tune.trials import TrialRecord, Trials
+from disttrain_contract.history import LOSS
 
 POLL_SECONDS = 2.0
 """The polling interval. Progress in a job's status changes at most every five seconds."""
@@ -151,7 +152,10 @@ class Tuner:
     def _complete(self, trial: TrialRecord, job: Job) -> str:
         value = final_value(job, self._search.metric)
         if value is None:
-            return self._fail(trial, f"job {job.name} has no metric {self._search.metric} in its status")
+            reason = f"job {job.name} has no metric {self._search.metric} in its status"
+            if names := ", ".join(_list_metrics(job)):
+                reason += f", only {names}"
+            return self._fail(trial, reason)
         self._trials.complete(trial.number, value)
         best = self._trials.best()
         note = ", the best so far" if best is not None and best.number == trial.number else ""
@@ -212,7 +216,17 @@ def final_value(job: Job, metric: str) -> float | None:
         return None
     if progress.best is not None and progress.best.metric == metric:
         return progress.best.value
-    return (progress.metrics or {}).get(metric)
+    return _list_metrics(job).get(metric)
+
+
+def _list_metrics(job: Job) -> dict[str, float]:
+    """Return the metrics in a job's status, and its training loss, which may be all that a script reports."""
+    if (progress := job.status.progress) is None:
+        return {}
+    metrics = dict(progress.metrics or {})
+    if progress.loss is not None:
+        metrics.setdefault(LOSS, progress.loss)
+    return metrics
 
 
 def _format_parameters(search: Search, trial: TrialRecord) -> str:

@@ -58,7 +58,7 @@ from disttrain_operator.core.reporting.training_health import (
     update_stuck,
 )
 from disttrain_operator.core.warnings import clear_warnings, find_warning
-from disttrain_operator.core.workers import group
+from disttrain_operator.core.workers import group, input_bound
 
 _OUTCOMES = frozenset({"Succeeded", "Failed"})
 
@@ -81,6 +81,7 @@ def update_conditions(observed: ObservedJob, status: Status, now: datetime) -> S
     status = volume_hang.update_warning(observed, status, now)
     status = update_stuck(observed, status, now)
     status = update_straggler(observed, status, now)
+    status = input_bound.update_warning(observed, status, now)
     status = update_replicas(observed, status, now)
     return update_learning(observed, status, now)
 
@@ -105,7 +106,7 @@ def _clear_ended_warnings(status: Status) -> Status:
     if not is_true(status.conditions, ConditionType.RUNNING):
         status = clear_warnings(status, WarningType.STUCK)
         if not is_true(status.conditions, ConditionType.SUCCEEDED):  # It explains why the job took so long.
-            status = clear_warnings(status, WarningType.STRAGGLER)
+            status = clear_warnings(status, WarningType.STRAGGLER, WarningType.INPUT)
     if status.completion_time is not None or is_true(status.conditions, ConditionType.SUSPENDED):
         status = clear_warnings(status, WarningType.VOLUME)
     if status.completion_time is None:

@@ -64,7 +64,10 @@ def test_job_path_is_relative_to_search_file(tmp_path: Path) -> None:
         ),
         ({"job": {"spec": [1]}}, "spec must be a map"),
         ({"job": {"spec": {"ttlSecondsAfterFinished": 60}}}, "could delete a trial before the tuner reads its result"),
-        ({"job": {"spec": {"command": ["python", "train.py"]}}}, "which a command lacks"),
+        ({"job": {"spec": {"command": ["sh", "-c", "python train.py"]}}}, "all trials would be equal"),
+        ({"job": {"spec": {"command": ["/bin/bash", "-lc"], "args": ['train "$@"']}}}, "all trials would be equal"),
+        ({"job": {"spec": {"command": ["bash", "-o", "pipefail", "-c", "train", "sh"]}}}, "all trials would be equal"),
+        ({"job": {"spec": {"image": "x", "command": ["python", "train.py"]}}, "prune": {}}, "a script's evaluations"),
         ({"job": {"spec": {"strategy": {"privacy": {"targetEpsilon": 3}}}}}, "add up and are not accounted for"),
     ],
 )
@@ -110,3 +113,13 @@ def test_ranks_learn_metric_of_search(tmp_path: Path) -> None:
     job = parse_job(with_defaults(read(write_search(tmp_path)).manifest(0, {}, "")))
     (container,) = build_pod(job, 0, 1, AgentEndpoint(url=""))["spec"]["containers"]
     assert {"name": "DISTTRAIN_MAIN_METRIC", "value": "accuracy"} in container["env"]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [["python", "train.py"], ["bash", "run.sh", "-c", "a.yaml"], ["sh", "-c", 'python train.py "$@"', "sh"]],
+)
+def test_script_gets_the_parameters(tmp_path: Path, command: list[str]) -> None:
+    search = read(write_search(tmp_path, job={"spec": {"image": "x", "command": command}}, prune=None))
+    spec = search.manifest(0, {"lr": 0.5}, "id")["spec"]
+    assert [*spec["command"], *spec["args"]] == [*command, "--lr=0.5"]

@@ -11,9 +11,10 @@ import pytest
 
 pytest.importorskip("optuna")
 
-from disttrain.sdk import Client
+from disttrain.sdk import Client, Job
 from disttrain.sdk.errors import BadInput
 from disttrain.sdk.tune import Search, TrialRecord, Trials, Tuner
+from disttrain.sdk.tune.tuner import final_value
 from support.api_objects import condition, job
 from support.apiserver_errors import status_body
 from support.fakes.api import JOBS, ErrorResponse, FakeApi
@@ -248,8 +249,12 @@ def test_missing_metric_or_deleted_job_fails_trial(api: FakeApi, tuner: Callable
     finish(api, 0, None)
     api.remove(JOBS, "digits-1")
     messages = reconcile(current)
-    assert "trial 0: failed: job digits-0 has no metric accuracy in its status" in messages
+    assert "trial 0: failed: job digits-0 has no metric accuracy in its status, only evalLoss" in messages
     assert "trial 1: failed: job digits-1 was deleted" in messages
+
+
+def test_training_loss_can_be_the_metric() -> None:
+    assert final_value(Job(job() | {"status": {"progress": {"step": 5, "loss": 0.25}}}), "loss") == 0.25
 
 
 def test_unrelated_job_is_not_modified(api: FakeApi, tuner: Callable[..., Tuner]) -> None:

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from disttrain_contract.env import LaunchMode, RunConfig
 from disttrain_contract.failures import FailureClass
+from disttrain_contract.input_wait import InputWait
 from disttrain_contract.messages import (
     AgentState,
     Checkpoint,
@@ -57,6 +58,8 @@ class RankReports:
     """By local rank and class."""
     times: dict[int, RankTimes] = field(default_factory=dict)
     """By local rank."""
+    input_waits: dict[int, InputWait] = field(default_factory=dict)
+    """By local rank."""
     trials: dict[tuple[int, int], Trials] = field(default_factory=dict)
     """By local rank and process."""
     failures: dict[int, Failure] = field(default_factory=dict)
@@ -90,6 +93,8 @@ class RankReports:
                 return self._with_finding(local_rank, body)
             case RankTimes():
                 return replace(self, times={**self.times, local_rank: body})
+            case InputWait():
+                return replace(self, input_waits={**self.input_waits, local_rank: body})
             case Trials():
                 return replace(self, trials={**self.trials, (local_rank, body.pid): body})
             case LoggedMetrics():
@@ -120,6 +125,14 @@ class RankReports:
         for (local_rank, _), trials in self.trials.items():
             counts[local_rank, trials.script] += trials.count
         return any(each.has_finite and counts[rank, each.script] > 1 for (rank, _), each in self.trials.items())
+
+    @property
+    def input_wait(self) -> InputWait | None:
+        """The first rank that waits for its data. Of the ranks that a script starts itself, only one reports."""
+        waits = [wait for _, wait in sorted(self.input_waits.items()) if wait.share]
+        if not waits:
+            return None
+        return replace(waits[0], pod_fraction=len(waits) / len(self.input_waits.keys() | self.instrumentation.keys()))
 
     def with_speed(self, previous: Progress | None, now: float) -> RankReports:
         """Return a copy whose progress, which has just replaced `previous`, includes the steps per second."""
@@ -241,6 +254,7 @@ def build_report(
         processes=processes,
         progress=rank_reports.progress,
         rank_times=tuple(rank_reports.times.values()),
+        input_wait=rank_reports.input_wait,
         checkpoint=rank_reports.checkpoint,
         checkpoint_problem=rank_reports.checkpoint_problem,
         remote_copy=rank_reports.remote_copy,

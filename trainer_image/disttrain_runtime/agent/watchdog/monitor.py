@@ -23,6 +23,7 @@ from disttrain_runtime.agent.watchdog.detection import WAITING_SECONDS, HangPoli
 from disttrain_runtime.agent.watchdog.probes import PeerProber
 from disttrain_runtime.agent.watchdog.timers import POLL_SECONDS, IdleRecord, RankSample, StallTimer, TreeUsage
 from disttrain_runtime.system import procfs, sockets
+from disttrain_runtime.system.debugger_sockets import find_debuggers
 
 TREE_CPU_SECONDS = 1.0
 """The interval at which the CPU time of a pausing rank is measured, which reads all of /proc."""
@@ -362,7 +363,8 @@ class Watchdog:
         stall = _select_stall(ranks, {pid: _add_collective(s, ranks[pid], dumps[pid]) for pid, s in stalls.items()})
         by_rank = {r.spec.rank: dumps[r.pid] for r in ranks.values()}
         blocked = {ranks[pid].spec.rank for pid in stalls if self._timers[pid].sample.state == "D"}
-        stall = report.add_stack(stall, by_rank, is_blocked=stall.rank in blocked)
+        has_debugger = bool(find_debuggers(pid for rank in ranks for pid in (rank, *procfs.list_descendants(rank))))
+        stall = report.add_stack(stall, by_rank, is_blocked=stall.rank in blocked, has_debugger=has_debugger)
         self._dump = report.StackDump(heartbeats, cause, stall, by_rank, is_early)
 
     def _start_dump(self, work: Coroutine[None, None, None]) -> None:

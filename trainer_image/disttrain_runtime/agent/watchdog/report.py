@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import PurePath
 
+from disttrain_contract.inspection import Frame
 from disttrain_contract.messages import MAX_TRACEBACK
 from disttrain_contract.stall import HANG_TIMEOUT_HINT, Severity, Stall
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
@@ -64,18 +65,24 @@ class StackDump:
         return "\n\n".join([f"rank {stall.rank}: {line}", *parts]) + "\n"
 
 
-def add_stack(stall: Stall, stacks: Mapping[int, str], *, is_blocked: bool = False) -> Stall:
+def add_stack(
+    stall: Stall, stacks: Mapping[int, str], *, is_blocked: bool = False, has_debugger: bool = False
+) -> Stall:
     """Add the stack, the location and a message to the stall that represents a pod.
 
     Args:
         stall: The stall, with its rank.
         stacks: The stack text of each rank of the pod.
         is_blocked: Whether the rank is in uninterruptible sleep.
+        has_debugger: Whether a debugger waits for `disttrain debug`. The stacks do not show one in a loader's worker.
     """
     assert stall.rank is not None
     frames = extract_main_frames(stacks[stall.rank])
     is_blocked = is_blocked and not frames
-    if any(map(_DEBUGGER.search, stacks.values())):
+    if has_debugger:
+        message = f"waits for a debugger after step {stall.step}; connect with `disttrain debug`"
+        stall = replace(stall, severity=Severity.WARNING, message=message)
+    elif any(map(_DEBUGGER.search, stacks.values())):
         stall = replace(stall, severity=Severity.WARNING, message=f"waits for a debugger after step {stall.step}")
     elif stall.observed or stall.severity is Severity.HUNG or not stall.is_waiting:
         place = ", blocked in the kernel (state D), as by a dead mount" if is_blocked else _format_location(frames)
@@ -116,6 +123,12 @@ def extract_main_frames(stack: str) -> list[str]:
         elif inside:
             frames.append(line)
     return frames[::-1]
+
+
+def parse_main_frames(stack: str) -> tuple[Frame, ...]:
+    """Return the frames of the main thread, with the innermost first."""
+    matches = filter(None, map(_parse_frame, reversed(extract_main_frames(stack))))
+    return tuple(Frame(match["file"], int(match["line"]), match["name"]) for match in matches)
 
 
 def _describe_pause(stall: Stall, location: str) -> str:

@@ -1,0 +1,1 @@
+"""Counts wrong and missing `InputBound` warnings."""
