@@ -79,8 +79,8 @@ def measure_update(megabytes: int) -> float:
         log = open_step_log(cluster)
         cluster.job(name).wait_state("WaitingForFix", timeout=900)
         # The agents store the snapshot when the hold begins, which takes less time than anyone needs for a fix.
-        folder = injection.find_volume_path(cluster, f"{name}-checkpoints")
-        cluster.until("the snapshot is stored", lambda: any(folder.glob("*/checkpoints/*/snapshot-*/manifest.json")))
+        for worker in range(case.workers):
+            cluster.job(name).wait_logs(worker, "are stored on the volume")
         began = time.monotonic_ns()
         cluster.apply(build_code(is_fixed=True), manifest | {"spec": manifest["spec"] | {"revision": "fixed"}})
         seconds = time_first_step(cluster, log, began)

@@ -70,8 +70,8 @@ def test_update_survives_lost_pods_and_a_new_operator(cluster: Cluster, system: 
     cluster.apply(make_code(TYPO), make_job())
     train = cluster.job("typo")
     wait_for_hold(train, 0)
-    stored = "/checkpoints/typo/checkpoints/call-0001/snapshot-*/manifest.json"
-    train.sh(0, f"until ls {stored}; do sleep 0.2; done")
+    for worker in (0, 1):
+        train.wait_logs(worker, "are stored on the volume")
     old = set(train.uids().values())
     remove_pods(train, train.list_members())
     cluster.until("both pods are new", lambda: len(set(train.uids().values()) - old) == 2)
