@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import argparse
 import itertools
+import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import redirect_stdout
 from pathlib import Path
 
 from benchmarks.scripts.results import TargetResult, create_work_directory, record_result
@@ -37,7 +39,7 @@ def run_job(folder: Path, kind: str, place: str) -> tuple[int, int]:
         raise RuntimeError(f"the job with {kind} in its {place} has not failed with that error:\n{run.log[-4000:]}")
     starts = status["incarnation"]
     new_pods = sum(pod["metadata"]["labels"][labels.INCARNATION] != "1" for pod in read_pods(run.job_dir))
-    print(f"{kind:20} {place:11} {starts} starts, {new_pods} new pods", flush=True)
+    print(f"{kind:20} {place:11} {starts} starts, {new_pods} new pods", file=sys.stderr)
     return starts, new_pods
 
 
@@ -48,7 +50,8 @@ def main() -> None:
     cases = list(zip(KINDS, itertools.cycle(PLACES)))
     if parser.parse_args().all:
         cases = list(itertools.product(KINDS, PLACES))
-    with create_work_directory() as folder, ThreadPoolExecutor(PARALLEL_JOBS) as pool:
+    # Each job prints its log on stdout.
+    with create_work_directory() as folder, redirect_stdout(None), ThreadPoolExecutor(PARALLEL_JOBS) as pool:
         *counts, (other_starts, other_pods) = pool.map(
             lambda case: run_job(folder, *case), [*cases, (AMBIGUOUS_KIND, "step")]
         )

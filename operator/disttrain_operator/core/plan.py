@@ -27,6 +27,7 @@ from disttrain_operator.core import admission, conditions, timing
 from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreateService, DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.diagnosis import (
+    bugs,
     evidence,
     failure,
     fallback,
@@ -350,10 +351,14 @@ def _handle_failures(observed: ObservedJob, failures: tuple[MemberFailure, ...],
 
 
 def _find_members_to_compare(observed: ObservedJob, cause: MemberFailure) -> tuple[Pod, ...]:
-    """Return the members that may be about to report an error that has occurred before."""
+    """Return the members that may be about to finish, or to report an error that has occurred before."""
     signatures = {each.signature for each in observed.job.status.occurrences}
     has_program_error = any(each.symptom in PROGRAM_SYMPTOMS for each in observed.job.status.occurrences)
     if has_program_error and cause.failure_class is FailureClass.NETWORK and cause.seconds_ago < _EXIT_SECONDS:
+        return failure.find_running_members(observed)
+    # After a bug in the final save, the others are about to finish, and a restart would need new pods for them.
+    saved_steps = {pod.report.checkpoint.step for pod in observed.pods if pod.report and pod.report.checkpoint}
+    if cause.step in saved_steps and bugs.is_bug(cause.message) and cause.seconds_ago < _EXIT_SECONDS:
         return failure.find_running_members(observed)
     is_recent = cause.exit_code is not None and cause.seconds_ago < SECONDARY_FAILURE_DELAY_SECONDS
     if not is_recent or faults.compute_signature(cause) not in signatures:

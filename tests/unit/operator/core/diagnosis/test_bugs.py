@@ -9,7 +9,7 @@ from disttrain_contract.messages import AgentState, Instrumentation, Progress, R
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.diagnosis.bugs import is_bug
 from disttrain_operator.core.model import ContainerExit
-from support.snapshots import CommandJob, failed, make_pod
+from support.snapshots import CommandJob, failed, make_checkpoint, make_pod
 
 TRAINER = Instrumentation(integration="Trainer", recovery=RecoveryMode.MEMORY)
 TYPO = "AttributeError: 'EvalPrediction' object has no attribute 'logits'"
@@ -73,7 +73,10 @@ def test_error_that_a_machine_may_cause_gets_a_new_pod(message):
 
 def test_bug_in_the_final_save_does_not_recreate_a_finished_pod():
     job = CommandJob()
-    broken = Report(incarnation=1, state=AgentState.FAILED, failure=failed(TYPO, ago=1.0))
+    error = replace(failed(TYPO, ago=1.0), step=30)
+    broken = Report(incarnation=1, state=AgentState.FAILED, failure=error, checkpoint=make_checkpoint(30))
+    job.plan(9, make_pod(0, broken), make_pod(1, Report(incarnation=1, state=AgentState.RUNNING)))
+    assert job.status.incarnation == 1, "the other worker has not exited yet"
     job.plan(10, make_pod(0, broken), make_pod(1, Report(incarnation=1, state=AgentState.FINISHED)))
     assert "other workers have finished" in find(job.status.conditions, ConditionType.FAILED).message
 
