@@ -14,7 +14,7 @@ _TYPES = (
 )  # fmt: skip
 _MESSAGES = (
     # Shapes, types and devices follow from the code and the data.
-    r"RuntimeError: mat1 and mat2 ",
+    r"RuntimeError: (\w+: )?mat1 and mat2 ",
     r"RuntimeError: The (expanded )?size of (the )?tensor ",
     r"RuntimeError: (Sizes of tensors must match|stack expects each tensor to be equal size)",
     r"RuntimeError: shape '.*' is invalid for input",

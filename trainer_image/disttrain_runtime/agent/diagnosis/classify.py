@@ -92,10 +92,21 @@ def classify_exit(rank_exit: RankExit) -> Failure | None:
     trace = None if is_silent else find_last_traceback(rank_exit.stderr)
     if rank_exit.signalled and (trace is None or _STOP_ERRORS.search(trace.message)):
         return None
+    if trace is not None and _was_stopped_while_exiting(rank_exit, trace):
+        rank_exit = replace(rank_exit, status=FAILED)
     failure = explain_failure(_infer_failure(rank_exit, trace))
     if first is not None:  # The agent knows only the first rank of the pod.
         failure = replace(failure, message=f"torchrun's rank {first.rank}: {failure.message}")
     return _with_step(rank_exit, failure)
+
+
+def _was_stopped_while_exiting(rank_exit: RankExit, trace: ParsedTraceback) -> bool:
+    """Return whether an uncaught exception was ending the rank when the agent's SIGTERM arrived.
+
+    The interpreter closes its connections long before it exits, so a peer in the same pod can fail first.
+    """
+    is_uncaught = ", in <module>" in trace.text and _last_line(rank_exit.stderr).endswith(trace.message)
+    return rank_exit.signalled and rank_exit.status == -signal.SIGTERM and is_uncaught
 
 
 def classify_start_error(rank: int, local_rank: int, program: str, error: OSError | ValueError) -> Failure:

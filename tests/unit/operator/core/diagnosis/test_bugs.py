@@ -39,7 +39,7 @@ def exit_pods(job, *stored_steps):
         TYPO,
         "bdb.BdbQuit",
         "torchrun's rank 3: KeyError: 'lr'",
-        "RuntimeError: mat1 and mat2 shapes cannot be multiplied (4x7 and 8x1)",
+        "RuntimeError: addmm: mat1 and mat2 shapes cannot be multiplied (4x7 and 8x1)",
         "RuntimeError: Parent directory results does not exist.",
         "FileNotFoundError: [Errno 2] No such file or directory: 'results/model.pt'",
     ],
