@@ -77,6 +77,7 @@ from disttrain_runtime.recovery.repeats.difference import DifferenceTest
 from disttrain_runtime.recovery.repeats.history import StepHistory, VolumeHistory
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft
 from disttrain_runtime.recovery.script_group import has_replaced_frozen_weights
+from disttrain_runtime.recovery.script_save_meter import ScriptSaveMeter
 from disttrain_runtime.recovery.script_strategy import ScriptStrategy, StrategyTarget, create_script_strategy
 from disttrain_runtime.recovery.snapshots.pod import get_pod_memory
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
@@ -204,6 +205,7 @@ class TrainingSession:
         memory = self._memory = get_pod_memory(runtime)
         snapshots = self._snapshots = Snapshots(runtime, group, call, checkpoints, state, memory)
         self.status = CallStatus(connection, group, call.identity.framework, snapshots.describe, checkpoints)
+        self._script_saves = ScriptSaveMeter(runtime.clock, self.status.log)
         self.sizes = GroupSizes(runtime, self.status)
         self._repeats = _create_repeat_check(runtime, group, call, state.attempt)
         self.directory = open_job_directory(runtime, group, checkpoints)
@@ -690,6 +692,10 @@ class TrainingSession:
         The block gets a draft for further files, or None without a usable volume. Its errors are the script's.
         """
         return self._points.save_with_script(source)
+
+    def measure_script_save(self, setting: str) -> AbstractContextManager[None]:
+        """Time a save of the script, and name the `setting` that turns them off if they are costly, unless it is ""."""
+        return self._script_saves.measure(setting if self._checkpoints.is_enabled else "")
 
     def count_earlier_write(self, draft: Draft, seconds: float) -> None:
         """Add the time in which an earlier process has written a draft's files to the duration of that save.

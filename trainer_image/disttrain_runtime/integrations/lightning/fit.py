@@ -842,7 +842,11 @@ class FitCall(SessionClient):
     ) -> None:
         """Save for the script, and let a checkpoint follow. Training could not resume exactly inside a hook."""
         self._average_replicas()
-        save(filepath, weights_only, *args, **kwargs)
+        callbacks = snapshot.list_model_checkpoints(self._package, self._trainer)
+        is_periodic = bool(callbacks) and all(callback.monitor is None for callback in callbacks)
+        setting = "enable_checkpointing=False and pass no ModelCheckpoint" if is_periodic else ""
+        with self._session.measure_script_save(setting):
+            save(filepath, weights_only, *args, **kwargs)
         self._files |= {os.fspath(filepath)}
         # A script cannot resume from weights alone, but the callback may now delete a file that the snapshot names.
         self._session.request_save(is_snapshot_enough=bool(weights_only))

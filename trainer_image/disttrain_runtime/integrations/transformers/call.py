@@ -755,7 +755,8 @@ class TrainerCall(SessionClient):
             return session.group.is_rank_zero and Path(best or "") == source
 
         def save() -> None:
-            write_source()
+            with session.measure_script_save("" if trainer.args.load_best_model_at_end else 'save_strategy="no"'):
+                write_source()
             if is_best() and not self._is_sharded and kept is None:
                 record_best_model(trainer.model, source)
 
