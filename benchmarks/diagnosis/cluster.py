@@ -19,22 +19,24 @@ from typing import Any
 
 from benchmarks.diagnosis.causes import DROPS, STEP_SECONDS, STEPS, Duration, Place, Scenario
 from benchmarks.diagnosis.watchdog import Wait, record_reports
-from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import (
+from disttrain_contract.agent_protocol import (
     AgentState,
     Assignment,
+    Report,
+    TransferAction,
+    TransferResult,
+    TransferState,
+)
+from disttrain_contract.failures import FailureClass
+from disttrain_contract.messages import (
     Checkpoint,
     Failure,
     Finding,
     Instrumentation,
     Progress,
     RecoveryMode,
-    Report,
     Restore,
     SnapshotReport,
-    TransferAction,
-    TransferResult,
-    TransferState,
 )
 from disttrain_contract.preflight import PreflightOutcome, PreflightReport, PreflightRequest, PreflightResult
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod

@@ -19,8 +19,9 @@ from benchmarks.scale.client import Client, Object, map_concurrently, wait_until
 from benchmarks.scale.cluster import Cluster
 from benchmarks.scale.creation import JOBS, PODS
 from disttrain_contract import labels, names
+from disttrain_contract.agent_protocol import AgentState, Report, encode
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import HEARTBEAT_SECONDS, AgentState, Failure, Progress, Report, Restore, encode
+from disttrain_contract.messages import HEARTBEAT_SECONDS, Failure, Progress, Restore
 
 STEPS_PER_INCARNATION = 100
 AGENTS_PER_ADDRESS = 100

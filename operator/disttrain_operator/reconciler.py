@@ -15,7 +15,7 @@ from datetime import datetime, timedelta
 from http import HTTPStatus
 
 from disttrain_contract import labels
-from disttrain_contract.messages import Assignment
+from disttrain_contract.agent_protocol import Assignment
 from disttrain_operator.agent_server.hub import AgentStatus
 from disttrain_operator.core.actions import (
     Action,

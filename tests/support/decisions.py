@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Instrumentation, Progress, RecoveryMode, Report
+from disttrain_contract.messages import Instrumentation, Progress, RecoveryMode
 from disttrain_operator.core.diagnosis.failure import MemberFailure
 from disttrain_operator.core.model import (
     AgentView,

@@ -6,17 +6,9 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from disttrain_contract.agent_protocol import AgentState, Assignment, Report
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import (
-    AgentState,
-    Assignment,
-    Checkpoint,
-    Failure,
-    Instrumentation,
-    Progress,
-    RecoveryMode,
-    Report,
-)
+from disttrain_contract.messages import Checkpoint, Failure, Instrumentation, Progress, RecoveryMode
 from disttrain_operator.core.actions import Assign, CreatePod, Event, Plan
 from disttrain_operator.core.conditions import Condition, ConditionType, JobWarning, WarningType, find
 from disttrain_operator.core.model import (

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 
-from disttrain_contract.messages import Membership
+from disttrain_contract.agent_protocol import Membership
 
 PYTHON = re.compile(r"python[\d.]*")
 """The file name of an interpreter."""

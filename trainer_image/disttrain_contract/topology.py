@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from disttrain_contract.messages import Membership
+from disttrain_contract.agent_protocol import Membership
 
 MASTER_PORT_BASE = 29500
 """torchrun's default port."""

@@ -13,7 +13,7 @@ from datetime import datetime
 
 from disttrain.local.api_server import LocalApiServer
 from disttrain.local.kubelet import Kubelet
-from disttrain_contract.messages import Assignment
+from disttrain_contract.agent_protocol import Assignment
 from disttrain_operator.agent_server import AgentHub, AgentServer, PodIdentity
 from disttrain_operator.agent_server.job_secrets import add_job_secret
 from disttrain_operator.core.conditions import ConditionType, find, is_true

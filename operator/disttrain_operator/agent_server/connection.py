@@ -17,7 +17,7 @@ from websockets.asyncio.server import ServerConnection, broadcast
 from websockets.frames import Frame, Opcode
 from websockets.protocol import Event
 
-from disttrain_contract.messages import Assignment, encode
+from disttrain_contract.agent_protocol import Assignment, encode
 
 MAX_FRAMES = 100
 """The limit on frames per second, including pings, above which the hub closes the stream. An agent sends about two."""

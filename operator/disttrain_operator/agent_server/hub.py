@@ -17,15 +17,9 @@ from http import HTTPStatus
 
 from websockets.frames import CloseCode, Frame, Opcode
 
-from disttrain_contract.messages import (
-    HEARTBEAT_SECONDS,
-    LEASE_SECONDS,
-    Assignment,
-    Progress,
-    Report,
-    decode_report,
-    strip_ages,
-)
+from disttrain_contract.agent_protocol import Assignment, Report, strip_ages
+from disttrain_contract.messages import HEARTBEAT_SECONDS, LEASE_SECONDS, Progress
+from disttrain_contract.truncation import decode_report
 from disttrain_operator.agent_server.authentication import Authenticate, CachedAuthenticator, PodIdentity
 from disttrain_operator.agent_server.connection import Connection
 

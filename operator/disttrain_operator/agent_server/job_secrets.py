@@ -10,7 +10,7 @@ import hmac
 from dataclasses import replace
 from functools import lru_cache
 
-from disttrain_contract.messages import Assignment, Membership
+from disttrain_contract.agent_protocol import Assignment, Membership
 
 
 def add_job_secret(assignment: Assignment, key: bytes) -> Assignment:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import assert_never
 
-from disttrain_contract.messages import Assignment
+from disttrain_contract.agent_protocol import Assignment
 from disttrain_operator.core.model import ClaimSpec, GangPolicy, Status
 from disttrain_operator.core.workload import Placement
 

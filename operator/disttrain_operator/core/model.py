@@ -16,19 +16,10 @@ from enum import StrEnum
 from math import inf
 from types import MappingProxyType
 
+from disttrain_contract.agent_protocol import AgentState, Report, SourceVersion
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import (
-    AgentState,
-    Checkpoint,
-    Instrumentation,
-    Progress,
-    RecoveryMode,
-    Report,
-    SnapshotReport,
-    SourceVersion,
-    Training,
-)
+from disttrain_contract.messages import Checkpoint, Instrumentation, Progress, RecoveryMode, SnapshotReport, Training
 from disttrain_contract.rollback import Repetition, Rollback
 from disttrain_operator.core.conditions import Condition, JobWarning
 from disttrain_operator.core.pod_problems import PodRefusal, PodWait

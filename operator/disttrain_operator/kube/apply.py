@@ -16,7 +16,7 @@ from datetime import datetime
 from typing import assert_never
 
 from disttrain_contract import labels, names
-from disttrain_contract.messages import Assignment
+from disttrain_contract.agent_protocol import Assignment
 from disttrain_operator.core.actions import (
     Action,
     Assign,

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from disttrain_contract.messages import LEASE_SECONDS, AgentState, Report
+from disttrain_contract.agent_protocol import AgentState, Report
+from disttrain_contract.messages import LEASE_SECONDS
 from disttrain_operator.agent_server.hub import AgentStatus
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.lifecycle.finish import is_finished

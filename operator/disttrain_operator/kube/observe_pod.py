@@ -10,8 +10,8 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from disttrain_contract import labels, messages, names
-from disttrain_contract.messages import Report
+from disttrain_contract import labels, names, truncation
+from disttrain_contract.agent_protocol import Report
 from disttrain_operator.core.lifecycle.startup import CRASH_LOOP
 from disttrain_operator.core.model import ContainerExit, Pod
 from disttrain_operator.core.pod_problems import classify_wait
@@ -214,7 +214,7 @@ def _drop_agent_output(message: str) -> str:
 def _parse_final_report(message: str) -> Report | None:
     """Decode the agent's final report from a termination message. Return None for any other text."""
     try:
-        return messages.decode_report(message) if message.startswith("{") else None
+        return truncation.decode_report(message) if message.startswith("{") else None
     except ValueError:
         return None
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_contract.messages import AgentState
+from disttrain_contract.agent_protocol import AgentState
 from tests.support.harness.agent_process import AgentProcess, python, until
 from tests.support.harness.agent_server import HOST, Rig
 

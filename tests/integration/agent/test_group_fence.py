@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_contract.messages import Assignment
+from disttrain_contract.agent_protocol import Assignment
 from disttrain_runtime.agent.group_fence import POLL_SECONDS, GroupFence
 from tests.support.harness.agent_process import AgentProcess, is_alive, make_assignment, python, until
 from tests.support.harness.agent_server import Rig, pod

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from disttrain_contract.messages import AgentState, Report
+from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.stall import Phase, Severity, Stall
 from disttrain_runtime.agent.reporting import liveness
 from disttrain_runtime.agent.reporting.liveness import PeerLiveness, is_healthy

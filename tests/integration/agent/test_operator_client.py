@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from disttrain_contract.messages import LEASE_SECONDS, AgentState, Report
+from disttrain_contract.agent_protocol import AgentState, Report
+from disttrain_contract.messages import LEASE_SECONDS
 from disttrain_runtime.agent.reporting import operator_client
 from disttrain_runtime.agent.reporting.operator_client import OperatorClient, OperatorEndpoint, compute_reconnect_delay
 from tests.support.harness.agent_process import until

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 from websockets.asyncio.server import ServerConnection, serve
 
+from disttrain_contract.agent_protocol import AgentState, Assignment, Report, encode
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Assignment, Report, encode
 from disttrain_runtime.agent.reporting import operator_client
 from disttrain_runtime.bundle.digest import compute_runtime_digest
 from support.cases import keep_first_in_ci
@@ -29,12 +29,12 @@ MakeAgent = Callable[..., AgentProcess]
 SLEEPER = python("import time; print('up', flush=True); time.sleep(100)")
 REPORTER = python(
     "import os, time\n"
-    "from disttrain_contract import env, messages as m\n"
-    "def send(event, body): os.write(int(os.environ[env.REPORT_FD]), m.encode_rank_message(event, body))\n"
+    "from disttrain_contract import env, messages as m, rank_protocol\n"
+    "def send(event, body): os.write(int(os.environ[env.REPORT_FD]), rank_protocol.encode_rank_message(event, body))\n"
     "step = 0\n"
     "while True:\n"
     "    step += 1\n"
-    "    send(m.RankEvent.PROGRESS, m.Progress(step=step, loss=1 / step))\n"
+    "    send(rank_protocol.RankEvent.PROGRESS, m.Progress(step=step, loss=1 / step))\n"
     "    time.sleep(0.01)\n"
 )
 UID = pod("a").uid

@@ -12,8 +12,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState, Assignment, SnapshotTransfer, TransferAction, TransferState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Assignment, SnapshotTransfer, TransferAction, TransferState
 from disttrain_runtime.agent.ranks import snapshot_transfer
 from disttrain_runtime.agent.ranks.snapshot_memory import SnapshotMemory
 from tests.support.harness.agent_process import AgentProcess, make_assignment, members, python, until

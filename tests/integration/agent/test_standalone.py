@@ -16,9 +16,9 @@ from pathlib import Path
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState
 from support.cases import keep_first_in_ci
 from tests.support.harness.agent_process import ROOT, AgentProcess, children, is_alive, memory_cgroup, python, until
 
@@ -51,10 +51,10 @@ async def test_failure_sets_exit_code_log_and_termination_message(standalone_age
 async def test_failure_step_comes_from_heartbeat(standalone_agent: MakeAgent) -> None:
     program = (
         "import os, signal, time\n"
-        "from disttrain_contract import env, messages as m\n"
+        "from disttrain_contract import env, messages as m, rank_protocol\n"
         "from disttrain_runtime.rank.heartbeat import Phase, Heartbeat\n"
         "if os.environ['RANK'] == '1': time.sleep(100)\n"
-        "message = m.encode_rank_message(m.RankEvent.PROGRESS, m.Progress(step=4))\n"
+        "message = rank_protocol.encode_rank_message(rank_protocol.RankEvent.PROGRESS, m.Progress(step=4))\n"
         "os.write(int(os.environ[env.REPORT_FD]), message)\n"
         "Heartbeat.from_env(os.environ).enter(Phase.LOADING, 7)\n"
         "os.kill(os.getpid(), signal.SIGKILL)\n"

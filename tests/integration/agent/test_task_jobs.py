@@ -7,9 +7,9 @@ import signal
 from collections.abc import Callable
 from dataclasses import replace
 
+from disttrain_contract.agent_protocol import AgentState, Assignment
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Assignment
 from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK
 from tests.support.fakes.task_agent import (
     REPORT_MEMORY_MODE,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_contract.messages import AgentState
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.stall import Severity
 from tests.support.harness.agent_process import AgentProcess, make_assignment, members, python, until
 from tests.support.harness.agent_server import Rig

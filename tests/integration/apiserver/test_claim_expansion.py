@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_contract.messages import AgentState, CheckpointProblem, Progress, Report
+from disttrain_contract.agent_protocol import AgentState, Report
+from disttrain_contract.messages import CheckpointProblem, Progress
 from support.harness.operator_harness import OperatorHarness
 
 pytestmark = [pytest.mark.server, pytest.mark.more, pytest.mark.timeout(200)]

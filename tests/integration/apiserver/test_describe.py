@@ -8,14 +8,13 @@ from dataclasses import replace
 import pytest
 
 from disttrain.sdk.job import Job
+from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.messages import (
-    AgentState,
     Checkpoint,
     Instrumentation,
     Progress,
     RecoveryMode,
     RecoveryReport,
-    Report,
     Restore,
     SnapshotReport,
     Training,

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from disttrain_contract.messages import AgentState, Report
+from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_operator.core.model import GangScheduler
 from disttrain_operator.kube.errors import ClusterError
 from disttrain_operator.kube.kinds import DISRUPTION_BUDGETS, POD_GROUPS, PODS, Kind, Raw

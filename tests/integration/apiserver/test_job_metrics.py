@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_contract.messages import AgentState, Progress, Report
+from disttrain_contract.agent_protocol import AgentState, Report
+from disttrain_contract.messages import Progress
 from support.harness.operator_harness import OperatorHarness
 from support.harness.prometheus import list_dashboard_queries, run_prometheus
 

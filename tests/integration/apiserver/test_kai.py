@@ -7,8 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Checkpoint, Failure, Progress, Report
+from disttrain_contract.messages import Checkpoint, Failure, Progress
 from disttrain_operator.core.model import GangScheduler
 from disttrain_operator.kube.kinds import POD_GROUPS
 from support.harness.apiserver import ApiServer, render_rbac, render_template

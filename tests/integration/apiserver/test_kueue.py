@@ -12,7 +12,8 @@ import pytest
 
 from disttrain.sdk.volume.manifest import AccessRequest, build_access_pod
 from disttrain_contract import labels
-from disttrain_contract.messages import AgentState, Progress, Report
+from disttrain_contract.agent_protocol import AgentState, Report
+from disttrain_contract.messages import Progress
 from disttrain_operator.kube.errors import NotFound
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, Kind, Raw
 from disttrain_operator.kube.workloads import WORKLOADS

@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from disttrain.cli import main
+from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Failure, Report
+from disttrain_contract.messages import Failure
 from disttrain_operator.kube.kinds import CONFIG_MAPS, PODS
 from disttrain_operator.manifests.node_history import read_history
 from support.harness.apiserver import ApiServer, render_template

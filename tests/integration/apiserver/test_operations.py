@@ -12,7 +12,8 @@ import pytest
 from dev.ports import allocate_ports
 from disttrain.cli import session
 from disttrain_contract import labels, paths
-from disttrain_contract.messages import AgentState, Progress, Report
+from disttrain_contract.agent_protocol import AgentState, Report
+from disttrain_contract.messages import Progress
 from disttrain_operator.kube.kinds import JOBS, PODS, Raw
 from disttrain_runtime.agent.reporting.operator_client import OperatorClient, OperatorEndpoint
 from support.cases import more

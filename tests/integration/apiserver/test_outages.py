@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_contract.messages import AgentState, Report
+from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_operator.kube.kinds import Raw
 from support.harness.apiserver import ApiServer
 from support.harness.operator_harness import OperatorHarness

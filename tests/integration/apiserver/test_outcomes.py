@@ -11,8 +11,9 @@ import pytest
 import yaml
 
 from dev.cluster.paths import current_paths
+from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Finding, Progress, Report
+from disttrain_contract.messages import Finding, Progress
 from disttrain_contract.stall import Phase, Stall
 from disttrain_operator.kube.kinds import PODS
 from support.documentation import DOCS, ROOT, list_code_blocks, read_marked_blocks

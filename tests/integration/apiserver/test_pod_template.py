@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 import yaml
 
-from disttrain_contract.messages import AgentState, Report, encode_within
+from disttrain_contract.agent_protocol import AgentState, Report
+from disttrain_contract.truncation import encode_within
 from disttrain_operator.kube.kinds import JOBS, PODS, Raw
 from support.cli import run_cli
 from support.harness.apiserver import ApiServer

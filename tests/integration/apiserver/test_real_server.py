@@ -9,16 +9,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import (
-    AgentState,
-    Failure,
-    Instrumentation,
-    Progress,
-    RecoveryMode,
-    Report,
-    encode_within,
-)
+from disttrain_contract.messages import Failure, Instrumentation, Progress, RecoveryMode
+from disttrain_contract.truncation import encode_within
 from disttrain_operator.core.actions import Event
 from disttrain_operator.kube.kinds import CLAIMS, LEASES, PODS, SERVICES, Raw
 from disttrain_operator.kube.recorder import Recorder

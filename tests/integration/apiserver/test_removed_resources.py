@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 import yaml
 
-from disttrain_contract.messages import AgentState, Progress, Report
+from disttrain_contract.agent_protocol import AgentState, Report
+from disttrain_contract.messages import Progress
 from disttrain_operator.kube.errors import NotFound
 from disttrain_operator.kube.kinds import JOBS, PODS, Raw
 from support.harness import apiserver

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_contract.messages import AgentState, Instrumentation, Progress, RecoveryMode, Report
+from disttrain_contract.agent_protocol import AgentState, Report
+from disttrain_contract.messages import Instrumentation, Progress, RecoveryMode
 from disttrain_operator.kube.kinds import PODS
 from support.harness.control_plane import create_node, run_scheduler
 from support.harness.operator_harness import OperatorHarness

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from disttrain_contract import labels
-from disttrain_contract.messages import AgentState, Checkpoint, Progress, Report
+from disttrain_contract.agent_protocol import AgentState, Report
+from disttrain_contract.messages import Checkpoint, Progress
 from disttrain_operator.kube.kinds import PODS, Raw
 from support.harness.apiserver import ApiServer, render_rbac
 from support.harness.control_plane import create_node, run_controllers

@@ -17,7 +17,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from disttrain_contract.messages import EVAL_LOSS, Report
+from disttrain_contract.agent_protocol import Report
+from disttrain_contract.messages import EVAL_LOSS
 from disttrain_operator.kube import health
 from disttrain_operator.kube.errors import NoResponse
 from disttrain_operator.kube.kinds import JOBS

@@ -35,7 +35,8 @@ def find_fork_servers(agent: AgentProcess) -> list[int]:
 
 REPORT_MEMORY_MODE = """
 import os, signal, socket
-from disttrain_contract.messages import Instrumentation, RankEvent, RecoveryMode, encode_rank_message
+from disttrain_contract.messages import Instrumentation, RecoveryMode
+from disttrain_contract.rank_protocol import RankEvent, encode_rank_message
 control = socket.socket(fileno=os.dup(int(os.environ['DISTTRAIN_REPORT_FD'])))
 mode = Instrumentation(integration='Task', recovery=RecoveryMode.MEMORY)
 control.send(encode_rank_message(RankEvent.INSTRUMENTATION, mode))

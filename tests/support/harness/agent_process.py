@@ -14,8 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from disttrain_contract.agent_protocol import Assignment, Membership, Report
 from disttrain_contract.env import RunConfig, WorkerEnv
-from disttrain_contract.messages import Assignment, Membership, Report, decode_report
+from disttrain_contract.truncation import decode_report
 
 ROOT = Path(__file__).resolve().parents[3]
 TIMEOUT_SECONDS = 60.0

@@ -6,8 +6,9 @@ from dataclasses import replace
 
 from hypothesis import strategies as st
 
+from disttrain_contract.agent_protocol import AgentState, Assignment, Membership
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import REASSIGN_WAIT_SECONDS, AgentState, Assignment, Failure, Membership
+from disttrain_contract.messages import REASSIGN_WAIT_SECONDS, Failure
 from disttrain_runtime.agent.state_machine import (
     AgentAction,
     AgentConfig,

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from dev.ports import allocate_port
-from disttrain_contract.messages import Assignment, Membership, Report
+from disttrain_contract.agent_protocol import Assignment, Membership, Report
 from disttrain_contract.stall import Stall
 from support.command_lines import command_line
 from tests.support.harness.agent_process import AgentProcess, children, until

@@ -9,17 +9,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import timedelta
 
+from disttrain_contract.agent_protocol import AgentState, Assignment, Report
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import (
-    AgentState,
-    Assignment,
-    Checkpoint,
-    Failure,
-    Progress,
-    Report,
-    Restore,
-    encode_within,
-)
+from disttrain_contract.messages import Checkpoint, Failure, Progress, Restore
+from disttrain_contract.truncation import encode_within
 from disttrain_operator.agent_server.hub import AgentStatus
 from disttrain_operator.core.lifecycle.finish import is_finished
 from disttrain_operator.core.model import Status

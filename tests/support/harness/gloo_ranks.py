@@ -26,17 +26,9 @@ from dev.tun import enter_network
 from disttrain_contract import env as contract
 from disttrain_contract.checkpoint_files import RECORD_PREFIX, SHARD_KEY_PREFIX
 from disttrain_contract.env import RunConfig
-from disttrain_contract.messages import (
-    Checkpoint,
-    Failure,
-    FailureClass,
-    LoggedMetrics,
-    Progress,
-    RankEvent,
-    Restore,
-    decode_rank_message,
-)
+from disttrain_contract.messages import Checkpoint, Failure, FailureClass, LoggedMetrics, Progress, Restore
 from disttrain_contract.paths import CHECKPOINTS, MANIFEST
+from disttrain_contract.rank_protocol import RankEvent, decode_rank_message
 from disttrain_runtime.agent.ranks.snapshot_memory import SnapshotMemory
 from disttrain_runtime.checkpoint.fence import LOCK, FenceHolder
 from disttrain_runtime.checkpoint.step_rows import StepRowWriter

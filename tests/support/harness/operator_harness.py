@@ -6,8 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from disttrain_contract import labels
+from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Failure, Progress, Report
+from disttrain_contract.messages import Failure, Progress
 from disttrain_operator.kube.kinds import JOBS, PODS, Raw
 from support.harness.apiserver import ApiServer
 from support.harness.operator_process import ClusterDriver, OperatorProcess, SimulatedAgent

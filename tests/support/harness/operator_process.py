@@ -19,7 +19,7 @@ from kubernetes.aio.client.configuration import Configuration
 
 from dev.ports import allocate_ports
 from disttrain_contract import names
-from disttrain_contract.messages import AgentState, Assignment, Report, decode_assignment, encode
+from disttrain_contract.agent_protocol import AgentState, Assignment, Report, decode_assignment, encode
 from disttrain_operator.kube.client import KubeClient
 from disttrain_operator.kube.errors import ClusterError
 from disttrain_operator.kube.kinds import JOBS, PODS, Kind, Raw

@@ -33,17 +33,17 @@ from dev.cluster.paths import REPOSITORY
 from dev.overlays import ensure_overlay
 from dev.ports import allocate_port
 from disttrain_contract import env as contract
+from disttrain_contract.agent_protocol import Membership
 from disttrain_contract.env import CheckpointConfig, RunConfig, WorkerEnv
 from disttrain_contract.messages import (
     Failure,
     Finding,
     Instrumentation,
-    Membership,
     RecoveryReport,
     Restore,
-    decode_rank_message,
     merge_not_recoverable,
 )
+from disttrain_contract.rank_protocol import decode_rank_message
 from disttrain_contract.rollback import RestoreRules
 from disttrain_runtime.agent.forkserver import script
 from disttrain_runtime.agent.launching.launch import build_rank_specs

@@ -15,8 +15,9 @@ from disttrain.cli.render.progress_log import ProgressLog
 from disttrain.dashboard.views import JobEntry, describe_job
 from disttrain.sdk.job import Job
 from disttrain.sdk.updates import JobUpdated
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Failure, Instrumentation, RecoveryMode
+from disttrain_contract.messages import Failure, Instrumentation, RecoveryMode
 from disttrain_operator.manifests.status import to_wire
 from support.snapshots import NOW, make_job, make_pod, make_report, run_plan, running
 

@@ -12,7 +12,8 @@ from disttrain.cli.describe import print_local_summary
 from disttrain.cli.follow import summary
 from disttrain.dashboard.views import JobEntry, describe_job
 from disttrain.sdk.job import Job
-from disttrain_contract.messages import AgentState, RecoveryReport
+from disttrain_contract.agent_protocol import AgentState
+from disttrain_contract.messages import RecoveryReport
 from disttrain_operator.manifests.status import to_wire
 from support.snapshots import NOW, make_job, make_pod, make_report, run_plan, running
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
+from disttrain_contract.agent_protocol import Membership
 from disttrain_contract.env import PREFIX, RESERVED, RUN, CheckpointConfig, EvaluationConfig, RunConfig, WorkerEnv
-from disttrain_contract.messages import Membership
 from disttrain_contract.strategy import Parallelism, Privacy, StrategyConfig
 from disttrain_contract.topology import rank_env
 

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from disttrain_contract import agent_protocol, rank_protocol, truncation
 from disttrain_contract import messages as m
 from disttrain_contract.failures import FailureClass
 
@@ -28,9 +29,9 @@ FAILURE = m.Failure(
     step=7,
     seconds_ago=0.5,
 )
-FULL = m.Report(
+FULL = agent_protocol.Report(
     incarnation=2,
-    state=m.AgentState.FAILED,
+    state=agent_protocol.AgentState.FAILED,
     processes=2,
     progress=PROGRESS,
     checkpoint=CHECKPOINT,
@@ -39,49 +40,51 @@ FULL = m.Report(
     restore=RESTORE,
     failure=FAILURE,
 )
-MEMBERS = m.Membership(incarnation=2, workers=3, processes_per_worker=1, master_addr="10.0.0.1", master_port=29502)
+MEMBERS = agent_protocol.Membership(
+    incarnation=2, workers=3, processes_per_worker=1, master_addr="10.0.0.1", master_port=29502
+)
 
 
 def report(**changes: Any) -> str:
     """Return a valid report as JSON, with the given top-level keys replaced."""
-    return json.dumps(json.loads(m.encode(FULL)) | changes)
+    return json.dumps(json.loads(agent_protocol.encode(FULL)) | changes)
 
 
 def test_report_round_trip() -> None:
-    assert m.decode_report(m.encode(FULL)) == FULL
-    small = m.Report(incarnation=0, state=m.AgentState.IDLE)
-    assert m.decode_report(m.encode(small)) == small
+    assert truncation.decode_report(agent_protocol.encode(FULL)) == FULL
+    small = agent_protocol.Report(incarnation=0, state=agent_protocol.AgentState.IDLE)
+    assert truncation.decode_report(agent_protocol.encode(small)) == small
 
 
 @pytest.mark.parametrize("members", [None, MEMBERS])
 @pytest.mark.parametrize("stop", [None, "suspended"])
-def test_assignment_round_trip(members: m.Membership | None, stop: str | None) -> None:
-    sent = m.Assignment(job_uid="u", incarnation=2, membership=members, stop=stop)
-    assert m.decode_assignment(m.encode(sent)) == sent
+def test_assignment_round_trip(members: agent_protocol.Membership | None, stop: str | None) -> None:
+    sent = agent_protocol.Assignment(job_uid="u", incarnation=2, membership=members, stop=stop)
+    assert agent_protocol.decode_assignment(agent_protocol.encode(sent)) == sent
 
 
 @pytest.mark.parametrize(
     ("event", "body"),
     [
-        (m.RankEvent.PROGRESS, PROGRESS),
-        (m.RankEvent.METRICS, m.LoggedMetrics(step=3, values={"accuracy": 0.5})),
-        (m.RankEvent.CHECKPOINT, CHECKPOINT),
-        (m.RankEvent.CHECKPOINT_PROBLEM, PROBLEM),
-        (m.RankEvent.REMOTE_COPY, COPY),
-        (m.RankEvent.RESTORE, RESTORE),
-        (m.RankEvent.FAILURE, FAILURE),
+        (rank_protocol.RankEvent.PROGRESS, PROGRESS),
+        (rank_protocol.RankEvent.METRICS, m.LoggedMetrics(step=3, values={"accuracy": 0.5})),
+        (rank_protocol.RankEvent.CHECKPOINT, CHECKPOINT),
+        (rank_protocol.RankEvent.CHECKPOINT_PROBLEM, PROBLEM),
+        (rank_protocol.RankEvent.REMOTE_COPY, COPY),
+        (rank_protocol.RankEvent.RESTORE, RESTORE),
+        (rank_protocol.RankEvent.FAILURE, FAILURE),
     ],
 )
-def test_rank_message_round_trip(event: m.RankEvent, body: m.RankBody) -> None:
-    line = m.encode_rank_message(event, body)
+def test_rank_message_round_trip(event: rank_protocol.RankEvent, body: rank_protocol.RankBody) -> None:
+    line = rank_protocol.encode_rank_message(event, body)
     assert line.count(b"\n") == 1 and line.endswith(b"\n")
-    assert m.decode_rank_message(line) == (event, body)
+    assert rank_protocol.decode_rank_message(line) == (event, body)
 
 
 def test_unknown_keys_are_ignored() -> None:
-    raw = json.loads(m.encode(FULL))
+    raw = json.loads(agent_protocol.encode(FULL))
     raw["shoe_size"], raw["failure"]["weather"] = 43, "rain"
-    assert m.decode_report(json.dumps(raw)) == FULL
+    assert truncation.decode_report(json.dumps(raw)) == FULL
 
 
 @pytest.mark.parametrize(
@@ -109,14 +112,14 @@ def test_unknown_keys_are_ignored() -> None:
         report(restore={"step": 1, "source": "volume", "skipped": "all"}),
         report(restore={"step": 1, "source": "volume", "skipped": [1]}),
         report(failure={"rank": 1}),
-        report(failure=json.loads(m.encode(FULL))["failure"] | {"failure_class": 7}),
-        report(failure=json.loads(m.encode(FULL))["failure"] | {"seconds_ago": float("inf")}),
+        report(failure=json.loads(agent_protocol.encode(FULL))["failure"] | {"failure_class": 7}),
+        report(failure=json.loads(agent_protocol.encode(FULL))["failure"] | {"seconds_ago": float("inf")}),
         '{"incarnation": ' + "9" * 5000 + ', "state": "idle"}',
     ],
 )
 def test_malformed_report_raises_value_error(text: str) -> None:
     with pytest.raises(ValueError):
-        m.decode_report(text)
+        truncation.decode_report(text)
 
 
 ANY_TEXT = st.text(st.sampled_from("ab \0\ud800\u00e9\U0001f600"), max_size=8)
@@ -125,35 +128,37 @@ json_values = st.recursive(
     lambda inner: st.lists(inner, max_size=4) | st.dictionaries(ANY_TEXT, inner, max_size=4),
     max_leaves=12,
 )
-fields_of_a_report = st.dictionaries(st.sampled_from(sorted(json.loads(m.encode(FULL)))), json_values, max_size=4)
+fields_of_a_report = st.dictionaries(
+    st.sampled_from(sorted(json.loads(agent_protocol.encode(FULL)))), json_values, max_size=4
+)
 
 
 @given(fields_of_a_report)
 def test_decoded_report_is_strict_json(changes: dict[str, Any]) -> None:
     try:
-        decoded = m.decode_report(report(**changes))
+        decoded = truncation.decode_report(report(**changes))
     except ValueError:
         return
-    text = json.dumps(json.loads(m.encode(decoded)), allow_nan=False)
-    assert m.decode_report(text) == decoded
+    text = json.dumps(json.loads(agent_protocol.encode(decoded)), allow_nan=False)
+    assert truncation.decode_report(text) == decoded
     for part in (decoded.failure and decoded.failure.message, decoded.checkpoint and decoded.checkpoint.path):
         (part or "").encode()
 
 
 def test_non_finite_values_are_dropped() -> None:
-    decoded = m.decode_report(
+    decoded = truncation.decode_report(
         report(progress={"step": 1, "loss": float("nan"), "metrics": {"a": float("inf"), "b": 1}})
     )
     assert decoded.progress == m.Progress(step=1, loss=None, metrics={"b": 1.0})
 
 
 def test_oversized_report_is_truncated() -> None:
-    raw = json.loads(m.encode(FULL))
+    raw = json.loads(agent_protocol.encode(FULL))
     raw["progress"]["metrics"] = {f"{'m' * 100}{i}": 1.0 for i in range(100)} | {str(i): 1.0 for i in range(100)}
     raw["failure"] |= {"message": "x" * 9000, "traceback": "a" * 9000 + "END"}
     raw["restore"]["skipped"] = ["y" * 5000] * 50
     raw["stall"] = raw["pause"] = {"step": 1, "phase": 8, "seconds": 2.0, "traceback": "a" * 9000 + "END"}
-    decoded = m.decode_report(json.dumps(raw))
+    decoded = truncation.decode_report(json.dumps(raw))
     assert decoded.progress and decoded.failure and decoded.restore and decoded.stall
     assert len(decoded.stall.traceback) == m.MAX_TRACEBACK and decoded.stall.traceback.endswith("END")
     assert decoded.pause == decoded.stall
@@ -162,14 +167,14 @@ def test_oversized_report_is_truncated() -> None:
     assert len(decoded.failure.message) == m.MAX_TEXT
     assert len(decoded.failure.traceback) == m.MAX_TRACEBACK and decoded.failure.traceback.endswith("END")
     assert len(decoded.restore.skipped) == m.MAX_SKIPPED
-    assert m.truncate_report(decoded) == decoded
+    assert truncation.truncate_report(decoded) == decoded
 
 
 @given(st.integers(0, 9000), st.integers(0, 2000), st.integers(0, 40), st.sampled_from("a\u00e9\U0001f600\n"))
 def test_termination_message_fits_limit(tb: int, text: int, count: int, char: str) -> None:
-    big = m.Report(
+    big = agent_protocol.Report(
         incarnation=3,
-        state=m.AgentState.FAILED,
+        state=agent_protocol.AgentState.FAILED,
         progress=m.Progress(step=1, metrics={f"metric {i} {char * 40}": 0.1 for i in range(count)}),
         restore=m.Restore(step=1, source="volume", skipped=(char * text,) * count),
         failure=m.Failure(
@@ -181,16 +186,16 @@ def test_termination_message_fits_limit(tb: int, text: int, count: int, char: st
             traceback=char * tb,
         ),
     )
-    encoded = m.encode_within(big, 4096)
+    encoded = truncation.encode_within(big, 4096)
     assert len(encoded.encode()) <= 4096
-    decoded = m.decode_report(encoded)
-    assert (decoded.incarnation, decoded.state) == (3, m.AgentState.FAILED)
+    decoded = truncation.decode_report(encoded)
+    assert (decoded.incarnation, decoded.state) == (3, agent_protocol.AgentState.FAILED)
     assert decoded.failure and decoded.failure.exit_code == 9 and decoded.failure.message.startswith("killed ")
 
 
 def test_truncation_keeps_end_of_traceback() -> None:
     long = replace(FULL, failure=replace(FAILURE, traceback="x" * 5000 + "ValueError: no"))
-    decoded = m.decode_report(m.encode_within(long, 4096))
+    decoded = truncation.decode_report(truncation.encode_within(long, 4096))
     assert decoded.failure and decoded.failure.traceback.endswith("ValueError: no")
     assert decoded.progress == PROGRESS
 
@@ -201,11 +206,11 @@ def test_deep_nesting_raises_value_error() -> None:
         nested = "[" * depth + "]" * depth
         text = f'{{"failure": {{"rank": 0, "stall": {{"phase": {nested}}}}}}}'
         with pytest.raises(ValueError):
-            m.decode_report(text)
+            truncation.decode_report(text)
 
 
 def test_unknown_mode_and_phase_are_accepted() -> None:
-    decoded = m.decode_report(
+    decoded = truncation.decode_report(
         '{"incarnation": 1, "state": "running", "stall": {"step": 1, "phase": 99, "seconds": 1},'
         ' "instrumentation": {"integration": "Trainer", "recovery": "InProcess"}}'
     )
@@ -214,5 +219,5 @@ def test_unknown_mode_and_phase_are_accepted() -> None:
 
 
 def test_unknown_failure_class_becomes_outage() -> None:
-    decoded = m.decode_report(m.encode(FULL).replace("CodeError", "FromTomorrow"))
+    decoded = truncation.decode_report(agent_protocol.encode(FULL).replace("CodeError", "FromTomorrow"))
     assert decoded.failure is not None and decoded.failure.failure_class is FailureClass.OUTAGE

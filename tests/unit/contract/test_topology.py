@@ -5,9 +5,9 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from disttrain_contract.agent_protocol import Membership
 from disttrain_contract.env import RESERVED
 from disttrain_contract.launchers import torchrun_env
-from disttrain_contract.messages import Membership
 from disttrain_contract.topology import PORT_SPAN, master_port, rank_env, rank_of
 
 

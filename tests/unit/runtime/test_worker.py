@@ -18,7 +18,8 @@ import torch
 
 from disttrain_contract import env as contract
 from disttrain_contract.env import RunConfig
-from disttrain_contract.messages import Failure, decode_rank_message
+from disttrain_contract.messages import Failure
+from disttrain_contract.rank_protocol import decode_rank_message
 from disttrain_contract.strategy import Compression, StrategyConfig, Synchronization
 from disttrain_runtime.distributed import rendezvous
 from disttrain_runtime.distributed.group import leave_group

@@ -16,6 +16,7 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING
 
 from disttrain_contract import paths
+from disttrain_contract.agent_protocol import AgentState, Assignment, Membership, Report
 from disttrain_contract.env import (
     HOST_NETWORK,
     TERMINATION_LOG,
@@ -25,19 +26,8 @@ from disttrain_contract.env import (
 )
 from disttrain_contract.exits import ExitCode, describe
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import (
-    AgentState,
-    Assignment,
-    Failure,
-    Instrumentation,
-    Membership,
-    Progress,
-    RankBody,
-    RankEvent,
-    RecoveryMode,
-    Report,
-    Restore,
-)
+from disttrain_contract.messages import Failure, Instrumentation, Progress, RecoveryMode, Restore
+from disttrain_contract.rank_protocol import RankBody, RankEvent
 from disttrain_contract.stall import Stall
 from disttrain_contract.topology import master_port
 from disttrain_runtime.agent import state_machine as sm

@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 
+from disttrain_contract.agent_protocol import Report
 from disttrain_contract.env import ResumePolicy, WorkerEnv
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.features import DISABLE_VARIABLE, describe_mistake
-from disttrain_contract.messages import Report
 from disttrain_runtime.agent.app import App, PodPaths
 from disttrain_runtime.agent.launching.launch import build_rank_command
 from disttrain_runtime.agent.launching.working_directory import enter_working_directory

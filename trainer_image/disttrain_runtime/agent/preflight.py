@@ -17,8 +17,8 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
+from disttrain_contract.agent_protocol import Assignment, Membership
 from disttrain_contract.decode import build, parse_object
-from disttrain_contract.messages import Assignment, Membership
 from disttrain_contract.preflight import (
     RESULT_PREFIX,
     PreflightOutcome,

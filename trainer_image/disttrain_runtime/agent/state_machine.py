@@ -12,16 +12,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 
+from disttrain_contract.agent_protocol import AgentState, Assignment, Membership
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import SECONDARY_CLASSES, FailureClass
-from disttrain_contract.messages import (
-    REASSIGN_WAIT_SECONDS,
-    SECONDARY_FAILURE_DELAY_SECONDS,
-    AgentState,
-    Assignment,
-    Failure,
-    Membership,
-)
+from disttrain_contract.messages import REASSIGN_WAIT_SECONDS, SECONDARY_FAILURE_DELAY_SECONDS, Failure
 
 ABANDON_SECONDS = 2.0
 """The longest time until SIGKILL for ranks whose group has failed.

@@ -167,7 +167,8 @@ def _quit(set_quit: Handler, debugger: Any) -> None:
 
 def _fail_job(message: str) -> NoReturn:
     """Report through the agent's pipe, which also a loader's worker can open, and end this process."""
-    from disttrain_contract.messages import Failure, RankEvent, encode_rank_message
+    from disttrain_contract.messages import Failure
+    from disttrain_contract.rank_protocol import RankEvent, encode_rank_message
 
     _print_message(message)
     failure = Failure(

@@ -17,8 +17,7 @@ from typing_extensions import override
 
 from disttrain_contract.history import LOSS, PROGRESS_LINE_PREFIX, SENT_BYTES_METRIC
 from disttrain_contract.input_wait import InputWait
-from disttrain_contract.messages import (
-    BODY_TYPES,
+from disttrain_contract.messages import (  # fmt: skip
     MAX_METRICS,
     Checkpoint,
     CheckpointProblem,
@@ -27,15 +26,13 @@ from disttrain_contract.messages import (
     Instrumentation,
     LoggedMetrics,
     Progress,
-    RankBody,
-    RankEvent,
     RecoveryReport,
     RemoteCopy,
     Restore,
     Trials,
-    encode_rank_message,
     merge_not_recoverable,
-)  # fmt: skip
+)
+from disttrain_contract.rank_protocol import BODY_TYPES, RankBody, RankEvent, encode_rank_message  # fmt: skip
 from disttrain_contract.step_times import RankTimes
 from disttrain_runtime.rank.metric_limits import MetricSelector, shorten_name
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from disttrain_contract import exits
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import (
     NEVER_CHARGED,
     NEVER_RETRIED,
@@ -18,7 +19,7 @@ from disttrain_contract.failures import (
     is_uninformative,
     reports_full_volume,
 )
-from disttrain_contract.messages import AgentState, Failure
+from disttrain_contract.messages import Failure
 from disttrain_contract.names import pod_name
 from disttrain_contract.rollback import IncompleteState, Repetition
 from disttrain_contract.stall import Stall

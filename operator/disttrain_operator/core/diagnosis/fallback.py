@@ -11,8 +11,9 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import datetime, timedelta
 
+from disttrain_contract.agent_protocol import Report
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import HEARTBEAT_SECONDS, RecoveryMode, Report
+from disttrain_contract.messages import HEARTBEAT_SECONDS, RecoveryMode
 from disttrain_operator.core import timing
 from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
 from disttrain_operator.core.diagnosis import hangs, rollback

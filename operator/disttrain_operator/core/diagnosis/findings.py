@@ -10,8 +10,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
 
+from disttrain_contract.agent_protocol import Assignment
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import FIRST_STEPS, Assignment, Finding
+from disttrain_contract.messages import FIRST_STEPS, Finding
 from disttrain_operator.core.actions import Assign, Event, Plan
 from disttrain_operator.core.conditions import WarningType
 from disttrain_operator.core.diagnosis import fallback, faults, hangs, restart_safety, uneven_steps

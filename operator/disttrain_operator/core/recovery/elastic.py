@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 from itertools import chain, islice
 from math import inf
 
-from disttrain_contract.messages import AgentState
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_operator.core import conditions, timing
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType

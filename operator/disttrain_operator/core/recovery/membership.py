@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import replace
 from itertools import islice
 
-from disttrain_contract.messages import Assignment
+from disttrain_contract.agent_protocol import Assignment
 from disttrain_contract.names import pod_name
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.conditions import ConditionType, is_true

@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 
-from disttrain_contract.messages import AgentState, Assignment, SnapshotTransfer, TransferAction, TransferState
+from disttrain_contract.agent_protocol import AgentState, Assignment, SnapshotTransfer, TransferAction, TransferState
 from disttrain_operator.core import admission, timing
 from disttrain_operator.core.actions import Assign, Event, Plan
 from disttrain_operator.core.lifecycle import gang

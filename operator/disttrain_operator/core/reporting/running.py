@@ -5,11 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import datetime
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.env import InstrumentationLevel
-from disttrain_contract.messages import (
-    AgentState,
-    Restore,
-)
+from disttrain_contract.messages import Restore
 from disttrain_operator.core.conditions import (
     ConditionType,
     WarningType,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from disttrain_contract.messages import AgentState, Assignment
+from disttrain_contract.agent_protocol import AgentState, Assignment
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import ObservedJob, Pod, Status

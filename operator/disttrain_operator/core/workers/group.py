@@ -14,8 +14,8 @@ from itertools import count, islice, zip_longest
 from math import gcd
 
 from disttrain_contract import topology
+from disttrain_contract.agent_protocol import AgentState, Assignment, Membership, Revision
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Assignment, Membership, Revision
 from disttrain_contract.rollback import RestoreRules
 from disttrain_operator.core import admission, timing
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod

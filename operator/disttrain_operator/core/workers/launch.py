@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from disttrain_contract.messages import Assignment, LaunchState
+from disttrain_contract.agent_protocol import Assignment, LaunchState
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.model import ObservedJob, Pod, SnapshotUse
 from disttrain_operator.core.workers import group

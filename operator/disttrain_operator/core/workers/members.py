@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from disttrain_contract.messages import RemoteCopy, Report, UnevenSteps
+from disttrain_contract.agent_protocol import Report
+from disttrain_contract.messages import RemoteCopy, UnevenSteps
 from disttrain_operator.core.model import Job, ObservedJob, Pod
 
 

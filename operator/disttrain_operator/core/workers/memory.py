@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from disttrain_contract.messages import AgentState
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_operator.core.model import ObservedJob, Pod, SnapshotUse, Status
 from disttrain_operator.core.workers import group, program
 from disttrain_operator.core.workers.members import member_indices

@@ -9,7 +9,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import PurePosixPath
 
-from disttrain_contract.messages import MAX_TEXT, Checkpoint, Instrumentation, RecoveryMode, Report, Restore, Training
+from disttrain_contract.agent_protocol import Report
+from disttrain_contract.messages import MAX_TEXT, Checkpoint, Instrumentation, RecoveryMode, Restore, Training
 from disttrain_contract.paths import parse_call_number
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.model import Spec, Status

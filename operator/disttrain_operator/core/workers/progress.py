@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import datetime, timedelta
 
+from disttrain_contract.agent_protocol import Report, SourceVersion
 from disttrain_contract.messages import (
     EVAL_LOSS,
     EVAL_LOSS_NAMES,
@@ -18,10 +19,8 @@ from disttrain_contract.messages import (
     Progress,
     RecoveryMode,
     RecoveryReport,
-    Report,
     Restore,
     SnapshotReport,
-    SourceVersion,
 )
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.model import ObservedJob, Recovery, Spec, Status, TimeBucket, WorkerCounts

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from disttrain_contract.messages import Activity, Report
+from disttrain_contract.agent_protocol import Activity, Report
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import ObservedJob, Pod, TimeBucket
 from disttrain_operator.core.workers import group

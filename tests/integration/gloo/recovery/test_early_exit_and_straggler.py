@@ -6,8 +6,8 @@ import pytest
 
 pytest.importorskip("torch")
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState
 from support.harness.agents import UID, StartAgent, assignment, latest_report, rank_processes, start_connected
 from support.harness.limits import temporary_cgroup
 from tests.support.harness.agent_process import until

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_contract.messages import Revision
+from disttrain_contract.agent_protocol import Revision
 from disttrain_runtime.checkpoint.fence import FenceHolder
 from disttrain_runtime.checkpoint.stored_snapshots import SnapshotStore
 from support.cases import more

@@ -13,7 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_contract.messages import Progress, RankBody, RankEvent
+from disttrain_contract.messages import Progress
+from disttrain_contract.rank_protocol import RankBody, RankEvent
 from disttrain_runtime.agent.launching.launch import RankSpec
 from disttrain_runtime.agent.ranks.rank_process import RankListener, RankProcess
 from disttrain_runtime.agent.ranks.supervisor import Supervisor
@@ -92,9 +93,10 @@ async def test_paused_output_is_drained_at_exit(harness: Harness) -> None:
 async def test_report_messages(harness: Harness) -> None:
     harness.start(
         "import os\n"
-        "from disttrain_contract import env, messages as m\n"
+        "from disttrain_contract import env, messages as m, rank_protocol\n"
         "fd = int(os.environ[env.REPORT_FD])\n"
-        "os.write(fd, b'junk\\n' + m.encode_rank_message(m.RankEvent.PROGRESS, m.Progress(step=4)))\n"
+        "message = rank_protocol.encode_rank_message(rank_protocol.RankEvent.PROGRESS, m.Progress(step=4))\n"
+        "os.write(fd, b'junk\\n' + message)\n"
     )
     await harness.wait_for_exit(0)
     assert harness.messages == [(0, Progress(step=4))] and harness.exited[0].invalid_lines == 1

@@ -13,7 +13,7 @@ import pytest
 from disttrain_contract import env
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.features import DISABLE_VARIABLE, Feature, Switch
-from disttrain_contract.messages import decode_rank_message
+from disttrain_contract.rank_protocol import decode_rank_message
 from disttrain_runtime import instrumentation
 from disttrain_runtime.instrumentation import launch
 from disttrain_runtime.rank.heartbeat import HeartbeatPage

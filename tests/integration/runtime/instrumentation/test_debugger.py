@@ -14,7 +14,7 @@ from disttrain.sdk.errors import Unreachable
 from disttrain.sdk.inspection import run_debugger
 from disttrain_contract import env
 from disttrain_contract.failures import NEVER_RETRIED
-from disttrain_contract.messages import decode_rank_message
+from disttrain_contract.rank_protocol import decode_rank_message
 from disttrain_runtime.system.debugger_sockets import find_debuggers
 from tests.support.harness.local_run import build_environment
 

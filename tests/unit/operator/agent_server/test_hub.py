@@ -13,19 +13,9 @@ import pytest
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 
+from disttrain_contract.agent_protocol import AgentState, Assignment, Membership, Report, decode_assignment, encode
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import (
-    LEASE_SECONDS,
-    MAX_MESSAGE_BYTES,
-    AgentState,
-    Assignment,
-    Failure,
-    Membership,
-    Progress,
-    Report,
-    decode_assignment,
-    encode,
-)
+from disttrain_contract.messages import LEASE_SECONDS, MAX_MESSAGE_BYTES, Failure, Progress
 from disttrain_operator.agent_server import connection as limits
 from disttrain_operator.agent_server import hub as hub_module
 from disttrain_operator.agent_server import server as server_module

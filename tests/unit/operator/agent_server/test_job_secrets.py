@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from disttrain_contract.messages import Assignment, Membership, decode_assignment, encode
+from disttrain_contract.agent_protocol import Assignment, Membership, decode_assignment, encode
 from disttrain_operator.agent_server.job_secrets import add_job_secret
 
 

@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from disttrain_contract.messages import CheckpointProblem, Report, Restore
+from disttrain_contract.agent_protocol import Report
+from disttrain_contract.messages import CheckpointProblem, Restore
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.model import Claim, ClaimSpec, Status

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Instrumentation, RecoveryMode, Restore
+from disttrain_contract.messages import Instrumentation, RecoveryMode, Restore
 from disttrain_operator.core.model import Pod
 from support.snapshots import (
     CommandJob,

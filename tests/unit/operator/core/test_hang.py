@@ -7,8 +7,8 @@ from datetime import timedelta
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState
 from disttrain_contract.stall import Phase, Severity, Stall
 from disttrain_operator.core.diagnosis import hangs
 from disttrain_operator.core.model import ClaimSpec, ObservedJob

@@ -6,8 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState, encode
 from disttrain_contract.input_wait import InputWait, SlowLine
-from disttrain_contract.messages import AgentState, Progress, decode_report, encode
+from disttrain_contract.messages import Progress
+from disttrain_contract.truncation import decode_report
 from disttrain_operator.core.conditions import WarningType
 from disttrain_operator.core.warnings import find_warning
 from support.snapshots import make_job, make_pod, make_report, run_plan, running, warning

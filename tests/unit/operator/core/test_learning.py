@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from disttrain_contract.messages import AgentState, Progress
+from disttrain_contract.agent_protocol import AgentState
+from disttrain_contract.messages import Progress
 from disttrain_operator.core.conditions import WarningType
 from disttrain_operator.core.warnings import find_warning
 from support.snapshots import make_job, make_pod, make_report, run_plan, running, warning

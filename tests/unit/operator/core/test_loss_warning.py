@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, LossSpike, Progress, Report, Restore
+from disttrain_contract.messages import LossSpike, Progress, Restore
 from disttrain_operator.core.model import Pod
 from support.snapshots import CommandJob, crashed, failed, make_pod
 

@@ -10,8 +10,9 @@ from typing import Any
 
 import pytest
 
+from disttrain_contract.agent_protocol import Activity, AgentState, Interval
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import Activity, AgentState, Interval, Progress, Restore
+from disttrain_contract.messages import Progress, Restore
 from disttrain_contract.stall import Phase, Stall
 from disttrain_operator.core.model import AgentView, Pod
 from disttrain_operator.core.reporting.goodput import switch_bucket

@@ -8,16 +8,9 @@ from typing import Any
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import (
-    AgentState,
-    Failure,
-    Instrumentation,
-    Progress,
-    RecoveryMode,
-    Restore,
-    SnapshotReport,
-)
+from disttrain_contract.messages import Failure, Instrumentation, Progress, RecoveryMode, Restore, SnapshotReport
 from disttrain_operator.core.actions import DeletePod, Plan
 from disttrain_operator.core.model import NodeProblem, Pod, SnapshotUse
 from disttrain_operator.manifests.pacing import PROGRESS_INTERVAL, next_write_time

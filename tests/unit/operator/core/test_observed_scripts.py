@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Finding, Instrumentation, RecoveryMode, Restore
+from disttrain_contract.messages import Finding, Instrumentation, RecoveryMode, Restore
 from disttrain_contract.stall import Phase, Stall
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.model import ClaimSpec, ContainerExit, Pod, Rule, RuleAction, TimeBucket

@@ -8,16 +8,9 @@ from typing import Any
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import (
-    AgentState,
-    BestMetric,
-    CheckpointProblem,
-    EarlyTermination,
-    Progress,
-    RemoteCopy,
-    Restore,
-)
+from disttrain_contract.messages import BestMetric, CheckpointProblem, EarlyTermination, Progress, RemoteCopy, Restore
 from disttrain_contract.stall import Phase, Severity, Stall
 from disttrain_operator.core.actions import Assign, CreateClaim, CreatePod, CreateService, DeleteJob, DeletePod, StopPod
 from disttrain_operator.core.conditions import ConditionType, WarningType

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from disttrain_contract import env
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Progress, Restore
+from disttrain_contract.messages import Progress, Restore
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import Claim, ClaimSpec, Rule, RuleAction, Status
 from disttrain_operator.core.plan import Plan

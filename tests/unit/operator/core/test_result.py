@@ -4,20 +4,19 @@ from dataclasses import replace
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import (
     OUTPUTS_CONFLICT,
     OUTPUTS_ROLLED_BACK,
     RESULT_NOT_STORED,
-    AgentState,
     CheckpointProblem,
     FileWarning,
     Finding,
     Progress,
-    decode_report,
-    encode_within,
 )
 from disttrain_contract.paths import TERMINATION_LOG_BYTES
+from disttrain_contract.truncation import decode_report, encode_within
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import ContainerExit, Rule, RuleAction, Tolerance
 from support.snapshots import CommandJob, condition, make_pod, make_report

@@ -15,20 +15,9 @@ from typing import Any
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState, Report, TransferAction, TransferResult, TransferState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import (
-    AgentState,
-    Checkpoint,
-    EarlyTermination,
-    Failure,
-    Finding,
-    Progress,
-    Report,
-    Restore,
-    TransferAction,
-    TransferResult,
-    TransferState,
-)
+from disttrain_contract.messages import Checkpoint, EarlyTermination, Failure, Finding, Progress, Restore
 from disttrain_operator.core.actions import Assign, CreateClaim, CreatePod, CreateService, DeleteJob, DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.lifecycle import finish

@@ -8,8 +8,8 @@ import pytest
 
 from disttrain.sdk.check import check
 from disttrain_contract import labels
+from disttrain_contract.agent_protocol import AgentState, Preparation, SourceVersion
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Preparation, SourceVersion
 from disttrain_operator.core.admission import apply_claim_access_modes
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import Claim, ClaimSpec, Pod

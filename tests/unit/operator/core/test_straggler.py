@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import timedelta
 
-from disttrain_contract.messages import AgentState, Progress
+from disttrain_contract.agent_protocol import AgentState
+from disttrain_contract.messages import Progress
 from disttrain_contract.step_times import RankTimes, Straggler
 from disttrain_operator.core.conditions import ConditionType, WarningType, find
 from disttrain_operator.core.model import TimeBucket

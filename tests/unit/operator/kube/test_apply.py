@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from disttrain_contract.messages import Assignment
+from disttrain_contract.agent_protocol import Assignment
 from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreatePod, CreateService, DeleteJob, DeletePod
 from disttrain_operator.core.model import Job, Pod
 from disttrain_operator.kube.apply import Applier, FailedAction, Postponed

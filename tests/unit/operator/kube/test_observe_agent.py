@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from disttrain_contract.messages import AgentState
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_operator.agent_server.hub import AgentStatus
 from disttrain_operator.core.conditions import ConditionType, set_condition
 from disttrain_operator.core.model import ContainerExit

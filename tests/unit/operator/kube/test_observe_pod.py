@@ -9,8 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from disttrain_contract import labels
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, encode_within
+from disttrain_contract.truncation import encode_within
 from disttrain_operator.core.diagnosis.failure import classify_dead_pod
 from disttrain_operator.core.model import Evidence, Pod
 from disttrain_operator.core.pod_problems import classify_wait

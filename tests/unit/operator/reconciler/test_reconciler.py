@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 
 from disttrain_contract import labels
-from disttrain_contract.messages import AgentState
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_operator import reconciler
 from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
 from disttrain_operator.core.warnings import find_warning

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from disttrain_contract.agent_protocol import AgentState, Assignment
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Assignment
 from disttrain_runtime.agent.state_machine import (
     ABANDON_SECONDS,
     AgentConfig,

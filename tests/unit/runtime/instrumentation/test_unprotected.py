@@ -17,7 +17,7 @@ from torch.utils.checkpoint import checkpoint
 
 from disttrain_contract import env
 from disttrain_contract.features import Feature
-from disttrain_contract.messages import decode_rank_message
+from disttrain_contract.rank_protocol import decode_rank_message
 from disttrain_runtime.instrumentation import unprotected
 from disttrain_runtime.instrumentation.unprotected import MAX_WARM_UP_PASSES, TrainingDetector, WarmUp
 from disttrain_runtime.rank import connection

@@ -8,15 +8,8 @@ import os
 
 import pytest
 
-from disttrain_contract.messages import (
-    MAX_METRICS,
-    Checkpoint,
-    CheckpointProblem,
-    LoggedMetrics,
-    Progress,
-    Restore,
-    decode_rank_message,
-)
+from disttrain_contract.messages import MAX_METRICS, Checkpoint, CheckpointProblem, LoggedMetrics, Progress, Restore
+from disttrain_contract.rank_protocol import decode_rank_message
 from disttrain_runtime.rank.reporting import Reporter, format_progress
 
 SAVED = Checkpoint(

@@ -8,8 +8,9 @@ from dataclasses import replace
 
 from typing_extensions import override
 
+from disttrain_contract.agent_protocol import AgentState, Membership, Report
 from disttrain_contract.env import WorkerEnv
-from disttrain_contract.messages import AgentState, Failure, Membership, Report
+from disttrain_contract.messages import Failure
 from disttrain_runtime.agent.bucket.file_sync import FileSync
 from disttrain_runtime.agent.storage.interface import PodStorage, StorageCallbacks
 

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from disttrain_contract import env
-from disttrain_contract.messages import Preparation
+from disttrain_contract.agent_protocol import Preparation
 from disttrain_runtime.agent.caches.files import CACHES, is_own_cache
 from disttrain_runtime.agent.caches.store import CacheStore
 from disttrain_runtime.agent.launching.launch import get_job_directory

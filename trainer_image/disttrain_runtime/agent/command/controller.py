@@ -18,11 +18,12 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from disttrain_contract.agent_protocol import Assignment, LaunchState, Membership
 from disttrain_contract.env import InstrumentationLevel, WorkerEnv
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.launchers import PYTHON
-from disttrain_contract.messages import Assignment, Failure, LaunchState, Membership
+from disttrain_contract.messages import Failure
 from disttrain_contract.topology import rank_of
 from disttrain_runtime.agent.command.group_check import ExpectedGroup, GroupCheck
 from disttrain_runtime.agent.command.program import Program, decide_launch, name_script, plan_per_pod, plan_program

@@ -14,10 +14,10 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import PurePosixPath
 
 from disttrain_contract import env, paths
+from disttrain_contract.agent_protocol import Membership
 from disttrain_contract.env import LaunchMode, RunConfig, WorkerEnv
 from disttrain_contract.features import DISABLE_VARIABLE, Feature
 from disttrain_contract.launchers import PYTHON, add_torchrun_options, parse_launcher, torchrun_env
-from disttrain_contract.messages import Membership
 from disttrain_contract.strategy import runtime_modules
 from disttrain_contract.topology import rank_env, rank_of
 from disttrain_runtime.agent.launching.python_command import can_fork, parse_python_command

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
 from disttrain_contract import env, paths
+from disttrain_contract.agent_protocol import Preparation
 from disttrain_contract.env import SourceConfig
-from disttrain_contract.messages import Preparation
 from disttrain_runtime.agent.preparation import git_main
 from disttrain_runtime.agent.preparation.errors import SourceError
 from disttrain_runtime.agent.preparation.files import EXECUTABLE, Listing, TreeWriter, hash_file, unpack_archive

@@ -25,8 +25,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from disttrain_contract import env, paths
+from disttrain_contract.agent_protocol import Preparation
 from disttrain_contract.env import PipConfig
-from disttrain_contract.messages import Preparation
 from disttrain_runtime.agent.preparation.errors import PackageError
 from disttrain_runtime.agent.preparation.files import sync_tree
 from disttrain_runtime.agent.preparation.process import run_program

@@ -18,10 +18,10 @@ from pathlib import Path, PurePosixPath
 from pkgutil import resolve_name
 
 from disttrain_contract import env, paths
+from disttrain_contract.agent_protocol import AgentState, Preparation, Report
 from disttrain_contract.env import ResumePolicy, SourceConfig, WorkerEnv
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Preparation, Report
 from disttrain_runtime.agent.launching.launch import get_job_directory
 from disttrain_runtime.agent.launching.working_directory import find_working_directory
 from disttrain_runtime.agent.preparation.earlier_saves import set_aside_earlier_saves

@@ -19,8 +19,8 @@ from pathlib import Path, PurePosixPath
 from typing import TypeVar
 
 from disttrain_contract import paths
+from disttrain_contract.agent_protocol import Preparation
 from disttrain_contract.env import WorkerEnv
-from disttrain_contract.messages import Preparation
 from disttrain_runtime.agent.preparation.errors import SourceError
 from disttrain_runtime.checkpoint.remote.patience import DENIED, may_pass
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError, connect

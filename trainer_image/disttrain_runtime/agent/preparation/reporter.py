@@ -7,8 +7,8 @@ import logging
 from pathlib import PurePosixPath
 from threading import Event, Thread
 
+from disttrain_contract.agent_protocol import AgentState, Preparation, Report
 from disttrain_contract.env import WorkerEnv
-from disttrain_contract.messages import AgentState, Preparation, Report
 
 logger = logging.getLogger(__name__)
 

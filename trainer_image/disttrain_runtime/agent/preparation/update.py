@@ -16,10 +16,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from disttrain_contract import env, paths
+from disttrain_contract.agent_protocol import Revision, SourceVersion
 from disttrain_contract.env import WorkerEnv
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import Failure, Revision, SourceVersion
+from disttrain_contract.messages import Failure
 from disttrain_runtime.agent.preparation.errors import PreparationError
 
 logger = logging.getLogger(__name__)

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import math
 
-from disttrain_contract.messages import MAX_MESSAGE_BYTES, RankBody, RankEvent, decode_rank_message
+from disttrain_contract.messages import MAX_MESSAGE_BYTES
+from disttrain_contract.rank_protocol import RankBody, RankEvent, decode_rank_message
 from disttrain_runtime.system.exception_chain import HEADER
 
 MAX_LINE_BYTES = 16 * 1024

@@ -10,7 +10,8 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from disttrain_contract.messages import Failure, Membership
+from disttrain_contract.agent_protocol import Membership
+from disttrain_contract.messages import Failure
 from disttrain_runtime.agent.command.program import Program, describe_fork_server
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
 from disttrain_runtime.agent.ranks.rank_process import RankProcess

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from disttrain_contract import env
-from disttrain_contract.messages import RankBody, RankEvent
+from disttrain_contract.rank_protocol import RankBody, RankEvent
 from disttrain_contract.stall import Phase
 from disttrain_runtime.agent.launching.execute import Launcher, RankDescriptors
 from disttrain_runtime.agent.launching.launch import RankSpec

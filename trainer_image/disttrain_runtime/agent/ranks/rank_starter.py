@@ -13,8 +13,9 @@ from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 from disttrain_contract import compat
+from disttrain_contract.agent_protocol import Membership
 from disttrain_contract.env import WorkerEnv
-from disttrain_contract.messages import Failure, Membership
+from disttrain_contract.messages import Failure
 from disttrain_runtime.agent.diagnosis.classify import classify_start_error
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
 from disttrain_runtime.agent.launching.launch import (

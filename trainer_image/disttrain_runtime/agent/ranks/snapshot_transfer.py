@@ -21,7 +21,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from io import BufferedIOBase, FileIO
 
-from disttrain_contract.messages import Assignment, SnapshotTransfer, TransferAction, TransferResult, TransferState
+from disttrain_contract.agent_protocol import (
+    Assignment,
+    SnapshotTransfer,
+    TransferAction,
+    TransferResult,
+    TransferState,
+)
 from disttrain_contract.sizes import format_size
 from disttrain_runtime.agent.ranks.snapshot_memory import SnapshotMemory
 from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK, PART_FILES_PER_RANK, read_label

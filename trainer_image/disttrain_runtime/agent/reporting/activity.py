@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from disttrain_contract.messages import MAX_STALLS, Activity, AgentState, Interval, Report
+from disttrain_contract.agent_protocol import Activity, AgentState, Interval, Report
+from disttrain_contract.messages import MAX_STALLS
 from disttrain_contract.stall import Severity, Stall
 
 

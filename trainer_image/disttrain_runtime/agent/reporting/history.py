@@ -14,7 +14,8 @@ from pathlib import Path, PurePosixPath
 
 from disttrain_contract import history, paths
 from disttrain_contract.history import HistoryRecord, RecordKind
-from disttrain_contract.messages import Checkpoint, LoggedMetrics, Progress, RankBody, Restore
+from disttrain_contract.messages import Checkpoint, LoggedMetrics, Progress, Restore
+from disttrain_contract.rank_protocol import RankBody
 from disttrain_runtime.agent.reporting.output import QueuedWriter
 from disttrain_runtime.agent.reporting.tensorboard import TensorBoardWriter
 from disttrain_runtime.system.durable import replace_file

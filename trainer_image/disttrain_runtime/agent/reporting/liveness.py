@@ -14,7 +14,8 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 
 from disttrain_contract import compat
-from disttrain_contract.messages import HEARTBEAT_SECONDS, LEASE_SECONDS, MAX_LIVE_PEERS, AgentState, Report
+from disttrain_contract.agent_protocol import AgentState, Report
+from disttrain_contract.messages import HEARTBEAT_SECONDS, LEASE_SECONDS, MAX_LIVE_PEERS
 from disttrain_contract.stall import Severity
 from disttrain_contract.topology import LIVENESS_PORT
 

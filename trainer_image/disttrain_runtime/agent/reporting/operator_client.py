@@ -22,20 +22,16 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import InvalidStatus
 
 from disttrain_contract import compat, paths
+from disttrain_contract.agent_protocol import Assignment, Report, decode_assignment, strip_ages
 from disttrain_contract.messages import (
     HEARTBEAT_SECONDS,
     LEASE_SECONDS,
     MAX_ASSIGNMENT_BYTES,
     MAX_MESSAGE_BYTES,
     PROGRESS_SECONDS,
-    Assignment,
-    Report,
-    decode_assignment,
-    encode_within,
-    strip_ages,
-    truncate_report,
 )
 from disttrain_contract.names import STREAM_PATH
+from disttrain_contract.truncation import encode_within, truncate_report
 
 logger = logging.getLogger(__name__)
 _FIRST_DELAY, _MAX_DELAY = 0.1, 5.0

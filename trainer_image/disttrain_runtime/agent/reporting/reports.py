@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field, replace
 
+from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.env import LaunchMode, RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.input_wait import InputWait
 from disttrain_contract.messages import (
-    AgentState,
     Checkpoint,
     CheckpointProblem,
     Failure,
@@ -20,16 +20,15 @@ from disttrain_contract.messages import (
     Instrumentation,
     LoggedMetrics,
     Progress,
-    RankBody,
     RecoveryMode,
     RecoveryReport,
     RemoteCopy,
-    Report,
     Restore,
     Trials,
     merge_findings,
     merge_not_recoverable,
 )
+from disttrain_contract.rank_protocol import RankBody
 from disttrain_contract.stall import Stall
 from disttrain_contract.step_times import RankTimes
 from disttrain_runtime.agent.state_machine import AgentSnapshot, StopReason

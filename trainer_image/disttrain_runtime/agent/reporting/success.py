@@ -8,8 +8,9 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from disttrain_contract.agent_protocol import Membership
 from disttrain_contract.env import WorkerEnv
-from disttrain_contract.messages import RESULT_NOT_STORED, CheckpointProblem, Membership
+from disttrain_contract.messages import RESULT_NOT_STORED, CheckpointProblem
 from disttrain_runtime.agent.launching.launch import get_job_directory
 from disttrain_runtime.checkpoint.job_success import name_mark, write_mark
 

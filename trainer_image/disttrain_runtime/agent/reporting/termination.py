@@ -9,10 +9,12 @@ import os
 import traceback
 from pathlib import PurePosixPath
 
+from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Failure, Report, encode_within
+from disttrain_contract.messages import Failure
 from disttrain_contract.paths import TERMINATION_LOG_BYTES
+from disttrain_contract.truncation import encode_within
 
 
 def write_termination_message(report: Report, path: PurePosixPath) -> None:

@@ -11,8 +11,9 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from disttrain_contract.agent_protocol import Assignment, Membership, Report
 from disttrain_contract.env import IMAGE_DIGEST, WorkerEnv
-from disttrain_contract.messages import Assignment, CheckpointProblem, Failure, Membership, Report
+from disttrain_contract.messages import CheckpointProblem, Failure
 from disttrain_runtime.agent.launching.launch import get_job_directory
 from disttrain_runtime.agent.reporting.success import record_success
 from disttrain_runtime.agent.volume_monitor import VolumeMonitor

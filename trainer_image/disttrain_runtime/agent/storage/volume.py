@@ -12,8 +12,9 @@ from functools import partial
 from pkgutil import resolve_name
 from typing import Protocol
 
+from disttrain_contract.agent_protocol import Assignment, Membership, Preparation, Report
 from disttrain_contract.env import POD_CACHE, WorkerEnv
-from disttrain_contract.messages import Assignment, CheckpointProblem, Failure, Membership, Preparation, Report
+from disttrain_contract.messages import CheckpointProblem, Failure
 from disttrain_runtime.agent.group_fence import GroupFence
 from disttrain_runtime.agent.storage import run_check
 from disttrain_runtime.agent.storage.interface import PodStorage, StorageCallbacks

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from disttrain_contract import env
+from disttrain_contract.agent_protocol import Preparation
 from disttrain_contract.env import CheckpointConfig, PipConfig, RunConfig, SourceConfig, WorkerEnv
-from disttrain_contract.messages import Preparation
 from disttrain_runtime.agent.preparation.errors import PackageError, SourceChangedError, SourceError
 from disttrain_runtime.agent.preparation.files import list_files
 from disttrain_runtime.agent.preparation.job import prepare_job

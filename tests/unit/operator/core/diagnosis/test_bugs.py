@@ -4,8 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Instrumentation, Progress, RecoveryMode, Report, Restore
+from disttrain_contract.messages import Instrumentation, Progress, RecoveryMode, Restore
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.diagnosis.bugs import is_bug
 from disttrain_operator.core.model import ContainerExit

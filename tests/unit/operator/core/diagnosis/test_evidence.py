@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from disttrain_contract.agent_protocol import Report
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import Report
 from disttrain_contract.stall import FailedProbe, PauseDiagnostics, PendingCollective, Phase, Severity, Stall
 from disttrain_operator.core.actions import CreatePod, DeletePod, Plan
 from disttrain_operator.core.conditions import ConditionType, WarningType

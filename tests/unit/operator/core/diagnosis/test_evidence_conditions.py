@@ -2,15 +2,9 @@
 
 from dataclasses import replace
 
+from disttrain_contract.agent_protocol import Activity, AgentState, Interval
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import (
-    Activity,
-    AgentState,
-    Finding,
-    Interval,
-    RemoteCopy,
-    UnevenSteps,
-)
+from disttrain_contract.messages import Finding, RemoteCopy, UnevenSteps
 from disttrain_contract.stall import (
     HANG_TIMEOUT_HINT,
     FailedProbe,

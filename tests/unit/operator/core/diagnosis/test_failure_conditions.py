@@ -3,11 +3,9 @@
 from dataclasses import replace
 
 from disttrain_contract import exits
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import (
-    AgentState,
-)
 from disttrain_contract.stall import (
     Phase,
     Stall,

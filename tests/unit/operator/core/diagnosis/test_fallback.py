@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Instrumentation, RecoveryMode, RecoveryReport, Restore
+from disttrain_contract.messages import Instrumentation, RecoveryMode, RecoveryReport, Restore
 from disttrain_operator.core.actions import Assign, DeletePod
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import ClaimSpec, Pod, Rule, RuleAction, SnapshotUse

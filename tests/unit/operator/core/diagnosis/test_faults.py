@@ -7,17 +7,9 @@ from typing import Any
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import (
-    AgentState,
-    Finding,
-    Instrumentation,
-    Progress,
-    RecoveryMode,
-    RecoveryReport,
-    Report,
-    Restore,
-)
+from disttrain_contract.messages import Finding, Instrumentation, Progress, RecoveryMode, RecoveryReport, Restore
 from disttrain_contract.stall import Phase, Severity, Stall
 from disttrain_contract.step_times import StepTimes, Straggler
 from disttrain_operator.core.actions import Plan

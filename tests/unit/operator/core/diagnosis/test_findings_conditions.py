@@ -2,12 +2,9 @@
 
 from dataclasses import replace
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import (
-    AgentState,
-    Finding,
-    Progress,
-)
+from disttrain_contract.messages import Finding, Progress
 from disttrain_contract.stall import (
     Phase,
     Severity,

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState
 from disttrain_operator.core.actions import DeletePod
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.model import CleanPodPolicy, Job, Pod, Recovery, Status

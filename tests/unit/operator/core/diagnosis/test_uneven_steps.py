@@ -4,8 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Instrumentation, RecoveryMode, UnevenSteps
+from disttrain_contract.messages import Instrumentation, RecoveryMode, UnevenSteps
 from disttrain_contract.stall import PauseDiagnostics, Phase, Severity, Stall
 from support.snapshots import CommandJob, failed, make_pod, make_report
 

@@ -2,12 +2,9 @@
 
 from dataclasses import replace
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import (
-    AgentState,
-    RecoveryReport,
-    Restore,
-)
+from disttrain_contract.messages import RecoveryReport, Restore
 from disttrain_contract.preflight import PreflightOutcome, PreflightReport, PreflightResult
 from disttrain_contract.rollback import Repetition
 from disttrain_operator.core.conditions import ConditionType, find

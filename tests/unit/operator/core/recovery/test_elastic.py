@@ -7,8 +7,9 @@ from datetime import datetime, timedelta
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Progress, Restore
+from disttrain_contract.messages import Progress, Restore
 from disttrain_operator.core.actions import DeletePod
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import Job, Recovery, StandbyFailures, Status, TimeBucket

@@ -2,12 +2,9 @@
 
 from dataclasses import replace
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import (
-    AgentState,
-    CheckpointProblem,
-    Progress,
-)
+from disttrain_contract.messages import CheckpointProblem, Progress
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import (
     ClaimSpec,

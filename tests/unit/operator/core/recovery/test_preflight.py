@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState
 from disttrain_contract.preflight import PreflightOutcome, PreflightReport, PreflightResult
 from disttrain_operator.core.conditions import Condition, ConditionType, JobWarning, WarningType
 from disttrain_operator.core.model import Pod, PreflightSpec, PreflightState

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState, TransferAction, TransferResult, TransferState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, TransferAction, TransferResult, TransferState
 from disttrain_operator.core.actions import CreatePod, DeletePod, Plan
 from disttrain_operator.core.model import ClaimSpec, Pod, Recovery, Replacement, SnapshotUse, Status
 from disttrain_operator.manifests.status import from_wire, to_wire

@@ -2,13 +2,8 @@
 
 from dataclasses import replace
 
+from disttrain_contract.agent_protocol import AgentState, TransferAction, TransferResult, TransferState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import (
-    AgentState,
-    TransferAction,
-    TransferResult,
-    TransferState,
-)
 from disttrain_operator.core.actions import CreatePod, DeletePod, Plan
 from disttrain_operator.core.model import (
     ClaimSpec,

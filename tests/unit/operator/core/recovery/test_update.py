@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState, SourceVersion
 from disttrain_contract.env import RunConfig, SourceConfig
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Instrumentation, RecoveryMode, Restore, SourceVersion
+from disttrain_contract.messages import Instrumentation, RecoveryMode, Restore
 from disttrain_operator.core.actions import DeletePod, Plan, RefreshMounts
 from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.model import ClaimSpec, CodeSpec, ContainerExit, Pod, Rule, RuleAction, TimeBucket

@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from disttrain_contract.messages import AgentState, Checkpoint, Restore
+from disttrain_contract.agent_protocol import AgentState
+from disttrain_contract.messages import Checkpoint, Restore
 from disttrain_operator.core.model import GoodputLedger, Pod, TimeBucket
 from disttrain_operator.core.reporting.goodput import record_checkpoint_stall, switch_bucket
 from disttrain_operator.manifests.status import from_wire, to_wire

@@ -8,18 +8,10 @@ from typing import Any
 import pytest
 
 from disttrain.api.status import DistTrainJobStatus
+from disttrain_contract.agent_protocol import AgentState, encode
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import (
-    MAX_LOSS,
-    MAX_LOSSES,
-    AgentState,
-    Failure,
-    Instrumentation,
-    RecoveryMode,
-    decode_report,
-    encode,
-    encode_within,
-)
+from disttrain_contract.messages import MAX_LOSS, MAX_LOSSES, Failure, Instrumentation, RecoveryMode
+from disttrain_contract.truncation import decode_report, encode_within
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import Pod, Status

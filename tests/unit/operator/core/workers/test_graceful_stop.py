@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.model import Job, Pod
 from support.snapshots import (

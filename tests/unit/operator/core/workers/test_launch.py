@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from disttrain_contract.messages import AgentState, LaunchState
+from disttrain_contract.agent_protocol import AgentState, LaunchState
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import Pod
 from support.snapshots import condition, get_assignments, make_job, make_pod, make_report, run_plan, running, starting

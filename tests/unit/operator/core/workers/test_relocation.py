@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Checkpoint, SnapshotReport
+from disttrain_contract.messages import Checkpoint, SnapshotReport
 from disttrain_operator.core.actions import DeletePod, Plan
 from disttrain_operator.core.conditions import WarningType
 from disttrain_operator.core.model import ClaimSpec, NodeProblem, ObservedJob, Pod

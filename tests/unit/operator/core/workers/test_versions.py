@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from disttrain_contract.messages import AgentState, Instrumentation, RecoveryMode
+from disttrain_contract.agent_protocol import AgentState
+from disttrain_contract.messages import Instrumentation, RecoveryMode
 from disttrain_operator.core.actions import Plan
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import ClaimSpec, Pod, SnapshotUse

@@ -9,8 +9,8 @@ from dataclasses import replace
 import pytest
 
 from disttrain_contract import env
+from disttrain_contract.agent_protocol import Membership
 from disttrain_contract.env import RunConfig, WorkerEnv
-from disttrain_contract.messages import Membership
 from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
 from disttrain_runtime.agent.launching.launch import PRELOAD, build_rank_specs, select_preload_modules
 

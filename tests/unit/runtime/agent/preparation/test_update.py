@@ -11,9 +11,9 @@ from unittest.mock import Mock
 import pytest
 
 from disttrain_contract import env
+from disttrain_contract.agent_protocol import Revision
 from disttrain_contract.env import CheckpointConfig, PipConfig, RunConfig, SourceConfig, WorkerEnv
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import Revision
 from disttrain_runtime.agent.preparation import update, work_copy
 from disttrain_runtime.agent.preparation.job import prepare_job
 from disttrain_runtime.agent.preparation.update import Code, CodeUpdater

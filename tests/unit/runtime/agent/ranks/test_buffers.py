@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from disttrain_contract.messages import MAX_MESSAGE_BYTES, Progress, RankEvent, encode_rank_message
+from disttrain_contract.messages import MAX_MESSAGE_BYTES, Progress
+from disttrain_contract.rank_protocol import RankEvent, encode_rank_message
 from disttrain_runtime.agent.diagnosis.tracebacks import find_last_traceback
 from disttrain_runtime.agent.ranks.buffers import LineBuffer, MessageBuffer, StderrBuffer, TailBuffer
 

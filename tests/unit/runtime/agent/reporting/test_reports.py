@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import AgentState, Checkpoint, CheckpointProblem, Failure, Progress, Restore
+from disttrain_contract.messages import Checkpoint, CheckpointProblem, Failure, Progress, Restore
 from disttrain_runtime.agent.reporting.reports import RankReports, build_report
 from disttrain_runtime.agent.state_machine import AgentSnapshot
 

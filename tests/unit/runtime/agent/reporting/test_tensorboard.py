@@ -13,7 +13,8 @@ from tensorboardX.proto.event_pb2 import Event
 from tensorboardX.record_writer import masked_crc32c
 
 from disttrain_contract.history import build_curves
-from disttrain_contract.messages import LoggedMetrics, Progress, RankBody, Restore
+from disttrain_contract.messages import LoggedMetrics, Progress, Restore
+from disttrain_contract.rank_protocol import RankBody
 from disttrain_runtime.agent.reporting.history import HistoryWriter
 
 START = Restore(step=0, source="none")
