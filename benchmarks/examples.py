@@ -81,7 +81,7 @@ def measure(name: str) -> dict[str, Any]:
     path = f"{ROOT}/trainer_image:{ROOT}/examples:{ROOT}/operator"
     environment = os.environ | {"PYTHONPATH": path, "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
     sys.path.insert(0, str(ROOT / "examples"))
-    from disttrain_runtime.task_loop.entrypoint import build_task
+    from disttrain_runtime.task.loop.entrypoint import build_task
 
     task = build_task(spec["entrypoint"], tuple(spec["args"]))  # This downloads what the ranks cannot.
     parameters = sum(p.numel() for p in task.model.parameters())
@@ -117,10 +117,10 @@ def get_activation_bytes(task: Task) -> int:
     """Return the size in bytes of one batch's activations at the widest layer boundary."""
     import torch
 
-    from disttrain_runtime.strategies.parallel.pipeline.layers import find_layers
-    from disttrain_runtime.strategies.parallel.pipeline.trace import Tracer
-    from disttrain_runtime.strategies.precision import Precision
     from disttrain_runtime.task.data import load_example_batch
+    from disttrain_runtime.task.strategies.parallel.pipeline.layers import find_layers
+    from disttrain_runtime.task.strategies.parallel.pipeline.trace import Tracer
+    from disttrain_runtime.task.strategies.precision import Precision
 
     cpu = torch.device("cpu")
     tracer = Tracer(task.model, find_layers(task.model), Precision("fp32", cpu))

@@ -183,7 +183,7 @@ _CLI_TESTS = (
     "tests/unit/cli",
     "tests/unit/sdk",
     "tests/unit/local",
-    "tests/unit/runtime/task_loop/test_entrypoint.py",
+    "tests/unit/runtime/task/loop/test_entrypoint.py",
     "tests/integration/cli",
 )
 

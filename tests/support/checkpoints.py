@@ -76,7 +76,7 @@ def make_checkpoint_dir(job_dir: Path) -> CheckpointDir:
 
 def capture(state: Mapping[str, Any], shard: int | None = None) -> dict[str, CheckpointFile]:
     """Return the files of a state without frozen parameters."""
-    from disttrain_runtime.checkpoint.task.files import TaskFiles
+    from disttrain_runtime.task.checkpoint.files import TaskFiles
 
     return TaskFiles().capture(state, {}, shard=shard)
 

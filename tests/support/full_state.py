@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from disttrain_runtime.checkpoint.task.slices import merge_shards
 from disttrain_runtime.distributed.state_transfer import recv_state, send_state
-from disttrain_runtime.strategies.strategy import Strategy
+from disttrain_runtime.task.checkpoint.slices import merge_shards
+from disttrain_runtime.task.strategies.strategy import Strategy
 
 
 def gather_full_state(strategy: Strategy) -> Mapping[str, Any]:

@@ -15,8 +15,8 @@ from disttrain_contract.strategy import METHODS, PLANS  # noqa: E402
 MODULES = [
     "disttrain_runtime.worker",
     *(path.partition(":")[0] for path in (*(method.synchronizer for method in METHODS.values()), *PLANS.values())),
-    "disttrain_runtime.strategies.privacy.dp_sgd",
-    "disttrain_runtime.strategies.privacy.dp_fedavg",
+    "disttrain_runtime.task.strategies.privacy.dp_sgd",
+    "disttrain_runtime.task.strategies.privacy.dp_fedavg",
     "torch._dynamo",
     "attrs",  # jsonargparse imports it on first use
     "safetensors.torch",

@@ -14,12 +14,12 @@ from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Checkpoint, CheckpointProblem
 from disttrain_runtime.checkpoint.manifest import ExpectedCheckpoint
 from disttrain_runtime.checkpoint.sharing import CheckpointFile
-from disttrain_runtime.checkpoint.task.checkpoints import TaskCheckpoints
-from disttrain_runtime.checkpoint.task.lazy import read_tensors
-from disttrain_runtime.checkpoint.task.restore import read_checkpoint, verify
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.rank.reporting import Reporter
+from disttrain_runtime.task.checkpoint.checkpoints import TaskCheckpoints
+from disttrain_runtime.task.checkpoint.lazy import read_tensors
+from disttrain_runtime.task.checkpoint.restore import read_checkpoint, verify
 from support.checkpoints import CheckpointDir, capture, state_of
 
 SOLO = SoloGroup(0, 1, torch.device("cpu"))

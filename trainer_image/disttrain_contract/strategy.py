@@ -36,29 +36,31 @@ class SyncMethod:
 
 
 METHODS: Mapping[str, SyncMethod] = MappingProxyType({
-    ALL_REDUCE: SyncMethod("disttrain_runtime.strategies.sync.all_reduce:AllReduce", compression=True),
+    ALL_REDUCE: SyncMethod("disttrain_runtime.task.strategies.sync.all_reduce:AllReduce", compression=True),
     PARAMETER_SERVER: SyncMethod(
-        "disttrain_runtime.strategies.sync.parameter_server.synchronizer:ParameterServer", compression=True
+        "disttrain_runtime.task.strategies.sync.parameter_server.synchronizer:ParameterServer", compression=True
     ),
-    MODEL_AVERAGING: SyncMethod("disttrain_runtime.strategies.sync.model_averaging:ModelAveraging", compression=True),
-    DILOCO: SyncMethod("disttrain_runtime.strategies.sync.diloco:DiLoCo", compression=True),
-    "asyncRing": SyncMethod("disttrain_runtime.strategies.sync.async_ring:AsyncRing", compression=True),
-    "roundRobin": SyncMethod("disttrain_runtime.strategies.sync.round_robin:RoundRobin", compression=True),
-    "gossip": SyncMethod("disttrain_runtime.strategies.sync.gossip:Gossip", compression=True),
+    MODEL_AVERAGING: SyncMethod(
+        "disttrain_runtime.task.strategies.sync.model_averaging:ModelAveraging", compression=True
+    ),
+    DILOCO: SyncMethod("disttrain_runtime.task.strategies.sync.diloco:DiLoCo", compression=True),
+    "asyncRing": SyncMethod("disttrain_runtime.task.strategies.sync.async_ring:AsyncRing", compression=True),
+    "roundRobin": SyncMethod("disttrain_runtime.task.strategies.sync.round_robin:RoundRobin", compression=True),
+    "gossip": SyncMethod("disttrain_runtime.task.strategies.sync.gossip:Gossip", compression=True),
 })  # fmt: skip
 """The values of `synchronization.method`. The CRD, the validation and the fork server's imports follow from it."""
 
 PLANS: Mapping[str, str] = MappingProxyType({
-    "replicated": "disttrain_runtime.strategies.parallel.replicated:Replicated",
-    "fsdp": "disttrain_runtime.strategies.parallel.fsdp:FSDP",
-    "tensor": "disttrain_runtime.strategies.parallel.tensor:TensorParallel",
-    "pipeline": "disttrain_runtime.strategies.parallel.pipeline.plan:Pipeline",
+    "replicated": "disttrain_runtime.task.strategies.parallel.replicated:Replicated",
+    "fsdp": "disttrain_runtime.task.strategies.parallel.fsdp:FSDP",
+    "tensor": "disttrain_runtime.task.strategies.parallel.tensor:TensorParallel",
+    "pipeline": "disttrain_runtime.task.strategies.parallel.pipeline.plan:Pipeline",
 })  # fmt: skip
 """The `ParallelPlan` subclasses, as "module:Class"."""
 
 SCRIPT_METHODS = (ALL_REDUCE, MODEL_AVERAGING, DILOCO)
 """The values of `synchronization.method` that a job with a command can have."""
-SCRIPT_STRATEGY = "disttrain_runtime.strategies.script.strategy:DDPStrategy"
+SCRIPT_STRATEGY = "disttrain_runtime.task.strategies.script.strategy:DDPStrategy"
 """The class that applies them."""
 
 
@@ -195,9 +197,9 @@ def runtime_modules(config: StrategyConfig) -> tuple[str, ...]:
         return ()  # The rank reports the error.
     modules = [path.partition(":")[0] for path in (config.plan_class, config.synchronizer_class)]
     if config.privacy is not None and config.privacy.unit == WORKER:
-        modules.append("disttrain_runtime.strategies.privacy.dp_fedavg")
+        modules.append("disttrain_runtime.task.strategies.privacy.dp_fedavg")
     elif config.privacy is not None:
-        modules.append("disttrain_runtime.strategies.privacy.dp_sgd")
+        modules.append("disttrain_runtime.task.strategies.privacy.dp_sgd")
     return tuple(modules)
 
 

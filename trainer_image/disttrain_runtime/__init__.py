@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any
 from disttrain_runtime.bundle.packages import add_fallback_packages
 
 if TYPE_CHECKING:
-    from disttrain_runtime.integrations.protect import LoopSession, protect
     from disttrain_runtime.rank.script_metrics import log_metrics
     from disttrain_runtime.recovery.tracking.adapters import ignore_state, register_state
-    from disttrain_runtime.strategies.extra_state import load_extra_state
     from disttrain_runtime.task import Task
+    from disttrain_runtime.task.strategies.extra_state import load_extra_state
+    from disttrain_runtime.training_calls.protect import LoopSession, protect
 
 __all__ = [
     "LoopSession",
@@ -30,11 +30,11 @@ __all__ = [
     "register_state",
 ]
 _MODULES = {
-    "LoopSession": "integrations.protect",
+    "LoopSession": "training_calls.protect",
     "Task": "task",
-    "protect": "integrations.protect",
+    "protect": "training_calls.protect",
     "ignore_state": "recovery.tracking.adapters",
-    "load_extra_state": "strategies.extra_state",
+    "load_extra_state": "task.strategies.extra_state",
     "log_metrics": "rank.script_metrics",
     "register_state": "recovery.tracking.adapters",
 }

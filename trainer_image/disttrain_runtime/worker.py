@@ -27,9 +27,9 @@ from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.reporting import configure_logging
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.system.process import process_name, set_process_name
+from disttrain_runtime.task.loop.entrypoint import build_task
+from disttrain_runtime.task.loop.loop import TaskTrainer
 from disttrain_runtime.task.rng import RngStream, reseed
-from disttrain_runtime.task_loop.entrypoint import build_task
-from disttrain_runtime.task_loop.loop import TaskTrainer
 
 _KEEP_ALIVE: list[object] = []
 """Objects that must live until `leave`, because the destructor of a failed process group can wait for dead peers."""
@@ -50,7 +50,7 @@ def main(argv: Sequence[str], env: Mapping[str, str]) -> int:
     try:
         with ExitStack() as on_exit:  # `leave` does not run exit handlers.
             if PLAN_VARIABLE in env:
-                from disttrain_runtime import verification
+                from disttrain_runtime.optional import verification
 
                 verification.install(on_exit.callback)
             return _run(runtime)

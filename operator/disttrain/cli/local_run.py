@@ -104,7 +104,7 @@ _WRONG_RESULTS = (*LOST_OUTPUT_REASONS, FailureClass.STALE_FILE, "NonFiniteWeigh
 def _download_results(url: str, destination: Path, view: LocalRunView) -> None:
     """Replace a directory with the job's files in its bucket, because `disttrain cp` needs a cluster."""
     from disttrain_runtime.checkpoint.remote import store as stores
-    from disttrain_runtime.checkpoint.remote.view import list_job_files
+    from disttrain_runtime.optional.bucket.view import list_job_files
     from disttrain_runtime.system.durable import write_file
 
     view.show_notice(f"downloading the job's files to {destination}")

@@ -16,9 +16,9 @@ from disttrain.sdk import errors
 from disttrain.sdk.cluster import ClusterClient
 from disttrain.sdk.volume.manifest import CONTAINER
 from disttrain_contract.messages import Progress
-from disttrain_runtime.agent.bucket.job_files import PodFiles
 from disttrain_runtime.agent.reporting.history import HistoryWriter
 from disttrain_runtime.checkpoint.remote.store import connect
+from disttrain_runtime.optional.bucket.job_files import PodFiles
 from disttrain_runtime.run_record import RunRecord
 from support.api_objects import condition, job, pod
 from support.fakes.api import JOBS, ErrorResponse, FakeApi

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from disttrain_runtime.checkpoint.remote.store import Store, connect
-from disttrain_runtime.checkpoint.remote.view import list_job_files
+from disttrain_runtime.optional.bucket.view import list_job_files
 from support.harness.gloo_ranks import StepGate
 from support.harness.local_run import SCRIPTS, LocalRun, reference_digests, with_fault
 from support.harness.s3_server import BUCKET, S3Server

@@ -11,13 +11,13 @@ import pytest
 pytest.importorskip("torch")
 
 from disttrain_contract.strategy import Privacy
-from disttrain_runtime.strategies.privacy.keys import derive_noise_key
-from disttrain_runtime.strategies.privacy.ledger import LedgerState
-from disttrain_runtime.strategies.privacy.noise import add_noise
-from disttrain_runtime.strategies.privacy.padding import list_padding_rows
-from disttrain_runtime.strategies.privacy.sampling import sample_poisson
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.rng import RngStream, reseed
+from disttrain_runtime.task.strategies.privacy.keys import derive_noise_key
+from disttrain_runtime.task.strategies.privacy.ledger import LedgerState
+from disttrain_runtime.task.strategies.privacy.noise import add_noise
+from disttrain_runtime.task.strategies.privacy.padding import list_padding_rows
+from disttrain_runtime.task.strategies.privacy.sampling import sample_poisson
 from support.harness.local_run import ONE_POD, ROOT, LocalRun, build_environment
 from support.scenarios.privacy import SECRET, compute_opacus_epsilon, load_model
 from support.scenarios.reference import Weights, copy_weights, find_differences, sum_clipped_gradients, train_reference

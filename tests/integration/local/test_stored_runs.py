@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from disttrain_runtime.strategies.privacy.accountant import Span, compute_epsilon
+from disttrain_runtime.task.strategies.privacy.accountant import Span, compute_epsilon
 from support.cases import keep_first_in_ci, more
 from support.harness.local_run import LocalRun, find_condition
 from support.stored_runs import RELEASES, STEPS, assert_continued, find_stored_step, unpack

@@ -355,8 +355,8 @@ def checkpoint_digests(job_dir: Path, step: int) -> dict[str, str]:
     result = checkpoint_files(job_dir, step)
     if not any(name.startswith(SHARD_KEY_PREFIX) for name in result):
         return result
-    from disttrain_runtime.checkpoint.task.restore import assemble
     from disttrain_runtime.serialization.structure import flatten_state
+    from disttrain_runtime.task.checkpoint.restore import assemble
 
     folder = job_dir / CHECKPOINTS / f"step-{step:08d}"
     _, tensors = flatten_state(assemble((name, (folder / name).read_bytes()) for name in result))

@@ -39,12 +39,12 @@ from disttrain_runtime.checkpoint.manifest import (
 )
 from disttrain_runtime.checkpoint.search import find_latest
 from disttrain_runtime.checkpoint.sharing import FileWriter, repair_shared_files
-from disttrain_runtime.checkpoint.task.files import TaskFiles
-from disttrain_runtime.checkpoint.task.lazy import read_tensors
-from disttrain_runtime.checkpoint.task.restore import read_checkpoint, verify
 from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.serialization.structure import TensorSlice
+from disttrain_runtime.task.checkpoint.files import TaskFiles
+from disttrain_runtime.task.checkpoint.lazy import read_tensors
+from disttrain_runtime.task.checkpoint.restore import read_checkpoint, verify
 
 Files = dict[str, bytes]
 MANIFEST = "manifest.json"

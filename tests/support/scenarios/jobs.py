@@ -12,8 +12,8 @@ from torch import Tensor
 
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
 from disttrain_contract.strategy import Parallelism, StrategyConfig
-from disttrain_runtime.checkpoint.task.restore import assemble
 from disttrain_runtime.serialization.structure import flatten_state
+from disttrain_runtime.task.checkpoint.restore import assemble
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests, checkpoint_files
 
 STEPS = 12

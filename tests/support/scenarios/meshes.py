@@ -17,17 +17,17 @@ from torch import Tensor, nn
 
 from disttrain_contract.checkpoint_files import SHARD_KEY_PREFIX
 from disttrain_contract.strategy import NONE, Parallelism, StrategyConfig
-from disttrain_runtime.checkpoint.task.slices import merge_shards
 from disttrain_runtime.distributed.buckets import WeightedSum
 from disttrain_runtime.distributed.mesh import TENSOR
-from disttrain_runtime.strategies import Strategy
-from disttrain_runtime.strategies.parallel.dtensor import is_sharded, to_local
-from disttrain_runtime.strategies.parallel.pipeline.partition import VIRTUAL_STAGES_PER_RANK
-from disttrain_runtime.strategies.precision import SCALER_KEY
-from disttrain_runtime.strategies.sync.synchronizer import StepInfo
 from disttrain_runtime.task import Task
+from disttrain_runtime.task.checkpoint.slices import merge_shards
 from disttrain_runtime.task.data import training_batches
 from disttrain_runtime.task.sampler import SampleOrder
+from disttrain_runtime.task.strategies import Strategy
+from disttrain_runtime.task.strategies.parallel.dtensor import is_sharded, to_local
+from disttrain_runtime.task.strategies.parallel.pipeline.partition import VIRTUAL_STAGES_PER_RANK
+from disttrain_runtime.task.strategies.precision import SCALER_KEY
+from disttrain_runtime.task.strategies.sync.synchronizer import StepInfo
 from support.full_state import gather_full_state
 from support.scenarios.strategies import JoinGroup, RankTrainer
 from support.tasks.parallel import build, build_sequences
@@ -175,7 +175,9 @@ def resume_from_checkpoint(join_group: JoinGroup, before: MeshCase, after: MeshC
     def start(case: MeshCase, slowest_layer: int) -> RankTrainer:
         costs = [1.0] * len(list(case.task().model.children()))
         costs[slowest_layer] = 100.0
-        with patch("disttrain_runtime.strategies.parallel.pipeline.trace.Tracer.measure_costs", return_value=costs):
+        with patch(
+            "disttrain_runtime.task.strategies.parallel.pipeline.trace.Tracer.measure_costs", return_value=costs
+        ):
             return start_case(join_group, case)
 
     trainer = start(before, slowest_layer=-1)

@@ -12,10 +12,10 @@ from torch import nn
 
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.strategies.parallel.dtensor import to_local
 from disttrain_runtime.task import LOSS, Task
+from disttrain_runtime.task.loop.evaluate import evaluate
 from disttrain_runtime.task.rng import RngStream, reseed
-from disttrain_runtime.task_loop.evaluate import evaluate
+from disttrain_runtime.task.strategies.parallel.dtensor import to_local
 from support.full_state import gather_full_state
 from support.scenarios.reference import find_differences, train_reference
 from support.scenarios.strategies import JoinGroup, RankTrainer

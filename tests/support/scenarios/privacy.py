@@ -13,8 +13,8 @@ from torch import Tensor
 from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import Restore
 from disttrain_contract.strategy import Parallelism, Privacy
-from disttrain_runtime.strategies.privacy.accountant import Span
-from disttrain_runtime.strategies.privacy.ledger import LedgerState
+from disttrain_runtime.task.strategies.privacy.accountant import Span
+from disttrain_runtime.task.strategies.privacy.ledger import LedgerState
 from support.harness.gloo_ranks import Ranks, StepGate
 from support.scenarios.jobs import (
     TWO_PER_WORKER,

@@ -16,15 +16,15 @@ from pathlib import Path
 from unittest import mock
 
 from disttrain_contract.env import CheckpointConfig, RunConfig, WorkerEnv
-from disttrain_runtime.agent.bucket.file_sync import FileSync
 from disttrain_runtime.agent.launching.launch import get_job_directory
-from disttrain_runtime.agent.preparation.remote import RemotePreparation
 from disttrain_runtime.checkpoint.manifest import VerifiedCheckpoint
 from disttrain_runtime.checkpoint.remote.store import PART_BYTES
 from disttrain_runtime.checkpoint.sharing import CheckpointFile
 from disttrain_runtime.checkpoint.store import CheckpointStore
 from disttrain_runtime.checkpoint.volume import CheckpointReader
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
+from disttrain_runtime.optional.bucket.file_sync import FileSync
+from disttrain_runtime.optional.bucket.preparation import RemotePreparation
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.run_record import build_record
 from support.checkpoints import CheckpointDir

@@ -22,12 +22,12 @@ from disttrain_runtime.distributed.buffer_pool import Message
 from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.distributed.traffic import GroupSockets
-from disttrain_runtime.strategies import StrategyHooks, make_strategy
-from disttrain_runtime.strategies.sync.parameter_server.push_pull import SyncInterval
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import training_batches
+from disttrain_runtime.task.loop.loop import add_transformers_weight
 from disttrain_runtime.task.sampler import SampleOrder
-from disttrain_runtime.task_loop.loop import add_transformers_weight
+from disttrain_runtime.task.strategies import StrategyHooks, make_strategy
+from disttrain_runtime.task.strategies.sync.parameter_server.push_pull import SyncInterval
 from support.tasks.basic import Points
 
 JoinGroup = Callable[[], tuple[Group, GroupSockets]]

@@ -12,8 +12,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from disttrain_runtime.strategies.sync.diloco import split_into_fragments
-from disttrain_runtime.strategies.sync.gossip import choose_targets
+from disttrain_runtime.task.strategies.sync.diloco import split_into_fragments
+from disttrain_runtime.task.strategies.sync.gossip import choose_targets
 from support.scenarios.local_sgd import STEPS
 from support.tasks.local_sgd import SimulatedReplicas
 

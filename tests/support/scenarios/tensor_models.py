@@ -15,10 +15,10 @@ from torch.distributed.tensor import DTensor
 
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.strategies.parallel.plan import ShardedPlan
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import training_batches
 from disttrain_runtime.task.rng import RngStream, reseed
+from disttrain_runtime.task.strategies.parallel.plan import ShardedPlan
 from support.scenarios.reference import find_differences, train_reference
 from support.scenarios.strategies import JoinGroup, RankTrainer
 from support.tasks.hub_models import WORDS, is_label, make_gpt2, make_llama, make_model, make_task

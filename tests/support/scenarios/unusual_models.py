@@ -18,10 +18,10 @@ from typing_extensions import override
 
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
 from disttrain_runtime.distributed.buckets import weighted_sum
-from disttrain_runtime.strategies.parallel.shard import all_reduce_gradients
-from disttrain_runtime.strategies.parallel.tensor_sharder import TensorSharder
-from disttrain_runtime.strategies.sync.moments import MomentCollector
 from disttrain_runtime.task import Task
+from disttrain_runtime.task.strategies.parallel.shard import all_reduce_gradients
+from disttrain_runtime.task.strategies.parallel.tensor_sharder import TensorSharder
+from disttrain_runtime.task.strategies.sync.moments import MomentCollector
 from support.scenarios.meshes import MeshCase, collect_weights
 from support.scenarios.strategies import JoinGroup, RankTrainer
 from support.tasks.parallel import Mean

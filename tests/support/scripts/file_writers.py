@@ -73,7 +73,7 @@ class Model(nn.Linear):
 
 
 def run_loop(model, data):
-    from disttrain_runtime.integrations.loop_common import pacing
+    from disttrain_runtime.training_calls.loop_common import pacing
 
     pacing.FOLLOW_SECONDS = pacing.COST_FACTOR = 1e9  # Otherwise the clock decides which saves a checkpoint follows.
     torch.distributed.init_process_group("gloo")

@@ -15,14 +15,14 @@ import torch
 from torch import nn
 
 from disttrain_runtime.errors import RecoveryError, StateMismatchError
-from disttrain_runtime.integrations.deepspeed.state import ZeroState
-from disttrain_runtime.integrations.deepspeed.support import describe_overridden_settings, find_obstacle
 from disttrain_runtime.recovery.save import write_directly
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.serialization.digests import digest_state
 from disttrain_runtime.serialization.packed import PackedState
+from disttrain_runtime.training_calls.deepspeed.state import ZeroState
+from disttrain_runtime.training_calls.deepspeed.support import describe_overridden_settings, find_obstacle
 from tests.support.packing import pack_checked
 
 mode, folder, rank = sys.argv[1], Path(sys.argv[2]), int(os.environ["RANK"])

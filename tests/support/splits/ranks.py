@@ -25,21 +25,21 @@ from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 from disttrain_runtime.distributed.group import Group, leave_group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.strategies import make_strategy
-from disttrain_runtime.strategies.parallel.dtensor import select_local, to_local
 from disttrain_runtime.task.data import training_batches
 from disttrain_runtime.task.sampler import SampleOrder, slice_batch
+from disttrain_runtime.task.strategies import make_strategy
+from disttrain_runtime.task.strategies.parallel.dtensor import select_local, to_local
 from tests.support.splits.tasks import PER_WORKER, STEPS, WORLD_SIZE, Case
 
 _TOLERANCE = 0.01
 """By which fraction of its movement a parameter may differ, besides what rounding errors explain."""
 _LAZY_MODULES = (
     "torch._dynamo",
-    "disttrain_runtime.strategies.parallel.pipeline.plan",
-    "disttrain_runtime.strategies.parallel.replicated",
-    "disttrain_runtime.strategies.parallel.tensor",
-    "disttrain_runtime.strategies.sync.all_reduce",
-    "disttrain_runtime.strategies.sync.parameter_server.synchronizer",
+    "disttrain_runtime.task.strategies.parallel.pipeline.plan",
+    "disttrain_runtime.task.strategies.parallel.replicated",
+    "disttrain_runtime.task.strategies.parallel.tensor",
+    "disttrain_runtime.task.strategies.sync.all_reduce",
+    "disttrain_runtime.task.strategies.sync.parameter_server.synchronizer",
 )
 """Each forked process would otherwise import these."""
 _CPU = torch.device("cpu")

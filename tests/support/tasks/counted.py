@@ -9,9 +9,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from disttrain_runtime.strategies.parallel.plan import DataParallelInfo
 from disttrain_runtime.task import Counted, Task
-from disttrain_runtime.task_loop.evaluate import evaluate
+from disttrain_runtime.task.loop.evaluate import evaluate
+from disttrain_runtime.task.strategies.parallel.plan import DataParallelInfo
 from support.scenarios.strategies import JoinGroup
 
 SCORES = (0.9, 0.8, 0.1, 0.7, 0.2, 0.6, 0.3)

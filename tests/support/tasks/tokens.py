@@ -12,7 +12,7 @@ from torch.utils.data import Dataset
 
 from disttrain_contract.strategy import StrategyConfig
 from disttrain_runtime.task import Task
-from disttrain_runtime.task_loop.evaluate import evaluate
+from disttrain_runtime.task.loop.evaluate import evaluate
 from support.full_state import gather_full_state
 from support.scenarios.strategies import JoinGroup, RankTrainer
 from support.tasks.basic import StepHook, wait_at_gate

@@ -47,7 +47,7 @@ def test_unknown_method_preloads_nothing() -> None:
 
 
 def test_runtime_modules_cover_plan_synchronizer_and_privacy() -> None:
-    assert [module.removeprefix("disttrain_runtime.strategies.") for module in runtime_modules(EVERYTHING)] == [
+    assert [module.removeprefix("disttrain_runtime.task.strategies.") for module in runtime_modules(EVERYTHING)] == [
         "parallel.pipeline.plan",
         "sync.diloco",
         "privacy.dp_sgd",

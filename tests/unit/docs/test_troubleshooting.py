@@ -20,10 +20,11 @@ RUNTIME = ROOT / "trainer_image" / "disttrain_runtime"
 SOURCES = [
     *(path for path in (OPERATOR / "core").rglob("*.py") if path.name not in ("conditions.py", "bugs.py")),
     OPERATOR / "reconciler.py",
+    *(path for path in (RUNTIME / "task" / "checkpoint").glob("*.py") if path.name != "__init__.py"),
     *(path for path in (RUNTIME / "checkpoint").rglob("*.py") if path.name != "__init__.py"),
-    RUNTIME / "agent" / "bucket" / "conflicts.py",
-    RUNTIME / "task_loop" / "early_stop.py",
-    RUNTIME / "strategies" / "privacy" / "budget.py",
+    RUNTIME / "optional" / "bucket" / "conflicts.py",
+    RUNTIME / "task" / "loop" / "early_stop.py",
+    RUNTIME / "task" / "strategies" / "privacy" / "budget.py",
 ]
 NOT_REASONS = {
     "True", "False",

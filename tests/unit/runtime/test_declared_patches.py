@@ -27,13 +27,13 @@ ALLOWED = {
         "agent/forkserver/script.py": "sys.argv sys.last_value",
         "agent/forkserver/server.py": "sys.argv sys.orig_argv",
         "bundle/bytecode.py": "sys.dont_write_bytecode",
-        "instrumentation/loops/loading.py": "sys.modules['__main__'].__cached__ sys.modules['__main__'].__file__ "
+        "integrations/loops/source/loading.py": "sys.modules['__main__'].__cached__ sys.modules['__main__'].__file__ "
         "sys.modules['__main__'].__loader__",
         "rank/import_hooks.py": "module.__loader__ spec.__class__",
         "recovery/tracking/adapters.py": "module.training",
-        "strategies/extra_state.py": "module.get_submodule(path).attribute",
-        "strategies/trials.py": "module.training",
-        "task_loop/evaluate.py": "module.training",
+        "task/strategies/extra_state.py": "module.get_submodule(path).attribute",
+        "task/strategies/trials.py": "module.training",
+        "task/loop/evaluate.py": "module.training",
         "torch_compat/groups.py": "distributed_c10d._world.group_count",
         "worker.py": "torch.utils.deterministic.fill_uninitialized_memory",
     },
@@ -50,12 +50,12 @@ ALLOWED = {
         "torch_compat/data.py": "iterator._get_data iterator._shared_seed",
     },
     "A strategy converts the model that a task has handed over": {
-        "strategies/blocks.py": "block.forward",
-        "strategies/materialize/tensors.py": "module.__class__ tensor.__class__",
-        "strategies/parallel/fsdp.py": "model.forward",
-        "strategies/parallel/pipeline/layers.py": "layer._HANDLER",
-        "strategies/parallel/task_guards.py": "module._GUARD module.__class__",
-        "strategies/parallel/tensor_sharder.py": "module.forward",
+        "task/strategies/blocks.py": "block.forward",
+        "task/strategies/materialize/tensors.py": "module.__class__ tensor.__class__",
+        "task/strategies/parallel/fsdp.py": "model.forward",
+        "task/strategies/parallel/pipeline/layers.py": "layer._HANDLER",
+        "task/strategies/parallel/task_guards.py": "module._GUARD module.__class__",
+        "task/strategies/parallel/tensor_sharder.py": "module.forward",
     },
 }
 """By reason, the targets in each file that are not patches."""

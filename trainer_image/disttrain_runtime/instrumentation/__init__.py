@@ -11,7 +11,6 @@ runs the script. Nothing else happens until the program imports one of the modul
 - `atomic_save`, `files`: saves that a kill cannot tear, and output that a restart does not destroy.
 - `set_up`: a restarted script gets its first seeds again.
 - `debugger`: pdb takes its commands from `disttrain debug`.
-- `trackers`: a restarted rank continues its runs in MLflow, Weights & Biases and TensorBoard.
 
 This module and its imports load in every process, such as pip, so they import little.
 """
@@ -56,7 +55,8 @@ class Attachment(NamedTuple):
 
 
 _LIGHTNING = "disttrain_runtime.integrations.lightning"
-_PROTECT = "disttrain_runtime.integrations.protect"
+_TRACKERS = "disttrain_runtime.integrations.trackers"
+_PROTECT = "disttrain_runtime.training_calls.protect"
 _FILE_CALLS = Attachment(Feature.SAVE_PROTECTION, "torch", f"{__name__}.files.calls")
 ATTACHMENTS = (
     Attachment(Feature.STEP_COUNTING, "torch", f"{__name__}.observer"),
@@ -65,9 +65,9 @@ ATTACHMENTS = (
     Attachment(Feature.SAVE_PROTECTION, "torch", f"{__name__}.files.repair"),
     _FILE_CALLS,
     Attachment(Feature.REPEATED_FILES, "torch", f"{__name__}.files.watcher", True),
-    Attachment(Feature.TRACKERS, "mlflow.tracking.client", f"{__name__}.trackers.mlflow", True, "in MLflow"),
-    Attachment(Feature.TRACKERS, "wandb", f"{__name__}.trackers.wandb", True, "in Weights & Biases"),
-    Attachment(Feature.TRACKERS, "torch", f"{__name__}.trackers.tensorboard", True, "in TensorBoard"),
+    Attachment(Feature.TRACKERS, "mlflow.tracking.client", f"{_TRACKERS}.mlflow", True, "in MLflow"),
+    Attachment(Feature.TRACKERS, "wandb", f"{_TRACKERS}.wandb", True, "in Weights & Biases"),
+    Attachment(Feature.TRACKERS, "torch", f"{_TRACKERS}.tensorboard", True, "in TensorBoard"),
     Attachment(Feature.DEBUGGER, "pdb", f"{__name__}.debugger"),
     Attachment(Feature.ZERO_DETECTION, "deepspeed.runtime.engine", f"{__name__}.zero"),
     Attachment(Feature.TRAINER, "transformers.trainer", "disttrain_runtime.integrations.transformers", True),
@@ -76,7 +76,7 @@ ATTACHMENTS = (
     Attachment(Feature.PROTECT, _PROTECT, "disttrain_runtime.recovery.script_group", True),
 )
 
-_LOOPS = Attachment(Feature.LOOPS, "torch", "disttrain_runtime.integrations.loops", True)
+_LOOPS = Attachment(Feature.LOOPS, "torch", "disttrain_runtime.integrations.loops.attach", True)
 
 _is_installed = False
 
@@ -99,7 +99,7 @@ def install(*, takes_over_script: bool = False, command: Sequence[str] = ()) -> 
             seeds = importlib.import_module(f"{__name__}.set_up.seeds")
             seeds.install(command or sys.orig_argv, is_forked=bool(command))
     if VERIFY_VARIABLE in os.environ:
-        importlib.import_module("disttrain_runtime.verification").install()
+        importlib.import_module("disttrain_runtime.optional.verification").install()
     launch.install()
     _report_preload_conflict()
     for attachment in ATTACHMENTS:

@@ -12,7 +12,7 @@ from disttrain_runtime.system.patching import Feature
 
 SEARCH_VARIABLE = "DISTTRAIN_RESUME_LOOPS"
 """The same as `disttrain_contract.env.RESUME_LOOPS`, which takes too long to import for every Python process."""
-LOADING_MODULE = "disttrain_runtime.instrumentation.loops.loading"
+LOADING_MODULE = "disttrain_runtime.integrations.loops.source.loading"
 
 compile_script: Callable[[bytes, str], CodeType | None] = lambda _source, _path: None  # noqa: E731 - it is replaced
 """Returns the rewritten code of a script, given its source and its path, or None if the script needs no change."""

@@ -1,8 +1,8 @@
-"""Recovery, checkpoints and progress for unchanged scripts of the Hugging Face Trainer and of Lightning.
+"""Optional features that attach to an unchanged program. The core never imports them.
 
 - `transformers`, `lightning`: attach to the framework and drive a `TrainingSession` from its loop.
-- `loops`, `protect`: do so for a script's own loop, unchanged or with an explicit call. Both build on `loop_common`.
-- `data_fingerprint`: tells the training calls of a script apart by their data.
+- `loops`: does so for a script's own loops.
+- `trackers`: a restarted rank continues its runs in MLflow, Weights & Biases and TensorBoard.
 
-docs/development/extending.md shows how to add another framework.
+`instrumentation.ATTACHMENTS` names them, and docs/development/extending.md shows how to add another framework.
 """

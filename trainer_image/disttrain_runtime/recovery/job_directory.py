@@ -16,7 +16,7 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.system.durable import Signature, read_signature
 
-POD_DIRECTORY = "disttrain_runtime.recovery.pod_directory:PodDirectory"
+POD_DIRECTORY = "disttrain_runtime.optional.bucket.pod_directory:PodDirectory"
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from disttrain_contract import env, paths
 
 
 def delete_cache_copies(job_dir: Path) -> bool:
-    """Delete the archives of `agent.caches`, and return whether there were any."""
+    """Delete the archives of `optional.caches`, and return whether there were any."""
     has_deleted = False
     with suppress(OSError):
         for path in list((job_dir / paths.CACHES).glob("*.zip")):

@@ -27,7 +27,7 @@ from disttrain.sdk.volume.server import CHUNK, Entry, Lifetime, Server, main
 from disttrain_contract.paths import CHECKPOINT_MOUNT
 from disttrain_runtime.checkpoint.remote.listing import StoredFile
 from disttrain_runtime.checkpoint.remote.store import Store, StoreError, connect
-from disttrain_runtime.checkpoint.remote.view import list_job_files
+from disttrain_runtime.optional.bucket.view import list_job_files
 
 T = TypeVar("T")
 

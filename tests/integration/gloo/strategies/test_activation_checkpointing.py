@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils._pytree import tree_leaves
 
 from disttrain_contract.strategy import StrategyConfig
-from disttrain_runtime.strategies.blocks import apply_activation_checkpointing
+from disttrain_runtime.task.strategies.blocks import apply_activation_checkpointing
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.strategies import measure_peak_memory
 

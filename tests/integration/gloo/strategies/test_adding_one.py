@@ -28,7 +28,7 @@ from disttrain_contract.strategy import (
     Synchronization,
 )
 from disttrain_runtime.errors import EntrypointError
-from disttrain_runtime.strategies import make_strategy
+from disttrain_runtime.task.strategies import make_strategy
 from support.documentation import read_marked_blocks
 from support.tasks.basic import build
 
@@ -49,7 +49,7 @@ def add_method_to_copy(tree: Path, name: str = "one_message", module: str = MODU
         shutil.copytree(ROOT / folder, tree / folder, ignore=shutil.ignore_patterns("__pycache__"))
     for file in ("pyproject.toml", "tests/conftest.py"):
         shutil.copy(ROOT / file, tree / file)
-    (tree / f"trainer_image/disttrain_runtime/strategies/sync/{name}.py").write_text(module)
+    (tree / f"trainer_image/disttrain_runtime/task/strategies/sync/{name}.py").write_text(module)
     registry = tree / "trainer_image/disttrain_contract/strategy.py"
     source, count = re.subn(r"(?m)^METHODS\b.*\{\n", lambda match: match[0] + line, registry.read_text())
     assert count == 1

@@ -24,8 +24,8 @@ from disttrain_contract.env import RunConfig
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.task import Task
+from disttrain_runtime.task.strategies import make_strategy
 from support.cases import chosen
 from support.full_state import gather_full_state
 from support.harness.gloo_group import run_on_ranks

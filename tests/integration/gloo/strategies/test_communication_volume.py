@@ -11,7 +11,7 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
-from disttrain_runtime.strategies.sync.parameter_server.synchronizer import SYNC_EVERY_STEPS
+from disttrain_runtime.task.strategies.sync.parameter_server.synchronizer import SYNC_EVERY_STEPS
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.strategies import measure_bytes_per_step, run_each
 

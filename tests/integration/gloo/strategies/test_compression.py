@@ -17,8 +17,8 @@ from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Restore
 from disttrain_contract.strategy import Compression, StrategyConfig
 from disttrain_runtime.distributed.group import SMALL_MESSAGE_BYTES, all_reduce_sum
-from disttrain_runtime.strategies.compression import CODECS
 from disttrain_runtime.task.sampler import SampleOrder
+from disttrain_runtime.task.strategies.compression import CODECS
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks, StepGate, checkpoint_digests
 from support.scenarios.jobs import (

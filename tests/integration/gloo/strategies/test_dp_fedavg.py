@@ -22,12 +22,12 @@ from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Failure, Progress
 from disttrain_contract.strategy import Parallelism, Privacy, StrategyConfig, Synchronization
 from disttrain_runtime.serialization.structure import flatten_state
-from disttrain_runtime.strategies.privacy.accountant import Span
-from disttrain_runtime.strategies.privacy.keys import derive_noise_key
-from disttrain_runtime.strategies.privacy.noise import add_noise
-from disttrain_runtime.strategies.privacy.sampling import select_from_partition
 from disttrain_runtime.task.rng import RngStream, reseed
 from disttrain_runtime.task.sampler import SampleOrder
+from disttrain_runtime.task.strategies.privacy.accountant import Span
+from disttrain_runtime.task.strategies.privacy.keys import derive_noise_key
+from disttrain_runtime.task.strategies.privacy.noise import add_noise
+from disttrain_runtime.task.strategies.privacy.sampling import select_from_partition
 from support.cases import more
 from support.scenarios.jobs import assert_bitwise_equal, load_checkpoint, with_args, with_strategy
 from support.scenarios.privacy import (

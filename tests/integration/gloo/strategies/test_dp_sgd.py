@@ -21,12 +21,12 @@ from torch import Tensor, nn
 from disttrain_contract.env import CheckpointConfig, EvaluationConfig, RunConfig
 from disttrain_contract.messages import Progress
 from disttrain_contract.strategy import Privacy, StrategyConfig, Synchronization
-from disttrain_runtime.strategies.privacy.accountant import Span
-from disttrain_runtime.strategies.privacy.keys import derive_noise_key
-from disttrain_runtime.strategies.privacy.noise import add_noise
-from disttrain_runtime.strategies.privacy.sampling import sample_poisson
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.rng import RngStream, reseed
+from disttrain_runtime.task.strategies.privacy.accountant import Span
+from disttrain_runtime.task.strategies.privacy.keys import derive_noise_key
+from disttrain_runtime.task.strategies.privacy.noise import add_noise
+from disttrain_runtime.task.strategies.privacy.sampling import sample_poisson
 from support.cases import more
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
 from support.scenarios.jobs import (

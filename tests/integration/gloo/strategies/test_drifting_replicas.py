@@ -16,9 +16,9 @@ from torch import Tensor
 from disttrain_contract.strategy import StrategyConfig, Synchronization
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
-from disttrain_runtime.strategies import Strategy, make_strategy
 from disttrain_runtime.task.data import Batch, training_batches
 from disttrain_runtime.task.sampler import SampleOrder
+from disttrain_runtime.task.strategies import Strategy, make_strategy
 from support.tasks.local_sgd import build
 
 pytestmark = pytest.mark.torch

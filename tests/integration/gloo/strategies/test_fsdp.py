@@ -15,8 +15,8 @@ import torch.distributed as dist
 from torch import nn
 
 from disttrain_contract.strategy import Parallelism, StrategyConfig
-from disttrain_runtime.strategies.parallel.fsdp import make_precision_policy
-from disttrain_runtime.strategies.parallel.reduce_scatter import AllToAllReduceScatter
+from disttrain_runtime.task.strategies.parallel.fsdp import make_precision_policy
+from disttrain_runtime.task.strategies.parallel.reduce_scatter import AllToAllReduceScatter
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks
 from support.scenarios.jobs import JOB, with_parallelism

@@ -34,7 +34,7 @@ from torch import Tensor
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Progress, RecoveryReport
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig, Synchronization
-from disttrain_runtime.strategies.sync.parameter_server.synchronizer import SYNC_EVERY_STEPS
+from disttrain_runtime.task.strategies.sync.parameter_server.synchronizer import SYNC_EVERY_STEPS
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks, StepGate, wait_for_checkpoint
 from support.scenarios import local_sgd

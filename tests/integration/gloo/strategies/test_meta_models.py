@@ -26,9 +26,9 @@ from disttrain_contract.strategy import Parallelism, StrategyConfig
 from disttrain_runtime.distributed.group import leave_group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.strategies import Strategy
-from disttrain_runtime.strategies.parallel.fsdp import apply_fsdp
 from disttrain_runtime.task import Task
+from disttrain_runtime.task.strategies import Strategy
+from disttrain_runtime.task.strategies.parallel.fsdp import apply_fsdp
 from support.cases import chosen
 from support.full_state import gather_full_state
 from support.harness.gloo_group import run_on_ranks

@@ -23,11 +23,11 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.serialization.structure import collect_tensors
-from disttrain_runtime.strategies import make_strategy
-from disttrain_runtime.strategies.compression import RESIDUAL
-from disttrain_runtime.strategies.strategy import RANK_KEY_PREFIX
-from disttrain_runtime.strategies.sync.parameter_server.synchronizer import SYNC_EVERY_STEPS
 from disttrain_runtime.task.data import load_example_batch
+from disttrain_runtime.task.strategies import make_strategy
+from disttrain_runtime.task.strategies.compression import RESIDUAL
+from disttrain_runtime.task.strategies.strategy import RANK_KEY_PREFIX
+from disttrain_runtime.task.strategies.sync.parameter_server.synchronizer import SYNC_EVERY_STEPS
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios import local_sgd
 from support.scenarios.jobs import (

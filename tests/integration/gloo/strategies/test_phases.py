@@ -13,8 +13,8 @@ from torch import nn
 
 from disttrain_contract.stall import Phase
 from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
-from disttrain_runtime.strategies import Strategy, StrategyHooks, make_strategy
-from disttrain_runtime.strategies.parallel.pipeline.stage import get_forward_phase
+from disttrain_runtime.task.strategies import Strategy, StrategyHooks, make_strategy
+from disttrain_runtime.task.strategies.parallel.pipeline.stage import get_forward_phase
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.strategies import JoinGroup, RankTrainer, build_deterministic_task, run_each
 

@@ -17,8 +17,8 @@ from torch import nn
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import FailureClass, Finding
 from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
-from disttrain_runtime.strategies.parallel.pipeline.trace import Tracer
-from disttrain_runtime.task_loop.evaluate import evaluate
+from disttrain_runtime.task.loop.evaluate import evaluate
+from disttrain_runtime.task.strategies.parallel.pipeline.trace import Tracer
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
 from support.scenarios.jobs import (

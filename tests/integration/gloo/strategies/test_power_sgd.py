@@ -15,8 +15,8 @@ from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDSt
 
 from disttrain_contract.strategy import Compression
 from disttrain_runtime.distributed.group import all_reduce_sum
-from disttrain_runtime.strategies.compression import RESIDUAL, make_compressor, power_sgd
-from disttrain_runtime.strategies.compression.segments import make_segments
+from disttrain_runtime.task.strategies.compression import RESIDUAL, make_compressor, power_sgd
+from disttrain_runtime.task.strategies.compression.segments import make_segments
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.strategies import JoinGroup
 

@@ -11,7 +11,7 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.strategy import StrategyConfig, Synchronization
-from disttrain_runtime.strategies import make_strategy
+from disttrain_runtime.task.strategies import make_strategy
 from support.scenarios.jobs import list_restores
 from support.scenarios.local_sgd import WORLD, config, kill_rank_before_step_13, run, weights
 from support.scenarios.strategies import build_deterministic_task

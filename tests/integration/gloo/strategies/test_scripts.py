@@ -21,7 +21,7 @@ from torch.nn.utils import clip_grad_norm_, parameters_to_vector, vector_to_para
 from disttrain_contract.strategy import Compression, StrategyConfig, Synchronization
 from disttrain_runtime.errors import StrategyError
 from disttrain_runtime.recovery.script_strategy import StrategyTarget
-from disttrain_runtime.strategies.script.strategy import DDPStrategy
+from disttrain_runtime.task.strategies.script.strategy import DDPStrategy
 from support.harness.gloo_group import run_on_ranks
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]

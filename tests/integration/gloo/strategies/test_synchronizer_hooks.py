@@ -13,7 +13,7 @@ pytest.importorskip("torch")
 import torch
 
 from disttrain_contract.strategy import StrategyConfig, Synchronization
-from disttrain_runtime.strategies.sync.model_averaging import ModelAveraging
+from disttrain_runtime.task.strategies.sync.model_averaging import ModelAveraging
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.meshes import MeshCase, start_case
 from support.scenarios.strategies import JoinGroup

@@ -17,8 +17,8 @@ from disttrain_contract.history import SENT_BYTES_METRIC
 from disttrain_contract.messages import Progress
 from disttrain_contract.strategy import Parallelism, Privacy, StrategyConfig, Synchronization
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.strategies import make_strategy
 from disttrain_runtime.task.sampler import SampleOrder
+from disttrain_runtime.task.strategies import make_strategy
 from support.cases import more
 from support.harness.gloo_group import run_on_ranks
 from support.harness.gloo_ranks import RankMessages

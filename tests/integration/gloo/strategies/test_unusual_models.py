@@ -21,11 +21,11 @@ from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.strategies import make_strategy
-from disttrain_runtime.strategies.microbatch import slice_samples
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.data import Batch, to_device, training_batches
 from disttrain_runtime.task.sampler import SampleOrder
+from disttrain_runtime.task.strategies import make_strategy
+from disttrain_runtime.task.strategies.microbatch import slice_samples
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.strategies import run_each
 from support.scenarios.unusual_models import (

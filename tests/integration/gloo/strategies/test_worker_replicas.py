@@ -23,9 +23,9 @@ from disttrain_contract.strategy import Compression, StrategyConfig, Synchroniza
 from disttrain_runtime.distributed import traffic
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.script_strategy import StrategyTarget
-from disttrain_runtime.strategies.script.strategy import DDPStrategy
 from disttrain_runtime.task import Task
 from disttrain_runtime.task.sampler import SampleOrder
+from disttrain_runtime.task.strategies.script.strategy import DDPStrategy
 from support.harness.gloo_group import run_on_ranks
 from support.scenarios.strategies import RankTrainer
 

@@ -18,9 +18,9 @@ from disttrain_runtime.checkpoint.interval import MAX_SAVE_FRACTION
 from disttrain_runtime.checkpoint.manager import SLOW_SAVE_SECONDS
 from disttrain_runtime.checkpoint.read_back import is_verified
 from disttrain_runtime.checkpoint.store import open_volume
-from disttrain_runtime.checkpoint.task.restore import verify
 from disttrain_runtime.checkpoint.volume import REPLACING
 from disttrain_runtime.errors import FencedError, StorageError
+from disttrain_runtime.task.checkpoint.restore import verify
 from support.checkpoints import CheckpointDir, block_commits, capture
 from support.faulty_writer import WriterFault
 from support.task_checkpoints import SavingRank, load_state, start_rank

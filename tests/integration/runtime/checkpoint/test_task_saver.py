@@ -18,8 +18,8 @@ from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.rank.heartbeat import Heartbeat
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.client import SaveReason
-from disttrain_runtime.task_loop import checkpointing
-from disttrain_runtime.task_loop.loop import TaskTrainer
+from disttrain_runtime.task.loop import checkpointing
+from disttrain_runtime.task.loop.loop import TaskTrainer
 from support.checkpoints import CheckpointDir, block_commits
 from support.faulty_writer import WriterFault
 from support.tasks.basic import build

@@ -58,7 +58,7 @@ os.environ["DISTTRAIN_INSTRUMENTATION"] = "Full"
 instrumentation.install(command=["python", "train.py"])
 script_files.current.begin(0, print, is_restored=False)
 step_timer.TIMER.start(torch.device("cpu"))
-if "disttrain_runtime.integrations.loops" in sys.modules:
+if "disttrain_runtime.integrations.loops.attach" in sys.modules:
     hook_iterators(lambda *_: None)
 declared = {id(each._value) for stack in patching._stacks.values() for each in stack}
 for key, (owner, value) in list_functions().items():
@@ -219,7 +219,7 @@ def test_another_module_may_import_torch_first(tmp_path: Path, first: str) -> No
     code = (
         f"{first}\n"
         "import sys, safetensors.torch\n"
-        "print('disttrain_runtime.integrations.loops' in sys.modules)\n"
+        "print('disttrain_runtime.integrations.loops.attach' in sys.modules)\n"
         "print(safetensors.torch.serialize_file is not safetensors.serialize_file)\n"
     )
     assert run(code, tmp_path, {env.RESUME_LOOPS: "1", "LOCAL_RANK": "0"}) == ("True\nTrue\n", "")

@@ -14,10 +14,10 @@ import pytest
 from disttrain.sdk import Bucket, Client, errors
 from disttrain.sdk.volume.manifest import AccessRequest, build_bucket_pod
 from disttrain_operator.manifests.pod import RuntimeImage
-from disttrain_runtime.agent.bucket.job_files import PodFiles
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
 from disttrain_runtime.checkpoint.remote.store import connect
-from disttrain_runtime.checkpoint.remote.view import list_job_files
+from disttrain_runtime.optional.bucket.job_files import PodFiles
+from disttrain_runtime.optional.bucket.view import list_job_files
 from disttrain_runtime.run_record import RunRecord
 from support.api_objects import job
 from support.checkpoints import make_checkpoint_dir

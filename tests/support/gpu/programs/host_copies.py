@@ -8,7 +8,6 @@ import pytest
 import torch
 import xxhash
 
-from disttrain_runtime.checkpoint.task.files import TaskFiles
 from disttrain_runtime.recovery.data.digests import BatchDigests
 from disttrain_runtime.recovery.rank_state import to_bytes
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
@@ -28,6 +27,7 @@ from disttrain_runtime.serialization.host_copy import HostCopy
 from disttrain_runtime.serialization.packed import PackedState
 from disttrain_runtime.serialization.parts import split_into_chunks
 from disttrain_runtime.serialization.structure import restore_layouts
+from disttrain_runtime.task.checkpoint.files import TaskFiles
 from disttrain_runtime.task.data import load_items
 
 DEVICE = torch.device(0)

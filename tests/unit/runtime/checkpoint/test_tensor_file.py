@@ -10,9 +10,9 @@ pytest.importorskip("torch")
 
 import torch
 
-from disttrain_runtime.checkpoint.task.files import TaskFiles
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.serialization.tensor_file import DTYPE_NAMES, compute_layout, parse
+from disttrain_runtime.task.checkpoint.files import TaskFiles
 
 pytestmark = pytest.mark.torch
 

@@ -18,12 +18,12 @@ from torch.nn.functional import cross_entropy, ctc_loss, mse_loss
 from disttrain_contract.strategy import Privacy, StrategyConfig
 from disttrain_runtime.distributed.rendezvous import single_rank_group
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.strategies import make_strategy
-from disttrain_runtime.strategies.microbatch import split_batch
 from disttrain_runtime.task import Task, Weight, call_model
 from disttrain_runtime.task.data import load_example_batch
+from disttrain_runtime.task.loop.loop import add_transformers_weight
 from disttrain_runtime.task.loss import MeanCheck, check_evaluation_loss, compute_loss
-from disttrain_runtime.task_loop.loop import add_transformers_weight
+from disttrain_runtime.task.strategies import make_strategy
+from disttrain_runtime.task.strategies.microbatch import split_batch
 from support.tasks.recipes import make_plain_task
 
 pytestmark = pytest.mark.torch

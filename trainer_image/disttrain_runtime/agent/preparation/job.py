@@ -39,7 +39,7 @@ from disttrain_runtime.system.durable import ensure_directory
 
 logger = logging.getLogger(__name__)
 
-SHARE_PREPARATION = "disttrain_runtime.agent.preparation.remote:share_preparation"
+SHARE_PREPARATION = "disttrain_runtime.optional.bucket.preparation:share_preparation"
 _FLUSH_SECONDS = 2.0
 _TEMPORARY_PREFIX = "temporary-"
 _VOLUME_FIXES = {

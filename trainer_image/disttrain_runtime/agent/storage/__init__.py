@@ -9,7 +9,7 @@ from disttrain_contract.env import WorkerEnv
 from disttrain_runtime.agent.storage.interface import PodStorage, StorageCallbacks
 from disttrain_runtime.agent.storage.volume import VolumeStorage
 
-BUCKET_STORAGE = "disttrain_runtime.agent.bucket.storage:BucketStorage"
+BUCKET_STORAGE = "disttrain_runtime.optional.bucket.storage:BucketStorage"
 
 
 def open_storage(worker: WorkerEnv, environment: Mapping[str, str], callbacks: StorageCallbacks) -> PodStorage:

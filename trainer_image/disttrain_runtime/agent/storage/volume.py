@@ -22,7 +22,7 @@ from disttrain_runtime.checkpoint.fence import FenceHolder
 from disttrain_runtime.checkpoint.previous_run import is_run_refused
 from disttrain_runtime.checkpoint.stored_snapshots import SnapshotStore
 
-CACHE_SYNC = "disttrain_runtime.agent.caches.sync:CacheSync"
+CACHE_SYNC = "disttrain_runtime.optional.caches.sync:CacheSync"
 
 
 class Caches(Protocol):

@@ -3,7 +3,7 @@
     rows = [read(path) for path in parts if os.path.exists(path)]  # Silently lacks the parts of other pods.
 
 inotify shows the agent what was read, but neither a test for a missing file nor the mode of a write. The ranks append
-those to a file, and `agent.bucket.missed_files` compares them with what the other pods have written.
+those to a file, and `optional.bucket.missed_files` compares them with what the other pods have written.
 """
 
 from __future__ import annotations

@@ -34,7 +34,6 @@ from typing_extensions import override
 
 from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.instrumentation.unprotected import ignore_training
-from disttrain_runtime.integrations.hyperparameters import InitialHyperparameters
 from disttrain_runtime.integrations.lightning import files, resize, resume, shards, snapshot, support
 from disttrain_runtime.integrations.lightning.data import DataTracker
 from disttrain_runtime.integrations.lightning.resume import ResumePoint
@@ -78,6 +77,7 @@ from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 from disttrain_runtime.torch_compat.optimizers import HAS_STEPPED, get_scheduled_rate
 from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map_only
+from disttrain_runtime.training_calls.hyperparameters import InitialHyperparameters
 
 _MEMORY_PATH = "<memory of this pod>"
 """Lightning calls the hooks of a resume only if it has a path, which it also prints."""

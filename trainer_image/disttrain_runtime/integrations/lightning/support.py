@@ -12,9 +12,9 @@ from typing import Any
 import torch
 
 from disttrain_runtime.checkpoint.framework import CallIdentity, flatten_settings, hash_description
-from disttrain_runtime.integrations.data_fingerprint import fingerprint_data, fingerprint_samples
-from disttrain_runtime.integrations.frames import find_iteration
 from disttrain_runtime.integrations.lightning.private_api import find_missing_name
+from disttrain_runtime.training_calls.data_fingerprint import fingerprint_data, fingerprint_samples
+from disttrain_runtime.training_calls.frames import find_iteration
 
 NAME = "Lightning"
 _TRAINER_SETTINGS = (

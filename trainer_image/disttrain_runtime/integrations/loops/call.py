@@ -30,19 +30,8 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework.calls import hash_description
 from disttrain_runtime.errors import PositionError, TrainingStopped, WorkerError
 from disttrain_runtime.instrumentation.files.recorder import RECORDER
-from disttrain_runtime.instrumentation.loops import loading
-from disttrain_runtime.instrumentation.loops.marks import Loop
 from disttrain_runtime.instrumentation.observer import read_optimizer_step
 from disttrain_runtime.instrumentation.records import get_incarnation
-from disttrain_runtime.integrations.deepspeed.support import describe_overridden_settings
-from disttrain_runtime.integrations.frames import find_iteration
-from disttrain_runtime.integrations.loop_common import files
-from disttrain_runtime.integrations.loop_common.client import LoopClient, get_config
-from disttrain_runtime.integrations.loop_common.entry import describe_entry, has_zero_rates, list_values
-from disttrain_runtime.integrations.loop_common.loss import StepLoss
-from disttrain_runtime.integrations.loop_common.pacing import SyncSchedule
-from disttrain_runtime.integrations.loop_common.roots import LoopObjects
-from disttrain_runtime.integrations.loop_common.variables import read_scalars
 from disttrain_runtime.integrations.loops import cursor, fallback, outputs, streams
 from disttrain_runtime.integrations.loops.cursor import Cursor
 from disttrain_runtime.integrations.loops.engines import report_updates
@@ -50,6 +39,8 @@ from disttrain_runtime.integrations.loops.layers import list_layers
 from disttrain_runtime.integrations.loops.nest import LoopNest, OpenLoop
 from disttrain_runtime.integrations.loops.position import IterationStart, LoopPosition
 from disttrain_runtime.integrations.loops.resume import Resume
+from disttrain_runtime.integrations.loops.source import loading
+from disttrain_runtime.integrations.loops.source.marks import Loop
 from disttrain_runtime.integrations.loops.state import LoopState
 from disttrain_runtime.integrations.loops.updates import GradientWatcher, StepPart, UpdateCounter
 from disttrain_runtime.rank.checks import Deviation
@@ -63,6 +54,15 @@ from disttrain_runtime.recovery.tracking.clocks import describe_clock
 from disttrain_runtime.recovery.tracking.kinds import add_trainer_package
 from disttrain_runtime.system.patching import override_value
 from disttrain_runtime.torch_compat.pipelining import report_split_backward
+from disttrain_runtime.training_calls.deepspeed.support import describe_overridden_settings
+from disttrain_runtime.training_calls.frames import find_iteration
+from disttrain_runtime.training_calls.loop_common import files
+from disttrain_runtime.training_calls.loop_common.client import LoopClient, get_config
+from disttrain_runtime.training_calls.loop_common.entry import describe_entry, has_zero_rates, list_values
+from disttrain_runtime.training_calls.loop_common.loss import StepLoss
+from disttrain_runtime.training_calls.loop_common.pacing import SyncSchedule
+from disttrain_runtime.training_calls.loop_common.roots import LoopObjects
+from disttrain_runtime.training_calls.loop_common.variables import read_scalars
 
 _REPEATABLE_SECONDS = 60.0
 """How much training is repeated rather than to continue from the script's own checkpoint."""

@@ -33,7 +33,6 @@ from torch.utils.data import DataLoader
 
 from disttrain_runtime.distributed.group import SoloGroup
 from disttrain_runtime.errors import PositionError
-from disttrain_runtime.integrations.loop_common.recording import is_recording_suspended, suspend_recording
 from disttrain_runtime.integrations.loops import threads
 from disttrain_runtime.integrations.loops.position import CursorPosition, LoaderPosition
 from disttrain_runtime.rank.checks import Check, Deviation, RecoveryChecks
@@ -61,6 +60,7 @@ from disttrain_runtime.torch_compat.data import (
     is_torchdata_loader,
 )
 from disttrain_runtime.torch_compat.pytree import tree_leaves, tree_map
+from disttrain_runtime.training_calls.loop_common.recording import is_recording_suspended, suspend_recording
 
 _MAX_RECORDED_ITEMS = 16
 """If a step takes more items without tensors from one iterator, they are tokens or samples and are only counted."""

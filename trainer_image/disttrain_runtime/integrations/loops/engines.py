@@ -17,9 +17,9 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from disttrain_runtime.integrations.deepspeed.private_api import UPDATE
-from disttrain_runtime.integrations.deepspeed.state import ZeroState
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
+from disttrain_runtime.training_calls.deepspeed.private_api import UPDATE
+from disttrain_runtime.training_calls.deepspeed.state import ZeroState
 
 _Listener = Callable[[Optimizer], None]
 

@@ -27,11 +27,11 @@ from types import FrameType, SimpleNamespace
 from typing import Any
 
 from disttrain_runtime.checkpoint.framework import hash_description
-from disttrain_runtime.integrations.frames import convert_to_scalar, read_frame, write_frame
-from disttrain_runtime.integrations.loop_common.roots import LoopObjects
 from disttrain_runtime.recovery.tracking.graph import MISSING, Scope
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify, replace_items
 from disttrain_runtime.recovery.tracking.tracker import build_graph
+from disttrain_runtime.training_calls.frames import convert_to_scalar, read_frame, write_frame
+from disttrain_runtime.training_calls.loop_common.roots import LoopObjects
 
 _OBJECT, _PATH, _OF_PROCESS, _ABSENT = "object", "path", "process", "absent"
 _MAX_TUPLE_ITEMS = 16

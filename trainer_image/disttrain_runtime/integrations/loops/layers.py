@@ -29,7 +29,6 @@ from dataclasses import dataclass
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
-from disttrain_runtime.integrations.frames import list_items, read_frame, write_frame
 from disttrain_runtime.integrations.loops import expressions
 from disttrain_runtime.recovery.tracking.classes import get_package, read_attributes
 from disttrain_runtime.recovery.tracking.kinds import (
@@ -40,6 +39,7 @@ from disttrain_runtime.recovery.tracking.kinds import (
     read_generator,
     write_generator,
 )
+from disttrain_runtime.training_calls.frames import list_items, read_frame, write_frame
 
 _MAX_OBJECTS = 64
 _NEUTRAL_PACKAGES = FRAMEWORKS | {"tqdm", "rich"}

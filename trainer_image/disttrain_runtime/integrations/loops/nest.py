@@ -15,11 +15,11 @@ from collections import Counter
 from dataclasses import dataclass, field
 from types import FrameType
 
-from disttrain_runtime.instrumentation.loops.marks import Loop
-from disttrain_runtime.integrations.loop_common.variables import list_frames
 from disttrain_runtime.integrations.loops import cursor
 from disttrain_runtime.integrations.loops.cursor import Cursor
 from disttrain_runtime.integrations.loops.position import IterationStart, OpenLoopPosition
+from disttrain_runtime.integrations.loops.source.marks import Loop
+from disttrain_runtime.training_calls.loop_common.variables import list_frames
 
 
 @dataclass(slots=True, eq=False)

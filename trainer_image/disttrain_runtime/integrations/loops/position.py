@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry
-from disttrain_runtime.integrations.loop_common import files
+from disttrain_runtime.training_calls.loop_common import files
 
 KIND = "loops"
 VERSION = 1

@@ -24,9 +24,6 @@ from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry
 from disttrain_runtime.errors import EntrypointError, InexactRecoveryError, PositionError, RecoveryError
 from disttrain_runtime.instrumentation.observer import resume_saves
-from disttrain_runtime.integrations.frames import write_frame
-from disttrain_runtime.integrations.hyperparameters import apply_hyperparameters
-from disttrain_runtime.integrations.loop_common.client import get_config
 from disttrain_runtime.integrations.loops import fallback, initial_values
 from disttrain_runtime.integrations.loops.cursor import Cursor
 from disttrain_runtime.integrations.loops.layers import keep_own_state, list_layers, needs_variables
@@ -41,6 +38,9 @@ from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.recovery.tracking.clocks import ClockChange
 from disttrain_runtime.serialization.digests import summarize_names
+from disttrain_runtime.training_calls.frames import write_frame
+from disttrain_runtime.training_calls.hyperparameters import apply_hyperparameters
+from disttrain_runtime.training_calls.loop_common.client import get_config
 
 
 class Resume:

@@ -31,8 +31,6 @@ from typing import Any
 from torch import nn
 
 from disttrain_runtime.errors import PositionError
-from disttrain_runtime.integrations.frames import read_frame, write_frame
-from disttrain_runtime.integrations.loop_common.variables import list_live_names
 from disttrain_runtime.integrations.loops import cursor, expressions, streams, threads
 from disttrain_runtime.integrations.loops.cursor import Cursor, LoaderPass
 from disttrain_runtime.integrations.loops.layers import Layer, list_layers
@@ -40,6 +38,8 @@ from disttrain_runtime.integrations.loops.position import CursorPosition, Source
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.tracking.classes import get_package, is_buffer, read_attributes
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify, classify_type, is_script_module
+from disttrain_runtime.training_calls.frames import read_frame, write_frame
+from disttrain_runtime.training_calls.loop_common.variables import list_live_names
 
 _MAX_OBJECTS = 2000
 _MAX_ITEMS = 16

@@ -17,9 +17,6 @@ from contextlib import suppress
 from dataclasses import replace
 
 from disttrain_runtime.checkpoint.framework.calls import LoopEntry
-from disttrain_runtime.integrations.loop_common.pipelines import ShapeInference
-from disttrain_runtime.integrations.loop_common.roots import LoopObjects
-from disttrain_runtime.integrations.loop_common.variables import FrameVariables
 from disttrain_runtime.integrations.loops import cursor, initial_values
 from disttrain_runtime.integrations.loops.nest import LoopNest
 from disttrain_runtime.integrations.loops.outputs import OutputFiles
@@ -30,6 +27,9 @@ from disttrain_runtime.rank.checks import Check
 from disttrain_runtime.recovery.rank_state import capture_rng
 from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.torch_compat import ddp as ddp_compat
+from disttrain_runtime.training_calls.loop_common.pipelines import ShapeInference
+from disttrain_runtime.training_calls.loop_common.roots import LoopObjects
+from disttrain_runtime.training_calls.loop_common.variables import FrameVariables
 
 
 class LoopState:

@@ -24,10 +24,10 @@ from types import GeneratorType
 from typing import Any
 
 from disttrain_runtime.errors import PositionError
-from disttrain_runtime.integrations.frames import read_frame
 from disttrain_runtime.integrations.loops import expressions
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.data.states import decode_state, encode_state, has_state
+from disttrain_runtime.training_calls.frames import read_frame
 
 _CONTROL_FLOW = (ast.If, ast.Match, ast.For, ast.While, ast.Break, ast.Continue, ast.Yield, ast.YieldFrom)
 

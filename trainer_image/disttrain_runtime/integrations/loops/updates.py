@@ -20,7 +20,7 @@ from enum import Enum, auto
 from torch import Tensor
 from torch.optim import Optimizer
 
-from disttrain_runtime.integrations.loop_common.roots import list_parameters
+from disttrain_runtime.training_calls.loop_common.roots import list_parameters
 
 _WATCHED_UPDATES = 3
 _WATCHED_STEPS = 64

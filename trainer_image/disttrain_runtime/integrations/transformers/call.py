@@ -35,7 +35,6 @@ from typing_extensions import override
 
 from disttrain_contract.paths import CHECKPOINTS, step_dir_name
 from disttrain_contract.stall import Phase
-from disttrain_runtime.integrations.hyperparameters import InitialHyperparameters
 from disttrain_runtime.integrations.transformers import weights
 from disttrain_runtime.integrations.transformers.best_model import (
     BestModelCopies,
@@ -84,6 +83,7 @@ from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.durable import copy_with_times
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope, override_value
 from disttrain_runtime.torch_compat.ddp import BucketLayout, find_ddp, read_needed_layouts
+from disttrain_runtime.training_calls.hyperparameters import InitialHyperparameters
 
 Method = Callable[..., Any]
 

@@ -10,8 +10,6 @@ from torch import Tensor, nn
 from typing_extensions import override
 
 from disttrain_runtime.errors import RecoveryError
-from disttrain_runtime.integrations.deepspeed.state import ZeroState
-from disttrain_runtime.integrations.deepspeed.support import describe_overridden_settings, find_obstacle, is_engine
 from disttrain_runtime.recovery import dtensors
 from disttrain_runtime.recovery.buffers import fit_buffers, list_buffers
 from disttrain_runtime.recovery.rank_state import export_shard, export_weights, load_shard, load_weights
@@ -19,6 +17,8 @@ from disttrain_runtime.recovery.session import TrainingSession
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.torch_compat.fsdp import list_sharded_parameters
 from disttrain_runtime.torch_compat.model_plan import list_model_members
+from disttrain_runtime.training_calls.deepspeed.state import ZeroState
+from disttrain_runtime.training_calls.deepspeed.support import describe_overridden_settings, find_obstacle, is_engine
 
 
 def uses_fsdp2(trainer: Any) -> bool:

@@ -7,8 +7,6 @@ from dataclasses import replace
 from typing import Any
 
 from disttrain_runtime.checkpoint.framework import CallIdentity, flatten_settings, hash_description
-from disttrain_runtime.integrations.data_fingerprint import fingerprint_data, fingerprint_samples
-from disttrain_runtime.integrations.frames import find_iteration
 from disttrain_runtime.integrations.requirements import find_mismatch
 from disttrain_runtime.integrations.transformers import private_api
 from disttrain_runtime.integrations.transformers.call import TrainerCall, is_sharded
@@ -19,6 +17,8 @@ from disttrain_runtime.integrations.transformers.parallel_call import ParallelTr
 from disttrain_runtime.rank.features import switch_off
 from disttrain_runtime.recovery.client import PlainResume, TrainingCall
 from disttrain_runtime.system.patching import Feature
+from disttrain_runtime.training_calls.data_fingerprint import fingerprint_data, fingerprint_samples
+from disttrain_runtime.training_calls.frames import find_iteration
 
 INTEGRATION = "Trainer"
 _LOOP_METHODS = ("_inner_training_loop", "_init_training_state", "_run_epoch")

@@ -71,7 +71,7 @@ def test_frozen_exception_is_printed(folder: Path, monkeypatch: pytest.MonkeyPat
     )
     if not is_forked:
         (folder / "sitecustomize.py").write_text(
-            "from disttrain_runtime.instrumentation.loops import loading\nloading.take_over_script()"
+            "from disttrain_runtime.integrations.loops.source import loading\nloading.take_over_script()"
         )
         monkeypatch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
     code, _, errors = run(["train.py"], folder, use_runner=is_forked)
@@ -98,7 +98,7 @@ def test_loop_without_fork_server_matches_interpreter(folder: Path, form: str) -
     env = os.environ | {"PYTHONPATH": os.pathsep.join([str(folder), *filter(None, sys.path)])}
     results = []
     for call in ("", "loading.take_over_script()"):
-        imports = "import sys\nfrom disttrain_runtime.instrumentation.loops import loading"
+        imports = "import sys\nfrom disttrain_runtime.integrations.loops.source import loading"
         (folder / "sitecustomize.py").write_text(f"{imports}\ndel sys.addaudithook\n{call}")
         results.append(subprocess.run([sys.executable, *arguments], cwd=cwd, env=env, capture_output=True, check=False))
     plain, rewritten = results

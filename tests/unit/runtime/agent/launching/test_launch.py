@@ -59,14 +59,14 @@ def test_preload_includes_only_job_strategy() -> None:
     run = RunConfig(entrypoint="a:b", strategy=StrategyConfig(synchronization=Synchronization(method="gossip")))
     assert select_preload_modules(run, None) == (
         *PRELOAD,
-        "disttrain_runtime.strategies.parallel.replicated",
-        "disttrain_runtime.strategies.sync.gossip",
+        "disttrain_runtime.task.strategies.parallel.replicated",
+        "disttrain_runtime.task.strategies.sync.gossip",
     )
     run = replace(run, strategy=StrategyConfig(parallelism=Parallelism(shard="full", stages=2)))
     assert select_preload_modules(run, None) == (
         *PRELOAD,
-        "disttrain_runtime.strategies.parallel.pipeline.plan",
-        "disttrain_runtime.strategies.sync.all_reduce",
+        "disttrain_runtime.task.strategies.parallel.pipeline.plan",
+        "disttrain_runtime.task.strategies.sync.all_reduce",
     )
 
 

@@ -12,7 +12,7 @@ from disttrain_runtime.agent.watchdog.report import add_stack, is_in_send_or_rec
     ("frame", "expected"),
     [
         ('  File "/lib/torch/distributed/pipelining/schedules.py", line 9 in _wait_batch_p2p', True),
-        ('  File "/lib/disttrain_runtime/strategies/parallel/pipeline/prefetch.py", line 9 in wait', True),
+        ('  File "/lib/disttrain_runtime/task/strategies/parallel/pipeline/prefetch.py", line 9 in wait', True),
         ("    recv (torch/distributed/distributed_c10d.py:9)", True),
         ('  File "/lib/multiprocessing/connection.py", line 9 in recv', False),
         ('  File "/lib/torch/distributed/pipelining/stage.py", line 9 in forward_one_chunk', False),
