@@ -110,7 +110,7 @@ coverage: export COVERAGE_FILE = build/coverage/data
 coverage: setup ## print each package's coverage in the runs with COVERAGE=1, and write build/coverage/html
 	@$(PY) -m coverage combine --quiet --append || test -e $(COVERAGE_FILE)
 	@$(PY) -m coverage html --quiet --directory build/coverage/html
-	@for package in operator/disttrain operator/disttrain_operator trainer_image/disttrain_contract trainer_image/disttrain_runtime; do \
+	@for package in operator/disttrain operator/disttrain_api operator/disttrain_operator trainer_image/disttrain_contract trainer_image/disttrain_runtime; do \
 		echo "$$package: $$($(PY) -m coverage report --format=total --include="$$package/*") %"; done
 
 .PHONY: lint
@@ -208,9 +208,9 @@ bench: .venv/.compiled ## run a benchmark (NAME=storm OPTIONS='--seconds 60'), o
 
 .PHONY: crd
 crd: setup ## regenerate crds/, which links to the chart
-	@$(PY) -m disttrain.api.crd > crds/disttrain.dev_disttrainjobs.yaml
-	@$(PY) -m disttrain.api.crd TrainRuntime > crds/disttrain.dev_trainruntimes.yaml
-	@$(PY) -m disttrain.api.crd ClusterTrainRuntime > crds/disttrain.dev_clustertrainruntimes.yaml
+	@$(PY) -m disttrain_api.crd > crds/disttrain.dev_disttrainjobs.yaml
+	@$(PY) -m disttrain_api.crd TrainRuntime > crds/disttrain.dev_trainruntimes.yaml
+	@$(PY) -m disttrain_api.crd ClusterTrainRuntime > crds/disttrain.dev_clustertrainruntimes.yaml
 
 .PHONY: format
 format: setup ## format the code and apply ruff's automatic fixes

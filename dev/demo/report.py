@@ -6,8 +6,8 @@ from rich.console import Console
 from rich.table import Table
 
 from dev.demo.watcher import DemoOutcome
-from disttrain.api.status import RecoveryEvent
 from disttrain.sdk import Job
+from disttrain_api.status import RecoveryEvent
 
 EXPECTED_ACCURACY = 0.95
 """The example reaches at least 0.97. A broken recovery or sample order stays below this threshold."""

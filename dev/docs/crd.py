@@ -83,7 +83,7 @@ def _list_constraints(name: str, parent: Schema) -> Iterator[str]:
     if "default" in field and field.get("type") != "object":
         default = field["default"]
         yield f"Default: `{default if isinstance(default, str) else json.dumps(default)}`."
-    # The models attach the rules for their markers to the parent. See `disttrain.api.crd`.
+    # The models attach the rules for their markers to the parent. See `disttrain_api.crd`.
     for rule in parent.get("x-kubernetes-validations", ()):
         if rule.get("fieldPath") != f".{name}":
             continue

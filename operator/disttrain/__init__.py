@@ -1,4 +1,4 @@
-"""The user-facing packages of disttrain: API models, the Python SDK and the command line."""
+"""The user-facing packages of disttrain: the Python SDK, the command line, the dashboard and local runs."""
 
 import sys
 

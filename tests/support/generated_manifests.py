@@ -14,8 +14,8 @@ from typing import Any
 
 import yaml
 
-from disttrain.api.crd import structural
-from disttrain.api.spec import DistTrainJobSpec
+from disttrain_api.crd import structural
+from disttrain_api.spec import DistTrainJobSpec
 from disttrain_contract import labels
 from support.documentation import ROOT
 

@@ -1,10 +1,10 @@
 """The combinations of `spec.strategy` settings that are rejected, each with its reason.
 
-Every rule is stated once, as data. Ranks evaluate the rules with `validation_errors`, and `disttrain.api.strategy`
+Every rule is stated once, as data. Ranks evaluate the rules with `validation_errors`, and `disttrain_api.strategy`
 translates them to CEL, so that the API server rejects the same jobs when they are applied.
 
-Rules that need arithmetic are next to their fields in `disttrain.api.strategy`. Rules that depend on the number of
-ranks are in `disttrain.api.spec`, and `world_size_errors` repeats them for runs without a cluster.
+Rules that need arithmetic are next to their fields in `disttrain_api.strategy`. Rules that depend on the number of
+ranks are in `disttrain_api.spec`, and `world_size_errors` repeats them for runs without a cluster.
 """
 
 from __future__ import annotations
@@ -325,7 +325,7 @@ SCRIPT_CONFLICTS = (
         "need spec.entrypoint, because a command has its own training step. Set them in the script.",
     ),
 )
-"""The further rules for a job with a command. Privacy has its own rule in `disttrain.api.spec`."""
+"""The further rules for a job with a command. Privacy has its own rule in `disttrain_api.spec`."""
 
 TOO_MANY_SERVERS = (
     "synchronization.servers is larger than the world size, and each server is one of the ranks. Use fewer "

@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from rich.console import Console
     from rich.table import Table
 
-    from disttrain.api.status import RecoveryEvent
     from disttrain.cli.render.rerun import Invocation
     from disttrain.sdk.job import Event, Job, Worker
+    from disttrain_api.status import RecoveryEvent
     from disttrain_contract.usage import WorkerUsage
 
 EVENTS_SHOWN = 15
@@ -516,8 +516,8 @@ def _print_warnings(console: Console, job: Job, now: datetime, printed: list[str
 
 
 def _print_conditions(console: Console, job: Job, now: datetime, printed: list[str]) -> None:
-    from disttrain.api.status import SUMMARY_CONDITIONS
     from disttrain.cli.render import formatting
+    from disttrain_api.status import SUMMARY_CONDITIONS
     from disttrain_operator.manifests.meta import parse_time
 
     conditions = [c for c in job.status.conditions or () if c.type not in SUMMARY_CONDITIONS]

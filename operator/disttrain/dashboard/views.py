@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
-from disttrain.api.status import Condition, format_result_problems
 from disttrain.dashboard.text import clean_json
 from disttrain.sdk.job import Job, Worker
+from disttrain_api.status import Condition, format_result_problems
 from disttrain_contract import names
 from disttrain_contract.history import CurveBuilder
 from disttrain_operator.core.conditions import is_problem

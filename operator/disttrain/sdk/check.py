@@ -61,8 +61,8 @@ def check_runtime_schema(manifest: Mapping[str, Any]) -> list[FieldError]:
     """Return the errors for which the API server would reject the spec of a runtime."""
     from pydantic import ValidationError
 
-    from disttrain.api.crd import structural
-    from disttrain.api.runtime import TrainRuntimeSpec
+    from disttrain_api.crd import structural
+    from disttrain_api.runtime import TrainRuntimeSpec
 
     spec = without_nulls(manifest.get("spec"))
     try:
@@ -82,7 +82,7 @@ def without_nulls(value: Any) -> Any:
 def _check_models(manifest: Mapping[str, Any]) -> list[FieldError]:
     from pydantic import ValidationError
 
-    from disttrain.api import DistTrainJob
+    from disttrain_api import DistTrainJob
 
     try:
         DistTrainJob.model_validate(manifest, strict=True, by_alias=True, by_name=False)
@@ -103,7 +103,7 @@ def with_defaults(manifest: Mapping[str, Any]) -> dict[str, Any]:
 
 @cache
 def _schema() -> Schema:
-    from disttrain.api.crd import crd
+    from disttrain_api.crd import crd
 
     result: Schema = crd()["spec"]["versions"][0]["schema"]["openAPIV3Schema"]
     return result

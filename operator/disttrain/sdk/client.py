@@ -21,7 +21,6 @@ from disttrain.sdk.updates import Update
 from disttrain_contract.paths import history_file
 
 if TYPE_CHECKING:
-    from disttrain.api import DistTrainJob
     from disttrain.sdk.bucket import Bucket
     from disttrain.sdk.export import Exported
     from disttrain.sdk.inspection import JobStacks
@@ -30,6 +29,7 @@ if TYPE_CHECKING:
     from disttrain.sdk.volume.download import Downloaded
     from disttrain.sdk.volume.files import FileInfo, JobFiles
     from disttrain.sdk.volume.upload import Uploaded
+    from disttrain_api import DistTrainJob
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,11 +23,11 @@ from disttrain_contract.env import ResumePolicy
 from disttrain_contract.launch_line import find_spec_problem, read_spec_line
 
 if TYPE_CHECKING:
-    from disttrain.api import DistTrainJob
     from disttrain.sdk.bucket import Bucket
     from disttrain.sdk.inspection import WorkerAccess
     from disttrain.sdk.volume.access import Volume
     from disttrain.sdk.volume.files import JobFiles
+    from disttrain_api import DistTrainJob
     from disttrain_contract.usage import WorkerUsage
 
 MANAGER = "disttrain"

@@ -11,9 +11,9 @@ from datetime import datetime
 from functools import cached_property
 from typing import Any
 
-from disttrain.api.status import Condition, DistTrainJobStatus, JobWarning
 from disttrain.sdk.bucket import get_bucket
 from disttrain.sdk.escape import escape_control_chars, escape_strings
+from disttrain_api.status import Condition, DistTrainJobStatus, JobWarning
 from disttrain_contract import labels, names
 from disttrain_contract.launch_line import count_line_processes
 from disttrain_contract.messages import RecoveryMode

@@ -10,7 +10,7 @@ from disttrain.sdk.user_files import read_bytes, shorten
 from disttrain_contract import labels
 
 if TYPE_CHECKING:
-    from disttrain.api import DistTrainJob
+    from disttrain_api import DistTrainJob
 
 KUBECTL_HINT = "use kubectl apply -f FILE for files with other objects"
 

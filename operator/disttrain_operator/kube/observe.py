@@ -13,7 +13,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
-from disttrain.api.spec import DistTrainJobSpec
+from disttrain_api.spec import DistTrainJobSpec
 from disttrain_contract import labels
 from disttrain_contract.labels import CLAIM_FINALIZER, MAIN_METRIC
 from disttrain_contract.launch_line import find_spec_problem

@@ -13,11 +13,11 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from pydantic import ValidationError
 
-from disttrain.api.recovery import RecoveryRule
-from disttrain.api.schema import MAX_SECONDS, MAX_WORKERS, ApiModel
-from disttrain.api.source import Source
-from disttrain.api.spec import CheckpointSpec, CheckpointVolume, DistTrainJobSpec, Evaluation
-from disttrain.api.strategy import Strategy
+from disttrain_api.recovery import RecoveryRule
+from disttrain_api.schema import MAX_SECONDS, MAX_WORKERS, ApiModel
+from disttrain_api.source import Source
+from disttrain_api.spec import CheckpointSpec, CheckpointVolume, DistTrainJobSpec, Evaluation
+from disttrain_api.strategy import Strategy
 from disttrain_contract import env, names
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.launch_line import count_line_processes

@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any
 
-from disttrain.api.crd import structural
-from disttrain.api.status import DistTrainJobStatus
+from disttrain_api.crd import structural
+from disttrain_api.status import DistTrainJobStatus
 
 
 def shorten_status(wire: dict[str, Any]) -> dict[str, Any]:

@@ -12,7 +12,7 @@ import yaml
 from cel import evaluate
 from pydantic import Field
 
-from disttrain.api import crd, schema
+from disttrain_api import crd, schema
 
 CRDS = Path(__file__).parents[3] / "crds" / "disttrain.dev_disttrainjobs.yaml"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from pydantic import ValidationError
 
-from disttrain.api import DistTrainJob, to_wire
+from disttrain_api import DistTrainJob, to_wire
 
 MINIMAL = {
     "apiVersion": "disttrain.dev/v1alpha1",

@@ -10,9 +10,9 @@ from typing import Any
 import cel
 import pytest
 
-from disttrain.api import crd, schema
-from disttrain.api.spec import DistTrainJobSpec
-from disttrain.api.strategy import Strategy
+from disttrain_api import crd, schema
+from disttrain_api.spec import DistTrainJobSpec
+from disttrain_api.strategy import Strategy
 from disttrain_contract import combinations
 from disttrain_operator.kube.observe_spec import parse_strategy
 

@@ -15,8 +15,8 @@ import yaml
 from rich.console import Console
 from rich.table import Table
 
-from disttrain.api.status import format_result_problems
 from disttrain.cli import session
+from disttrain_api.status import format_result_problems
 from disttrain_operator.manifests.status import to_wire
 from support.api_objects import condition, job
 from support.cli import Cli

@@ -12,9 +12,9 @@ import pytest
 import typer
 import yaml
 
-from disttrain.api.crd import structural
-from disttrain.api.spec import DistTrainJobSpec
 from disttrain.cli.main import app
+from disttrain_api.crd import structural
+from disttrain_api.spec import DistTrainJobSpec
 from support.cli import run_cli
 from support.documentation import DOCS, QUICKSTART, README, ROOT, list_code_blocks, read_marked_blocks
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from disttrain.api.job import DistTrainJob
 from disttrain.sdk.check import check
+from disttrain_api.job import DistTrainJob
 from support.documentation import DOCS, read_marked_blocks
 
 EXAMPLES = Path(__file__).parents[3] / "examples"

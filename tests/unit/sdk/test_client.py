@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 import yaml
 
-from disttrain.api import DistTrainJob
 from disttrain.sdk import (
     BadInput,
     Client,
@@ -21,6 +20,7 @@ from disttrain.sdk import (
     TimedOut,
     Unreachable,
 )
+from disttrain_api import DistTrainJob
 from support.api_objects import condition, job, pod
 from support.apiserver_errors import status_body
 from support.fakes.api import JOBS, ErrorResponse, FakeApi, until, when_watched

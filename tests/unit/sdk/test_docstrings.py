@@ -26,7 +26,7 @@ def list_callables(package: str) -> Iterator[tuple[Any, Any]]:
                     yield method, method
 
 
-@pytest.mark.parametrize("package", ["disttrain.api", "disttrain.sdk", "disttrain.sdk.tune"])
+@pytest.mark.parametrize("package", ["disttrain_api", "disttrain.sdk", "disttrain.sdk.tune"])
 def test_parameters_are_documented(package: str) -> None:
     missing = [
         f"{owner.__qualname__}({name})"

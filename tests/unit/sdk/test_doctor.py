@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from disttrain.api.crd import crd
 from disttrain.sdk.doctor.checks import Finding, Severity, run_checks
 from disttrain.sdk.doctor.state import ClusterState, Unknown
 from disttrain.sdk.installation import Installation
 from disttrain.sdk.permissions import REQUIRED
+from disttrain_api.crd import crd
 from support.api_objects import job, node
 
 Raw = dict[str, Any]

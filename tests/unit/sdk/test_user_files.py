@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from disttrain.api.crd import crd, runtime_crd
 from disttrain.sdk.check import add_suggestion, check
 from disttrain.sdk.documents import MAX_DEPTH, dump, load_all
 from disttrain.sdk.errors import BadInput, from_status
@@ -16,6 +15,7 @@ from disttrain.sdk.field_errors import describe_pattern
 from disttrain.sdk.run.options import JobOptions
 from disttrain.sdk.run.packages import add_packages
 from disttrain.sdk.user_files import MAX_BYTES, read_bytes
+from disttrain_api.crd import crd, runtime_crd
 from support.api_objects import job
 
 LOOKALIKES = st.text("0123456789._-+eExXoObB:nNyY~<=", max_size=5) | st.sampled_from(["no", "Off", "null", ".inf"])

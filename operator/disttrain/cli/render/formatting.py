@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from datetime import datetime
 
-from disttrain.api.status import RecoveryEvent, format_result_problems
 from disttrain.sdk.job import Job
+from disttrain_api.status import RecoveryEvent, format_result_problems
 from disttrain_contract.history import SENT_BYTES_METRIC
 from disttrain_contract.sizes import format_size
 from disttrain_operator.core.wording import format_count

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-from disttrain.api.status import SUMMARY_CONDITIONS, Condition
 from disttrain.cli import session
 from disttrain.sdk.job import Event, Job
 from disttrain.sdk.updates import EventOccurred, JobDeleted, JobUpdated, Tick, Update
+from disttrain_api.status import SUMMARY_CONDITIONS, Condition
 from disttrain_contract.failures import FailureClass
 from disttrain_operator.core.conditions import RESTART_REASONS, is_problem
 from disttrain_operator.core.lifecycle.result import DEFECT_PREFIX

@@ -9,7 +9,6 @@ from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Any
 
-from disttrain.api.crd import crd
 from disttrain.sdk import errors, pending
 from disttrain.sdk.doctor.state import ClusterState, Unknown, get_environment
 from disttrain.sdk.job import GPU_SUFFIX, Job
@@ -18,6 +17,7 @@ from disttrain.sdk.permissions import REQUIRED
 from disttrain.sdk.run import storage
 from disttrain.sdk.run.options import DEFAULT_VOLUME
 from disttrain.sdk.runtimes import describe_runtime_problem
+from disttrain_api.crd import crd
 from disttrain_contract import labels
 from disttrain_operator.core.admission import CONTROLLER_NAME
 from disttrain_operator.core.wording import format_count

@@ -10,13 +10,13 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Discriminator, Field, PrivateAttr, Tag, ValidationError, field_validator, model_validator
 
-from disttrain.api.schema import ApiModel
 from disttrain.sdk.check import check
 from disttrain.sdk.documents import load_all
 from disttrain.sdk.errors import BadInput
 from disttrain.sdk.field_errors import describe_errors
 from disttrain.sdk.run.options import fill_cluster_fields
 from disttrain.sdk.user_files import read_bytes
+from disttrain_api.schema import ApiModel
 from disttrain_contract import labels
 from disttrain_contract.env import ResumePolicy
 

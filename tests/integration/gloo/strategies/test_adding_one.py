@@ -45,7 +45,7 @@ ONE_MESSAGE = Synchronization(method="oneMessage")
 
 def add_method_to_copy(tree: Path, name: str = "one_message", module: str = MODULE, line: str = REGISTRY_LINE) -> None:
     """Copy the tree, and add only the page's module and registry line to it."""
-    for folder in ("operator/disttrain", "trainer_image", "tests/support"):
+    for folder in ("operator/disttrain", "operator/disttrain_api", "trainer_image", "tests/support"):
         shutil.copytree(ROOT / folder, tree / folder, ignore=shutil.ignore_patterns("__pycache__"))
     for file in ("pyproject.toml", "tests/conftest.py"):
         shutil.copy(ROOT / file, tree / file)
@@ -93,7 +93,7 @@ def test_documented_local_method_trains_under_every_plan(tmp_path: Path) -> None
 @pytest.mark.more
 def test_registry_line_reaches_crd(tmp_path: Path) -> None:
     add_method_to_copy(tmp_path)
-    crd = yaml.safe_load(run_module(tmp_path, "disttrain.api.crd"))
+    crd = yaml.safe_load(run_module(tmp_path, "disttrain_api.crd"))
     spec = crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]
     strategy = spec["properties"]["strategy"]["properties"]
     assert set(strategy["synchronization"]["properties"]["method"]["enum"]) == {"oneMessage", *METHODS}

@@ -6,7 +6,7 @@ import json
 from dataclasses import replace
 from itertools import pairwise
 
-from disttrain.api.status import DistTrainJobStatus
+from disttrain_api.status import DistTrainJobStatus
 from disttrain_operator.core.model import MAX_EARLIER_FAILURES, MAX_TIMELINE_ENTRIES, GoodputLedger, TimeBucket
 from disttrain_operator.core.reporting.goodput import record_startup, switch_bucket
 from disttrain_operator.manifests.status import to_wire

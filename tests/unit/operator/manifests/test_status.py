@@ -16,9 +16,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from disttrain.api import DistTrainJobStatus
-from disttrain.api.crd import crd
-from disttrain.api.schema import MAX_WORKERS
+from disttrain_api import DistTrainJobStatus
+from disttrain_api.crd import crd
+from disttrain_api.schema import MAX_WORKERS
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import BestMetric, Checkpoint, EarlyTermination, Progress
 from disttrain_operator.core.conditions import Condition, ConditionType, WarningType

@@ -2,9 +2,9 @@
 
 import json
 
-from disttrain.api.crd import structural
-from disttrain.api.schema import MAX_WORKERS
-from disttrain.api.status import DistTrainJobStatus
+from disttrain_api.crd import structural
+from disttrain_api.schema import MAX_WORKERS
+from disttrain_api.status import DistTrainJobStatus
 from disttrain_contract.messages import MAX_SUSPECTS, MAX_TEXT
 from disttrain_operator.core.conditions import MAX_MESSAGE_LENGTH, ConditionType, WarningType
 from disttrain_operator.core.diagnosis.faults import MAX_OCCURRENCES

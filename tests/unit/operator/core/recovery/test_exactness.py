@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from disttrain.api.status import DistTrainJobStatus
+from disttrain_api.status import DistTrainJobStatus
 from disttrain_contract.agent_protocol import AgentState, encode
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import MAX_FINDING, MAX_FINDINGS, RESIZED, RecoveryReport, Restore

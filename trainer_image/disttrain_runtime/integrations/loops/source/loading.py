@@ -21,7 +21,7 @@ _WORDS = (b"backward(", b"train", b"optim")
 _LIBRARIES = frozenset({
     "torch", "torchvision", "torchdata", "transformers", "accelerate", "lightning", "pytorch_lightning",
     "lightning_fabric", "deepspeed", "triton", "numpy", "scipy", "sympy", "pandas", "sklearn", "matplotlib", "datasets",
-    "disttrain", "disttrain_runtime", "disttrain_contract",
+    "disttrain", "disttrain_api", "disttrain_runtime", "disttrain_contract",
 })  # fmt: skip
 """Large packages whose loops either do not train a program's model or belong to another integration."""
 

@@ -9,10 +9,10 @@ from typing import Annotated, Literal
 
 from pydantic import ConfigDict, Field
 
-from disttrain.api.pod import EnvVar, PodTemplate, Resources, Toleration, Volume, VolumeMount
-from disttrain.api.recovery import Recovery
-from disttrain.api.runtime import RuntimeRef
-from disttrain.api.schema import (
+from disttrain_api.pod import EnvVar, PodTemplate, Resources, Toleration, Volume, VolumeMount
+from disttrain_api.recovery import Recovery
+from disttrain_api.runtime import RuntimeRef
+from disttrain_api.schema import (
     MAX_SECONDS,
     MAX_WORKERS,
     ApiModel,
@@ -24,8 +24,8 @@ from disttrain.api.schema import (
     immutable,
     rules,
 )
-from disttrain.api.source import Pip, Source
-from disttrain.api.strategy import SCRIPT_RULES, Strategy
+from disttrain_api.source import Pip, Source
+from disttrain_api.strategy import SCRIPT_RULES, Strategy
 from disttrain_contract import env
 from disttrain_contract.combinations import NO_REPLICAS, TOO_MANY_SERVERS
 from disttrain_contract.features import DISABLE_VARIABLE

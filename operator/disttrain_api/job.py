@@ -6,9 +6,9 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from disttrain.api.schema import Rule
-from disttrain.api.spec import DistTrainJobSpec
-from disttrain.api.status import DistTrainJobStatus
+from disttrain_api.schema import Rule
+from disttrain_api.spec import DistTrainJobSpec
+from disttrain_api.status import DistTrainJobStatus
 from disttrain_contract import labels, names
 
 NAME_RULES = (

@@ -1,7 +1,7 @@
 """The base class of the API models, shared field types, and markers for the rules that JSON Schema cannot express.
 
 The markers declare CEL rules and immutable fields. They are stored in pydantic's `json_schema_extra`, and
-`disttrain.api.crd` translates them into Kubernetes validation rules.
+`disttrain_api.crd` translates them into Kubernetes validation rules.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import ConfigDict, Field
 
-from disttrain.api.schema import MAX_SECONDS, ApiModel, Rule, immutable, rules
+from disttrain_api.schema import MAX_SECONDS, ApiModel, Rule, immutable, rules
 
 FailureReason = Literal[
     "CodeError",

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from pydantic import ConfigDict, Field
 
-from disttrain.api.schema import ApiModel, Rule, rules
+from disttrain_api.schema import ApiModel, Rule, rules
 from disttrain_contract.combinations import CONFLICTS, SCRIPT_CONFLICTS, Conflict, FieldAtLeast, FieldIn
 from disttrain_contract.strategy import ALL_REDUCE, METHODS, StrategyConfig
 

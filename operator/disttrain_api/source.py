@@ -6,7 +6,7 @@ from typing import Annotated
 
 from pydantic import ConfigDict, Field
 
-from disttrain.api.schema import ApiModel, DnsName, Rule, rules
+from disttrain_api.schema import ApiModel, DnsName, Rule, rules
 
 
 class ArchiveSource(ApiModel):

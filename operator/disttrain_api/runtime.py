@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
-from disttrain.api.schema import ApiModel, DnsName, Rule, rules
+from disttrain_api.schema import ApiModel, DnsName, Rule, rules
 
 RuntimeKind = Literal["TrainRuntime", "ClusterTrainRuntime"]
 Override = Annotated[str, Field(max_length=512)]

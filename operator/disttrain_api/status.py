@@ -6,8 +6,8 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from disttrain.api.runtime import RuntimeStatus
-from disttrain.api.schema import MAX_WORKERS, ApiModel
+from disttrain_api.runtime import RuntimeStatus
+from disttrain_api.schema import MAX_WORKERS, ApiModel
 
 Text = Annotated[str, Field(max_length=32768)]
 Time = Annotated[str, Field(json_schema_extra={"format": "date-time"})]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from pydantic import ConfigDict, Field, WithJsonSchema, create_model
 from pydantic.alias_generators import to_snake
 
-from disttrain.api.schema import PRESERVE, Amount, ApiModel, DnsLabel, DnsName, OpenObject, Quantity, Rule, rules
+from disttrain_api.schema import PRESERVE, Amount, ApiModel, DnsLabel, DnsName, OpenObject, Quantity, Rule, rules
 
 LabelValue = Annotated[str, Field(max_length=63)]
 
