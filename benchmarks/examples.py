@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any
 import yaml
 
 from disttrain_contract.strategy import StrategyConfig
-from disttrain_operator.kube.observe_spec import parse_strategy
+from disttrain_operator.parsing.observe_spec import parse_strategy
 
 if TYPE_CHECKING:
     from disttrain_runtime.task import Task

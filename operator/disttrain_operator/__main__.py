@@ -9,11 +9,12 @@ import signal
 import sys
 from asyncio import sslproto
 
-from disttrain_operator.kube import client, logs
-from disttrain_operator.kube.clock import SteadyClock
-from disttrain_operator.kube.metrics import Metrics
+from disttrain_operator.kube import client
 from disttrain_operator.process import Operator
 from disttrain_operator.settings import Settings, SettingsError, read_settings
+from disttrain_operator.telemetry import logs
+from disttrain_operator.telemetry.metrics import Metrics
+from disttrain_operator.timing.clock import SteadyClock
 
 logger = logging.getLogger("disttrain_operator")
 

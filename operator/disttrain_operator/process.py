@@ -17,36 +17,36 @@ from disttrain_contract.agent_protocol import Assignment
 from disttrain_operator import handlers, kopf_settings
 from disttrain_operator.agent_server import AgentHub, AgentServer, PodIdentity
 from disttrain_operator.agent_server.job_secrets import add_job_secret
+from disttrain_operator.agent_server.tls import Certificates
+from disttrain_operator.agent_server.tokens import build_authenticator
 from disttrain_operator.core.model import GangScheduler, Job
 from disttrain_operator.core.workers import node_health
-from disttrain_operator.kube import logs
-from disttrain_operator.kube.apply import Applier
-from disttrain_operator.kube.autoscalers import read_scale_ups
 from disttrain_operator.kube.cache import Cache, Key
 from disttrain_operator.kube.client import KubeClient
 from disttrain_operator.kube.discovery import Discovery
-from disttrain_operator.kube.health import HealthServer
-from disttrain_operator.kube.job_metrics import JobCollector
 from disttrain_operator.kube.kinds import DISRUPTION_BUDGETS, NETWORK_POLICIES, POD_GROUPS, PODS, Raw
 from disttrain_operator.kube.leader import Leader
-from disttrain_operator.kube.lookups import Lookups
-from disttrain_operator.kube.metrics import Metrics
-from disttrain_operator.kube.node_records import NodeRecordStore
-from disttrain_operator.kube.nodes import NodeWatch
-from disttrain_operator.kube.owned import OwnedKind, OwnedObjects
-from disttrain_operator.kube.pod_events import read_pod_events
-from disttrain_operator.kube.preemptions import read_evictions
-from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.kube.resync import Resync
-from disttrain_operator.kube.tls import Certificates
-from disttrain_operator.kube.tokens import build_authenticator
-from disttrain_operator.kube.workloads import Workloads
 from disttrain_operator.manifests import disruption_budget, node_history, pod_group
 from disttrain_operator.manifests.network_policy import build_network_policy_spec
 from disttrain_operator.manifests.permissions import check_permissions
 from disttrain_operator.manifests.pod import AgentEndpoint
 from disttrain_operator.reconciler import Reconciler
+from disttrain_operator.resources.apply import Applier
+from disttrain_operator.resources.autoscalers import read_scale_ups
+from disttrain_operator.resources.lookups import Lookups
+from disttrain_operator.resources.node_records import NodeRecordStore
+from disttrain_operator.resources.nodes import NodeWatch
+from disttrain_operator.resources.owned import OwnedKind, OwnedObjects
+from disttrain_operator.resources.pod_events import read_pod_events
+from disttrain_operator.resources.preemptions import read_evictions
+from disttrain_operator.resources.recorder import Recorder
+from disttrain_operator.resources.workloads import Workloads
 from disttrain_operator.settings import Settings
+from disttrain_operator.telemetry import logs
+from disttrain_operator.telemetry.health import HealthServer
+from disttrain_operator.telemetry.job_metrics import JobCollector
+from disttrain_operator.telemetry.metrics import Metrics
 from disttrain_operator.workqueue import ReconcileResult, WorkQueue
 
 logger = logging.getLogger(__name__)

@@ -16,6 +16,7 @@ from http import HTTPStatus
 
 from disttrain_contract import labels
 from disttrain_contract.agent_protocol import Assignment
+from disttrain_operator.agent_server import observe_agent
 from disttrain_operator.agent_server.hub import AgentStatus
 from disttrain_operator.core.actions import (
     Action,
@@ -43,26 +44,27 @@ from disttrain_operator.core.scheduling import Amounts
 from disttrain_operator.core.timing import earliest
 from disttrain_operator.core.workers.members import member_indices
 from disttrain_operator.core.workers.rank_label import list_label_changes
-from disttrain_operator.kube import claim_deletion, logs, observe_agent, runtimes
-from disttrain_operator.kube.apply import Applier, FailedAction, Postponed
 from disttrain_operator.kube.cache import Cache, CachedJob, Key
 from disttrain_operator.kube.errors import ClusterError, Conflict, NotFound, Rejected, find_pod_refusal
 from disttrain_operator.kube.kinds import JOBS, POD_GROUPS, Api, Raw
-from disttrain_operator.kube.lookups import Children, Lookups
-from disttrain_operator.kube.metrics import Metrics
-from disttrain_operator.kube.node_records import NodeRecords
-from disttrain_operator.kube.owned import OwnedObjects, OwnedRecord
-from disttrain_operator.kube.pod_events import ReadEvents, SandboxWatch
-from disttrain_operator.kube.pod_retries import PodRetries
-from disttrain_operator.kube.pod_timers import PodTimers
-from disttrain_operator.kube.preemptions import PreemptionWatch, ReadEvictions
-from disttrain_operator.kube.rate_limit import TokenBucket
-from disttrain_operator.kube.recorder import Recorder
-from disttrain_operator.kube.start_burst import RECHECK_INTERVAL, StartBurst
-from disttrain_operator.kube.status_limits import shorten_status
-from disttrain_operator.kube.workloads import Workloads
 from disttrain_operator.manifests import pacing, queue_names, status
 from disttrain_operator.manifests.errors import SpecError
+from disttrain_operator.parsing.status_limits import shorten_status
+from disttrain_operator.resources import claim_deletion, runtimes
+from disttrain_operator.resources.apply import Applier, FailedAction, Postponed
+from disttrain_operator.resources.lookups import Children, Lookups
+from disttrain_operator.resources.node_records import NodeRecords
+from disttrain_operator.resources.owned import OwnedObjects, OwnedRecord
+from disttrain_operator.resources.pod_events import ReadEvents, SandboxWatch
+from disttrain_operator.resources.pod_retries import PodRetries
+from disttrain_operator.resources.preemptions import PreemptionWatch, ReadEvictions
+from disttrain_operator.resources.recorder import Recorder
+from disttrain_operator.resources.workloads import Workloads
+from disttrain_operator.telemetry import logs
+from disttrain_operator.telemetry.metrics import Metrics
+from disttrain_operator.timing.pod_timers import PodTimers
+from disttrain_operator.timing.rate_limit import TokenBucket
+from disttrain_operator.timing.start_burst import RECHECK_INTERVAL, StartBurst
 from disttrain_operator.workqueue import MAX_BACKOFF
 
 REQUEUE_NOW = 0.0

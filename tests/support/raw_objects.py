@@ -8,8 +8,8 @@ from typing import Any
 
 from disttrain_contract import labels
 from disttrain_operator.core.model import Job
-from disttrain_operator.kube import observe
 from disttrain_operator.manifests import meta
+from disttrain_operator.parsing import observe
 
 CREATED = "2030-01-01T00:00:00Z"
 NOW = datetime(2030, 1, 1, tzinfo=UTC)

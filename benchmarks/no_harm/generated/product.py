@@ -21,7 +21,7 @@ ROOTS = ("operator", "trainer_image")
 LIMITS = {
     "trainer_image/disttrain_runtime/agent/watchdog/detection.py": "WARNING_SECONDS, HANG_SECONDS, BUSY_SECONDS",
     "operator/disttrain_operator/core/diagnosis/findings.py": "LONG_PAUSE",
-    "operator/disttrain_operator/kube/observe_spec.py": "DEFAULT_EVERY_SECONDS",
+    "operator/disttrain_operator/parsing/observe_spec.py": "DEFAULT_EVERY_SECONDS",
 }
 """The assignments to scale. Limits on starts and heartbeats stay, because imports and the scheduler are no faster."""
 

@@ -46,7 +46,7 @@ def _check_job(filename: str, raw: dict[str, Any], objects: list[dict[str, Any]]
 
     from disttrain.sdk import check
     from disttrain.sdk.errors import BadInput, Invalid
-    from disttrain_operator.kube import observe
+    from disttrain_operator.parsing import observe
 
     if field_errors := check.check(raw):
         raise Invalid(f"{filename} would be rejected", status=422, fields=tuple(field_errors))

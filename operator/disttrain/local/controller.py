@@ -18,13 +18,13 @@ from disttrain_operator.agent_server import AgentHub, AgentServer, PodIdentity
 from disttrain_operator.agent_server.job_secrets import add_job_secret
 from disttrain_operator.core.conditions import ConditionType, find, is_true
 from disttrain_operator.core.lifecycle.finish import is_finished
-from disttrain_operator.kube import recorder
-from disttrain_operator.kube.apply import Applier
 from disttrain_operator.kube.cache import Key
-from disttrain_operator.kube.lookups import Lookups
-from disttrain_operator.kube.metrics import Metrics
 from disttrain_operator.manifests.pod import AgentEndpoint
 from disttrain_operator.reconciler import Reconciler
+from disttrain_operator.resources import recorder
+from disttrain_operator.resources.apply import Applier
+from disttrain_operator.resources.lookups import Lookups
+from disttrain_operator.telemetry.metrics import Metrics
 from disttrain_operator.workqueue import WorkQueue
 
 

@@ -22,8 +22,8 @@ from disttrain.local.mount_paths import create_link
 from disttrain.local.source import hash_scripts
 from disttrain.sdk.check import with_defaults
 from disttrain.sdk.errors import BadInput
-from disttrain_operator.kube.clock import SteadyClock
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
+from disttrain_operator.timing.clock import SteadyClock
 
 Manifest = dict[str, Any]
 

@@ -1,6 +1,6 @@
 """Maps an agent's bearer token to its pod, with a cache and a concurrency limit in front of the TokenReview.
 
-`hub` calls it for each new connection. The review itself is in `kube.tokens`.
+`hub` calls it for each new connection. The review itself is in `agent_server.tokens`.
 """
 
 from __future__ import annotations

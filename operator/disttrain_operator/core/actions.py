@@ -1,6 +1,6 @@
 """The planner's output: a `Plan` and the actions and events in it.
 
-`kube.apply` executes the actions. They form a closed union, so a new one fails type checking until it is handled
+`resources.apply` executes the actions. They form a closed union, so a new one fails type checking until it is handled
 everywhere.
 """
 

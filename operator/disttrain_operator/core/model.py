@@ -1,6 +1,6 @@
 """The planner's view of a job and its pods, as frozen dataclasses without Kubernetes types.
 
-`kube.observe` parses API objects into these classes, and `manifests.status` converts `Status` to and from JSON.
+`parsing.observe` parses API objects into these classes, and `manifests.status` converts `Status` to and from JSON.
 `ObservedJob`, at the end of the file, is the complete input of one call to `plan`.
 
 A pod has two numbers. Its worker index is the suffix of its name and never changes. Its group rank is its position in

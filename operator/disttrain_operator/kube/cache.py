@@ -18,11 +18,11 @@ from dataclasses import dataclass, replace
 
 from disttrain_operator.core.conditions import ConditionType, is_true
 from disttrain_operator.core.model import Job, Pod, Spec
-from disttrain_operator.kube import observe
 from disttrain_operator.kube.kinds import JOBS, PODS, Kind, Raw
-from disttrain_operator.kube.observe_pod import parse_pod
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.meta import controller_uid
+from disttrain_operator.parsing import observe
+from disttrain_operator.parsing.observe_pod import parse_pod
 
 Key = tuple[str, str]
 """A job's namespace and name."""

@@ -1,6 +1,6 @@
 """Builds the Events that `kubectl describe` shows for a job.
 
-`kube.recorder` calls `build_event` for the events that the planner returns, and sends them to the API server.
+`resources.recorder` calls `build_event` for the events that the planner returns, and sends them to the API server.
 """
 
 from __future__ import annotations

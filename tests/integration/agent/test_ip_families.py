@@ -10,8 +10,8 @@ import pytest
 PROGRAM = """
 import asyncio, socket, sys
 from disttrain_operator.agent_server import AgentHub, AgentServer
-from disttrain_operator.kube.health import HealthServer
-from disttrain_operator.kube.metrics import Metrics
+from disttrain_operator.telemetry.health import HealthServer
+from disttrain_operator.telemetry.metrics import Metrics
 from disttrain_operator.process import ALL_INTERFACES
 from disttrain_runtime.agent.launching.host_network import build_interface_env, reserve_port_block
 from disttrain_runtime.agent.reporting.operator_client import open_socket

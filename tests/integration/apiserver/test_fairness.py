@@ -12,8 +12,8 @@ import pytest
 
 from disttrain_contract import labels
 from disttrain_operator.kube.cache import MAX_JOB_BYTES
-from disttrain_operator.kube.health import METRICS_CACHE_SECONDS
 from disttrain_operator.kube.kinds import JOBS, PODS, Raw
+from disttrain_operator.telemetry.health import METRICS_CACHE_SECONDS
 from support.harness.apiserver import ApiServer
 from support.harness.operator_harness import OperatorHarness
 

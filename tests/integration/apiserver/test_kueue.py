@@ -16,8 +16,8 @@ from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.messages import Progress
 from disttrain_operator.kube.errors import NotFound
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, Kind, Raw
-from disttrain_operator.kube.workloads import WORKLOADS
 from disttrain_operator.manifests.pod import RuntimeImage
+from disttrain_operator.resources.workloads import WORKLOADS
 from support.harness import apiserver
 from support.harness.apiserver import ApiServer
 from support.harness.kueue import API_VERSION, QUEUE_LABEL, make, make_queue, run_kueue

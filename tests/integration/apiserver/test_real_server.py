@@ -15,9 +15,9 @@ from disttrain_contract.messages import Failure, Instrumentation, Progress, Reco
 from disttrain_contract.truncation import encode_within
 from disttrain_operator.core.actions import Event
 from disttrain_operator.kube.kinds import CLAIMS, LEASES, PODS, SERVICES, Raw
-from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.manifests import claim, pod, service
 from disttrain_operator.manifests.pod import AgentEndpoint
+from disttrain_operator.resources.recorder import Recorder
 from support.harness import apiserver
 from support.harness.operator_harness import OperatorHarness
 from support.harness.operator_process import SimulatedAgent

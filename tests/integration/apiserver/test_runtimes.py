@@ -13,11 +13,11 @@ import yaml
 from disttrain.sdk.check import with_defaults
 from disttrain_contract import labels
 from disttrain_operator.kube.kinds import PODS, Raw
-from disttrain_operator.kube.observe import parse_job
 from disttrain_operator.manifests import quantity, runtime
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.permissions import check_permissions
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
+from disttrain_operator.parsing.observe import parse_job
 from support.cli import run_cli
 from support.documentation import ROOT
 from support.harness.apiserver import ApiServer

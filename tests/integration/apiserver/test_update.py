@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from disttrain_contract import labels
-from disttrain_operator.kube.observe import parse_job
 from disttrain_operator.manifests import workload
 from disttrain_operator.manifests.pod import AgentEndpoint, build_template
+from disttrain_operator.parsing.observe import parse_job
 from support.harness.apiserver import ApiServer
 
 pytestmark = pytest.mark.server

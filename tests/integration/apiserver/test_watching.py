@@ -21,12 +21,12 @@ from disttrain_operator import handlers, kopf_settings
 from disttrain_operator.kube import kinds, resync
 from disttrain_operator.kube.cache import Cache, Key
 from disttrain_operator.kube.client import KubeClient
-from disttrain_operator.kube.clock import SteadyClock
 from disttrain_operator.kube.kinds import PODS
-from disttrain_operator.kube.metrics import Metrics
 from disttrain_operator.kube.resync import Resync
 from disttrain_operator.process import Operator
 from disttrain_operator.settings import Settings
+from disttrain_operator.telemetry.metrics import Metrics
+from disttrain_operator.timing.clock import SteadyClock
 from support.raw_objects import make_raw_job, make_raw_pod
 from tests.support.harness.agent_server import Proxy
 

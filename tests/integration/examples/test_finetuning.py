@@ -15,7 +15,7 @@ from transformers import pipeline
 
 from disttrain.sdk.export import FolderSource, export_model
 from disttrain_contract.env import CheckpointConfig, RunConfig
-from disttrain_operator.kube.observe_spec import parse_strategy
+from disttrain_operator.parsing.observe_spec import parse_strategy
 from support.harness.gloo_ranks import Ranks
 
 pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(600)]

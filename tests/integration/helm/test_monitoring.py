@@ -11,8 +11,8 @@ import yaml
 from prometheus_client import Counter
 
 from dev.cluster.policies import Endpoint, render_rules
-from disttrain_operator.kube.job_metrics import JOB_METRICS, JOB_PREFIX
-from disttrain_operator.kube.metrics import METRIC_DEFINITIONS, PREFIX
+from disttrain_operator.telemetry.job_metrics import JOB_METRICS, JOB_PREFIX
+from disttrain_operator.telemetry.metrics import METRIC_DEFINITIONS, PREFIX
 from support.helm import CHART, Render, get_one, of_kind
 
 METRICS = {

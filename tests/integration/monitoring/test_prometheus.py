@@ -19,13 +19,13 @@ import yaml
 
 from disttrain_contract.agent_protocol import Report
 from disttrain_contract.messages import EVAL_LOSS
-from disttrain_operator.kube import health
 from disttrain_operator.kube.errors import NoResponse
 from disttrain_operator.kube.kinds import JOBS
-from disttrain_operator.kube.metrics import Metrics
 from disttrain_operator.manifests.meta import rfc3339
 from disttrain_operator.process import Operator
 from disttrain_operator.settings import Settings
+from disttrain_operator.telemetry import health
+from disttrain_operator.telemetry.metrics import Metrics
 from support.fakes.kube import FakeKube
 from support.harness.cluster_simulator import AgentModel, ClusterSimulator, delete_pod_fault
 from support.harness.prometheus import (

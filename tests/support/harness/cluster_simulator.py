@@ -16,16 +16,16 @@ from disttrain_contract.truncation import encode_within
 from disttrain_operator.agent_server.hub import AgentStatus
 from disttrain_operator.core.lifecycle.finish import is_finished
 from disttrain_operator.core.model import Status
-from disttrain_operator.kube.apply import Applier
 from disttrain_operator.kube.cache import Cache
 from disttrain_operator.kube.errors import ClusterError
 from disttrain_operator.kube.kinds import JOBS, PODS, Raw
-from disttrain_operator.kube.lookups import Lookups
-from disttrain_operator.kube.metrics import Metrics
-from disttrain_operator.kube.recorder import Recorder
 from disttrain_operator.manifests import status
 from disttrain_operator.manifests.pod import AgentEndpoint
 from disttrain_operator.reconciler import NotLeader, Reconciler
+from disttrain_operator.resources.apply import Applier
+from disttrain_operator.resources.lookups import Lookups
+from disttrain_operator.resources.recorder import Recorder
+from disttrain_operator.telemetry.metrics import Metrics
 from support.fakes.kube import Crash, FakeKube, apply_watch_event
 from support.raw_objects import NOW, make_raw_job
 

@@ -14,10 +14,10 @@ from pathlib import Path
 from dev.ports import allocate_port
 from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import Restore
+from disttrain_operator.agent_server import observe_agent
 from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.model import ObservedJob, Status
 from disttrain_operator.core.plan import plan
-from disttrain_operator.kube import observe_agent
 from disttrain_runtime.agent.ranks.rank_lookup import find_ranks
 from support.snapshots import make_job, make_pod, starting
 from tests.support.harness.agent_process import AgentProcess, until

@@ -8,7 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
-from disttrain_operator.kube.observe_spec import DEFAULT_EVERY_SECONDS
+from disttrain_operator.parsing.observe_spec import DEFAULT_EVERY_SECONDS
 from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.rank.reporting import Reporter

@@ -13,8 +13,8 @@ from disttrain.sdk.job import Job
 from disttrain.sdk.run.options import JobOptions, apply_options
 from disttrain_contract import env
 from disttrain_contract.messages import Instrumentation, RecoveryMode, Restore
-from disttrain_operator.kube.observe import parse_job
 from disttrain_operator.manifests.status import to_wire
+from disttrain_operator.parsing.observe import parse_job
 from disttrain_runtime.agent.launching.launch import build_base_environment
 from support.api_objects import job
 from support.snapshots import CommandJob, crashed, failed, make_pod, make_report

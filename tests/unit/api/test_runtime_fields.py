@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from disttrain.sdk.check import check
-from disttrain_operator.kube.observe import parse_job
+from disttrain_operator.parsing.observe import parse_job
 from support.api_objects import job
 
 VOLUME = {"volume": {"size": "1Gi"}}

@@ -14,7 +14,7 @@ from disttrain_api import crd, schema
 from disttrain_api.spec import DistTrainJobSpec
 from disttrain_api.strategy import Strategy
 from disttrain_contract import combinations
-from disttrain_operator.kube.observe_spec import parse_strategy
+from disttrain_operator.parsing.observe_spec import parse_strategy
 
 NOISE = {"noiseMultiplier": 1.0, "maxGradNorm": 1.0, "delta": 1e-5}
 

@@ -13,8 +13,8 @@ from disttrain.sdk.job import Job
 from disttrain_contract.combinations import script_errors
 from disttrain_contract.messages import Progress, StrategyReport
 from disttrain_contract.step_times import StepTimes
-from disttrain_operator.kube.observe_spec import parse_strategy
 from disttrain_operator.manifests.status import to_wire
+from disttrain_operator.parsing.observe_spec import parse_strategy
 from support.api_objects import job
 from support.snapshots import make_job, make_pod, make_report, run_plan, running
 

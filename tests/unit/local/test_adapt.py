@@ -16,8 +16,8 @@ from disttrain.sdk.check import with_defaults
 from disttrain.sdk.errors import BadInput
 from disttrain.sdk.run.options import JobOptions, apply_options
 from disttrain_contract.env import WorkerEnv
-from disttrain_operator.kube.observe import parse_job
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
+from disttrain_operator.parsing.observe import parse_job
 from disttrain_runtime.agent.launching.launch import get_job_directory
 
 OUT = Path("/home/me/out")

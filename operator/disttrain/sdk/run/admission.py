@@ -12,10 +12,10 @@ from disttrain.sdk import errors, pending
 from disttrain.sdk.pod_check import check_pod_on_server
 from disttrain.sdk.run.options import Manifest
 from disttrain.sdk.transport import Transport
-from disttrain_operator.kube.observe import parse_job
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.pod import AgentEndpoint, add_default_requests, build_pod
 from disttrain_operator.manifests.template import parse_template
+from disttrain_operator.parsing.observe import parse_job
 
 Raw = Mapping[str, Any]
 

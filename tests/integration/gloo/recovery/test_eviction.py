@@ -14,9 +14,9 @@ import pytest
 
 from dev.ports import allocate_port
 from disttrain_contract.env import RunConfig
+from disttrain_operator.agent_server import observe_agent
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.model import ContainerExit, Pod
-from disttrain_operator.kube import observe_agent
 from disttrain_runtime.agent.state_machine import ABANDON_SECONDS
 from support.snapshots import make_job, make_pod, run_plan
 from tests.support.harness.agent_process import AgentProcess, is_alive, until

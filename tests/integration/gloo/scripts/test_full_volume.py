@@ -7,7 +7,7 @@ import pytest
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.messages import CheckpointProblem
-from disttrain_operator.kube.observe_spec import parse_strategy
+from disttrain_operator.parsing.observe_spec import parse_strategy
 from support.cases import more
 from support.harness.gloo_ranks import Ranks
 from support.harness.local_run import SCRIPTS

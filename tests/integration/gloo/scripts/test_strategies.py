@@ -6,7 +6,7 @@ import pytest
 
 from disttrain_contract.messages import Failure, Finding, Progress
 from disttrain_contract.strategy import StrategyConfig
-from disttrain_operator.kube.observe_spec import parse_strategy
+from disttrain_operator.parsing.observe_spec import parse_strategy
 from support.harness.local_run import with_fault
 from support.harness.script_job import ScriptJob, save_every
 

@@ -15,8 +15,8 @@ from disttrain_contract.messages import Progress, Restore
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.model import Claim, ClaimSpec, Rule, RuleAction, Status
 from disttrain_operator.core.plan import Plan
-from disttrain_operator.kube import observe_pod
 from disttrain_operator.manifests import run, status
+from disttrain_operator.parsing import observe_pod
 from support.raw_objects import make_parsed_job, make_raw_pod, waiting
 from support.snapshots import (
     NOW,

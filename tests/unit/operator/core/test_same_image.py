@@ -7,8 +7,8 @@ import pytest
 from disttrain_operator.core.actions import DeletePod
 from disttrain_operator.core.conditions import ConditionType
 from disttrain_operator.core.workers.images import get_pinned_digest
-from disttrain_operator.kube.observe_pod import parse_pod
 from disttrain_operator.manifests.pod import pin_image
+from disttrain_operator.parsing.observe_pod import parse_pod
 from support.snapshots import CommandJob, condition, get_assignments, idle, starting
 
 FIRST, OTHER = "sha256:" + "a" * 64, "sha256:" + "b" * 64

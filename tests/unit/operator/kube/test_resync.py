@@ -8,12 +8,12 @@ import pytest
 
 from disttrain_contract import labels
 from disttrain_operator.handlers import Watch
-from disttrain_operator.kube import observe
 from disttrain_operator.kube import resync as module
 from disttrain_operator.kube.cache import Cache
 from disttrain_operator.kube.errors import Rejected
 from disttrain_operator.kube.kinds import JOBS, PODS, Kind
 from disttrain_operator.kube.resync import INITIAL_SYNC_TIMEOUT_SECONDS, STALE_TIMEOUT_SECONDS, Resync
+from disttrain_operator.parsing import observe
 from support.fakes.kube import FakeKube
 from support.raw_objects import make_raw_job, make_raw_pod
 

@@ -10,8 +10,8 @@ import pytest
 
 from disttrain_operator.core.conditions import WarningType
 from disttrain_operator.core.model import GangPolicy, GangScheduler
-from disttrain_operator.kube.observe import parse_job
 from disttrain_operator.manifests.queue_names import describe_ignored_queue
+from disttrain_operator.parsing.observe import parse_job
 from support.raw_objects import make_raw_job
 from support.snapshots import later, make_job, run_plan, warning
 

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from disttrain_operator.core.model import Job, Runtime, RuntimeProblem
-from disttrain_operator.kube.observe import parse_job
 from disttrain_operator.manifests import runtime
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
+from disttrain_operator.parsing.observe import parse_job
 from support.raw_objects import make_raw_job
 from support.runtimes import make_runtime
 

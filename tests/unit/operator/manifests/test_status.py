@@ -37,9 +37,9 @@ from disttrain_operator.core.model import (
     WorkerCounts,
 )
 from disttrain_operator.core.workers import node_health
-from disttrain_operator.kube.status_limits import shorten_status
 from disttrain_operator.manifests.codec import round_measurement
 from disttrain_operator.manifests.status import from_wire, to_wire
+from disttrain_operator.parsing.status_limits import shorten_status
 
 TIMES = st.datetimes(min_value=datetime(2020, 1, 1), max_value=datetime(2090, 1, 1), timezones=st.just(UTC))  # noqa: DTZ001 - hypothesis adds the zone
 INTEGERS = st.integers(min_value=0, max_value=2**53 - 1)

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from disttrain_operator.kube.observe import parse_job
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.permissions import check_permissions, list_privileges
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
 from disttrain_operator.manifests.template import merge_templates
+from disttrain_operator.parsing.observe import parse_job
 from support.raw_objects import make_parsed_job, make_raw_job
 
 ENDPOINT = AgentEndpoint(url="")

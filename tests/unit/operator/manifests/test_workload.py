@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from disttrain_operator.kube.observe import parse_job
 from disttrain_operator.manifests import workload
+from disttrain_operator.parsing.observe import parse_job
 from support.raw_objects import make_raw_job
 
 

@@ -12,8 +12,8 @@ from disttrain_contract.failures import FailureClass
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.diagnosis import failure
 from disttrain_operator.core.model import ObservedJob, RuleAction
-from disttrain_operator.kube import observe_pod
 from disttrain_operator.kube.kinds import PODS, Raw
+from disttrain_operator.parsing import observe_pod
 from support.cases import more
 from support.harness.cluster_simulator import ClusterSimulator
 from support.raw_objects import ended, make_raw_pod

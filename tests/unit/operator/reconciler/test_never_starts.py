@@ -14,8 +14,8 @@ from disttrain_operator.core.model import Claim, ClaimSpec, ObservedJob
 from disttrain_operator.core.plan import plan
 from disttrain_operator.core.pod_problems import parse_refusal
 from disttrain_operator.kube.kinds import JOBS, PODS, Raw
-from disttrain_operator.kube.pod_events import find_failure
 from disttrain_operator.manifests.pod import IMAGE_NAME
+from disttrain_operator.resources.pod_events import find_failure
 from support.harness.cluster_simulator import ClusterSimulator
 from support.raw_objects import NOW, make_raw_job, waiting
 from support.snapshots import later, make_job

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
-from disttrain_operator.kube import start_burst
-from disttrain_operator.kube.apply import MAX_REFUSED_PODS
 from disttrain_operator.kube.cache import Cache
 from disttrain_operator.kube.errors import Rejected
 from disttrain_operator.kube.kinds import JOBS, PODS, SERVICES, Raw
+from disttrain_operator.resources.apply import MAX_REFUSED_PODS
+from disttrain_operator.timing import start_burst
 from disttrain_operator.workqueue import MAX_BACKOFF
 from support.fakes.kube import Write
 from support.harness import cluster_simulator

@@ -8,8 +8,8 @@ import pytest
 
 from disttrain.sdk.errors import BadInput
 from disttrain.sdk.run.storage import build_claim, choose_storage
-from disttrain_operator.kube.observe import parse_job
 from disttrain_operator.manifests import claim
+from disttrain_operator.parsing.observe import parse_job
 from support.api_objects import job
 
 KIND, EBS, EFS = "rancher.io/local-path", "ebs.csi.aws.com", "efs.csi.aws.com"

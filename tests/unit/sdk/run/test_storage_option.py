@@ -19,8 +19,8 @@ from disttrain.sdk.run.draft import apply_default_bucket, build_manifest_offline
 from disttrain.sdk.run.options import JobOptions
 from disttrain.sdk.verify.runner import apply_plan
 from disttrain_contract.verification import VerificationPlan
-from disttrain_operator.kube.observe import parse_job
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
+from disttrain_operator.parsing.observe import parse_job
 
 RUN = JobOptions(command=("ls", "/checkpoints/a/out"), name="a", image="trainer:1", workers=2, gpus=1, directory=None)
 

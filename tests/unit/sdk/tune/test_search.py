@@ -15,8 +15,8 @@ from disttrain.sdk.check import with_defaults
 from disttrain.sdk.errors import BadInput
 from disttrain.sdk.tune import Trials, read
 from disttrain.sdk.tune.search import Range
-from disttrain_operator.kube.observe import parse_job
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
+from disttrain_operator.parsing.observe import parse_job
 
 GOOD: dict[str, Any] = {
     "name": "digits", "metric": "accuracy", "mode": "max", "trials": 3,

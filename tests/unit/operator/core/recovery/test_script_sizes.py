@@ -13,9 +13,9 @@ from disttrain_operator.core.conditions import ConditionType, WarningType
 from disttrain_operator.core.model import Job, Pod, Status
 from disttrain_operator.core.recovery.elastic import GROW_PARTLY_AFTER
 from disttrain_operator.core.warnings import find_warning
-from disttrain_operator.kube import observe
 from disttrain_operator.manifests.status import to_wire
 from disttrain_operator.manifests.workload import build_request
+from disttrain_operator.parsing import observe
 from support.raw_objects import make_parsed_job, make_raw_job
 from support.snapshots import (
     NOW,

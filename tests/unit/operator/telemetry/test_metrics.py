@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from disttrain_operator.kube.metrics import METRIC_DEFINITIONS, Metrics
+from disttrain_operator.telemetry.metrics import METRIC_DEFINITIONS, Metrics
 
 
 def test_all_metrics_are_exported() -> None:

@@ -11,9 +11,9 @@ import aiohttp
 import pytest
 
 from disttrain_operator.kube import leader
-from disttrain_operator.kube.health import HealthServer
 from disttrain_operator.kube.kinds import LEASES
-from disttrain_operator.kube.metrics import Metrics
+from disttrain_operator.telemetry.health import HealthServer
+from disttrain_operator.telemetry.metrics import Metrics
 from support.fakes.kube import FakeKube
 
 
@@ -81,8 +81,8 @@ def probe(port: int, seconds: float) -> str:
 
 @pytest.mark.parametrize(("limit", "value"), [("MAX_CONNECTIONS", 1), ("CONNECTION_SECONDS", 0.0)])
 async def test_unfinished_request_is_closed(monkeypatch: pytest.MonkeyPatch, limit: str, value: float) -> None:
-    monkeypatch.setattr("disttrain_operator.kube.health.CONNECTION_SECONDS", 3600)
-    monkeypatch.setattr(f"disttrain_operator.kube.health.{limit}", value)
+    monkeypatch.setattr("disttrain_operator.telemetry.health.CONNECTION_SECONDS", 3600)
+    monkeypatch.setattr(f"disttrain_operator.telemetry.health.{limit}", value)
     server = HealthServer(Metrics(), live={}, ready={})
     port = await server.start("127.0.0.1", 0)
     streams = [await asyncio.open_connection("127.0.0.1", port) for _ in range(2)]

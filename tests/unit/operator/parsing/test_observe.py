@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from disttrain_contract.failures import FailureClass
 from disttrain_operator.core.model import CleanPodPolicy, Job, RuleAction
-from disttrain_operator.kube import observe
+from disttrain_operator.parsing import observe
 from support.raw_objects import make_parsed_job, make_raw_job
 
 

@@ -11,13 +11,13 @@ from datetime import datetime, timedelta
 
 from disttrain_contract import labels, names
 from disttrain_operator.core.model import Claim, Job, Pod
-from disttrain_operator.kube import observe
 from disttrain_operator.kube.cache import Key
 from disttrain_operator.kube.errors import NotFound
 from disttrain_operator.kube.kinds import CLAIMS, SERVICES, Api, Kind, Raw
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.claim import is_created_for, read_requested_bytes
 from disttrain_operator.manifests.meta import controller_uid
+from disttrain_operator.parsing import observe
 
 STABLE_TTL = timedelta(minutes=5)
 """How long a Service and a bound claim are cached. They are rarely deleted."""

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from disttrain_contract.strategy import Compression, Parallelism, Privacy, StrategyConfig, Synchronization
-from disttrain_operator.kube.observe_spec import parse_strategy
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.pod import AgentEndpoint, build_pod
+from disttrain_operator.parsing.observe_spec import parse_strategy
 from support.raw_objects import make_parsed_job
 
 

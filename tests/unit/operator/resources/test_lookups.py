@@ -6,8 +6,8 @@ from typing import Any
 
 from disttrain_contract import labels
 from disttrain_operator.kube.kinds import CLAIMS, SERVICES, Kind, Raw
-from disttrain_operator.kube.lookups import Lookups
 from disttrain_operator.manifests import service
+from disttrain_operator.resources.lookups import Lookups
 from support.fakes.kube import FakeKube
 from support.raw_objects import make_parsed_job
 from support.snapshots import NOW, later

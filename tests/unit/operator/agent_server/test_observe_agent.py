@@ -6,14 +6,14 @@ from dataclasses import replace
 
 from disttrain_contract.agent_protocol import AgentState
 from disttrain_operator.agent_server.hub import AgentStatus
-from disttrain_operator.core.conditions import ConditionType, set_condition
-from disttrain_operator.core.model import ContainerExit
-from disttrain_operator.kube.observe_agent import (
+from disttrain_operator.agent_server.observe_agent import (
     RECONNECT_SECONDS,
     build_agent_view,
     build_missing_agent_view,
     is_reconnect_expected,
 )
+from disttrain_operator.core.conditions import ConditionType, set_condition
+from disttrain_operator.core.model import ContainerExit
 from support.snapshots import NOW, failed, make_job, make_pod, make_report, running, starting
 
 

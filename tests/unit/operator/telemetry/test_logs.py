@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from disttrain_operator.kube import logs
+from disttrain_operator.telemetry import logs
 
 
 @pytest.fixture

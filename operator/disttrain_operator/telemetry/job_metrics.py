@@ -21,8 +21,8 @@ from disttrain_operator.core.lifecycle.finish import is_finished
 from disttrain_operator.core.model import Job, Status, TimeBucket
 from disttrain_operator.core.reporting.goodput import switch_bucket
 from disttrain_operator.core.reporting.summary import list_result_problems
-from disttrain_operator.kube.metrics import PREFIX
 from disttrain_operator.manifests.meta import parse_time
+from disttrain_operator.telemetry.metrics import PREFIX
 
 JOB_PREFIX = PREFIX + "training_"
 JOB_LABELS = ("job_namespace", "job_name")

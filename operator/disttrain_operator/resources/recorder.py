@@ -14,8 +14,8 @@ from disttrain_operator.core.actions import Event
 from disttrain_operator.core.model import Job
 from disttrain_operator.kube.errors import AlreadyExists, ClusterError
 from disttrain_operator.kube.kinds import CORE_EVENTS, Api
-from disttrain_operator.kube.rate_limit import BURST, TokenBucket
 from disttrain_operator.manifests.event import build_event
+from disttrain_operator.timing.rate_limit import BURST, TokenBucket
 
 logger = logging.getLogger(__name__)
 

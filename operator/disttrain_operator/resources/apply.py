@@ -37,13 +37,13 @@ from disttrain_operator.core.workers import images
 from disttrain_operator.kube.cache import Cache
 from disttrain_operator.kube.errors import AlreadyExists, ClusterError, Conflict, NotFound, Rejected
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, SERVICES, Api, Raw
-from disttrain_operator.kube.lookups import Lookups
-from disttrain_operator.kube.observe_pod import STOP_DEADLINE_SECONDS, parse_pod
 from disttrain_operator.manifests import claim, pod, pod_group, quantity, service, workload
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import controller_uid
 from disttrain_operator.manifests.permissions import check_permissions
 from disttrain_operator.manifests.pod import AgentEndpoint
+from disttrain_operator.parsing.observe_pod import STOP_DEADLINE_SECONDS, parse_pod
+from disttrain_operator.resources.lookups import Lookups
 
 MAX_CONCURRENT_REQUESTS = 8
 """The limit per reconcile, half of a namespace's connections, so that a large job does not starve the others."""

@@ -12,7 +12,7 @@ from aiohttp import web
 from typing_extensions import override
 
 from disttrain_contract.pending import PendingConnections
-from disttrain_operator.kube.metrics import Metrics
+from disttrain_operator.telemetry.metrics import Metrics
 
 METRICS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 METRICS_CACHE_SECONDS = 1.0

@@ -32,7 +32,6 @@ from disttrain_operator.core.workload import (
     SubmitWorkload,
     Workload,
 )
-from disttrain_operator.kube import observe
 from disttrain_operator.kube.cache import Key
 from disttrain_operator.kube.discovery import DISCOVERY_TTL, Discovery
 from disttrain_operator.kube.errors import ClusterError, Conflict, NotFound, Rejected, find_pod_refusal
@@ -41,6 +40,7 @@ from disttrain_operator.manifests import pod, raw
 from disttrain_operator.manifests import workload as manifest
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import controller_uid
+from disttrain_operator.parsing import observe
 
 logger = logging.getLogger(__name__)
 

@@ -7,12 +7,12 @@ from typing import Any
 from disttrain_contract.agent_protocol import Assignment
 from disttrain_operator.core.actions import Action, Assign, CreateClaim, CreatePod, CreateService, DeleteJob, DeletePod
 from disttrain_operator.core.model import Job, Pod
-from disttrain_operator.kube.apply import Applier, FailedAction, Postponed
 from disttrain_operator.kube.cache import Cache
 from disttrain_operator.kube.errors import Rejected
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, SERVICES
-from disttrain_operator.kube.lookups import Lookups
 from disttrain_operator.manifests.pod import AgentEndpoint
+from disttrain_operator.resources.apply import Applier, FailedAction, Postponed
+from disttrain_operator.resources.lookups import Lookups
 from support.fakes.kube import FakeKube, Write
 from support.raw_objects import NOW, make_parsed_job, make_raw_job, make_raw_pod
 

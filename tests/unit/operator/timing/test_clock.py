@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from disttrain_operator.kube.clock import SLEW_RATE, SteadyClock
+from disttrain_operator.timing.clock import SLEW_RATE, SteadyClock
 from support.snapshots import NOW, active, make_job, run_plan, running
 
 

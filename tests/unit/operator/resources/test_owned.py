@@ -7,7 +7,7 @@ from dataclasses import replace
 from disttrain_operator.kube.discovery import Discovery
 from disttrain_operator.kube.errors import Rejected
 from disttrain_operator.kube.kinds import Kind, Raw
-from disttrain_operator.kube.owned import OwnedKind, OwnedObjects, build_owned_object
+from disttrain_operator.resources.owned import OwnedKind, OwnedObjects, build_owned_object
 from support.fakes.kube import FakeKube, no_fault, not_arrived
 from support.snapshots import later, make_job, starting
 

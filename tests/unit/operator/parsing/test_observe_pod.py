@@ -15,7 +15,7 @@ from disttrain_contract.truncation import encode_within
 from disttrain_operator.core.diagnosis.failure import classify_dead_pod
 from disttrain_operator.core.model import Evidence, Pod
 from disttrain_operator.core.pod_problems import classify_wait
-from disttrain_operator.kube.observe_pod import parse_pod
+from disttrain_operator.parsing.observe_pod import parse_pod
 from support.raw_objects import ended, make_raw_pod, waiting
 from support.snapshots import active, failed, make_job, make_report, run_plan, running
 

@@ -16,12 +16,12 @@ from datetime import datetime, timedelta
 
 from disttrain_contract import labels
 from disttrain_operator.core.model import Job
-from disttrain_operator.kube import observe
 from disttrain_operator.kube.discovery import Discovery
 from disttrain_operator.kube.errors import AlreadyExists, ClusterError, Conflict, NotFound, Rejected
 from disttrain_operator.kube.kinds import Api, Kind, Raw
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.meta import Manifest, build_owner_reference, child_labels, controller_uid
+from disttrain_operator.parsing import observe
 
 SPEC_DIGEST = f"{labels.GROUP}/spec-digest"
 """The annotation that identifies the spec as the operator wrote it, before defaults and admission changed it."""

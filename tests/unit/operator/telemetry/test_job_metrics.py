@@ -10,10 +10,10 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from disttrain_operator.core.model import Job, TimeBucket
-from disttrain_operator.kube.job_metrics import JOB_PREFIX, JobCollector, sort_by_priority
-from disttrain_operator.kube.metrics import Metrics
 from disttrain_operator.manifests.meta import rfc3339
 from disttrain_operator.manifests.status import to_wire
+from disttrain_operator.telemetry.job_metrics import JOB_PREFIX, JobCollector, sort_by_priority
+from disttrain_operator.telemetry.metrics import Metrics
 from support.raw_objects import CREATED, NOW, make_parsed_job
 from support.snapshots import run_plan
 

@@ -12,9 +12,9 @@ from disttrain_operator.core.model import Pod
 from disttrain_operator.core.pod_problems import classify_wait
 from disttrain_operator.kube.errors import ClusterError
 from disttrain_operator.kube.kinds import EVENTS, Kind, Raw
-from disttrain_operator.kube.observe_pod import MAX_MESSAGE
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.meta import parse_time
+from disttrain_operator.parsing.observe_pod import MAX_MESSAGE
 
 logger = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from disttrain_operator.kube.tls import Certificates
+from disttrain_operator.agent_server.tls import Certificates
 
 
 def write_certificate(directory: Path, name: str) -> None:

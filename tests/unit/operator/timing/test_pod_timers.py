@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from disttrain_operator.core.model import Pod
-from disttrain_operator.kube.pod_timers import PodTimers
+from disttrain_operator.timing.pod_timers import PodTimers
 from support.snapshots import NOW, active, dead, done, later
 
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from disttrain_operator.agent_server import PodIdentity
+from disttrain_operator.agent_server.tokens import build_authenticator, build_review, parse_identity
 from disttrain_operator.kube.kinds import Kind, Raw
-from disttrain_operator.kube.tokens import build_authenticator, build_review, parse_identity
 from support.fakes.kube import FakeKube
 
 

@@ -25,12 +25,12 @@ from disttrain_operator.core.model import (
     Status,
 )
 from disttrain_operator.core.template import PodTemplate
-from disttrain_operator.kube import observe_spec
 from disttrain_operator.manifests import pod as pod_manifest
 from disttrain_operator.manifests import quantity, queue_names, raw, revision, runtime, status, workload
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.meta import parse_time
 from disttrain_operator.manifests.template import parse_template
+from disttrain_operator.parsing import observe_spec
 
 Raw = Mapping[str, Any]
 

@@ -10,10 +10,10 @@ from datetime import datetime, timedelta
 from disttrain_operator.core.model import GangScheduler, Job, Pod
 from disttrain_operator.kube.errors import ClusterError
 from disttrain_operator.kube.kinds import EVENTS, Raw
-from disttrain_operator.kube.observe_pod import format_termination
-from disttrain_operator.kube.pod_events import ListObjects, get_last_time
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.meta import parse_time
+from disttrain_operator.parsing.observe_pod import format_termination
+from disttrain_operator.resources.pod_events import ListObjects, get_last_time
 
 logger = logging.getLogger(__name__)
 

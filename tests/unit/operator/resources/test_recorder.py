@@ -8,8 +8,8 @@ import pytest
 
 from disttrain_operator.core.actions import Event
 from disttrain_operator.kube.errors import Rejected
-from disttrain_operator.kube.rate_limit import BURST, REFILL_SECONDS
-from disttrain_operator.kube.recorder import Recorder, deduplicate
+from disttrain_operator.resources.recorder import Recorder, deduplicate
+from disttrain_operator.timing.rate_limit import BURST, REFILL_SECONDS
 from support.fakes.kube import FakeKube
 from support.raw_objects import NOW, make_parsed_job
 

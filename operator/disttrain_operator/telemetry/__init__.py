@@ -1,0 +1,1 @@
+"""What the operator publishes about itself and its jobs: metrics, health probes and logs."""
