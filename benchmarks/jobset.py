@@ -12,7 +12,7 @@ import yaml
 from dev.cluster.paths import current_paths
 from dev.cluster.versions import JOBSET
 from dev.ports import allocate_port
-from tests.support.harness.agent_server import make_certificates
+from support.harness.agent_server import make_certificates
 
 NAME_LABEL = "jobset.sigs.k8s.io/jobset-name"
 

@@ -31,7 +31,7 @@ from disttrain.sdk.volume.access import Volume
 from disttrain.sdk.volume.files import JobFiles
 from disttrain.sdk.volume.manifest import COMPONENT
 from disttrain_contract import labels
-from tests.support.harness.cluster import Cluster
+from support.harness.cluster import Cluster
 
 JOB = "transfers"
 TRIALS, LARGE_MEGABYTES, SMALL_FILES = 5, 300, 5000

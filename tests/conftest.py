@@ -67,7 +67,7 @@ def pytest_unconfigure() -> None:
 
 def pytest_collection_finish() -> None:
     # A process has one fork server, and the benchmark modules set their own list when their tests are collected.
-    multiprocessing.set_forkserver_preload(["tests.support.preload"])
+    multiprocessing.set_forkserver_preload(["tests.preload"])
 
 
 @pytest.hookimpl(tryfirst=True)

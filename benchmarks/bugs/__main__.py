@@ -12,7 +12,7 @@ from pathlib import Path
 from benchmarks.scripts.results import TargetResult, create_work_directory, record_result
 from disttrain.local.directory import read_pods
 from disttrain_contract import labels
-from tests.support.harness.local_run import ONE_POD, LocalRun
+from support.harness.local_run import ONE_POD, LocalRun
 
 KINDS = (
     "AttributeError", "KeyError", "NameError", "TypeError", "IndexError", "ZeroDivisionError", "NotImplementedError",

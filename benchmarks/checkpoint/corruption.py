@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 from benchmarks.report import RESULTS
-from tests.support.scenarios.corruption import KINDS, run
+from support.scenarios.corruption import KINDS, run
 
 
 def main() -> None:

@@ -12,7 +12,7 @@ from typing import Any
 
 from benchmarks.scripts.results import TargetResult, create_work_directory, record_result
 from benchmarks.targets import is_met
-from tests.support.harness.local_run import LocalRun, build_environment
+from support.harness.local_run import LocalRun, build_environment
 
 BATCH = 5000
 _LATER_STEPS = 10

@@ -13,7 +13,7 @@ from typing import Any
 from benchmarks.detection.outcomes import read_verdicts
 from benchmarks.detection.trial import REPEATED_STEPS, SNAPSHOT_STEPS, Recovery, Trial, read_recoveries
 from dev.overlays import ensure_overlay
-from tests.support.harness.local_run import LocalRun, build_environment, find_condition, reference_digests, with_fault
+from support.harness.local_run import LocalRun, build_environment, find_condition, reference_digests, with_fault
 
 MEGATRON = {"megatron_views": ("data", "--bf16"), "megatron_generators": ("data", "--bf16", "--whole-optimizer")}
 """The arguments of Megatron's script for each wrong recovery."""

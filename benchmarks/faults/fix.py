@@ -17,7 +17,7 @@ from benchmarks.scripts.cluster import create_namespace
 from benchmarks.scripts.results import read_commit
 from benchmarks.targets import record_target
 from disttrain_contract import labels
-from tests.support.harness.cluster import Cluster, Wire, job
+from support.harness.cluster import Cluster, Wire, job
 
 TRIALS = 5
 MEGABYTES = 1000

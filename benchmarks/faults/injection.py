@@ -19,9 +19,9 @@ from benchmarks.recovery import faults
 from dev.cluster import addresses, cgroups, network
 from dev.cluster.command import run
 from dev.cluster.render import CGROUP_ROOT
-from tests.support.harness.cluster import Cluster, Job
-from tests.support.harness.leader import find_node_without_leader
-from tests.support.harness.limits import Cgroup
+from support.harness.cluster import Cluster, Job
+from support.harness.leader import find_node_without_leader
+from support.harness.limits import Cgroup
 
 OCCURRED = "occurred"
 FROZEN_SECONDS = (20, 100)

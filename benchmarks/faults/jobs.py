@@ -23,7 +23,7 @@ from dev import access
 from dev.cluster.render import SIZED_CLASS
 from disttrain_contract import labels
 from disttrain_contract.paths import CHECKPOINT_MOUNT
-from tests.support.harness.cluster import CODE_VOLUME, Cluster, Job, Wire, job, run_torchrun, trainer_image
+from support.harness.cluster import CODE_VOLUME, Cluster, Job, Wire, job, run_torchrun, trainer_image
 
 SHARED_CLAIM = "bench"
 """The claim with the step log and the marker files. It stays writable while the job's own volume is frozen."""

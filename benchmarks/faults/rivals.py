@@ -22,7 +22,7 @@ from dev.cluster.paths import current_paths
 from dev.cluster.versions import JOBSET
 from disttrain_contract.paths import CHECKPOINT_MOUNT
 from disttrain_operator.manifests.pod import DEFAULT_REQUESTS
-from tests.support.harness.cluster import Cluster, Job, Wire, trainer_image
+from support.harness.cluster import Cluster, Job, Wire, trainer_image
 
 HANG_SECONDS = 120
 """disttrain's default limit for a rank that waits."""

@@ -11,7 +11,7 @@ from benchmarks.faults.injection import Victim
 from benchmarks.recovery.faults import InjectionError
 from benchmarks.recovery.step_log import StepLog
 from disttrain_operator.core.diagnosis.findings import LONG_PAUSE
-from tests.support.harness.cluster import Job
+from support.harness.cluster import Job
 
 WEIGHTS = {
     "one-nan": 4, "damaged-replica": 3, "hang": 0, "dead-mount": 1, "no-device": 1, "nan-node": 1,

@@ -20,7 +20,7 @@ from benchmarks.no_harm.compare import Outcome
 from benchmarks.no_harm.shapes import Shape
 from benchmarks.recovery.systems.base import stop_process_group
 from disttrain_runtime.rank.features import ERROR_FILE_VARIABLE
-from tests.support.harness.local_run import LocalRun, build_environment
+from support.harness.local_run import LocalRun, build_environment
 
 PROGRAMS = {"loop": "Loop", "trainer": "Trainer", "lightning": "Lightning"}
 """The integration that must attach to each script."""

@@ -17,8 +17,8 @@ from benchmarks.checkout import build_environment
 from benchmarks.targets import TARGETS, record_target
 from dev.access import REPOSITORY
 from dev.overlays import ensure_overlay
-from tests.support.optimizers.catalog import LIBRARIES
-from tests.support.optimizers.trial import CANNOT_RUN, DTYPES, EXACT, REPORTED, SILENT, Outcome, run_trial
+from support.optimizers.catalog import LIBRARIES
+from support.optimizers.trial import CANNOT_RUN, DTYPES, EXACT, REPORTED, SILENT, Outcome, run_trial
 
 RESULTS = TARGETS.with_name("optimizers.json")
 

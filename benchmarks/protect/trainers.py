@@ -8,7 +8,7 @@ from dataclasses import asdict
 from benchmarks.report import Report
 from benchmarks.scripts.results import TargetResult, create_work_directory, publish, record_result
 from benchmarks.targets import is_met
-from tests.support.scenarios.trainer_examples import LIBRARIES, Outcome, count_added_lines, run_example
+from support.scenarios.trainer_examples import LIBRARIES, Outcome, count_added_lines, run_example
 
 _COMMAND = "make bench NAME=protect OPTIONS=trainers"
 

@@ -24,7 +24,7 @@ from dev.cluster.addresses import NodeNet, node_number
 from dev.install import NAMESPACE as OPERATOR_NAMESPACE
 from disttrain_contract import labels
 from disttrain_contract.paths import CHECKPOINT_MOUNT
-from tests.support.harness.cluster import PYTHON, SIGNAL_RANK, Job
+from support.harness.cluster import PYTHON, SIGNAL_RANK, Job
 
 RECOVERY_TIMEOUT = 180.0
 """How long a recovery is watched. One that is not seen in this time is listed as unconfirmed."""

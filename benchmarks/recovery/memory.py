@@ -11,7 +11,7 @@ from statistics import median
 
 import psutil
 
-from tests.support.harness.cluster import Job
+from support.harness.cluster import Job
 
 MAX_GROWTH = 1.1
 ROLES = frozenset({"operator", "agent", "snapshots", "fork-server", "rank"})

@@ -28,7 +28,7 @@ from dev.cluster.progress import print_line, step
 from disttrain.sdk import Client
 from disttrain.sdk.job import Job
 from disttrain_contract import labels
-from tests.support.harness.commits import (
+from support.harness.commits import (
     LIST_COMMITS_SCRIPT,
     READ_FENCE_SCRIPT,
     STALE_COMMIT_SCRIPT,

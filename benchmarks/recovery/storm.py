@@ -48,7 +48,7 @@ from disttrain.sdk.cluster import ClusterClient
 from disttrain.sdk.job import Job
 from disttrain_contract import labels
 from disttrain_contract.paths import CHECKPOINT_MOUNT
-from tests.support.harness.cluster import Cluster
+from support.harness.cluster import Cluster
 
 NAMESPACE = "bench-storm"
 WORKERS = 3

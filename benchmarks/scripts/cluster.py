@@ -12,7 +12,7 @@ from dev import access
 from dev.cluster import local
 from dev.cluster.paths import current_paths
 from disttrain_contract.paths import CHECKPOINT_MOUNT
-from tests.support.harness.cluster import Cluster
+from support.harness.cluster import Cluster
 
 FILES = ("benchmarks/scripts/trainer_script.py", "benchmarks/scripts/workload.py", "benchmarks/recovery/step_log.py")
 """The Trainer script and the modules that it imports."""

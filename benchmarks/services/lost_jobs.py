@@ -5,19 +5,16 @@ from __future__ import annotations
 import argparse
 import logging
 import multiprocessing
-import sys
 import tempfile
 from pathlib import Path
 
 from benchmarks.scripts.results import TargetResult, record_result
-from dev.access import REPOSITORY
 
 SCHEDULES = 100
 
 
 def run_seed(seed: int) -> tuple[str, int]:
     """Return what the schedule has cost, if anything, and the number of requests that it has made fail."""
-    sys.path.append(str(REPOSITORY / "tests"))
     from support.scenarios.service_faults import draw_schedule, run_schedule
 
     logging.disable(logging.WARNING)

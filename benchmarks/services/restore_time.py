@@ -16,7 +16,6 @@ from functools import partial
 from pathlib import Path
 
 from benchmarks.scripts.results import TargetResult, create_work_directory, record_result
-from dev.access import REPOSITORY
 from disttrain_runtime.checkpoint.remote.checkpoints import RemoteCheckpoints
 from disttrain_runtime.checkpoint.remote.mirror import Mirror
 from disttrain_runtime.checkpoint.remote.store import connect
@@ -40,7 +39,6 @@ def measure(action: Callable[[], object]) -> float:
 
 def compare(folder: Path, megabytes: int) -> tuple[float, float, float]:
     """Return the seconds of our median restore, of one connection and of rclone."""
-    sys.path.append(str(REPOSITORY / "tests"))
     from support.checkpoints import make_checkpoint_dir
     from support.harness.s3_server import install_programs
     from support.scenarios.service_faults import use_fake_bucket

@@ -22,7 +22,7 @@ from benchmarks.scripts.results import create_work_directory
 from benchmarks.scripts.systems import SHARED_ENV
 from benchmarks.snapshots.restart import RANKS, read_steps
 from dev.access import REPOSITORY
-from tests.support.harness.local_run import LocalRun, build_environment, find_condition, parse_digests
+from support.harness.local_run import LocalRun, build_environment, find_condition, parse_digests
 
 SCRIPT = Path(__file__).with_name("large_script.py")
 PAGE = REPOSITORY / "docs/benchmarks.md"

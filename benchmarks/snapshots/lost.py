@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import argparse
 import random
-import sys
 
 from benchmarks.scripts.results import TargetResult, record_result
-from dev.access import REPOSITORY
 
 SCHEDULES = 400
 
@@ -17,7 +15,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--schedules", type=int, default=SCHEDULES, help="Any other number is not recorded.")
     count = parser.parse_args().schedules
-    sys.path.append(str(REPOSITORY / "tests"))
     from support.scenarios.snapshot_faults import draw_schedule, find_lost_snapshot
 
     lost = 0

@@ -14,7 +14,7 @@ from huggingface_hub import snapshot_download
 
 from benchmarks.scripts.results import TargetResult, create_work_directory, record_result
 from benchmarks.targets import is_met
-from tests.support.harness.local_run import LocalRun
+from support.harness.local_run import LocalRun
 
 Sample = dict[str, Any]
 SCRIPT = Path(__file__).with_name("trainer_script.py")

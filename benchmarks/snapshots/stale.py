@@ -5,11 +5,9 @@ from __future__ import annotations
 import argparse
 import random
 import secrets
-import sys
 
 from benchmarks.scripts.results import read_commit
 from benchmarks.targets import record_target
-from dev.access import REPOSITORY
 
 JOBS, CHANGES_PER_JOB = 100, 5
 
@@ -19,8 +17,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--first-seed", type=int, default=secrets.randbelow(10**9), help="by default a fresh one")
     first = parser.parse_args().first_seed
-    sys.path.append(str(REPOSITORY / "tests"))
-    from tests.support.scenarios.state_changes import CHANGES, find_stale_snapshots
+    from support.scenarios.state_changes import CHANGES, find_stale_snapshots
 
     stale = [
         (seed, name)

@@ -21,7 +21,7 @@ from benchmarks.scripts.results import TargetResult, create_work_directory, publ
 from benchmarks.scripts.systems import BASELINE, OURS, estimate_ratio, order_pair
 from benchmarks.targets import is_met
 from disttrain_runtime.agent.launching.launch import MALLOC_ENV
-from tests.support.harness.local_run import LocalRun, build_environment
+from support.harness.local_run import LocalRun, build_environment
 
 Sample = dict[str, Any]
 SCRIPT = Path(__file__).with_name("loop_script.py")

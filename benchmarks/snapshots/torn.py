@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import argparse
-import sys
 
 from benchmarks.scripts.results import TargetResult, record_result
-from dev.access import REPOSITORY
 
 
 def main() -> None:
     """Print the outcomes for each writer, and record the number of torn snapshots."""
     argparse.ArgumentParser(description=__doc__).parse_args()
-    sys.path.append(str(REPOSITORY / "tests"))
     import torch
 
-    from tests.support.scenarios.early_writers import WRITERS, count_outcomes
+    from support.scenarios.early_writers import WRITERS, count_outcomes
 
     counts = {name: count_outcomes(writer, torch.device("cpu")) for name, writer in WRITERS.items()}
     for name, each in counts.items():

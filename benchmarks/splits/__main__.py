@@ -14,8 +14,8 @@ from collections import Counter
 
 from benchmarks.targets import record_target
 from dev.access import REPOSITORY
-from tests.support.splits.ranks import Verdict, run_cases
-from tests.support.splits.tasks import PLANS, WORLD_SIZE, generate_case
+from support.splits.ranks import Verdict, run_cases
+from support.splits.tasks import PLANS, WORLD_SIZE, generate_case
 
 _TARGET_TASKS = 200
 

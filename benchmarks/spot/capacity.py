@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from dev import access
-from tests.support.harness.cluster import CODE_VOLUME, Cluster, Job, job
+from support.harness.cluster import CODE_VOLUME, Cluster, Job, job
 
 SCRIPT = access.REPOSITORY / "tests/support/scripts/resized_training.py"
 WORKERS = 4

@@ -9,7 +9,7 @@ from benchmarks.scripts.cluster import create_namespace
 from benchmarks.scripts.results import read_commit
 from benchmarks.spot import capacity
 from benchmarks.targets import record_target
-from tests.support.harness.cluster import Job
+from support.harness.cluster import Job
 
 SPOT_NODE = "node-3"
 PRESENT_SECONDS = 90

@@ -13,8 +13,8 @@ from benchmarks.spot import capacity
 from benchmarks.spot.capacity import SCRIPT, WORKERS
 from benchmarks.targets import record_target
 from dev import access
-from tests.support.harness.cluster import Job, remove_pods
-from tests.support.scenarios.resizes import measure_weight_error
+from support.harness.cluster import Job, remove_pods
+from support.scenarios.resizes import measure_weight_error
 
 FRAMEWORKS = ("trainer", "lightning")
 OPTIONS = ("--samples=403", "--epochs=6")

@@ -15,9 +15,9 @@ from dev import install
 from dev.cluster import local, network
 from dev.cluster.addresses import NodeNet, node_number
 from dev.cluster.paths import current_paths
+from support.harness import commits as fencing
 from support.harness.cluster import Cluster, Job, create_endless_job, job, python
-from tests.support.harness import commits as fencing
-from tests.support.harness.leader import find_node_without_leader
+from support.harness.leader import find_node_without_leader
 
 pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.timeout(600)]
 

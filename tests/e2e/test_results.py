@@ -19,9 +19,9 @@ from disttrain.sdk import Client
 from disttrain.sdk.volume.manifest import COMPONENT
 from disttrain_contract import labels
 from support.harness.cluster import Cluster, job, python, trainer_image
+from support.harness.dashboard import serve_dashboard
 from support.harness.local_run import build_environment
 from support.job_files import read_files
-from tests.support.harness.dashboard import serve_dashboard
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 

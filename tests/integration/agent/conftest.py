@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from disttrain_contract.env import RunConfig
-from tests.support.harness.agent_process import AgentProcess
-from tests.support.harness.agent_server import Certificates, Rig, make_certificates
+from support.harness.agent_process import AgentProcess
+from support.harness.agent_server import Certificates, Rig, make_certificates
 
 MakeAgent = Callable[[RunConfig], AgentProcess]
 

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from disttrain_contract.agent_protocol import AgentState
-from tests.support.harness.agent_process import AgentProcess, python, until
-from tests.support.harness.agent_server import HOST, Rig
+from support.harness.agent_process import AgentProcess, python, until
+from support.harness.agent_server import HOST, Rig
 
 ADDRESS = f"127.53.{os.getpid() >> 8 & 255}.{os.getpid() & 255}"
 """The name server's address. Resolvers always use port 53, so each test process needs its own."""

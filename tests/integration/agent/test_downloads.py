@@ -10,9 +10,9 @@ import pytest
 
 from disttrain_contract.env import RunConfig
 from support.cases import keep_first_in_ci
-from tests.support.fakes.task_agent import UID
-from tests.support.harness.agent_process import AgentProcess, make_assignment, python, until
-from tests.support.harness.agent_server import Rig
+from support.fakes.task_agent import UID
+from support.harness.agent_process import AgentProcess, make_assignment, python, until
+from support.harness.agent_server import Rig
 
 DOWNLOAD = """
 import os, socket

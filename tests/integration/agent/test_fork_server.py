@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from disttrain_runtime.agent.forkserver import client
-from tests.support.harness.subreaper import SupervisorHarness, children, count_descriptors, run_in_subprocess
+from support.harness.subreaper import SupervisorHarness, children, count_descriptors, run_in_subprocess
 
 DESCRIBE_PROCESS = """
 import faulthandler, json, os, signal, sys

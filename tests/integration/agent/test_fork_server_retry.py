@@ -13,9 +13,9 @@ from unittest import mock
 import pytest
 
 from disttrain_runtime.agent.forkserver import client
-from tests.support.fakes.rank import BLOCK
-from tests.support.harness.agent_process import is_alive
-from tests.support.harness.subreaper import SupervisorHarness, children, count_descriptors, run_in_subprocess
+from support.fakes.rank import BLOCK
+from support.harness.agent_process import is_alive
+from support.harness.subreaper import SupervisorHarness, children, count_descriptors, run_in_subprocess
 
 PRINT_ORIGIN = "import gc; print('forked' if gc.get_freeze_count() > 1000 else 'new interpreter')"
 

@@ -11,15 +11,15 @@ import pytest
 
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.model import Status
-from support.harness.planner_loop import PlannerLoop
-from tests.support.fakes.rank import BLOCK
-from tests.support.fakes.task_agent import (
+from support.fakes.rank import BLOCK
+from support.fakes.task_agent import (
     TASK,
     TRAINING_RANK,
     USE_FAKE_WORKER,
     find_fork_servers,
 )
-from tests.support.harness.agent_server import Rig
+from support.harness.agent_server import Rig
+from support.harness.planner_loop import PlannerLoop
 
 
 def get_warning(status: Status) -> str:

@@ -12,9 +12,9 @@ import pytest
 from disttrain_contract.env import RunConfig
 from disttrain_runtime.agent.launching.launch import build_base_environment
 from support.cases import keep_first_in_ci
-from tests.support.fakes.task_agent import UID
-from tests.support.harness.agent_process import AgentProcess, is_alive, make_assignment, python, until
-from tests.support.harness.agent_server import Rig
+from support.fakes.task_agent import UID
+from support.harness.agent_process import AgentProcess, is_alive, make_assignment, python, until
+from support.harness.agent_server import Rig
 
 MakeAgent = Callable[[RunConfig], AgentProcess]
 SLOW_SAVE = """

@@ -11,8 +11,8 @@ import pytest
 
 from disttrain_contract.agent_protocol import Assignment
 from disttrain_runtime.agent.group_fence import POLL_SECONDS, GroupFence
-from tests.support.harness.agent_process import AgentProcess, is_alive, make_assignment, python, until
-from tests.support.harness.agent_server import Rig, pod
+from support.harness.agent_process import AgentProcess, is_alive, make_assignment, python, until
+from support.harness.agent_server import Rig, pod
 
 SAVES_ON_SIGTERM = python(
     "import signal, time\n"

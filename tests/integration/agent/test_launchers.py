@@ -14,7 +14,7 @@ import pytest
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
-from tests.support.harness.agent_process import AgentProcess, until
+from support.harness.agent_process import AgentProcess, until
 
 MakeAgent = Callable[[RunConfig], AgentProcess]
 Start = Callable[..., AgentProcess]

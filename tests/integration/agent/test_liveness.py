@@ -12,8 +12,8 @@ from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.stall import Phase, Severity, Stall
 from disttrain_runtime.agent.reporting import liveness
 from disttrain_runtime.agent.reporting.liveness import PeerLiveness, is_healthy
-from tests.support.harness.agent_process import AgentProcess, make_assignment, python, until
-from tests.support.harness.agent_server import Proxy, Rig, pod
+from support.harness.agent_process import AgentProcess, make_assignment, python, until
+from support.harness.agent_server import Proxy, Rig, pod
 
 AGENT, PEER = "127.0.111.1", "127.0.111.2"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from disttrain_contract.log_lines import split_rank
-from tests.support.harness.agent_process import AgentProcess, python, until
+from support.harness.agent_process import AgentProcess, python, until
 
 RECORD = {"level": "info", "message": "x" * 40_000}
 PROGRAM = """\

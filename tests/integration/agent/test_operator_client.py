@@ -13,8 +13,8 @@ from disttrain_contract.agent_protocol import AgentState, Report
 from disttrain_contract.messages import LEASE_SECONDS
 from disttrain_runtime.agent.reporting import operator_client
 from disttrain_runtime.agent.reporting.operator_client import OperatorClient, OperatorEndpoint, compute_reconnect_delay
-from tests.support.harness.agent_process import until
-from tests.support.harness.agent_server import Rig
+from support.harness.agent_process import until
+from support.harness.agent_server import Rig
 
 
 @given(st.integers(0, 10**6), st.booleans(), st.floats(0, 1))

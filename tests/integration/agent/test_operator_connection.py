@@ -21,9 +21,9 @@ from disttrain_contract.failures import FailureClass
 from disttrain_runtime.agent.reporting import operator_client
 from disttrain_runtime.bundle.digest import compute_runtime_digest
 from support.cases import keep_first_in_ci
+from support.harness.agent_process import AgentProcess, is_alive, make_assignment, python, until
+from support.harness.agent_server import TO_AGENT, TO_HUB, Proxy, Rig, make_certificates, pod
 from support.harness.limits import limit_file_descriptors, temporary_cgroup
-from tests.support.harness.agent_process import AgentProcess, is_alive, make_assignment, python, until
-from tests.support.harness.agent_server import TO_AGENT, TO_HUB, Proxy, Rig, make_certificates, pod
 
 MakeAgent = Callable[..., AgentProcess]
 SLEEPER = python("import time; print('up', flush=True); time.sleep(100)")

@@ -11,13 +11,13 @@ import pytest
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_runtime.agent.ranks.rank_lookup import find_ranks
-from tests.support.fakes.task_agent import (
+from support.fakes.task_agent import (
     SLEEPING_RANK,
     TASK,
     find_fork_servers,
     start_task,
 )
-from tests.support.harness.agent_process import AgentProcess, children, until
+from support.harness.agent_process import AgentProcess, children, until
 
 MakeAgent = Callable[[RunConfig], AgentProcess]
 

@@ -13,9 +13,9 @@ import pytest
 
 from disttrain.local import shim
 from disttrain_contract.env import RunConfig
-from tests.support.fakes.task_agent import UID, find_lines
-from tests.support.harness.agent_process import AgentProcess, is_alive, make_assignment, until
-from tests.support.harness.agent_server import Rig
+from support.fakes.task_agent import UID, find_lines
+from support.harness.agent_process import AgentProcess, is_alive, make_assignment, until
+from support.harness.agent_server import Rig
 
 MakeAgent = Callable[[RunConfig], AgentProcess]
 SHM = Path("/dev/shm")

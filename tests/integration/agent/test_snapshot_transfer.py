@@ -16,9 +16,9 @@ from disttrain_contract.agent_protocol import AgentState, Assignment, SnapshotTr
 from disttrain_contract.failures import FailureClass
 from disttrain_runtime.agent.ranks import snapshot_transfer
 from disttrain_runtime.agent.ranks.snapshot_memory import SnapshotMemory
-from tests.support.harness.agent_process import AgentProcess, make_assignment, members, python, until
-from tests.support.harness.agent_server import Rig
-from tests.support.harness.hanging_disk import HangingDisk, dead_mount
+from support.harness.agent_process import AgentProcess, make_assignment, members, python, until
+from support.harness.agent_server import Rig
+from support.harness.hanging_disk import HangingDisk, dead_mount
 
 UID = "uid-of-a"
 OFFER = SnapshotTransfer(action=TransferAction.OFFER, key="3/old", host="127.0.0.1", secret="secret")

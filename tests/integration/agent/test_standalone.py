@@ -20,7 +20,7 @@ from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
 from support.cases import keep_first_in_ci
-from tests.support.harness.agent_process import ROOT, AgentProcess, children, is_alive, memory_cgroup, python, until
+from support.harness.agent_process import ROOT, AgentProcess, children, is_alive, memory_cgroup, python, until
 
 MakeAgent = Callable[[RunConfig], AgentProcess]
 

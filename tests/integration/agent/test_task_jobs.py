@@ -11,7 +11,7 @@ from disttrain_contract.agent_protocol import AgentState, Assignment
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
 from disttrain_runtime.checkpoint.memory_file import FILES_PER_RANK
-from tests.support.fakes.task_agent import (
+from support.fakes.task_agent import (
     REPORT_MEMORY_MODE,
     SLEEPING_RANK,
     TRAINING_RANK,
@@ -20,8 +20,8 @@ from tests.support.fakes.task_agent import (
     find_lines,
     start_task,
 )
-from tests.support.harness.agent_process import AgentProcess, children, is_alive, make_assignment, memory_cgroup, until
-from tests.support.harness.agent_server import Rig
+from support.harness.agent_process import AgentProcess, children, is_alive, make_assignment, memory_cgroup, until
+from support.harness.agent_server import Rig
 
 
 async def test_task_ranks_are_forked(standalone_agent: Callable[[RunConfig], AgentProcess]) -> None:

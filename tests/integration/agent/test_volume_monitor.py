@@ -10,9 +10,9 @@ import pytest
 
 from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.stall import Severity
-from tests.support.harness.agent_process import AgentProcess, make_assignment, members, python, until
-from tests.support.harness.agent_server import Rig
-from tests.support.harness.hanging_disk import HangingDisk
+from support.harness.agent_process import AgentProcess, make_assignment, members, python, until
+from support.harness.agent_server import Rig
+from support.harness.hanging_disk import HangingDisk
 
 UID = "uid-of-a"
 WRITING_RANK = """

@@ -27,8 +27,8 @@ from disttrain_operator.process import Operator
 from disttrain_operator.settings import Settings
 from disttrain_operator.telemetry.metrics import Metrics
 from disttrain_operator.timing.clock import SteadyClock
+from support.harness.agent_server import Proxy
 from support.raw_objects import make_raw_job, make_raw_pod
-from tests.support.harness.agent_server import Proxy
 
 JOBS = f"{labels.API_VERSION}/{labels.PLURAL}"
 KEY = ("team", "mnist")

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from benchmarks.optimizers.__main__ import RESULTS, measure_library
-from tests.support.optimizers.catalog import LIBRARIES
-from tests.support.optimizers.trial import EXACT, SILENT
+from support.optimizers.catalog import LIBRARIES
+from support.optimizers.trial import EXACT, SILENT
 
 pytestmark = [pytest.mark.torch, pytest.mark.release]
 

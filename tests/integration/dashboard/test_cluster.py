@@ -24,8 +24,8 @@ from support.api_objects import condition, job, pod
 from support.fakes.api import JOBS, ErrorResponse, FakeApi
 from support.fakes.pod_exec import ExecScript
 from support.fakes.volume_pods import VolumePods
+from support.harness.dashboard import open_page, serve_dashboard
 from support.harness.s3_server import BUCKET, S3Server
-from tests.support.harness.dashboard import open_page, serve_dashboard
 
 RUNNING = {"state": "Running", "incarnation": 1, "conditions": [condition("Running", "True")]}
 

@@ -21,7 +21,7 @@ from disttrain_contract.history import HistoryRecord, RecordKind, encode_record
 from disttrain_contract.messages import LoggedMetrics, Progress, Restore
 from disttrain_runtime.agent.reporting.history import HistoryWriter
 from support.api_objects import condition, pod
-from tests.support.harness.dashboard import open_page
+from support.harness.dashboard import open_page
 
 pytestmark = pytest.mark.more
 

@@ -15,7 +15,7 @@ from dev.cluster.paths import REPOSITORY
 from dev.lint_workflows import WORKFLOWS
 from dev.suite.__main__ import Settings, run_parts
 from dev.suite.parts import LEVELS, Part, Selection, Stack
-from tests.support.cases import skip_unless_ci
+from support.cases import skip_unless_ci
 
 SUITE = """
 import os, pytest

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dev.overlays import ensure_overlay
-from tests.support.harness.local_run import SCRIPTS, build_environment
+from support.harness.local_run import SCRIPTS, build_environment
 
 pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(400)]
 

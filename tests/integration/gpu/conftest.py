@@ -13,8 +13,8 @@ from unittest import mock
 import pytest
 
 from disttrain.local.environment import list_gpus
-from tests.support.gpu.jobs import USES_REAL_GPUS, GpuJobs, build_gpu_environment
-from tests.support.harness.local_run import build_environment
+from support.gpu.jobs import USES_REAL_GPUS, GpuJobs, build_gpu_environment
+from support.harness.local_run import build_environment
 
 
 def pytest_configure() -> None:

@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
-from tests.support.gpu.jobs import PROGRAMS, USES_REAL_GPUS, build_gpu_environment, simulator_only
-from tests.support.harness.local_run import ONE_POD, OUT, SCRIPTS, LocalRun, build_environment, reference_digests
+from support.gpu.jobs import PROGRAMS, USES_REAL_GPUS, build_gpu_environment, simulator_only
+from support.harness.local_run import ONE_POD, OUT, SCRIPTS, LocalRun, build_environment, reference_digests
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 real_only = pytest.mark.skipif(not USES_REAL_GPUS, reason="the simulated GPU has no graphs and no speed")

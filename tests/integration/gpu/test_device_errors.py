@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.cases import more
-from tests.support.gpu.jobs import parse_results
+from support.cases import more
+from support.gpu.jobs import parse_results
 
 pytestmark = pytest.mark.torch
 

@@ -6,9 +6,9 @@ import signal
 
 import pytest
 
-from tests.support.cases import more
-from tests.support.gpu.jobs import list_restored_snapshots, parse_evaluations, parse_results, simulator_only
-from tests.support.harness.local_run import ONE_POD
+from support.cases import more
+from support.gpu.jobs import list_restored_snapshots, parse_evaluations, parse_results, simulator_only
+from support.harness.local_run import ONE_POD
 
 pytestmark = pytest.mark.torch
 

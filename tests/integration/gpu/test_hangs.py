@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.gpu.jobs import list_restored_snapshots, parse_results, simulator_only
-from tests.support.harness.local_run import ONE_POD
+from support.gpu.jobs import list_restored_snapshots, parse_results, simulator_only
+from support.harness.local_run import ONE_POD
 
 pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(300)]
 

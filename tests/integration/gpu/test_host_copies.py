@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from tests.support.gpu.jobs import PROGRAMS, build_gpu_environment, simulator_only
-from tests.support.harness.local_run import build_environment
+from support.gpu.jobs import PROGRAMS, build_gpu_environment, simulator_only
+from support.harness.local_run import build_environment
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 

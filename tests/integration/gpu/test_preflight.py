@@ -9,9 +9,9 @@ import subprocess
 
 import pytest
 
-from tests.support.cases import skip_unless_ci
-from tests.support.gpu.jobs import PROGRAMS, build_gpu_environment, parse_results, simulator_only
-from tests.support.harness.local_run import LocalRun, build_environment
+from support.cases import skip_unless_ci
+from support.gpu.jobs import PROGRAMS, build_gpu_environment, parse_results, simulator_only
+from support.harness.local_run import LocalRun, build_environment
 
 pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(400)]
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.gpu.jobs import USES_REAL_GPUS, list_restored_snapshots, parse_evaluations, parse_results
-from tests.support.harness.local_run import ONE_POD, SCRIPTS, assert_restored, find_condition, parse_digests
+from support.gpu.jobs import USES_REAL_GPUS, list_restored_snapshots, parse_evaluations, parse_results
+from support.harness.local_run import ONE_POD, SCRIPTS, assert_restored, find_condition, parse_digests
 
 pytestmark = pytest.mark.torch
 

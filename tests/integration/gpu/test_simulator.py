@@ -23,9 +23,9 @@ from torch.distributed.fsdp import fully_shard
 
 from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
 from disttrain_runtime.distributed.group import find_backend_error
+from support.gpu.jobs import build_gpu_environment, simulator_only
 from support.harness.gloo_ranks import DEADLINE, MP_CONTEXT
-from tests.support.gpu.jobs import build_gpu_environment, simulator_only
-from tests.support.harness.local_run import build_environment
+from support.harness.local_run import build_environment
 
 pytestmark = [pytest.mark.torch, pytest.mark.more, simulator_only]
 

@@ -10,8 +10,8 @@ import pytest
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.strategy import strategy_from_json
+from support.gpu.jobs import DEVICE_TYPE, parse_evaluations
 from support.harness.gloo_ranks import Ranks
-from tests.support.gpu.jobs import DEVICE_TYPE, parse_evaluations
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 

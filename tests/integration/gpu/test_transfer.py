@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.support.gpu.jobs import parse_results
+from support.gpu.jobs import parse_results
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 

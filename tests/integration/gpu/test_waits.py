@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.gpu.jobs import simulator_only
-from tests.support.gpu.waits import find_added_waits, select_ordinary
+from support.gpu.jobs import simulator_only
+from support.gpu.waits import find_added_waits, select_ordinary
 
 pytestmark = [pytest.mark.torch, pytest.mark.more, simulator_only]
 

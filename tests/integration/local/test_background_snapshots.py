@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.support.harness.local_run import OUT, SCRIPTS, LocalRun, reference_digests
+from support.harness.local_run import OUT, SCRIPTS, LocalRun, reference_digests
 
 pytestmark = pytest.mark.torch
 SCRIPT = SCRIPTS / "large_states.py"

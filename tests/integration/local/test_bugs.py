@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 
-from tests.support.harness.local_run import LocalRun
+from support.harness.local_run import LocalRun
 
 pytestmark = pytest.mark.torch
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from disttrain_contract import env, paths
-from tests.support.harness.local_run import LocalRun
+from support.harness.local_run import LocalRun
 
 pytestmark = pytest.mark.torch
 

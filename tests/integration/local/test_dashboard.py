@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.harness.dashboard import (
+from support.harness.dashboard import (
     SCRIPT,
     SPEC,
     check_finished_page,
@@ -14,7 +14,7 @@ from tests.support.harness.dashboard import (
     open_page,
     serve_dashboard,
 )
-from tests.support.harness.local_run import LocalRun
+from support.harness.local_run import LocalRun
 
 pytestmark = [pytest.mark.more, pytest.mark.torch, pytest.mark.timeout(900)]
 

@@ -11,7 +11,7 @@ import pytest
 
 from dev.demo import __main__ as demo
 from dev.demo import local
-from tests.support.harness.local_run import build_environment
+from support.harness.local_run import build_environment
 
 
 @pytest.mark.more

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.harness.local_run import ONE_POD, LocalRun, reference_digests, with_fault
+from support.harness.local_run import ONE_POD, LocalRun, reference_digests, with_fault
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 

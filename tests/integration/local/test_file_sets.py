@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from dev.overlays import ensure_overlay
-from tests.support.harness.local_run import LocalRun, build_environment, reference_digests, with_fault
+from support.harness.local_run import LocalRun, build_environment, reference_digests, with_fault
 
 pytestmark = pytest.mark.torch
 

@@ -6,9 +6,9 @@ import re
 
 import pytest
 
-from tests.support.gpu.jobs import build_gpu_environment
-from tests.support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, assert_restored, run_reference
-from tests.support.scenarios.loops import assert_forward_state
+from support.gpu.jobs import build_gpu_environment
+from support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, assert_restored, run_reference
+from support.scenarios.loops import assert_forward_state
 
 pytestmark = pytest.mark.torch
 RESTORES = ["resuming at step 3", "resuming at step 6", "restored from step 9"]

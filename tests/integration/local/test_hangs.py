@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.harness.local_run import ONE_POD, LocalRun, assert_restored
+from support.harness.local_run import ONE_POD, LocalRun, assert_restored
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.harness.local_run import LocalRun
+from support.harness.local_run import LocalRun
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.harness.local_run import CLI, ONE_POD, WAIT_SECONDS, LocalRun, build_environment
+from support.harness.local_run import CLI, ONE_POD, WAIT_SECONDS, LocalRun, build_environment
 
 pytestmark = pytest.mark.torch
 

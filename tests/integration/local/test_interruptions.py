@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.harness.local_run import SCRIPTS, LocalRun, reference_digests
+from support.harness.local_run import SCRIPTS, LocalRun, reference_digests
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.harness.local_run import SCRIPTS, LocalRun, find_condition, reference_digests, with_fault
+from support.harness.local_run import SCRIPTS, LocalRun, find_condition, reference_digests, with_fault
 
 MANIFESTS = SCRIPTS.parent / "manifests"
 COUNT = """

@@ -9,7 +9,7 @@ import pytest
 
 from disttrain.sdk.errors import BadInput
 from disttrain.sdk.export import FolderSource, export_model
-from tests.support.harness.local_run import OUT, SCRIPTS, LocalRun, assert_restored, reference_digests
+from support.harness.local_run import OUT, SCRIPTS, LocalRun, assert_restored, reference_digests
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(400)]
 SCRIPT = SCRIPTS / "sharded_lightning.py"

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from tests.support.harness.local_run import SCRIPTS, LocalRun, reference_digests
+from support.harness.local_run import SCRIPTS, LocalRun, reference_digests
 
 pytestmark = pytest.mark.torch
 SCRIPT = SCRIPTS / "loop_changes.py"

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.support.harness.local_run import (
+from support.harness.local_run import (
     OUT,
     SCRIPTS,
     LocalRun,

@@ -10,7 +10,7 @@ import pytest
 from dev.overlays import ensure_overlay
 from disttrain.sdk.errors import BadInput
 from disttrain.sdk.export import FolderSource, export_model
-from tests.support.harness.local_run import (
+from support.harness.local_run import (
     ONE_POD,
     LocalRun,
     assert_restored,

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from disttrain_contract.features import DISABLE_VARIABLE, Feature, Switch
-from tests.support.harness.local_run import (
+from support.harness.local_run import (
     ONE_POD,
     LocalRun,
     Raw,

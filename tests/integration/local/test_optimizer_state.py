@@ -7,7 +7,7 @@ import os
 import pytest
 
 from dev.overlays import ensure_overlay
-from tests.support.harness.local_run import (
+from support.harness.local_run import (
     OUT,
     SCRIPTS,
     LocalRun,

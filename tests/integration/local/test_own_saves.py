@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, find_condition, find_warning
+from support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, find_condition, find_warning
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 

@@ -9,7 +9,7 @@ import pytest
 pytest.importorskip("torch")
 
 from disttrain_runtime.rank.runtime import LOST_PEER_MESSAGE
-from tests.support.harness.local_run import ONE_POD, LocalRun, with_fault
+from support.harness.local_run import ONE_POD, LocalRun, with_fault
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 

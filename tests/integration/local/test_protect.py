@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, assert_restored, find_condition, reference_digests
-from tests.support.scenarios.trainer_examples import LIBRARIES, count_added_lines, run_example
+from support.scenarios.trainer_examples import LIBRARIES, count_added_lines, run_example
 
 pytestmark = pytest.mark.torch
 SCRIPT = "protected_loops.py"

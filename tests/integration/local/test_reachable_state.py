@@ -8,7 +8,7 @@ import re
 import pytest
 
 from dev.overlays import ensure_overlay
-from tests.support.harness.local_run import ONE_POD, OUT, SCRIPTS, LocalRun, build_environment, reference_digests
+from support.harness.local_run import ONE_POD, OUT, SCRIPTS, LocalRun, build_environment, reference_digests
 
 pytestmark = pytest.mark.torch
 LOOP, FRAMEWORKS = SCRIPTS / "reachable_state.py", SCRIPTS / "reachable_state_frameworks.py"

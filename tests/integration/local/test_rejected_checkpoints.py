@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.harness.local_run import SCRIPTS, LocalRun
+from support.harness.local_run import SCRIPTS, LocalRun
 
 pytestmark = pytest.mark.torch
 

@@ -10,8 +10,8 @@ import sys
 import pytest
 
 from dev.overlays import ensure_overlay
-from tests.support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, build_environment
-from tests.support.written_files import STEPS, assert_written_files, read_events
+from support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, build_environment
+from support.written_files import STEPS, assert_written_files, read_events
 
 pytestmark = pytest.mark.torch
 READ_WANDB = """

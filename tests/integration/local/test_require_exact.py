@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.harness.local_run import LocalRun, find_condition
+from support.harness.local_run import LocalRun, find_condition
 
 pytestmark = pytest.mark.torch
 

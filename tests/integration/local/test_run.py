@@ -20,7 +20,7 @@ from websockets.exceptions import InvalidStatus
 from disttrain.local.directory import read_job, read_pods
 from disttrain.local.kubelet import get_pod_pid
 from disttrain_contract.names import STREAM_PATH
-from tests.support.harness.local_run import CLI, LocalRun, build_environment, find_condition
+from support.harness.local_run import CLI, LocalRun, build_environment, find_condition
 
 DAEMON = "setsid sleep 600 & "
 """Starts a process that neither a signal to the process group nor a parent-death signal reaches."""

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, find_condition, find_warning, with_fault
+from support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, find_condition, find_warning, with_fault
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.harness.local_run import LocalRun, with_fault
+from support.harness.local_run import LocalRun, with_fault
 
 pytestmark = pytest.mark.torch
 

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from tests.support.harness.local_run import SCRIPTS, LocalRun
+from support.harness.local_run import SCRIPTS, LocalRun
 
 pytestmark = pytest.mark.torch
 

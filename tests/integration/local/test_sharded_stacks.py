@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from dev.overlays import ensure_overlay
-from tests.support.harness.local_run import (
+from support.harness.local_run import (
     ONE_POD,
     LocalRun,
     build_environment,

@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from dev.cluster.paths import REPOSITORY
-from tests.support.harness.local_run import SCRIPTS, LocalRun, reference_digests, with_fault
+from support.harness.local_run import SCRIPTS, LocalRun, reference_digests, with_fault
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 

@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 
 from disttrain_runtime.checkpoint.memory_file import read_label
-from tests.support.harness.local_run import (
+from support.harness.local_run import (
     OUT,
     SCRIPTS,
     LocalRun,
     assert_restored,
     reference_digests,
 )
-from tests.support.harness.slow_link import enter_network_namespace
+from support.harness.slow_link import enter_network_namespace
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 GRACE_SECONDS = 10

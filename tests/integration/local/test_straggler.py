@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.harness.local_run import SCRIPTS, LocalRun, find_warning, reference_digests
+from support.harness.local_run import SCRIPTS, LocalRun, find_warning, reference_digests
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(900)]
 

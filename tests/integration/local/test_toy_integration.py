@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.harness.local_run import LocalRun, find_condition, reference_digests, with_fault
+from support.harness.local_run import LocalRun, find_condition, reference_digests, with_fault
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 

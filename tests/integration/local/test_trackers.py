@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from dev.overlays import ensure_overlay
-from tests.support.cases import more
-from tests.support.harness.local_run import SCRIPTS, LocalRun, build_environment
+from support.cases import more
+from support.harness.local_run import SCRIPTS, LocalRun, build_environment
 
 pytestmark = pytest.mark.torch
 

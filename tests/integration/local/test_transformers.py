@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from dev.overlays import ensure_overlay
-from tests.support.harness.limits import temporary_cgroup
-from tests.support.harness.local_run import (
+from support.harness.limits import temporary_cgroup
+from support.harness.local_run import (
     ONE_POD,
     OUT,
     SCRIPTS,
@@ -22,7 +22,7 @@ from tests.support.harness.local_run import (
     reference_digests,
     with_fault,
 )
-from tests.support.pretrained import download_vit
+from support.pretrained import download_vit
 
 pytestmark = pytest.mark.torch
 

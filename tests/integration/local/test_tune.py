@@ -9,7 +9,7 @@ import subprocess
 import pytest
 
 from disttrain.local.directory import read_job
-from tests.support.harness.local_run import CLI, WAIT_SECONDS, build_environment
+from support.harness.local_run import CLI, WAIT_SECONDS, build_environment
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dev.overlays import ensure_overlay
-from tests.support.harness.local_run import (
+from support.harness.local_run import (
     CLI,
     OUT,
     SCRIPTS,

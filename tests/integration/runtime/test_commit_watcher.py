@@ -12,7 +12,7 @@ pytest.importorskip("torch")
 
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from support.checkpoints import CheckpointDir, make_checkpoint_dir
-from tests.support.harness.commits import (
+from support.harness.commits import (
     LIST_COMMITS_SCRIPT,
     READ_FENCE_SCRIPT,
     STALE_COMMIT_SCRIPT,

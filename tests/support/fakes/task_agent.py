@@ -7,12 +7,12 @@ from collections.abc import Callable
 
 from disttrain_contract.env import RunConfig
 from support.command_lines import command_line
-from tests.support.harness.agent_process import AgentProcess, children
-from tests.support.harness.agent_server import pod
+from support.harness.agent_process import AgentProcess, children
+from support.harness.agent_server import pod
 
 USE_FAKE_WORKER = """
 from disttrain_runtime.agent.launching import launch
-launch.WORKER_MODULE = "tests.support.fakes.rank"
+launch.WORKER_MODULE = "support.fakes.rank"
 launch.select_preload_modules = lambda run, path: (launch.WORKER_MODULE,)
 """
 TASK = RunConfig(entrypoint="stands.for:a_task", processes_per_worker=2, grace_seconds=6.0)

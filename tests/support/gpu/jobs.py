@@ -24,9 +24,9 @@ import pytest
 
 from dev.cluster.command import ClusterError
 from disttrain.local.environment import list_gpus
-from tests.support.cases import skip_unless_ci
-from tests.support.gpu.simulator import build_simulator_environment
-from tests.support.harness.local_run import ONE_POD, LocalRun
+from support.cases import skip_unless_ci
+from support.gpu.simulator import build_simulator_environment
+from support.harness.local_run import ONE_POD, LocalRun
 
 PROGRAMS = Path(__file__).with_name("programs")
 USES_REAL_GPUS = os.environ.get("TEST_GPUS") == "real"

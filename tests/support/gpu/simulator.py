@@ -15,7 +15,7 @@ from pathlib import Path
 
 from dev.cluster.command import ClusterError
 from dev.cluster.prerequisites import Prerequisite, ensure_packages
-from tests.support.harness.local_run import build_environment
+from support.harness.local_run import build_environment
 
 SITE = Path(__file__).with_name("site")
 MAX_DEVICES = 8

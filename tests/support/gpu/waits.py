@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from disttrain_runtime.recovery.sync import FIRST_REVIEWS
-from tests.support.gpu.simulator import build_simulator_environment
-from tests.support.harness.local_run import LocalRun, build_environment
+from support.gpu.simulator import build_simulator_environment
+from support.harness.local_run import LocalRun, build_environment
 
 PROGRAM = Path(__file__).parent / "programs" / "device_waits.py"
 
@@ -25,7 +25,7 @@ def find_added_waits(
     program = [str(PROGRAM), loop, str(steps), str(folder)]
     spec: dict[str, Any] = {"workers": 1, "processesPerWorker": 2, "checkpoint": {"everySteps": steps}}
     if loop == "task":
-        spec["entrypoint"] = f"tests.support.gpu.programs.{PROGRAM.stem}:build_task"
+        spec["entrypoint"] = f"support.gpu.programs.{PROGRAM.stem}:build_task"
         spec["args"] = [f"--steps={steps}", f"--folder={folder}"]
     else:
         spec["command"] = ["python", *program]

@@ -9,8 +9,8 @@ from dev.ports import allocate_port
 from disttrain_contract.agent_protocol import Assignment, Membership, Report
 from disttrain_contract.stall import Stall
 from support.command_lines import command_line
-from tests.support.harness.agent_process import AgentProcess, children, until
-from tests.support.harness.agent_server import Rig, pod
+from support.harness.agent_process import AgentProcess, children, until
+from support.harness.agent_server import Rig, pod
 
 StartAgent = Callable[..., AgentProcess]
 """Starts an agent; see the `start` fixture in tests/integration/gloo/recovery/conftest.py."""

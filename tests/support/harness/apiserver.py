@@ -27,7 +27,7 @@ from dev.cluster.paths import current_paths
 from dev.cluster.toolchain import read_linked_version
 from dev.cluster.versions import PREBUILT_VERSION
 from dev.ports import allocate_ports
-from tests.support.cases import skip_unless_ci
+from support.cases import skip_unless_ci
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 OPERATOR = "operator"

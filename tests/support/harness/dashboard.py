@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dev.browser import ensure_chromium
-from tests.support.harness.local_run import CLI, SCRIPTS, build_environment
+from support.harness.local_run import CLI, SCRIPTS, build_environment
 
 if TYPE_CHECKING:
     from playwright.sync_api import ConsoleMessage, Page

@@ -45,7 +45,7 @@ DEADLINE = 90.0
 # This must precede the import of torch. Spinning threads would slow down all ranks.
 os.environ["OMP_NUM_THREADS"] = "1"
 MP_CONTEXT = multiprocessing.get_context("forkserver")
-MP_CONTEXT.set_forkserver_preload(["tests.support.preload"])
+MP_CONTEXT.set_forkserver_preload(["tests.preload"])
 
 
 @dataclass

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from dev import install
-from tests.support.harness.cluster import Cluster
+from support.harness.cluster import Cluster
 
 
 def find_node_without_leader(cluster: Cluster) -> str:

@@ -19,9 +19,9 @@ from disttrain_operator.core.actions import Assign
 from disttrain_operator.core.model import ObservedJob, Status
 from disttrain_operator.core.plan import plan
 from disttrain_runtime.agent.ranks.rank_lookup import find_ranks
+from support.harness.agent_process import AgentProcess, until
+from support.harness.agent_server import Rig, pod
 from support.snapshots import make_job, make_pod, starting
-from tests.support.harness.agent_process import AgentProcess, until
-from tests.support.harness.agent_server import Rig, pod
 
 
 class PlannerLoop:

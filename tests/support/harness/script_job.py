@@ -310,7 +310,7 @@ def _start_fork_server(framework: str) -> forkserver.ForkServer:
     run = json.dumps({"command": ["python", "-c", FRAMEWORK_IMPORTS[framework]]})
     environment = build_environment({contract.RUN: run, "PYTHONPATH": _build_search_path(framework)})
     server = forkserver.ForkServer()
-    server.set_forkserver_preload(["tests.support.preload_framework"])
+    server.set_forkserver_preload(["support.preload_framework"])
     with mock.patch.dict(os.environ, environment):
         server.ensure_running()
     return server

@@ -20,7 +20,7 @@ from disttrain_runtime.agent.ranks.rank_process import RankListener, RankProcess
 from disttrain_runtime.agent.ranks.supervisor import Supervisor
 
 ROOT = Path(__file__).resolve().parents[3]
-MODULE = "tests.support.fakes.rank"
+MODULE = "support.fakes.rank"
 EXECUTED = (sys.executable, "-m", MODULE)
 
 
@@ -106,11 +106,11 @@ def run_in_subprocess(coroutine: Callable[[], Awaitable[None]]) -> Callable[[], 
 
     def test() -> None:
         environment: Mapping[str, str] = dict(os.environ) | {
-            "PYTHONPATH": f"{ROOT}:{ROOT / 'trainer_image'}",
+            "PYTHONPATH": f"{ROOT}:{ROOT / 'tests'}:{ROOT / 'trainer_image'}",
             "PYTHONHASHSEED": "0",
         }
         result = subprocess.run(
-            [sys.executable, "-m", "tests.support.harness.subreaper", coroutine.__module__, coroutine.__name__],
+            [sys.executable, "-m", "support.harness.subreaper", coroutine.__module__, coroutine.__name__],
             cwd=ROOT, env=environment, capture_output=True, text=True, timeout=120, check=False,
         )  # fmt: skip
         assert result.returncode == 0, result.stdout + result.stderr

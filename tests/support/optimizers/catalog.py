@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from tests.support.optimizers.trial import Factory
+from support.optimizers.trial import Factory
 
 _SMALL_LIBRARIES = (
     "came_pytorch", "dadaptation", "lion_pytorch", "madgrad", "optimi", "prodigyopt", "prodigyplus", "schedulefree",

@@ -37,7 +37,7 @@ from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.serialization.digests import digest_state
 from disttrain_runtime.system.syscalls import memfd_create
-from tests.support.scenarios.snapshot_faults import Unused
+from support.scenarios.snapshot_faults import Unused
 
 ROWS, WIDTH = 300, 150
 LAST = 1000

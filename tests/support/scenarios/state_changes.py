@@ -16,7 +16,7 @@ from disttrain_runtime.recovery.tracking import optimizers
 from disttrain_runtime.serialization.digests import digest_state, digest_tensor
 from disttrain_runtime.torch_compat import model_plan
 from disttrain_runtime.torch_compat.pytree import tree_map_only
-from tests.support.scenarios.early_writers import Rank, open_rank
+from support.scenarios.early_writers import Rank, open_rank
 
 
 class Target:

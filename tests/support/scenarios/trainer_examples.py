@@ -12,7 +12,7 @@ from pathlib import Path
 
 from dev.access import REPOSITORY
 from dev.overlays import ensure_overlay
-from tests.support.harness.local_run import SCRIPTS, WAIT_SECONDS, LocalRun, build_environment, find_condition
+from support.harness.local_run import SCRIPTS, WAIT_SECONDS, LocalRun, build_environment, find_condition
 
 LIBRARIES = {"keras": "trainers", "fastai": "trainers", "ignite": "trainers", "composer": "composer"}
 """The overlay of each library."""

@@ -23,7 +23,7 @@ from disttrain_runtime.serialization.digests import digest_state
 from disttrain_runtime.serialization.packed import PackedState
 from disttrain_runtime.training_calls.deepspeed.state import ZeroState
 from disttrain_runtime.training_calls.deepspeed.support import describe_overridden_settings, find_obstacle
-from tests.support.packing import pack_checked
+from support.packing import pack_checked
 
 mode, folder, rank = sys.argv[1], Path(sys.argv[2]), int(os.environ["RANK"])
 deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # It would be compiled, and is not needed.

@@ -29,7 +29,7 @@ from disttrain_runtime.task.data import training_batches
 from disttrain_runtime.task.sampler import SampleOrder, slice_batch
 from disttrain_runtime.task.strategies import make_strategy
 from disttrain_runtime.task.strategies.parallel.dtensor import select_local, to_local
-from tests.support.splits.tasks import PER_WORKER, STEPS, WORLD_SIZE, Case
+from support.splits.tasks import PER_WORKER, STEPS, WORLD_SIZE, Case
 
 _TOLERANCE = 0.01
 """By which fraction of its movement a parameter may differ, besides what rounding errors explain."""

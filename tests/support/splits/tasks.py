@@ -14,7 +14,7 @@ from torch.utils.data import TensorDataset, default_collate
 from disttrain_contract.strategy import Parallelism, StrategyConfig, Synchronization
 from disttrain_runtime.task import Task, get_model_loss
 from disttrain_runtime.task.sampler import SampleOrder, split_range
-from tests.support.splits import parts
+from support.splits import parts
 
 WORLD_SIZE, PER_WORKER, STEPS = 4, 2, 3
 _BATCH_SIZE = 16

@@ -1,7 +1,7 @@
 import pytest
 
 from disttrain_contract.credentials import find_credential, find_credential_in_file
-from tests.support.tokens import AWS_ID, TOKENS, make_text
+from support.tokens import AWS_ID, TOKENS, make_text
 
 RANDOM = make_text(40, "0123456789abcdef")
 

@@ -9,9 +9,9 @@ import pytest
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.strategy import StrategyConfig
+from support.harness.agent_process import AgentProcess
+from support.harness.agent_server import Rig, make_certificates
 from support.harness.agents import StartAgent
-from tests.support.harness.agent_process import AgentProcess
-from tests.support.harness.agent_server import Rig, make_certificates
 
 
 @pytest.fixture

@@ -8,10 +8,10 @@ pytest.importorskip("torch")
 
 from disttrain_contract.agent_protocol import AgentState
 from disttrain_contract.failures import FailureClass
+from support.harness.agent_process import until
+from support.harness.agent_server import Rig
 from support.harness.agents import UID, StartAgent, assignment, latest_report, rank_processes, start_connected
 from support.harness.limits import temporary_cgroup
-from tests.support.harness.agent_process import until
-from tests.support.harness.agent_server import Rig
 
 pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(180)]
 

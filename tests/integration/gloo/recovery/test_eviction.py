@@ -18,10 +18,10 @@ from disttrain_operator.agent_server import observe_agent
 from disttrain_operator.core.actions import Assign, CreatePod, DeletePod
 from disttrain_operator.core.model import ContainerExit, Pod
 from disttrain_runtime.agent.state_machine import ABANDON_SECONDS
+from support.harness.agent_process import AgentProcess, is_alive, until
+from support.harness.agent_server import Rig, pod
+from support.harness.local_run import parse_digests, reference_digests, with_fault
 from support.snapshots import make_job, make_pod, run_plan
-from tests.support.harness.agent_process import AgentProcess, is_alive, until
-from tests.support.harness.agent_server import Rig, pod
-from tests.support.harness.local_run import parse_digests, reference_digests, with_fault
 
 pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(240)]
 

@@ -11,7 +11,7 @@ import pytest
 pytest.importorskip("torch")
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
-from tests.support.harness.agent_process import AgentProcess, until
+from support.harness.agent_process import AgentProcess, until
 
 pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(240)]
 

@@ -17,6 +17,8 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.stall import Phase, Severity, Stall
 from disttrain_contract.strategy import Parallelism, StrategyConfig
 from support.cases import more
+from support.harness.agent_process import AgentProcess, until
+from support.harness.agent_server import Rig, pod
 from support.harness.agents import (
     UID,
     StartAgent,
@@ -26,8 +28,6 @@ from support.harness.agents import (
     start_connected,
     wait_for_stall,
 )
-from tests.support.harness.agent_process import AgentProcess, until
-from tests.support.harness.agent_server import Rig, pod
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(180)]
 

@@ -14,7 +14,7 @@ from torch.distributed.tensor import Replicate
 from dev.overlays import ensure_overlay
 from disttrain_runtime.errors import RecoveryError
 from support.harness.gloo_group import run_on_ranks
-from tests.support.optimizers.trial import Run, send_through_buffer
+from support.optimizers.trial import Run, send_through_buffer
 
 pytestmark = pytest.mark.torch
 

@@ -10,8 +10,8 @@ import pytest
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.strategy import Parallelism, StrategyConfig
+from support.harness.agent_server import Rig
 from support.harness.planner_loop import PlannerLoop
-from tests.support.harness.agent_server import Rig
 
 pytestmark = [pytest.mark.torch, pytest.mark.more]
 

@@ -19,10 +19,10 @@ from disttrain_runtime.checkpoint.volume import Volume
 from disttrain_runtime.config import from_command_line
 from disttrain_runtime.errors import RunChangedError
 from support.cases import more
+from support.harness.agent_process import AgentProcess, until
+from support.harness.agent_server import Rig
 from support.harness.agents import UID, assignment
 from support.harness.gloo_ranks import Ranks, checkpoint_digests
-from tests.support.harness.agent_process import AgentProcess, until
-from tests.support.harness.agent_server import Rig
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(120)]
 

@@ -11,7 +11,7 @@ pytest.importorskip("torch")
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.failures import FailureClass
-from tests.support.harness.agent_process import AgentProcess, until
+from support.harness.agent_process import AgentProcess, until
 
 pytestmark = [pytest.mark.torch, pytest.mark.more, pytest.mark.timeout(180)]
 

@@ -14,8 +14,8 @@ from disttrain_contract.env import RunConfig
 from disttrain_contract.strategy import METHODS, Parallelism, StrategyConfig, Synchronization
 from disttrain_runtime.agent.ranks.rank_lookup import find_ranks
 from support.cases import more
+from support.harness.agent_server import Rig
 from support.harness.planner_loop import PlannerLoop
-from tests.support.harness.agent_server import Rig
 
 pytestmark = pytest.mark.torch
 

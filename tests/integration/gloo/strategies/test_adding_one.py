@@ -47,7 +47,7 @@ def add_method_to_copy(tree: Path, name: str = "one_message", module: str = MODU
     """Copy the tree, and add only the page's module and registry line to it."""
     for folder in ("operator/disttrain", "operator/disttrain_api", "trainer_image", "tests/support"):
         shutil.copytree(ROOT / folder, tree / folder, ignore=shutil.ignore_patterns("__pycache__"))
-    for file in ("pyproject.toml", "tests/conftest.py"):
+    for file in ("pyproject.toml", "tests/conftest.py", "tests/preload.py"):
         shutil.copy(ROOT / file, tree / file)
     (tree / f"trainer_image/disttrain_runtime/task/strategies/sync/{name}.py").write_text(module)
     registry = tree / "trainer_image/disttrain_contract/strategy.py"

@@ -9,8 +9,8 @@ import pytest
 pytest.importorskip("torch")
 
 from support.harness.gloo_ranks import MP_CONTEXT
-from tests.support.splits.ranks import Verdict, run_cases
-from tests.support.splits.tasks import Case
+from support.splits.ranks import Verdict, run_cases
+from support.splits.tasks import Case
 
 pytestmark = [pytest.mark.torch, pytest.mark.timeout(300)]
 

@@ -18,8 +18,8 @@ from disttrain_contract.rank_protocol import RankBody, RankEvent
 from disttrain_runtime.agent.launching.launch import RankSpec
 from disttrain_runtime.agent.ranks.rank_process import RankListener, RankProcess
 from disttrain_runtime.agent.ranks.supervisor import Supervisor
+from support.harness.agent_process import ROOT, is_alive, until
 from support.harness.limits import limit_file_descriptors
-from tests.support.harness.agent_process import ROOT, is_alive, until
 
 
 @dataclass

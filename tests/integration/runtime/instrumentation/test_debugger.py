@@ -16,7 +16,7 @@ from disttrain_contract import env
 from disttrain_contract.failures import NEVER_RETRIED
 from disttrain_contract.rank_protocol import decode_rank_message
 from disttrain_runtime.system.debugger_sockets import find_debuggers
-from tests.support.harness.local_run import build_environment
+from support.harness.local_run import build_environment
 
 PROGRAM = """
 import pdb, sys

@@ -22,8 +22,8 @@ from disttrain_runtime.instrumentation.files import calls, history, logs, watche
 from disttrain_runtime.instrumentation.files.watcher import WATCHER
 from disttrain_runtime.instrumentation.set_up import record
 from disttrain_runtime.rank import training_start
-from tests.support.scripts import file_habits
-from tests.support.scripts.file_habits import append_row, create_folders, read_tree, replace_best
+from support.scripts import file_habits
+from support.scripts.file_habits import append_row, create_folders, read_tree, replace_best
 
 pytestmark = pytest.mark.torch
 

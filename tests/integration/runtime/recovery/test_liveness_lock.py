@@ -16,7 +16,7 @@ import pytest
 from disttrain_contract.env import HEARTBEAT_FILE
 from disttrain_runtime.rank.heartbeat import HeartbeatPage
 from disttrain_runtime.system import procfs
-from tests.support.harness.agent_process import ROOT, TIMEOUT_SECONDS
+from support.harness.agent_process import ROOT, TIMEOUT_SECONDS
 
 RANK = """
 import os, sys

@@ -8,7 +8,7 @@ import subprocess
 from pathlib import Path
 
 from disttrain_runtime.system import procfs
-from tests.support.harness.agent_process import until
+from support.harness.agent_process import until
 
 
 async def test_name_with_invalid_utf8(tmp_path: Path) -> None:

@@ -10,8 +10,8 @@ import torch
 
 from disttrain_runtime.recovery.snapshots import deferred, snapshots, state_file
 from disttrain_runtime.serialization.host_copy import HostCopy
-from tests.support.scenarios import early_writers
-from tests.support.scenarios.early_writers import MOMENTS, WRITERS, Counts, count_outcomes, open_rank
+from support.scenarios import early_writers
+from support.scenarios.early_writers import MOMENTS, WRITERS, Counts, count_outcomes, open_rank
 
 DEVICE = torch.device(0)
 

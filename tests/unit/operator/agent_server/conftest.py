@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from tests.support.harness.agent_server import Certificates, Rig, make_certificates
+from support.harness.agent_server import Certificates, Rig, make_certificates
 
 
 @pytest.fixture(scope="session")

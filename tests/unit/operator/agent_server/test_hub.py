@@ -19,7 +19,7 @@ from disttrain_contract.messages import LEASE_SECONDS, MAX_MESSAGE_BYTES, Failur
 from disttrain_operator.agent_server import connection as limits
 from disttrain_operator.agent_server import hub as hub_module
 from disttrain_operator.agent_server import server as server_module
-from tests.support.harness.agent_server import WAIT_SECONDS, Proxy, Rig, pod
+from support.harness.agent_server import WAIT_SECONDS, Proxy, Rig, pod
 
 IDLE = Report(incarnation=0, state=AgentState.IDLE)
 RUNNING = Report(incarnation=1, state=AgentState.RUNNING, processes=2)

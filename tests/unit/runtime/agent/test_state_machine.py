@@ -27,7 +27,7 @@ from disttrain_runtime.agent.state_machine import (
     Tick,
     transition,
 )
-from tests.support.harness.agent_simulator import (
+from support.harness.agent_simulator import (
     CONFIG,
     EVENTS,
     GIVE_UP_SECONDS,

@@ -31,7 +31,7 @@ from disttrain_runtime.agent.state_machine import (
     TerminateRanks,
     Tick,
 )
-from tests.support.harness.agent_simulator import (
+from support.harness.agent_simulator import (
     CONFIG,
     EVENTS,
     GIVE_UP_SECONDS,

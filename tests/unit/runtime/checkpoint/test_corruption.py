@@ -8,7 +8,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from tests.support.scenarios.corruption import KINDS, run
+from support.scenarios.corruption import KINDS, run
 
 pytestmark = pytest.mark.torch
 

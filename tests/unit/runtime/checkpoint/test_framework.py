@@ -24,7 +24,7 @@ from disttrain_runtime.checkpoint.remote.objects import SMALL_FILE_BYTES
 from disttrain_runtime.config import JobIdentity, RankInfo, WorkerConfig
 from disttrain_runtime.errors import EntrypointError, FencedError, InexactRecoveryError, RunChangedError
 from disttrain_runtime.rank.reporting import Reporter
-from tests.support.scenarios.simulated_day import simulate_day
+from support.scenarios.simulated_day import simulate_day
 
 pytestmark = pytest.mark.torch
 

@@ -17,9 +17,9 @@ from disttrain_runtime.recovery.snapshots.background import BackgroundCopy
 from disttrain_runtime.recovery.snapshots.schedule import RETRY_SNAPSHOTS
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 from disttrain_runtime.recovery.tracking.records import CheckedState
-from tests.support.cases import more
-from tests.support.scenarios import early_writers
-from tests.support.scenarios.early_writers import MOMENTS, WRITERS, Counts, Rank, count_outcomes, open_rank
+from support.cases import more
+from support.scenarios import early_writers
+from support.scenarios.early_writers import MOMENTS, WRITERS, Counts, Rank, count_outcomes, open_rank
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("without_library_search")]
 CPU = torch.device("cpu")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from tests.support.optimizers.trial import Run, send_through_buffer
+from support.optimizers.trial import Run, send_through_buffer
 
 pytestmark = pytest.mark.torch
 

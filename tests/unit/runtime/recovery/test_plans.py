@@ -19,8 +19,8 @@ from disttrain_runtime.serialization.non_finite import ValueClass, scan_values
 from disttrain_runtime.serialization.structure import flatten_state
 from disttrain_runtime.system.lookups import reuse_lookups
 from disttrain_runtime.torch_compat import model_plan
-from tests.support.scenarios.early_writers import open_rank
-from tests.support.scenarios.state_changes import CHANGES, find_stale_snapshots
+from support.scenarios.early_writers import open_rank
+from support.scenarios.state_changes import CHANGES, find_stale_snapshots
 
 pytestmark = pytest.mark.torch
 

@@ -14,7 +14,7 @@ from disttrain.sdk.errors import BadInput
 from disttrain.sdk.run.archive import check_program, check_size, describe_selection, pack_files
 from disttrain.sdk.run.files import CREDENTIALS, OUTSIDE_LINK, select_files
 from disttrain_runtime.agent.preparation.files import unpack_archive
-from tests.support.tokens import HUGGING_FACE, TOKENS
+from support.tokens import HUGGING_FACE, TOKENS
 
 KEY = "-----BEGIN " + "PRIVATE KEY-----\\n" + "A" * 64
 

@@ -9,7 +9,7 @@ import textwrap
 import pytest
 
 from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
-from tests.support.harness.local_run import build_environment
+from support.harness.local_run import build_environment
 
 PROGRAM = """
 import asyncio, concurrent.futures, socket, sys, traceback

@@ -19,7 +19,7 @@ from disttrain_runtime.agent.watchdog import stacks
 from disttrain_runtime.agent.watchdog.report import extract_main_frames
 from disttrain_runtime.rank.heartbeat import LAST_STACK_SIGNAL, HeartbeatPage
 from disttrain_runtime.system import procfs
-from tests.support.harness.agent_process import ROOT, until
+from support.harness.agent_process import ROOT, until
 
 SLEEPING = """
 import os, threading, time

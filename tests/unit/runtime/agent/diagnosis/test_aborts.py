@@ -10,7 +10,7 @@ from disttrain_contract.messages import Failure
 from disttrain_operator.core.diagnosis.hangs import _TIMEOUT
 from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
 from disttrain_runtime.rank.heartbeat import ExitState
-from tests.support.fakes.rank_output import BUG, HANDLED, PEER_LOST, torchrun_summary
+from support.fakes.rank_output import BUG, HANDLED, PEER_LOST, torchrun_summary
 
 LOG = "[rank1]:[E103 12:00:00.000000000 ProcessGroupNCCL.cpp:1] [TC][rank=0][name=3] "
 ABORT = LOG + "Aborting process on rank 0 due to "

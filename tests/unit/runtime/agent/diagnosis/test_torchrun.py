@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from disttrain_contract.failures import FailureClass
 from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
 from disttrain_runtime.agent.diagnosis.torchrun import find_first_failure
-from tests.support.fakes.rank_output import BUG, HANDLED, PEER_LOST, torchrun_summary
+from support.fakes.rank_output import BUG, HANDLED, PEER_LOST, torchrun_summary
 
 TIMED_OUT = """\
 [rank0]: Traceback (most recent call last):

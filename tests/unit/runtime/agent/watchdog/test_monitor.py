@@ -13,7 +13,7 @@ from disttrain_contract.stall import PendingCollective, Phase, Severity
 from disttrain_runtime.agent.watchdog import monitor
 from disttrain_runtime.agent.watchdog.detection import HangPolicy
 from disttrain_runtime.rank.heartbeat import HeartbeatRecord
-from tests.support.harness.agent_process import until
+from support.harness.agent_process import until
 
 STACK = 'Stack (most recent call first):\n  File "train.py", line 9 in inner\n  File "train.py", line 3 in outer\n'
 

@@ -22,8 +22,8 @@ from disttrain_runtime.task.strategies.batch_trial import BatchDependence, find_
 from disttrain_runtime.task.strategies.hook_check import refuse_coupling_hooks
 from disttrain_runtime.task.strategies.optimizer_trial import Coupling, OptimizerTrial
 from disttrain_runtime.task.strategies.precision import Precision
-from tests.support.splits import parts
-from tests.support.splits.tasks import Case
+from support.splits import parts
+from support.splits.tasks import Case
 
 pytestmark = pytest.mark.torch
 

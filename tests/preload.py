@@ -6,8 +6,8 @@ import importlib
 import sys
 from pathlib import Path
 
-# Before Python 3.13, the fork server does not inherit sys.path.
-sys.path.insert(0, str(Path(__file__).parents[1]))
+# Before Python 3.13, the fork server does not inherit sys.path. So this module is outside `support`.
+sys.path.insert(0, str(Path(__file__).parent))
 gc.disable()
 
 from disttrain_contract.strategy import METHODS, PLANS  # noqa: E402
