@@ -39,7 +39,6 @@ ALLOWED = {
     },
     "It undoes a change by torch": {"distributed/process_group.py": "sys.excepthook"},
     "The object is the runtime's own": {
-        "agent/app.py": "self._output.is_refused",
         "agent/command/controller.py": "connection.on_end",
         "checkpoint/join_shards.py": "reader.read_metadata",
         "integrations/transformers/epoch_call.py": "self._loop.describe_updates",
