@@ -68,7 +68,7 @@ def judge_updates(
         is_last: Whether the verdict cannot wait for further updates.
     """
     rates = [update.rate for update in before]
-    if not is_scheduled and has_rate_jumped(rates, after[0].rate, begins_epoch=begins_epoch):
+    if not is_scheduled and has_rate_jumped(rates, after[0].rate, ratio, begins_epoch=begins_epoch):
         return Verdict(difference=_describe(RATE, rates[-1], after[0].rate))
     compared = [RATE] if is_scheduled or len(rates) > 1 else []
     scale = _RATIO_SHARE * abs(math.log(ratio))
@@ -100,12 +100,15 @@ def _follows_ratio(change: float, ratio: float, noise: float) -> bool:
     return any(abs(abs(change) - power * expected) <= tolerance for power in (1, 2))
 
 
-def has_rate_jumped(before: Sequence[float], rate: float, *, begins_epoch: bool) -> bool:
-    """Return whether a rate that the script sets by itself has left its course."""
+def has_rate_jumped(before: Sequence[float], rate: float, ratio: float, *, begins_epoch: bool) -> bool:
+    """Return whether a rate that the script sets by itself has left its course, given the ratio of the sizes."""
     if len(before) < 2 or math.isclose(rate, before[-1], rel_tol=1e-6):
         return False
     if largest := max(abs(b - a) for a, b in pairwise(before)):
         expected = 2 * before[-1] - before[-2]
+        # Early in a warm-up, even a wrong scale changes the rate by less than one step of its course does.
+        if rate > 0 and any(math.isclose(rate, expected * scale, rel_tol=1e-3) for scale in (ratio, 1 / ratio)):
+            return True
         # A warm-up may end here, and a cycle may turn around.
         return min(abs(rate - expected) / 2.01, abs(rate - before[-1])) > largest
     # A constant rate has a milestone here if an epoch begins, or if it changes by a round factor.

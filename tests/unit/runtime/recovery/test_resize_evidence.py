@@ -55,10 +55,19 @@ def test_only_what_could_have_shown_a_change_counts_as_compared():
 
 @pytest.mark.parametrize(
     ("before", "rate", "has_jumped"),
-    [([0.1, 0.2, 0.3], 0.4, False), ([0.5, 0.6, 0.7], 0.4, True), ([1, 1], 0.1, False), ([1, 1], 21 / 32, True)],
+    [
+        ([0.1, 0.2, 0.3], 0.4, False),
+        ([0.5, 0.6, 0.7], 0.4, True),
+        ([0.1, 0.2, 0.3], 0.2, True),
+        ([0.1, 0.2], 0.15, True),
+        ([0.3, 0.4, 0.5], 0.4, False),
+        ([0.2, 0.1], 0.0, False),
+        ([1, 1], 0.1, False),
+        ([1, 1], 21 / 32, True),
+    ],
 )
 def test_rate_that_the_script_sets(before, rate, has_jumped):
-    assert has_rate_jumped(before, rate, begins_epoch=False) == has_jumped
+    assert has_rate_jumped(before, rate, 2, begins_epoch=False) == has_jumped
 
 
 @pytest.mark.parametrize(
