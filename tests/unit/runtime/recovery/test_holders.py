@@ -12,7 +12,7 @@ import threading
 import pytest
 
 from disttrain_runtime.rank.checks import Deviation
-from support.harness.tracked_state import restart
+from support.harness.tracked_state import Process, restart
 
 pytestmark = [pytest.mark.torch, pytest.mark.usefixtures("without_library_search")]
 
@@ -91,6 +91,19 @@ def test_input_that_training_has_opened_is_opened_again(mode, tmp_path):
     old, new, losses = restart(lambda: None, use_late(lambda: path.open(mode), lambda file: file.readline()))
     with old.value, new.value:
         assert (new.value.read(), losses) == (old.value.read(), {})
+
+
+def test_input_in_a_global_variable_of_the_script_is_opened_again(tmp_path):
+    (path := tmp_path / "rows").write_bytes(b"abc")
+    old, new = ({"__name__": "__main__", "file": None} for _ in range(2))
+    for variables in old, new:
+        exec("def read(): return file.read(1)", variables)
+    saver, loader = Process(lambda: old["read"]), Process(lambda: new["read"])
+    with path.open("rb") as old["file"]:
+        old["read"]()
+        assert loader.load(saver.save()) == {}
+    with new["file"]:
+        assert new["read"]() == b"b"
 
 
 def test_input_without_a_position_makes_the_state_incomplete(tmp_path):

@@ -666,13 +666,8 @@ class StateTracker:
         files = {}
         for scope, name in self._resource_reviews:
             path, value = scope.format_path(name), scope.get(name)
-            # A loop restores the position of a file in one of its variables.
-            is_restored = path.startswith("__main__.") or is_inside(path, self._covered)
-            if (
-                scope.is_script
-                and positions.is_input_file(value)
-                and not (is_restored or self.roots.is_restored(value))
-            ):
+            is_restored = is_inside(path, self._covered) or self.roots.is_restored(value)
+            if scope.is_script and positions.is_input_file(value) and not is_restored:
                 files[f"{scope_paths[scope]}{_SEPARATOR}{name}"] = value
         return files
 
@@ -825,7 +820,9 @@ class StateTracker:
         """Load an entry whose key names a part of an object that its attributes do not show."""
         if key.endswith(_OPENED):
             scope, name = self._parse_variable(key.removesuffix(_OPENED))
-            scope.set(name, positions.reopen(json.loads(encoded.text), scope.get(name)))
+            # A loop at the top of the script moves the files in its variables itself.
+            if not (scope.path.startswith("__main__.") and positions.is_input_file(scope.get(name))):
+                scope.set(name, positions.reopen(json.loads(encoded.text), scope.get(name)))
         elif key.endswith(POSITION):
             positions.write_progress(self.get_value(key), json.loads(encoded.text))
         elif key.endswith(_CONTENTS):
