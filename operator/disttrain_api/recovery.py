@@ -208,8 +208,8 @@ class Recovery(ApiModel):
         None,
         ge=1,
         description="Steps between snapshots, where 1 means every step. A failure repeats the steps since the last "
-        "one. A checkpoint, a stop, a drain and a resize also take one. By default, they are taken as often as 0.5 % "
-        "of the training time allows, and more often if the job fails often. They are turned off if they do not fit "
+        "one. A checkpoint, a stop, a drain and a resize also take one. By default, they take 0.1 to 0.5 % "
+        "of the training time, and more if the job fails often. They are turned off if they do not fit "
         "into memory (see status.instrumentation.message). status.recovery.snapshot shows their cost. Existing pods "
         "keep their value.",
     )

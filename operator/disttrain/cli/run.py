@@ -115,7 +115,7 @@ SnapshotEverySteps = Annotated[
     _option(
         "--snapshot-every-steps",
         metavar="N",
-        help="Steps between snapshots in memory. By default, they take about 0.5 % of the time.",
+        help="Steps between snapshots in memory. By default, they take 0.1 to 0.5 % of the time.",
     ),
 ]
 AllowIncomplete = Annotated[

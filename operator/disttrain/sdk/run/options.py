@@ -75,7 +75,7 @@ class JobOptions:
         require_exact: Whether the job fails if a recovery loses some state, or would lose it.
         allow_incomplete: Whether the job continues from an incomplete state, instead of going back or failing.
         allow_batch_change: Whether a script may continue with any number of workers, and another global batch.
-        snapshot_every_steps: The steps between snapshots in memory. By default, they take about 0.5 % of the time.
+        snapshot_every_steps: The steps between snapshots in memory. By default, they take 0.1 to 0.5 % of the time.
         hold_seconds: How long the job waits for `Client.update` with its pods, if its program would make it fail.
         preflight: Whether the devices and the network are checked before training and after a hardware fault.
         compression: `spec.strategy.compression`, as its method and any further fields, such as `powerSGD,rank=8`.
