@@ -163,7 +163,7 @@ def print_ending(console: Console, job: Job, has_shown: Callable[[str], bool], s
     last = job.status.recovery.last if job.status.recovery is not None else None
     # A job whose result is wrong has recovered from its last failure, and no rank is at fault for a changed run.
     is_cause = last is not None and last.recover_seconds is None and last.failure_class != FailureClass.RUN_CHANGED
-    if outcome and last and last.traceback and is_cause and last.traceback.strip() not in outcome.message:
+    if outcome and last and last.traceback and is_cause and last.traceback.strip() not in (outcome.message or ""):
         text = select_user_frames(last.traceback) if has_shown(last.traceback) else last.traceback
         rank = f"rank {last.rank} in " if last.rank is not None else ""
         _print_title(console, f"{last.failure_class}: {rank}{last.pod or 'origin unknown'}")
