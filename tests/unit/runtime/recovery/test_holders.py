@@ -4,6 +4,7 @@ import array
 import collections
 import contextlib
 import dataclasses
+import gzip
 import io
 import queue
 import sqlite3
@@ -85,25 +86,62 @@ def test_new_database_makes_the_state_incomplete(connect):
     assert list(restart(lambda: None, use_late(connect, insert))[2].values()) == [Deviation.INCOMPLETE]
 
 
-@pytest.mark.parametrize("mode", ["r", "rb"])
-def test_input_that_training_has_opened_is_opened_again(mode, tmp_path):
-    (path := tmp_path / "rows").write_text("a\nb\nc\n")
-    old, new, losses = restart(lambda: None, use_late(lambda: path.open(mode), lambda file: file.readline()))
-    with old.value, new.value:
-        assert (new.value.read(), losses) == (old.value.read(), {})
+def test_closed_database_has_nothing_to_lose(connect):
+    assert restart(connect, lambda owner: owner.value.close())[2] == {}
 
 
-def test_input_in_a_global_variable_of_the_script_is_opened_again(tmp_path):
-    (path := tmp_path / "rows").write_bytes(b"abc")
-    old, new = ({"__name__": "__main__", "file": None} for _ in range(2))
-    for variables in old, new:
-        exec("def read(): return file.read(1)", variables)
-    saver, loader = Process(lambda: old["read"]), Process(lambda: new["read"])
-    with path.open("rb") as old["file"]:
-        old["read"]()
-        assert loader.load(saver.save()) == {}
-    with new["file"]:
-        assert new["read"]() == b"b"
+ROWS = b"a\r\nb\r\nc\r\nd\re\n"
+OPENERS = {
+    "text": lambda path: path.open(),
+    "bytes": lambda path: path.open("rb"),
+    "unbuffered": lambda path: path.open("rb", buffering=0),
+    "wrapped": lambda path: io.TextIOWrapper(path.open("rb")),
+    "gzip": lambda path: gzip.open(f"{path}.gz"),  # noqa: SIM115
+    "gzip text": lambda path: gzip.open(f"{path}.gz", "rt"),  # noqa: SIM115
+} | {repr(end): lambda path, end=end: path.open(newline=end) for end in ("", "\n", "\r", "\r\n")}
+
+
+@pytest.mark.parametrize("num_lines", [1, 9])
+@pytest.mark.parametrize("kind", OPENERS)
+def test_input_that_training_has_opened_is_opened_again(kind, num_lines, tmp_path):
+    (path := tmp_path / "rows").write_bytes(ROWS)
+    (tmp_path / "rows.gz").write_bytes(gzip.compress(ROWS))
+    advance = use_late(lambda: OPENERS[kind](path), lambda file: [file.readline() for _ in range(num_lines)])
+    old, new, losses = restart(lambda: None, advance)
+    assert losses == {}
+    with old.value as expected, new.value as file:
+        assert file.read() == expected.read()
+        assert (file.seek(0), file.readlines()) == (expected.seek(0), expected.readlines())
+
+
+def test_shard_with_the_base_name_of_the_first_one_is_opened_again(tmp_path):
+    for shard in "01":
+        (tmp_path / shard).mkdir()
+        (tmp_path / shard / "rows").write_text(f"a{shard}\nb{shard}\n")
+    with contextlib.ExitStack() as stack:
+
+        def advance(owner):
+            owner.value = stack.enter_context((tmp_path / "1/rows").open())
+            owner.value.readline()
+
+        _, new, losses = restart(lambda: stack.enter_context((tmp_path / "0/rows").open()), advance)
+        with new.value:
+            assert (new.value.read(), losses) == ("b1\n", {})
+
+
+def test_preview_leaves_an_input_in_memory_to_be_read_again():
+    old, new = (Process(lambda: io.StringIO("a\nb\n")) for _ in range(2))
+    old.owner.value.read()
+    new.state.preview(old.save(), None)
+    assert new.owner.value.readline() == "a\n"
+
+
+def test_large_input_in_memory_is_not_copied_for_a_review():
+    data = bytes(5 << 20)
+    process = Process(lambda: io.BytesIO(data))
+    process.owner.value.read(1)
+    process.save()
+    assert sum(entry.nbytes for entry in process.state.tracker.encode(abridge=True)[0].values()) < len(data)
 
 
 def test_input_without_a_position_makes_the_state_incomplete(tmp_path):
@@ -119,13 +157,30 @@ def test_instance_of_a_generated_dataclass_is_restored():
     assert (new.value.misses, losses) == (3, {})
 
 
-def test_queue_of_a_thread_is_left_alone():
+@contextlib.contextmanager
+def run_thread():
     is_done = threading.Event()
     thread = threading.Thread(target=lambda: is_done.wait())
     thread.start()
     try:
-        _, new, losses = restart(queue.Queue, lambda owner: owner.value.put(threading.Lock()))
+        yield
     finally:
         is_done.set()
         thread.join()
+
+
+def test_queue_of_a_thread_is_left_alone():
+    with run_thread():
+        _, new, losses = restart(queue.Queue, lambda owner: owner.value.put(threading.Lock()))
     assert (new.value.qsize(), losses) == (0, {})
+
+
+@pytest.mark.parametrize(("is_replaced", "losses"), [(True, []), (False, [Deviation.INCOMPLETE])])
+def test_queue_of_the_next_epoch_belongs_to_its_thread(is_replaced, losses):
+    process = Process(lambda: None)
+    process.owner.value = queue.Queue()
+    assert process.state.find_problems(1) == {}
+    with run_thread():
+        if is_replaced:
+            process.owner.value = queue.Queue()
+        assert list(process.state.find_problems(2).values()) == losses

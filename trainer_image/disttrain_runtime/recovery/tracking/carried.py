@@ -298,8 +298,8 @@ class CarriedState:
         if (tracker := self.tracker) is not None and counters != b"":
             with self._guard():
                 keys, values = _decode_counters(counters) if counters else (set(export.entries), {})
-                entries = {key: entry for key, entry in export.entries.items() if key in keys} | values
-                # The way to the position may read a file or an iterator again.
+                # The way to the position may read a file, a queue or an iterator again.
+                entries = {k: v for k, v in export.entries.items() if k in keys and not tracker.is_consumed(k)} | values
                 tracker.load({key: entry for key, entry in entries.items() if not key.endswith(POSITION)}, {})
                 tracker.convert_clocks(keys, export.clock)
 

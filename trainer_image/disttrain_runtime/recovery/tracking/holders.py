@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from types import FrameType
 from typing import Any
+from weakref import WeakSet
 
 import xxhash
 
@@ -30,9 +31,19 @@ _LARGE_BYTES = 4 * 1024 * 1024
 """Larger contents are read only for a save."""
 
 
+def is_queue(value: object) -> bool:
+    """Return whether an object is one of the standard library's queues."""
+    return type(value) in _QUEUES
+
+
+def is_consumed(value: object) -> bool:
+    """Return whether reading a holder changes it."""
+    return is_queue(value) or isinstance(value, io.IOBase)
+
+
 def is_copyable(value: object) -> bool:
     """Return whether `create` can build a copy of an object."""
-    if type(value) in _QUEUES:
+    if is_queue(value):
         return not _is_shared(value)
     return type(value) in _BUFFERS and not getattr(value, "closed", False)
 
@@ -78,8 +89,8 @@ def _list_frames_of_other_threads() -> Iterator[FrameType]:
 
 def is_large(value: Any) -> bool:
     """Return whether the contents may take too long to read between two saves."""
-    if isinstance(value, io.StringIO):
-        return not value.closed and value.tell() > _LARGE_BYTES
+    if isinstance(value, io.StringIO | io.BytesIO):  # Their sizes as objects leave out the initial value.
+        return not value.closed and (value.tell() > _LARGE_BYTES or len(value.getvalue()) > _LARGE_BYTES)
     if type(value) in _BUFFERS:
         return sys.getsizeof(value) > _LARGE_BYTES
     return type(value) not in _QUEUES
@@ -93,7 +104,7 @@ def read(value: Any) -> Any:
     """
     if type(value) in _QUEUES:
         return list(value.queue), (value.unfinished_tasks, value.maxsize)
-    if isinstance(value, io.IOBase) and value.closed:
+    if _is_closed(value):
         return None
     if isinstance(value, io.StringIO):
         return value.getvalue(), value.tell()
@@ -105,6 +116,16 @@ def read(value: Any) -> Any:
         return from_bytes(value.serialize()), None
     except (AttributeError, sys.modules["sqlite3"].Error) as error:  # Python 3.10 lacks the method.
         raise ValueError("the database cannot be read") from error
+
+
+def _is_closed(value: Any) -> bool:
+    if type(value) in _BUFFERS:
+        return bool(getattr(value, "closed", False))
+    try:
+        _ = value.total_changes  # A connection has no attribute that says whether it is closed.
+    except sys.modules["sqlite3"].ProgrammingError:
+        return True
+    return False
 
 
 def write(value: Any, contents: Any) -> None:
@@ -196,9 +217,18 @@ class HolderWatcher:
             if holds_data(value) and not (type(value) in _QUEUES and is_in_library(path))
         }
         self._initial = {path: _summarize(value) for path, value in self._values.items()}
+        self._own_queues: WeakSet[Any] = WeakSet()
 
     def __contains__(self, path: str) -> bool:
         return path in self._values
+
+    def is_queue_of_thread(self, value: object) -> bool:
+        """Return whether a variable holds a queue that another thread may have used whenever this was asked."""
+        if not is_queue(value):
+            return False
+        if not _is_shared(value):
+            self._own_queues.add(value)
+        return value not in self._own_queues
 
     def mark_changed(self, path: str) -> None:
         """Count a holder as changed from now on, because it has been loaded."""

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import filecmp
+import gc
+import gzip
 import inspect
 import io
 import itertools
@@ -65,29 +68,66 @@ def _write_position(value: Any, position: int) -> None:
 
 def describe_file(file: Any) -> list[object]:
     """Return the argument of `reopen` for a file that is open for reading."""
-    arguments = None
-    if type(file) in (io.BufferedReader, io.TextIOWrapper) and isinstance(getattr(file, "name", None), str):
-        arguments = [file.name, file.mode, getattr(file, "encoding", None), getattr(file, "errors", None)]
-    return [identify(file), read_progress(file), arguments]
+    progress = read_progress(file)
+    name = getattr(file, "name", None)
+    if not isinstance(name, str):
+        return [identify(file), progress, None, None]
+    return [identify(file), progress, name, _describe_opening(file) if isinstance(progress, int) else None]
 
 
-def reopen(description: list[Any], current: object) -> object:
+def _describe_opening(file: Any) -> tuple[bool, dict[str, object]] | None:
+    """Return whether a file is read through gzip and the options of `open`, or None if it was opened in another way."""
+    binary = file
+    options: dict[str, object] = {"mode": "rb"}
+    if type(file) is io.TextIOWrapper:
+        binary = file.buffer
+        options = {"mode": "rt", "encoding": file.encoding, "errors": file.errors, "newline": _find_newline(file)}
+    elif type(file) is io.FileIO:
+        options["buffering"] = 0
+    if type(binary) is gzip.GzipFile and binary.myfileobj is not None:
+        return True, options
+    if type(binary) is io.BufferedReader:
+        binary = binary.raw
+    return (False, options) if type(binary) is io.FileIO else None
+
+
+def _find_newline(file: io.TextIOWrapper) -> str | None:
+    """Return the `newline` argument of a text file, which no attribute shows."""
+
+    def list_line_ends() -> list[str]:
+        return [part for part in gc.get_referents(file) if type(part) is str and part in ("", "\n", "\r", "\r\n")]
+
+    if not any(type(part) is io.IncrementalNewlineDecoder for part in gc.get_referents(file)):
+        return list_line_ends()[0]  # The argument precedes the text that was last decoded.
+    if "" in list_line_ends():
+        file.seek(file.tell())  # At the end of a file, that text is empty too. This drops it.
+    return "" if "" in list_line_ends() else None
+
+
+def reopen(description: list[Any], current: Any) -> object:
     """Return a file at the described position, which is `current` if this process has opened the same one.
 
     Raises:
         ValueError: The file cannot be opened, or cannot get there.
     """
-    identity, progress, arguments = description
-    if identify(current) != identity:
-        if arguments is None or not isinstance(progress, int):
-            raise ValueError("the file cannot be opened again")
-        name, mode, encoding, errors = arguments
-        try:
-            current = Path(name).open("rb" if "b" in mode else "r", encoding=encoding, errors=errors)  # noqa: SIM115
-        except OSError as error:
-            raise ValueError("the file cannot be opened again") from error
+    identity, progress, name, opening = description
+    try:
+        if identify(current) != identity or not _has_same_data(name, current):
+            if opening is None:
+                raise ValueError("the file cannot be opened again")
+            is_compressed, options = opening
+            current = gzip.open(name, **options) if is_compressed else Path(name).open(**options)  # noqa: SIM115
+    except OSError as error:
+        raise ValueError("the file cannot be opened again") from error
     write_progress(current, progress)
     return current
+
+
+def _has_same_data(name: str | None, file: Any) -> bool:
+    """Tell a file with the same base name in another shard's folder from a copy in this process's temporary folder."""
+    if name is None or name == file.name or not Path(name).exists():
+        return True
+    return filecmp.cmp(name, file.name, shallow=False)
 
 
 def is_input_file(value: Any) -> bool:

@@ -592,6 +592,8 @@ class StateTracker:
                 encoded[key] = Encoded(f"{layout}@{shard}" if shard else layout, parts)
                 continue
             value = read_contents(self.get_value(key)) if scope is None else scope.get(name)
+            # Its variable is an entry if an earlier queue in it has outlived its thread.
+            is_queue_of_thread = self._holders.is_queue_of_thread(value)
             is_script = scope.is_script if scope else key not in self._graph.library_paths
             is_anchor = key in self._graph.by_kind[Kind.ARRAY]
             encoder.is_omitted = self._select_omitted(key, is_script=is_script)
@@ -599,7 +601,7 @@ class StateTracker:
                 encoded[key] = (encoder.encode_copy if is_anchor else encoder.encode)(key, value)
                 created.update([(scope, name)] if scope and encoded[key].has_outputs else ())
             except EncodingError as error:
-                if is_script or not (error.is_resource or _is_exhausted(value)):
+                if not is_queue_of_thread and (is_script or not (error.is_resource or _is_exhausted(value))):
                     failures[key] = f"a {error} cannot be copied", self._weigh(key, _classify_failure(value, error))
                 created.update([(scope, name)] if scope and not _is_exhausted(value) else ())
             encoder.is_omitted = None
@@ -723,6 +725,10 @@ class StateTracker:
     def is_loaded_by_owner(self, key: str) -> bool:
         """Return whether an entry is given to a method, which may copy its tensors into other ones."""
         return key.endswith((_STATE_DICT, _ITEMS)) or key in self._graph.by_kind[Kind.ADAPTER]
+
+    def is_consumed(self, key: str) -> bool:
+        """Return whether an entry has the contents of a queue or of a file in memory, which reading changes."""
+        return key.endswith(_CONTENTS) and holders.is_consumed(self._graph.objects.get(key.removesuffix(_CONTENTS)))
 
     def is_comparable(self, key: str) -> bool:
         """Return whether an entry has the same tensors after a load. `load_state_dict` may copy or share them."""
