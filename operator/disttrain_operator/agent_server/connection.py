@@ -15,7 +15,7 @@ from typing import Any, Protocol
 from typing_extensions import override
 from websockets.asyncio.server import ServerConnection, broadcast
 from websockets.frames import Frame, Opcode
-from websockets.protocol import Event
+from websockets.protocol import Event, State
 
 from disttrain_contract.agent_protocol import Assignment, encode
 
@@ -154,7 +154,7 @@ class Connection(ServerConnection):
 
     @override
     def data_received(self, data: bytes) -> None:
-        if self.response is None:
+        if self.protocol.state is State.CONNECTING:  # This includes the review, during which frames would be parsed.
             self._request_bytes += len(data)
             if self._request_bytes > MAX_REQUEST_BYTES:
                 self.abort()

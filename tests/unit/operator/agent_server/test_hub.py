@@ -445,6 +445,25 @@ async def test_review_counts_as_pending_after_its_client_has_left(rig: Rig) -> N
     await rig.until(lambda: not server._addresses)
 
 
+async def test_client_that_sends_frames_during_its_review_is_dropped(rig: Rig) -> None:
+    async def review(token: str) -> None:
+        await asyncio.Event().wait()
+
+    rig.hub._authenticate = review
+    server = rig._server
+    _, writer = await asyncio.open_connection("127.0.0.1", rig.port, ssl=rig.certificates.client())
+    writer.write(
+        f"GET {server_module.STREAM_PATH} HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+        f"Sec-WebSocket-Key: {'A' * 22}==\r\nSec-WebSocket-Version: 13\r\nAuthorization: Bearer a\r\n\r\n".encode()
+    )
+    await rig.until(lambda: server._reviews)
+    ping = b"\x89\x80" + bytes(4)
+    writer.write(ping * (limits.MAX_REQUEST_BYTES // len(ping)))
+    await rig.until(lambda: all(connection.is_dropped for connection in server._reviews))
+    assert len(server._reviews) == 1
+    writer.close()
+
+
 async def test_agent_that_does_not_read_is_dropped(rig: Rig) -> None:
     async with agent(rig, ping_interval=None) as stream:
         stream.transport.pause_reading()
