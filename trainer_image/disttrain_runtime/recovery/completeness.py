@@ -47,7 +47,7 @@ class CompletenessGuard:
         self._checkpoints = checkpoints
         self.lineage = _describe_program(runtime)
         self.call = ""
-        self.is_active = False
+        self.is_active = self._is_first_call = False
         self._restored = Lineage()
         self._members = DatasetMembers({})
         self._unmatched: Mapping[str, str] = {}
@@ -70,6 +70,8 @@ class CompletenessGuard:
         """
         config = self._runtime.config
         self.call = identify_call(config.run.stage, call_number)
+        self._is_first_call = not config.run.stage and call_number <= 1
+        self.lineage = replace(self.lineage, loaded_step=script_files.current.get_loaded_step())
         self._restored_step = self._step = step
         self._read_restored = read_restored
         is_enforced = not (config.run.require_exact or config.identity.rules.allows_incomplete)
@@ -111,7 +113,10 @@ class CompletenessGuard:
     def _yield_to_own_save(self) -> None:
         """Give up all states if the script has loaded a later save, because the input of its steps is gone."""
         own_step = script_files.current.get_loaded_step()
-        if self.is_active and own_step > self._restored_step:
+        # A save does not say which call has made it. The set-up may have loaded the weights of an earlier stage or
+        # call, or the same ones as in the start that has saved the state.
+        is_of_this_call = self._is_first_call and own_step != self._restored.loaded_step
+        if self.is_active and is_of_this_call and own_step > self._restored_step:
             state = self._describe_state(f"the input of the steps up to the script's own save of step {own_step}")
             state = replace(state, first_step=EVERY_STEP)
             self._runtime.exit_with_failure(IncompleteStateError(self._restored_step, state), self._step)

@@ -33,6 +33,7 @@ class Lineage:
         incomplete_step: The step since which the ranks have known that a recovery would lose state, or 0.
         unnamed_loss: Describes a loss that only repeated steps have shown, and that every state of the call has.
         consumes_input: Whether the steps use up their input, so that no repetition gets it again.
+        loaded_step: The step of the script's own save that the set-up of the saving process had loaded, or 0.
         samples: The result of `DatasetMembers.digest_changed`.
         world_size: The number of ranks, on which each rank's samples may depend.
         job_uid: The `JobIdentity.code_id` of the ranks that have saved the state.
@@ -46,6 +47,7 @@ class Lineage:
     incomplete_step: int = 0
     unnamed_loss: str = ""
     consumes_input: bool = False
+    loaded_step: int = 0
     samples: Mapping[str, str] = field(default_factory=dict)
     world_size: int = 0
     job_uid: str = ""

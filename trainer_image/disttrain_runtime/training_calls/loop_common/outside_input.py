@@ -17,6 +17,7 @@ import threading
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
+from pathlib import PurePath
 from types import FrameType
 from typing import Any
 
@@ -37,6 +38,10 @@ _SOURCES = (
     ("a queue", queue.Queue, ("get",)),
     ("another process", multiprocessing.connection.Connection, ("recv", "recv_bytes")),
 )
+_STATUS_COMMANDS = frozenset(
+    {"nvidia-smi", "rocm-smi", "amd-smi", "xpu-smi", "gpustat", "free", "df", "du", "ps", "top", "uptime", "date"}
+)
+"""A script may log the output of these in each step, and reading it uses nothing up."""
 
 
 class OutsideInput:
@@ -83,7 +88,7 @@ class OutsideInput:
     def _run_command(self, original: Handler, /, *args: Any, **kwargs: Any) -> Any:
         """Take the output of commands for input if consecutive steps read it. An occasional one only reports."""
         output, errors = original(*args, **kwargs)
-        if output and _is_training_call(sys._getframe()):
+        if output and not _shows_status(args[0]) and _is_training_call(sys._getframe()):
             previous, self._command_step = self._command_step, self._read_step()
             if previous == self._command_step - 1:
                 self._record("a command")
@@ -92,6 +97,13 @@ class OutsideInput:
     def _record(self, source: str) -> None:
         self._source, self._has_received = source, True
         self.close()
+
+
+def _shows_status(process: subprocess.Popen[Any]) -> bool:
+    program: object = process.args
+    if isinstance(program, list | tuple):
+        program = program[0]
+    return PurePath(str(program).strip().partition(" ")[0]).name in _STATUS_COMMANDS
 
 
 def _is_training_call(frame: FrameType) -> bool:
