@@ -93,6 +93,8 @@ class InitialHyperparameters:
         )
         self._world_size = session.group.world_size
         self._values: dict[str, str] | None = None
+        self._kept: dict[str, str] = {}
+        """The settings that have come from a state without a record, and that are in effect instead of `_values`."""
 
     def read(self, optimizers: Sequence[Optimizer]) -> None:
         """Record the settings of new optimizers. Only the first call counts."""
@@ -101,7 +103,9 @@ class InitialHyperparameters:
 
     def save(self) -> str:
         """Return the record for a snapshot or a checkpoint."""
-        return json.dumps({"run": self._run, "world_size": self._world_size, "values": self._values})
+        return json.dumps(
+            {"run": self._run, "world_size": self._world_size, "values": self._values, "kept": self._kept}
+        )
 
     def apply(self, record: str, optimizers: Sequence[Optimizer], schedulers: Iterable[Any]) -> bool:
         """Apply this run's edits to restored optimizers and schedulers, and return whether there are any.
@@ -115,19 +119,26 @@ class InitialHyperparameters:
         saved = json.loads(record or "{}")
         old, new = saved.get("values"), self._values
         if not old or not new:
+            if new:
+                self._kept = {k: v for k, v in read_hyperparameters(optimizers).items() if new.get(k) != v}
             if session.changed_settings:
                 session.status.add_note(
                     f"settings have changed ({session.changed_settings}), but the framework takes those of the "
                     "optimizer, such as the learning rate, from the checkpoint"
                 )
             return False
-        if saved["run"] == self._run:
-            self._values, self._world_size = old, saved["world_size"]
-            return False
         ratio = saved["world_size"] / self._world_size
         edits = {name: new[name] for name in new if name in old and self._is_edit(old[name], new[name], ratio)}
+        if saved["run"] == self._run:
+            edits = {}
+        # A later edit is compared with the values that are in effect, and with the size for which they were chosen.
+        self._values = {name: edits.get(name, old.get(name, value)) for name, value in new.items()}
+        if self._values != new:
+            self._world_size = saved["world_size"]
+        self._kept = {name: value for name, value in saved.get("kept", {}).items() if name not in edits}
         if not edits:
             return False
+        old = {**old, **saved.get("kept", {})}
         apply_hyperparameters(optimizers, old, edits, schedulers)
         changes = summarize_names([f"{name} from {old[name]} to {value}" for name, value in edits.items()])
         session.report_edit(f"the optimizer's new settings ({changes})")
