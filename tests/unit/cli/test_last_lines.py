@@ -80,6 +80,11 @@ def test_held_job_is_continued_with_an_update():
     assert output.getvalue().count("result.logits") == output.getvalue().count("disttrain run --update mnist") == 1
 
 
+@pytest.mark.parametrize("spec", [{}, {"source": {"git": {"repository": "https://example.com/code.git"}}}])
+def test_held_job_reads_its_branch_or_volume_again_only_with_an_update(spec):
+    assert "disttrain run --update mnist" in rerun.for_held_job(build_job(reason=None, **spec))[-1]
+
+
 def test_job_with_only_a_bucket_names_its_checkpoint():
     stored = {"lastCommitted": {"step": 200, "digest": "d"}, "uploaded": True, "lostSteps": 100}
     failed = build_job(stored=stored, checkpoint={"remote": "s3://b/p"})

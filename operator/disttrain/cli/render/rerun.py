@@ -98,7 +98,8 @@ def for_held_job(job: Job, invocation: Invocation | None = None) -> list[str]:
     """Return the lines for a job that keeps its pods until it is updated."""
     snapshot = job.status.recovery.snapshot if job.status.recovery is not None else None
     lines = [f"the pods keep the state of step {snapshot.step}"] if snapshot is not None else []
-    if "archive" not in (job.spec.get("source") or {}):
+    # Applying an unchanged manifest does not make a job read its branch or its volume again.
+    if "configMap" in (job.spec.get("source") or {}):
         return [*lines, f"after a fix, run: kubectl apply{session.in_namespace(job)} -f FILE"]
     options = [each for each in (invocation or Invocation()).options if each[0] in _CLIENT_OPTIONS]
     line = Invocation(options).format([f"--update {job.name}{session.in_namespace(job)}"], frozenset())
