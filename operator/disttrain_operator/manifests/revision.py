@@ -31,6 +31,8 @@ def describe_code(job: Job, label: str | None) -> CodeSpec:
         find_explicit_python(job),
         job.spec.processes,
     ]
+    if _has_variables_from_config_map(job):  # They are read only when the container starts.
+        built_in.append(label or "")
     return CodeSpec(
         digest=_hash([origin, label or "", job.run.command, job.run.args]),
         pod_digest=_hash(built_in),
@@ -41,6 +43,12 @@ def describe_code(job: Job, label: str | None) -> CodeSpec:
 
 def _has_config_map(volume: Mapping[str, Any]) -> bool:
     return any("configMap" in each for each in (volume, *raw.objects(raw.obj(volume, "projected"), "sources")))
+
+
+def _has_variables_from_config_map(job: Job) -> bool:
+    trainer = job.template.trainer
+    has_key = any(raw.obj(raw.obj(variable, "valueFrom"), "configMapKeyRef") for variable in trainer.env)
+    return has_key or any(raw.obj(each, "configMapRef") for each in raw.objects(trainer.fields, "envFrom"))
 
 
 def _hash(value: object) -> str:

@@ -78,12 +78,8 @@ def restart_or_fail(
     status = progress.apply_reports(observed, now)
     if explained := uneven_steps.explain(observed, _explain_early_exit(observed, status, cause)):
         return _decide(observed, explained, Source.MEMORY, (), now)
-    if update.is_pending(observed, status, now):  # The state was good before the update, so none of it is given up.
-        if not update.may_have_caused(observed, cause):
-            return _decide(observed, cause, Source.MEMORY, pods_to_replace, now)
-        cause = _explain_early_exit(observed, status, cause)
-        status = _record_failure(observed.job.spec, status, cause, charged=False, progressed=False, now=now)
-        return finish.fail(observed, status, now, update.FAILED, update.describe_failure(_describe_failure(cause)))
+    if update.is_pending(observed, status, now):
+        return _restart_or_fail_update(observed, status, cause, pods_to_replace, now)
     method = None
     if not volume_hang.may_have_caused(observed, cause):
         method = fallback.find_failed_method(observed, status, cause)
@@ -107,6 +103,21 @@ def restart_or_fail(
     why = fallback.describe_change(cause, _describe_failure(cause), fault, source)
     status = fallback.record_findings(observed, status, cause, source)
     return _change_source(observed, status, method, source, why, pods_to_replace, now)
+
+
+def _restart_or_fail_update(
+    observed: ObservedJob, status: Status, cause: MemberFailure, pods_to_replace: tuple[str, ...], now: datetime
+) -> Plan:
+    """Respond to a failure before the first step of an update. The state was good, so none of it is given up."""
+    if not update.may_have_caused(observed, cause):
+        return _decide(observed, cause, Source.MEMORY, pods_to_replace, now)
+    cause = _explain_early_exit(observed, status, cause)
+    if update.deserves_retry(status, cause):
+        retry = _decide(observed, cause, Source.MEMORY, pods_to_replace, now)
+        if not finish.is_finished(retry.status):  # A rule or the budget must not end the job without its hold.
+            return retry
+    status = _record_failure(observed.job.spec, status, cause, charged=False, progressed=False, now=now)
+    return finish.fail(observed, status, now, update.FAILED, update.describe_failure(_describe_failure(cause)))
 
 
 def _add_unobserved_time(observed: ObservedJob, cause: MemberFailure, now: datetime) -> MemberFailure:

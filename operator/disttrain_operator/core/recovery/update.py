@@ -15,8 +15,9 @@ from datetime import datetime
 from disttrain_contract.failures import FailureClass
 from disttrain_operator.core.actions import Event, Plan, RefreshMounts
 from disttrain_operator.core.conditions import UPDATING, ConditionType, WarningType, is_true, remove_condition
+from disttrain_operator.core.diagnosis import bugs
 from disttrain_operator.core.diagnosis.failure import MemberFailure
-from disttrain_operator.core.model import CodeSpec, ObservedJob, Pod, RevisionState, SnapshotUse, Status
+from disttrain_operator.core.model import CodeSpec, ObservedJob, Pod, RevisionState, SnapshotUse, Status, Symptom
 from disttrain_operator.core.reporting.status import set_job_condition
 from disttrain_operator.core.warnings import clear_warnings, set_warning
 from disttrain_operator.core.wording import format_count
@@ -32,6 +33,9 @@ PROGRAM_ERRORS = frozenset({
     FailureClass.PACKAGES,
 })  # fmt: skip
 """The failures of ranks that other code can cause or cure. A misspelled import counts as an unusable image."""
+_MAY_PASS = frozenset({
+    FailureClass.CODE, FailureClass.OOM, FailureClass.SIGNAL, FailureClass.HANG, FailureClass.DEVICE,
+})  # fmt: skip
 
 
 def has_been_updated(status: Status) -> bool:
@@ -50,8 +54,6 @@ def begin(observed: ObservedJob, now: datetime) -> Plan | None:
     status = progress.apply_reports(observed, now)
     revision = _build_next_revision(observed, old, job.code)
     use = memory.choose_snapshot_use(observed, status, member_indices(job))
-    if use is SnapshotUse.EXPECTED:
-        use = SnapshotUse.RETRIED  # The new command starts from its top, and its set-up may take any time.
     if is_true(status.conditions, ConditionType.RUNNING) and status.progress is not None:
         status = replace(status, resized_at_step=status.progress.step, lost_steps=None)
     message = f"revision {revision.number} begins: the ranks start again with the updated code"
@@ -81,7 +83,8 @@ def _forget_faults(status: Status) -> Status:
         status,
         last_recovery=last and replace(last, plain_resume=False),
         occurrences=(),
-        tolerances=(),
+        # The new code may have the same pause, which would otherwise look like a hang before its first step.
+        tolerances=tuple(each for each in status.tolerances if each.failure_class is FailureClass.HANG),
         repetition=None,
         replacement=None,
         torchrun_fallback=None,
@@ -117,7 +120,7 @@ def replace_stale_pods(observed: ObservedJob, now: datetime) -> Plan | None:
     older = [pod for pod in _list_pods(observed) if pod.incarnation < revision.incarnation]
     why = (
         "a running pod cannot take another ConfigMap, kind of source, interpreter or number of ranks, and never sees "
-        "a change of a ConfigMap that is mounted with a subPath"
+        "a change of a ConfigMap that sets its variables or is mounted with a subPath"
     )
     if not revision.replaces_pods:
         older = [pod for pod in older if group.is_ready(pod) and pod.report and pod.report.revision is None]
@@ -166,6 +169,16 @@ def may_have_caused(observed: ObservedJob, cause: MemberFailure) -> bool:
     return has_begun and cause.failure_class in PROGRAM_ERRORS and not is_external
 
 
+def deserves_retry(status: Status, cause: MemberFailure) -> bool:
+    """Return whether the same code gets another start, because the job may be healthy and nobody may be watching it."""
+    if cause.symptom not in (None, Symptom.MISMATCH):  # The escalation tolerates a finding that returns.
+        return True
+    since = status.revision.incarnation if status.revision is not None else 0
+    recoveries = filter(None, (*status.earlier_recoveries, status.last_recovery))
+    has_retried = any(each.incarnation >= since and each.failure_class in PROGRAM_ERRORS for each in recoveries)
+    return cause.failure_class in _MAY_PASS and not bugs.is_bug(cause.message) and not has_retried
+
+
 def describe_failure(cause: str) -> str:
     """Return the message for `FAILED`."""
     return f"the updated code has made no step, and the state from before the update is kept: {cause}"
@@ -188,6 +201,9 @@ def track_revision(observed: ObservedJob, status: Status, now: datetime) -> Stat
         is_succeeded = is_true(status.conditions, ConditionType.SUCCEEDED)
         revision = replace(revision, is_pending=not is_succeeded and is_pending(observed, status, now))
     status = replace(status, revision=revision)
+    if revision.is_pending and status.snapshot_use is SnapshotUse.EXPECTED:
+        # The new command starts from its top, also after a lost pod, and its set-up may take any time.
+        status = replace(status, snapshot_use=SnapshotUse.RETRIED)
     if not (is_true(status.conditions, ConditionType.RUNNING) and _has_new_source(observed)):
         return clear_warnings(status, WarningType.SOURCE)
     message = (

@@ -11,12 +11,23 @@ import pytest
 from disttrain_contract.agent_protocol import AgentState, SourceVersion
 from disttrain_contract.env import RunConfig, SourceConfig
 from disttrain_contract.failures import FailureClass
-from disttrain_contract.messages import Instrumentation, RecoveryMode, Restore
+from disttrain_contract.messages import Finding, Instrumentation, RecoveryMode, Restore
 from disttrain_operator.core.actions import DeletePod, Plan, RefreshMounts
 from disttrain_operator.core.conditions import ConditionType, WarningType
-from disttrain_operator.core.model import ClaimSpec, CodeSpec, ContainerExit, Pod, Rule, RuleAction, TimeBucket
+from disttrain_operator.core.model import (
+    ClaimSpec,
+    CodeSpec,
+    ContainerExit,
+    Pod,
+    Rule,
+    RuleAction,
+    TimeBucket,
+    Tolerance,
+)
 from disttrain_operator.core.reporting.summary import list_problems
 from disttrain_operator.manifests.status import from_wire, to_wire
+from disttrain_operator.parsing.observe import parse_job
+from support import api_objects
 from support.snapshots import (
     CommandJob,
     condition,
@@ -210,6 +221,83 @@ def test_pod_that_is_lost_during_an_update_does_not_end_it() -> None:
     new = replace(job.pods(has_snapshot=False)[1], uid="new", incarnation=3)
     members, _ = list_memberships(job.plan(40, job.pods()[0], new))
     assert (members.revision.number, members.revision.is_pending, members.rejects_snapshot) == (1, True, False)
+
+
+def begin_update(job: UpdatedJob) -> UpdatedJob:
+    job.edit()
+    job.plan(20, *job.pods())
+    job.plan(21, *job.pods(AgentState.RUNNING))
+    return job
+
+
+def test_update_may_set_up_slowly_after_a_lost_pod() -> None:
+    job = begin_update(UpdatedJob())
+    first, second = job.pods(AgentState.RUNNING)
+    job.plan(22, first, replace(second, lost="the node is gone", agent=None))
+    first, second = job.pods(AgentState.RUNNING)
+    for seconds in (40, 1000):
+        job.plan(seconds, first, replace(second, uid="new", incarnation=3))
+    assert (job.status.hold, job.status.incarnation) == (None, 3)
+
+
+@pytest.mark.parametrize("kind", [FailureClass.CODE, FailureClass.DEVICE, FailureClass.OOM])
+def test_update_gets_one_retry_after_an_error_that_may_pass(kind: FailureClass) -> None:
+    job = begin_update(UpdatedJob())
+    error = failed("RuntimeError: the resource is busy", kind, ago=30)
+    job.plan(60, *job.pods(AgentState.FAILED, failure=error))
+    first, _ = list_memberships(job.plan(200, *job.pods()))
+    assert first.revision.is_pending and not (first.rejects_snapshot or first.skips_restore)
+    job.plan(300, *job.pods(AgentState.FAILED, failure=error))
+    assert (job.status.state, job.status.hold.reason) == ("WaitingForFix", "UpdateFailed")
+
+
+def test_update_is_held_if_a_rule_forbids_its_retry() -> None:
+    job = begin_update(UpdatedJob(rules=FAIL_AT_ONCE))
+    job.plan(60, *job.pods(AgentState.FAILED, failure=failed(ago=30)))
+    assert job.status.hold.reason == "UpdateFailed"
+
+
+def test_pause_of_the_program_does_not_fail_an_update() -> None:
+    job = UpdatedJob()
+    pause = Tolerance(failure_class=FailureClass.HANG, location="train.py:9", message="it has paused before")
+    job.job = replace(job.job, status=replace(job.status, tolerances=(pause,)))
+    assert begin_update(job).status.tolerances == (pause,)
+
+
+def test_harmless_finding_does_not_fail_an_update() -> None:
+    job = begin_update(UpdatedJob())
+    finding = Finding(
+        failure_class=FailureClass.DIVERGENCE, message="they differ", step=26, is_waiting=True, may_be_harmless=True
+    )
+    for seconds in range(30, 300, 30):
+        job.plan(seconds, *job.pods(AgentState.RUNNING, restore=Restore(step=25, source="memory"), finding=finding))
+        assert job.status.hold is None
+    assert job.status.tolerances
+
+
+def test_failed_update_says_how_to_continue() -> None:
+    job = begin_update(UpdatedJob())
+    job.crash(60)
+    job.plan(1000, *job.pods())
+    stopped = [replace(pod, exit=ContainerExit(exit_code=1)) for pod in job.pods(stored_step=25)]
+    assert "continue from the stored step 25" in condition(job.plan(1001, *stopped), ConditionType.FAILED).message
+
+
+@pytest.mark.parametrize(
+    ("variables", "needs_pods"),
+    [
+        ({"envFrom": [{"configMapRef": {"name": "settings"}}]}, True),
+        ({"env": [{"name": "RATE", "valueFrom": {"configMapKeyRef": {"name": "settings", "key": "rate"}}}]}, True),
+        ({"env": [{"name": "RATE", "value": "0.1"}], "envFrom": [{"secretRef": {"name": "token"}}]}, False),
+    ],
+)
+def test_new_revision_needs_new_pods_for_variables_from_a_config_map(variables: Any, needs_pods: bool) -> None:
+    def hash_pods(**spec: Any) -> str:
+        raw = api_objects.job(**variables, **spec)
+        return parse_job(raw | {"metadata": {"name": "mnist", "namespace": "team", "uid": "uid"}}).code.pod_digest
+
+    assert (hash_pods(revision="2") != hash_pods()) == needs_pods
+    assert hash_pods(args=["-v"]) == hash_pods()
 
 
 def test_updated_job_never_starts_without_a_restore() -> None:
