@@ -13,6 +13,7 @@ import shlex
 import socket
 import sys
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict
 from typing import Any, NoReturn
@@ -37,11 +38,15 @@ class Console:
     """The input and output of one debugger. It listens only from a prompt until the program continues.
 
     A new client takes the place of the previous one, whose connection may have been lost without notice.
+
+    Args:
+        is_post_mortem: Returns whether the debugger examines an exception, and has not stopped at a breakpoint.
     """
 
     encoding = "utf-8"
 
-    def __init__(self) -> None:
+    def __init__(self, is_post_mortem: Callable[[], bool]) -> None:
+        self._is_post_mortem = is_post_mortem
         self._listener: socket.socket | None = None
         self._client: socket.socket | None = None
         self._received = b""
@@ -61,7 +66,7 @@ class Console:
         return False
 
     def readline(self) -> str:
-        """Send the output, and wait for a command. Without a client for `WAIT_SECONDS`, this fails the job."""
+        """Send the output, and wait for a command. A breakpoint fails the job if no client comes in time."""
         if self._listener is None:
             self._listener = listen_for_debugger(records.get_rank())
             _print_message(
@@ -78,6 +83,8 @@ class Console:
                 deadline = time.monotonic() + WAIT_SECONDS
             elif (seconds := deadline - time.monotonic()) > 0:
                 self._receive(self._listener, seconds)
+            elif self._is_post_mortem():
+                return ""  # This ends the session. The program's own error decides whether the job is restarted.
             else:
                 _fail_job(
                     f"rank {records.get_rank()} has waited at a breakpoint for {WAIT_SECONDS // 60} minutes, and has "
@@ -137,7 +144,7 @@ def install() -> None:
 def _create_debugger(initialize: Handler, debugger: Any, /, *args: Any, **kwargs: Any) -> None:
     initialize(debugger, *args, **kwargs)
     if debugger.use_rawinput and debugger.stdin is sys.stdin and _is_input_empty():
-        debugger.stdin = debugger.stdout = Console()
+        debugger.stdin = debugger.stdout = Console(lambda: debugger.botframe is None)
         debugger.use_rawinput = False
         debugger.skip = {*(debugger.skip or ()), "disttrain_runtime.*"}  # `step` must not stop in our wrappers.
 

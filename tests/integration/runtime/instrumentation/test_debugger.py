@@ -93,3 +93,8 @@ def test_forgotten_breakpoint_fails_for_good() -> None:
 def test_own_input_is_kept() -> None:
     with start("import io; sys.stdin = io.StringIO('continue\\n'); breakpoint()") as process:
         assert "(Pdb) finished 7" in process.stdout.read()
+
+
+def test_unattended_post_mortem_leaves_the_error() -> None:
+    with start("debugger.WAIT_SECONDS = 0.01\ntry: 1 / 0\nexcept Exception: pdb.post_mortem(); raise") as process:
+        assert "ZeroDivisionError" in process.stdout.read() and process.wait() == 1
