@@ -12,6 +12,7 @@ from typing import Any
 
 from disttrain_contract import labels, names, truncation
 from disttrain_contract.agent_protocol import Report
+from disttrain_contract.log_lines import RANK_FIELD
 from disttrain_operator.core.lifecycle.startup import CRASH_LOOP
 from disttrain_operator.core.model import ContainerExit, Pod
 from disttrain_operator.core.pod_problems import classify_wait
@@ -36,7 +37,9 @@ _DISRUPTION_REASONS = frozenset(
 """The values of `status.reason` with which the cluster, rather than the program, ends a pod."""
 _RESTORE_CONTAINER = "restore-wait"
 """The init container that Velero adds to a restored pod. It exits once the files are back in the pod's volumes."""
-_AGENT_LINE = re.compile(r"^\[(?:agent|rank \d+)\] .*", re.MULTILINE)
+_AGENT_LINE = re.compile(rf'^(?:\[(?:agent|rank \d+)\] |\{{"{RANK_FIELD}": ).*', re.MULTILINE)
+_KILLED = ((137, "Error"), (137, "OOMKilled"))
+"""The exit code and the reason of a container that SIGKILL has ended."""
 
 
 def parse_pod(obj: Raw) -> Pod:
@@ -158,9 +161,12 @@ def _parse_exit(status: Raw) -> ContainerExit | None:
         message = raw.text(terminated, "message") or ""
         report = _parse_final_report(message)
         code = raw.integer(terminated, "exitCode")
+        reason = raw.text(terminated, "reason") or ""
+        if (code, reason) in _KILLED:  # Its log ends in training output, which has no marks with spec.logFormat: Raw.
+            message = ""
         return ContainerExit(
             exit_code=code if code is not None else 1,
-            reason=raw.text(terminated, "reason") or "",
+            reason=reason,
             message="" if report is not None else _drop_agent_output(message)[-MAX_MESSAGE:],
             report=report,
         )

@@ -124,3 +124,10 @@ async def test_pod_removed_while_operator_is_down_counts_as_evicted(operator_was
     await sim.until(lambda w: w.status.incarnation == 2)
     condition = find(sim.status.conditions, ConditionType.RUNNING)
     assert condition is not None and condition.reason == reason
+
+
+@pytest.mark.parametrize(
+    ("code", "log"), [(139, '[rank 0] start\n{"disttrain_rank": 0, "prompt": "private"}\n'), (137, "private\n")]
+)
+def test_output_without_a_prefix_stays_out_of_the_status(code: int, log: str) -> None:
+    assert "private" not in diagnose(ended(code, message=log)).message
