@@ -36,6 +36,8 @@ STALE_UPLOAD_SECONDS = 3600
 PARTIAL = ".partial"
 PARTS = ".parts"
 """Ends the name of the hidden file that lists the parts of an archive, which a later upload may reuse."""
+UPLOADS = ".disttrain-uploads"
+"""As `paths.UPLOADS`, which this program cannot import."""
 LOCK_SECONDS = 30
 """How long an upload waits for another one to the same path. The server of a lost connection ends within seconds."""
 REPLY_BUFFER = 256 * 1024
@@ -123,6 +125,8 @@ class StagedUpload:
 
     def commit(self, names: Sequence[str]) -> None:
         """Make the files durable, and move them into place."""
+        if names:
+            self._record_files(names)
         _sync_file_system(self._lock)
         self.target.parent.mkdir(parents=True, exist_ok=True)
         if self.is_continued or os.path.lexists(self.target):
@@ -133,6 +137,18 @@ class StagedUpload:
         else:
             self._tree.rename(self.target)
         _sync_file_system(self._lock)
+
+    def _record_files(self, names: Sequence[str]) -> None:
+        """Tell the agents of later jobs that these files are not the results of an earlier run."""
+        target = str(self.target.relative_to(self._folder))
+        files = {}
+        for name in names:
+            status = os.stat(self.get_path(name))  # noqa: PTH116 - pathlib doubles the time for small files
+            files[f"{target}/{name}".rstrip("/")] = f"{status.st_size}-{status.st_mtime_ns}"
+        record = self._directory / "record"
+        record.write_text(json.dumps({"format": 1, "files": files}))
+        (self._folder / UPLOADS).mkdir(exist_ok=True)
+        record.replace(self._folder / UPLOADS / f"{os.urandom(8).hex()}.json")
 
     def discard(self) -> None:
         """Delete what is left in the hidden directory, and release the lock."""

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import os
+import shutil
 from pathlib import Path
 
 import pytest
 
 from disttrain.sdk import BadInput, Client, VolumeError
 from disttrain.sdk.job_upload import upload_to_job
-from disttrain_contract import labels
+from disttrain_contract import labels, paths
+from disttrain_contract.env import RunConfig
+from disttrain_runtime.agent.preparation.fetch import FetchedSource
+from disttrain_runtime.agent.preparation.work_copy import WorkCopy
+from disttrain_runtime.run_record import build_record
 from support.api_objects import job
 from support.fakes.api import JOBS, until
 from support.fakes.volume_pods import VolumePods
@@ -39,7 +44,7 @@ def test_directory_is_copied_and_only_changes_are_sent_again(client: Client, job
     (job_dir / "base/kept").write_text("of the job")
     assert client.upload("mnist", model, "/base").transferred == 2
     assert read_files(job_dir / "base") == read_files(model) | {"kept": b"of the job"}
-    assert sorted(path.name for path in job_dir.iterdir()) == ["base", "work"]
+    assert sorted(path.name for path in job_dir.iterdir()) == [paths.UPLOADS, "base", "work"]
 
 
 @pytest.mark.parametrize(
@@ -50,6 +55,7 @@ def test_paths_mean_the_same_as_in_a_download(
     client: Client, job_dir: Path, model: Path, path: str, expected: str
 ) -> None:
     client.upload("mnist", model / "config.json", path)
+    shutil.rmtree(job_dir / paths.UPLOADS)
     assert read_files(job_dir) == {expected: b"{}"}
 
 
@@ -84,6 +90,7 @@ def test_interrupted_upload_is_invisible_and_continues(client: Client, job_dir: 
         upload_to_job(client._cluster, "mnist", model, "/base", on_progress=interrupt)
     assert not (job_dir / "base").exists()
     assert client.upload("mnist", model, "/base").transferred <= 2 * MIB
+    shutil.rmtree(job_dir / paths.UPLOADS)
     assert read_files(job_dir) == {f"base/{name}": data for name, data in read_files(model).items()}
 
 
@@ -119,3 +126,21 @@ def test_suspended_job_gets_its_claim(client: Client, pods: VolumePods, model: P
     assert CLAIM in pods.api.objects
     client.delete_job("mnist", with_claim=True)
     assert CLAIM not in pods.api.objects
+
+
+def test_fresh_start_keeps_uploads_that_no_program_has_changed(client: Client, job_dir: Path, model: Path) -> None:
+    def start_job(uid: str) -> None:
+        (root := job_dir / paths.PREPARATION / uid).mkdir(parents=True)
+        source = FetchedSource(root=root, digest=uid, files={})
+        WorkCopy(job_dir, uid).install(source, build_record(uid, RunConfig(command=("python",)), {}), "Never", "")
+
+    start_job("first")
+    for path in ("/base", "/extended"):
+        client.upload("mnist", model, path)
+    for path in ("/config.json", "/changed.json"):
+        client.upload("mnist", model / "config.json", path)
+    (job_dir / "extended/last.pt").write_text("saved")
+    (job_dir / "changed.json").write_text("saved")
+    start_job("second")
+    assert read_files(job_dir / "base") == read_files(model) and (job_dir / "config.json").exists()
+    assert sorted(path.name for path in job_dir.glob("previous/*/*")) == ["changed.json", "extended", "work"]

@@ -56,6 +56,13 @@ class SourceRecord:
     """The entries that the job's directory had before it first got a source, such as data. They are never moved."""
 
 
+@dataclass(frozen=True, slots=True)
+class _UploadRecord:
+    """A file in `paths.UPLOADS`."""
+
+    files: Listing
+
+
 class WorkCopy:
     """The writable copy in a job's directory. The caller holds the preparation lock. Methods raise OSError."""
 
@@ -129,9 +136,22 @@ class WorkCopy:
         ignored = {*RUNTIME_ENTRIES, *old.unrelated}
         if (self._job_dir / paths.RUN_RECORD).exists():  # Otherwise a script has chosen this name for its own files.
             ignored.add(paths.CHECKPOINTS)
+        records = (read_record(path, _UploadRecord) for path in (self._job_dir / paths.UPLOADS).glob("*.json"))
+        uploads = {file for record in records if record is not None for file in record.files.items()}
         for entry in sorted(self._job_dir.iterdir()):
-            if entry.name not in ignored and not entry.name.startswith(".") and entry.suffix != ".lock":
+            is_candidate = entry.name not in ignored and not entry.name.startswith(".") and entry.suffix != ".lock"
+            if is_candidate and not self._has_only_uploads(entry, uploads):
                 yield entry
+
+    def _has_only_uploads(self, entry: Path, uploads: set[tuple[str, str]]) -> bool:
+        """Return whether the user has copied all files of an entry to the volume, and no program has changed them."""
+        has_files = False
+        for path in list_files(entry):
+            status = path.lstat()
+            if (str(path.relative_to(self._job_dir)), f"{status.st_size}-{status.st_mtime_ns}") not in uploads:
+                return False
+            has_files = True
+        return has_files
 
     def _list_saved_files(self, old: SourceRecord, new: Listing) -> Iterator[Path]:
         """Yield the files that a program has created or changed, relative to the job's directory."""
