@@ -136,7 +136,7 @@ def _immutability_rule(name: str, field_path: str) -> Schema:
     return {
         "rule": _is_unchanged(name),
         "message": f"{field_path} cannot be changed after creation. Delete the job and apply it again; "
-        "its checkpoints are kept (see spec.checkpoint.resume).",
+        "its checkpoints are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.",
         "fieldPath": f".{name}",
     }
 
@@ -212,7 +212,10 @@ def _update_rules() -> Iterator[Schema]:
     """Yield the rules that refuse new code for a job that cannot continue with it."""
     fields = ("source", "revision", "command", "args")
     unchanged = " && ".join(_is_unchanged(name, "self.spec", "oldSelf.spec") for name in fields)
-    recreate = "Delete the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume)."
+    recreate = (
+        "Delete the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume), unless it has "
+        "whenDeleted: Delete."
+    )
     requirements = {
         "has(self.spec.checkpoint) && has(self.spec.checkpoint.volume)": (
             f"in a job without spec.checkpoint.volume. {recreate}"

@@ -24,6 +24,9 @@ class WaitTarget(StrEnum):
     DELETE = "delete"
 
 
+KeepClaim = Annotated[
+    bool, typer.Option("--keep-claim", help="Keep the claim although the job has whenDeleted: Delete.")
+]
 WaitFor = Annotated[
     WaitTarget,
     typer.Option(
@@ -67,10 +70,14 @@ def resume(
     kubeconfig: options.Kubeconfig = None,
 ) -> int:
     """Resume a suspended job from its checkpoint."""
+    from disttrain.sdk.job import format_delete_options
+
     client = session.client(kubeconfig, context, namespace)
     if (job := client.resume(name)).finished:
+        command = f"{session.prog()} delete {name}{session.in_namespace(job)} {format_delete_options(job)}"
         session.err().print(
-            f"job {name} has already {job.state.lower()}; delete it and submit it again (its checkpoints are kept)"
+            f"job {name} has already {job.state.lower()}; delete it and submit it again (its checkpoints are kept): "
+            f"{command}"
         )
         return CliExitCode.REFUSED
     if wait:
@@ -88,6 +95,7 @@ def resume(
 
 def delete(
     name: options.Name,
+    keep_claim: KeepClaim = False,
     wait: options.Wait = False,
     timeout: options.Timeout = None,
     namespace: options.Namespace = None,
@@ -98,6 +106,8 @@ def delete(
     from disttrain.cli.render.advice import describe_resume_condition
 
     client = session.client(kubeconfig, context, namespace)
+    if keep_claim:
+        client.keep_claim(client.get_job(name))
     job = client.delete_job(name, wait=wait, timeout=timeout)
     session.out().print(f"disttrainjob {name} {'deleted' if wait else 'is being deleted'}")
     if job.deletes_claim:

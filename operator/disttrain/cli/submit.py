@@ -115,12 +115,14 @@ def _interrupted(job: Job | None, name: str) -> int:
 
 
 def _print_result(submitted: Submitted, dry_run: bool) -> None:
+    from disttrain.sdk.job import format_delete_options
+
     outcome = "created" if submitted.created else "changed" if submitted.changed else "unchanged"
     job = submitted.job
     console = session.err()
     console.print(f"disttrainjob {job.name} {outcome}" + (" (dry run)" if dry_run else ""))
     if job.finished and not submitted.changed:
-        delete = f"{session.prog()} delete {job.name}{session.in_namespace(job)} --wait"
+        delete = f"{session.prog()} delete {job.name}{session.in_namespace(job)} {format_delete_options(job)}"
         can_resume = job.has_managed_checkpoints and job.spec.get("checkpoint")
         fresh = " (with --fresh to start from step 0)" if can_resume else ""
         console.print(f"it has already {job.state.lower()}; to run it again: {delete}, then submit it{fresh}")

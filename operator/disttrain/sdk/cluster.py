@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from disttrain.sdk import errors, logs, paths, updates
 from disttrain.sdk.installation import Installation, find_installation, read_operator_heartbeat
-from disttrain.sdk.job import Event, Job, Worker
+from disttrain.sdk.job import Event, Job, Worker, format_delete_options
 from disttrain.sdk.log_lines import LogLine
 from disttrain.sdk.nodes import Node
 from disttrain.sdk.transport import APPLY_PATCH, MERGE_PATCH, Request, Transport
@@ -114,7 +114,8 @@ class ClusterClient:
             raise errors.Conflict(
                 f"job {name!r} already exists, and only a new job can start fresh",
                 status=409,
-                hint=f"delete it first; its checkpoints are kept: disttrain delete {name} -n {namespace} --wait",
+                hint=f"delete it first; its checkpoints are kept: disttrain delete {name} -n {namespace} "
+                f"{format_delete_options(old)}",
             )
         if (
             old is not None

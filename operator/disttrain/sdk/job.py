@@ -340,3 +340,10 @@ class Event:
         stamps = (series.get("lastObservedTime"), self.raw.get("eventTime"), self.raw.get("lastTimestamp"))
         first = next((s for s in stamps if s), self.raw["metadata"].get("creationTimestamp"))
         return parse_time(first)
+
+
+def format_delete_options(job: Job) -> str:
+    """Return the options of `disttrain delete` that make room for a new job on the same files."""
+    if job.deletes_claim:
+        return "--keep-claim --wait"
+    return "--wait"

@@ -98,3 +98,17 @@ def test_chosen_step_excludes_privacy_and_fresh() -> None:
     assert check(build_task(chosen)) == []
     assert "spent twice" in str(check(build_task(chosen, strategy={"privacy": privacy})))
     assert "Remove one of them" in str(check(build_task(chosen | {"resume": "Never"})))
+
+
+@pytest.mark.parametrize(
+    ("reason", "advice"),
+    [
+        ("RunChanged", "disttrain delete mnist --keep-claim --wait"),
+        ("NoProgress", "dtj mnist disttrain.dev/keep-claim=true && kubectl replace --force"),
+    ],
+)
+def test_advice_to_continue_keeps_the_claim(api: FakeApi, cli: Cli, reason: str, advice: str) -> None:
+    api.put(JOBS, build_task({"volume": {"size": "1Gi", "whenDeleted": "Delete"}}))
+    api.status("mnist", state="Failed", progress={"step": 9}, conditions=[condition("Failed", "True", reason)])
+    assert advice in " ".join(cli("describe", "mnist").out.split()).replace(" -n ml", "")
+    assert "its checkpoints remain" in cli("delete", "mnist", "--keep-claim").err

@@ -274,30 +274,30 @@ spec:
                 and resume the job. If it has finished, delete it and create it again.
               fieldPath: .image
             - rule: has(self.runtimeRef) == has(oldSelf.runtimeRef) && (!has(self.runtimeRef) || self.runtimeRef == oldSelf.runtimeRef)
-              message: spec.runtimeRef cannot be changed after creation. Delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume).
+              message: 'spec.runtimeRef cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
               fieldPath: .runtimeRef
             - rule: has(self.pip) == has(oldSelf.pip) && (!has(self.pip) || self.pip == oldSelf.pip)
-              message: spec.pip cannot be changed after creation. Delete the job and apply it again; its checkpoints are kept
-                (see spec.checkpoint.resume).
+              message: 'spec.pip cannot be changed after creation. Delete the job and apply it again; its checkpoints are
+                kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
               fieldPath: .pip
             - rule: has(self.entrypoint) == has(oldSelf.entrypoint) && (!has(self.entrypoint) || self.entrypoint == oldSelf.entrypoint)
-              message: spec.entrypoint cannot be changed after creation. Delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume).
+              message: 'spec.entrypoint cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
               fieldPath: .entrypoint
             - rule: has(self.launch) == has(oldSelf.launch) && (!has(self.launch) || self.launch == oldSelf.launch)
-              message: spec.launch cannot be changed after creation. Delete the job and apply it again; its checkpoints are
-                kept (see spec.checkpoint.resume).
+              message: 'spec.launch cannot be changed after creation. Delete the job and apply it again; its checkpoints are
+                kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
               fieldPath: .launch
             - rule: has(self.independentWorkers) == has(oldSelf.independentWorkers) && (!has(self.independentWorkers) || self.independentWorkers
                 == oldSelf.independentWorkers)
-              message: spec.independentWorkers cannot be changed after creation. Delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume).
+              message: 'spec.independentWorkers cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
               fieldPath: .independentWorkers
             - rule: has(self.instrumentation) == has(oldSelf.instrumentation) && (!has(self.instrumentation) || self.instrumentation
                 == oldSelf.instrumentation)
-              message: spec.instrumentation cannot be changed after creation. Delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume).
+              message: 'spec.instrumentation cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
               fieldPath: .instrumentation
             - rule: oldSelf.suspend || (has(self.logFormat) == has(oldSelf.logFormat) && (!has(self.logFormat) || self.logFormat
                 == oldSelf.logFormat))
@@ -305,8 +305,8 @@ spec:
                 field, and resume the job. If it has finished, delete it and create it again.
               fieldPath: .logFormat
             - rule: has(self.workingDir) == has(oldSelf.workingDir) && (!has(self.workingDir) || self.workingDir == oldSelf.workingDir)
-              message: spec.workingDir cannot be changed after creation. Delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume).
+              message: 'spec.workingDir cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
               fieldPath: .workingDir
             - rule: has(self.elastic) || oldSelf.suspend || (has(self.workers) == has(oldSelf.workers) && (!has(self.workers)
                 || self.workers == oldSelf.workers))
@@ -319,8 +319,8 @@ spec:
                 the field, and resume the job. If it has finished, delete it and create it again.
               fieldPath: .processesPerWorker
             - rule: has(self.seed) == has(oldSelf.seed) && (!has(self.seed) || self.seed == oldSelf.seed)
-              message: spec.seed cannot be changed after creation. Delete the job and apply it again; its checkpoints are
-                kept (see spec.checkpoint.resume).
+              message: 'spec.seed cannot be changed after creation. Delete the job and apply it again; its checkpoints are
+                kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
               fieldPath: .seed
             - rule: oldSelf.suspend || (has(self.resources) == has(oldSelf.resources) && (!has(self.resources) || self.resources
                 == oldSelf.resources))
@@ -372,26 +372,26 @@ spec:
                 field, and resume the job. If it has finished, delete it and create it again.
               fieldPath: .template
             - rule: has(self.strategy) == has(oldSelf.strategy) && (!has(self.strategy) || self.strategy == oldSelf.strategy)
-              message: spec.strategy cannot be changed after creation. Delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume).
+              message: 'spec.strategy cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
               fieldPath: .strategy
             - rule: has(self.checkpoint) == has(oldSelf.checkpoint) && (!has(self.checkpoint) || self.checkpoint == oldSelf.checkpoint)
-              message: spec.checkpoint cannot be changed after creation. Delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume).
+              message: 'spec.checkpoint cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
               fieldPath: .checkpoint
             - rule: has(self.recovery) == has(oldSelf.recovery) || (has(self.recovery) && has(self.recovery.fromMemory)) ==
                 (has(oldSelf.recovery) && has(oldSelf.recovery.fromMemory))
-              message: spec.recovery.fromMemory cannot be changed after creation. Delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume).
+              message: 'spec.recovery.fromMemory cannot be changed after creation. Delete the job and apply it again; its
+                checkpoints are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
               fieldPath: .recovery
             - rule: has(self.recovery) == has(oldSelf.recovery) || (has(self.recovery) && has(self.recovery.resumeLoops))
                 == (has(oldSelf.recovery) && has(oldSelf.recovery.resumeLoops))
-              message: spec.recovery.resumeLoops cannot be changed after creation. Delete the job and apply it again; its
-                checkpoints are kept (see spec.checkpoint.resume).
+              message: 'spec.recovery.resumeLoops cannot be changed after creation. Delete the job and apply it again; its
+                checkpoints are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
               fieldPath: .recovery
             - rule: has(self.evaluation) == has(oldSelf.evaluation) && (!has(self.evaluation) || self.evaluation == oldSelf.evaluation)
-              message: spec.evaluation cannot be changed after creation. Delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume).
+              message: 'spec.evaluation cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
               fieldPath: .evaluation
             - rule: oldSelf.suspend || (has(self.preflight) == has(oldSelf.preflight) && (!has(self.preflight) || self.preflight
                 == oldSelf.preflight))
@@ -404,8 +404,8 @@ spec:
                 field, and resume the job. If it has finished, delete it and create it again.
               fieldPath: .queueName
             - rule: has(self.managedBy) == has(oldSelf.managedBy) && (!has(self.managedBy) || self.managedBy == oldSelf.managedBy)
-              message: spec.managedBy cannot be changed after creation. Delete the job and apply it again; its checkpoints
-                are kept (see spec.checkpoint.resume).
+              message: 'spec.managedBy cannot be changed after creation. Delete the job and apply it again; its checkpoints
+                are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
               fieldPath: .managedBy
             properties:
               image:
@@ -1705,13 +1705,13 @@ spec:
                     any state is lost. Remove one of the fields.
                   rule: '!has(self.allowIncomplete) || !self.allowIncomplete || !has(self.requireExact) || !self.requireExact'
                 - rule: has(self.fromMemory) == has(oldSelf.fromMemory) && (!has(self.fromMemory) || self.fromMemory == oldSelf.fromMemory)
-                  message: spec.recovery.fromMemory cannot be changed after creation. Delete the job and apply it again; its
-                    checkpoints are kept (see spec.checkpoint.resume).
+                  message: 'spec.recovery.fromMemory cannot be changed after creation. Delete the job and apply it again;
+                    its checkpoints are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
                   fieldPath: .fromMemory
                 - rule: has(self.resumeLoops) == has(oldSelf.resumeLoops) && (!has(self.resumeLoops) || self.resumeLoops ==
                     oldSelf.resumeLoops)
-                  message: spec.recovery.resumeLoops cannot be changed after creation. Delete the job and apply it again;
-                    its checkpoints are kept (see spec.checkpoint.resume).
+                  message: 'spec.recovery.resumeLoops cannot be changed after creation. Delete the job and apply it again;
+                    its checkpoints are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'
                   fieldPath: .resumeLoops
                 properties:
                   fromMemory:
@@ -3294,22 +3294,25 @@ spec:
             && (!has(self.spec.revision) || self.spec.revision == oldSelf.spec.revision) && has(self.spec.command) == has(oldSelf.spec.command)
             && (!has(self.spec.command) || self.spec.command == oldSelf.spec.command) && has(self.spec.args) == has(oldSelf.spec.args)
             && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args))
-          message: spec.source, spec.revision, spec.command and spec.args cannot be changed in a job without spec.checkpoint.volume.
-            Delete the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume).
+          message: 'spec.source, spec.revision, spec.command and spec.args cannot be changed in a job without spec.checkpoint.volume.
+            Delete the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume), unless it has whenDeleted:
+            Delete.'
         - rule: (!has(self.spec.strategy) || !has(self.spec.strategy.privacy)) || (has(self.spec.source) == has(oldSelf.spec.source)
             && (!has(self.spec.source) || self.spec.source == oldSelf.spec.source) && has(self.spec.revision) == has(oldSelf.spec.revision)
             && (!has(self.spec.revision) || self.spec.revision == oldSelf.spec.revision) && has(self.spec.command) == has(oldSelf.spec.command)
             && (!has(self.spec.command) || self.spec.command == oldSelf.spec.command) && has(self.spec.args) == has(oldSelf.spec.args)
             && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args))
-          message: spec.source, spec.revision, spec.command and spec.args cannot be changed in a job with strategy.privacy.
-            Delete the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume).
+          message: 'spec.source, spec.revision, spec.command and spec.args cannot be changed in a job with strategy.privacy.
+            Delete the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume), unless it has whenDeleted:
+            Delete.'
         - rule: (!has(oldSelf.status) || !has(oldSelf.status.completionTime)) || (has(self.spec.source) == has(oldSelf.spec.source)
             && (!has(self.spec.source) || self.spec.source == oldSelf.spec.source) && has(self.spec.revision) == has(oldSelf.spec.revision)
             && (!has(self.spec.revision) || self.spec.revision == oldSelf.spec.revision) && has(self.spec.command) == has(oldSelf.spec.command)
             && (!has(self.spec.command) || self.spec.command == oldSelf.spec.command) && has(self.spec.args) == has(oldSelf.spec.args)
             && (!has(self.spec.args) || self.spec.args == oldSelf.spec.args))
-          message: spec.source, spec.revision, spec.command and spec.args cannot be changed after the job has finished. Delete
-            the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume).
+          message: 'spec.source, spec.revision, spec.command and spec.args cannot be changed after the job has finished. Delete
+            the job and apply it again; its checkpoints are kept (see spec.checkpoint.resume), unless it has whenDeleted:
+            Delete.'
         - rule: (!has(oldSelf.status) || !has(oldSelf.status.incarnation) || oldSelf.status.incarnation == 0 || has(oldSelf.status.revision)
             || has(oldSelf.status.completionTime)) || (has(self.spec.source) == has(oldSelf.spec.source) && (!has(self.spec.source)
             || self.spec.source == oldSelf.spec.source) && has(self.spec.revision) == has(oldSelf.spec.revision) && (!has(self.spec.revision)
@@ -3319,5 +3322,5 @@ spec:
           message: spec.source, spec.revision, spec.command and spec.args cannot be changed until the operator has set status.revision.
             Upgrade the operator, or wait until it is running.
         - rule: has(self.spec.source) == has(oldSelf.spec.source)
-          message: spec.source cannot be added or removed, because it sets the working directory. Delete the job and apply
-            it again; its checkpoints are kept (see spec.checkpoint.resume).
+          message: 'spec.source cannot be added or removed, because it sets the working directory. Delete the job and apply
+            it again; its checkpoints are kept (see spec.checkpoint.resume), unless it has whenDeleted: Delete.'

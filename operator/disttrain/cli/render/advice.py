@@ -9,7 +9,7 @@ from pathlib import Path
 from disttrain.cli import session
 from disttrain.cli.render import rerun
 from disttrain.sdk import pending
-from disttrain.sdk.job import Job
+from disttrain.sdk.job import Job, format_delete_options
 from disttrain_contract.env import InstrumentationLevel, ResumePolicy
 from disttrain_contract.failures import FailureClass
 from disttrain_contract.paths import step_dir_name
@@ -35,11 +35,14 @@ def for_job(job: Job, prog: str = "disttrain") -> list[str]:
         )
         if failed.reason == INVALID_POD and (runtime := job.spec.get("runtimeRef")):
             fix += f". If the field is not in your job, it comes from the runtime {runtime['name']}"
-        return [pending.add_namespace(fix, job.namespace), f"then {command('delete')} --wait, and start it again"]
+        return [
+            pending.add_namespace(fix, job.namespace),
+            f"then {command('delete')} {format_delete_options(job)}, and start it again",
+        ]
     if job.failed and (failed := job.condition("Failed")) and failed.reason == START_FAILED:
         pull = next((reason for reason in pending.IMAGE_PULL_REASONS if f": {reason}: " in failed.message), "")
         fixes = pending.explain_pending(pull, failed.message, job.spec) if pull else ["correct what the message names"]
-        return [*fixes, f"then {command('delete')} --wait, and start it again"]
+        return [*fixes, f"then {command('delete')} {format_delete_options(job)}, and start it again"]
     if job.status.hold is not None and not job.finished:
         fix = f"after fixing the cause, continue in the same pods: {command('run --update')}"
         return [f"see the errors: {command('logs')} --errors", fix]
@@ -147,7 +150,7 @@ def _suggestions(job: Job, command: Callable[[str], str], blocked: Sequence[str]
         yield from _model_locations(job)
         yield f"view the logs: {command('logs')}"
     elif (failed := job.condition("Failed")) is not None and failed.reason == FailureClass.RUN_CHANGED:
-        yield f"first delete this job; the checkpoints are kept: {command('delete')} --wait"
+        yield f"first delete this job; the checkpoints are kept: {command('delete')} {format_delete_options(job)}"
         yield "to continue from them: set spec.checkpoint.resume to Always and submit it again"
         yield "to start from step 0 and keep them under another name: submit it again with --fresh"
     elif job.failed:
@@ -170,11 +173,11 @@ def _suggestions(job: Job, command: Callable[[str], str], blocked: Sequence[str]
 def _failed_job_suggestions(job: Job, command: Callable[[str], str]) -> Iterator[str]:
     if (failed := job.condition("Failed")) is not None and failed.reason == FailureClass.LAUNCH:
         yield LAUNCH_ADVICE
-        yield f"then replace the job: {command('delete')} --wait, and submit it again"
+        yield f"then replace the job: {command('delete')} {format_delete_options(job)}, and submit it again"
         return
     yield f"see the errors: {command('logs')} --errors"
     if not rerun.for_job(job):
-        yield f"after fixing the cause: {command('delete')} --wait, then submit it again"
+        yield f"after fixing the cause: {command('delete')} {format_delete_options(job)}, then submit it again"
 
 
 def _model_locations(job: Job) -> Iterator[str]:

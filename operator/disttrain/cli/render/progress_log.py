@@ -67,7 +67,10 @@ class ProgressLog:
                 is_new = self._is_new(event.message if line == full else line.message)
                 return [line] if is_new and is_shown else []
             case JobDeleted(job):
-                return [LogEntry(None, "Deleted", f"job {job.name} was deleted; its checkpoints are kept", "bad")]
+                fate = "its checkpoints are kept"
+                if job.deletes_claim:
+                    fate = "its claim is deleted with it (whenDeleted), unless something else uses it"
+                return [LogEntry(None, "Deleted", f"job {job.name} was deleted; {fate}", "bad")]
             case Tick():
                 return []
 

@@ -13,7 +13,7 @@ from disttrain.sdk.function import SCRIPT_NAME
 from disttrain.sdk.job import Job
 from disttrain_contract.credentials import find_credential
 from disttrain_contract.env import ResumePolicy
-from disttrain_operator.core.lifecycle.finish import can_continue
+from disttrain_operator.core.lifecycle.finish import can_continue, format_replacement
 from disttrain_operator.core.wording import format_count
 
 _ALWAYS = f"--checkpoint-resume {ResumePolicy.ALWAYS}"
@@ -80,7 +80,8 @@ def for_job(job: Job, invocation: Invocation | None = None) -> list[str]:
         policy = ""
         if job.spec.get("checkpoint") and job.spec["checkpoint"].get("resume") != ResumePolicy.ALWAYS:
             policy = "set spec.checkpoint.resume: Always in the manifest, and "
-        return [stored, f"after a fix, {policy}run: kubectl replace --force{session.in_namespace(job)} -f FILE"]
+        line = format_replacement(job.name, session.in_namespace(job), deletes_claim=job.deletes_claim)
+        return [stored, f"after a fix, {policy}run: {line}"]
     if SCRIPT_NAME in command:
         return [stored, f"after a fix, call train() again with JobOptions(resume_job={job.name!r}, resume='Always')"]
     given = dict(invocation.options) if invocation is not None else {}

@@ -11,6 +11,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 
 from disttrain_contract.failures import FailureClass
+from disttrain_contract.labels import KEEP_CLAIM
 from disttrain_operator.core import timing
 from disttrain_operator.core.actions import Action, DeleteJob, DeletePod, Plan, StopPod
 from disttrain_operator.core.conditions import ConditionType, WarningType, find, is_true
@@ -166,6 +167,14 @@ def _record_lost_steps(observed: ObservedJob, status: Status) -> Status:
     return replace(status, conditions=tuple(conditions), lost_steps=_count_lost_steps(observed.job.spec, status))
 
 
+def format_replacement(name: str, options: str = "", *, deletes_claim: bool) -> str:
+    """Return the kubectl command that replaces a job and keeps its files. `options` starts with a space."""
+    command = f"kubectl replace --force{options} -f FILE"
+    if deletes_claim:  # A replacement deletes the job first.
+        return f"kubectl annotate --overwrite{options} dtj {name} {KEEP_CLAIM}=true && {command}"
+    return command
+
+
 def _describe_way_to_continue(observed: ObservedJob, status: Status, reason: str) -> str:
     """Return the sentences that tell a user of kubectl how a corrected program continues, or an empty string."""
     step = _find_stored_step(observed.job.spec, status)
@@ -174,7 +183,9 @@ def _describe_way_to_continue(observed: ObservedJob, status: Status, reason: str
     if not step or not has_manifest or not can_continue(reason):
         return ""
     text = f"{ADVICE_SEPARATOR}continue from the stored step {step} with spec.checkpoint.resume: Always in the manifest"
-    text += " and: kubectl replace --force -f FILE"
+    claim = observed.job.spec.claim
+    deletes_claim = claim is not None and claim.is_deleted_with_job
+    text += f" and: {format_replacement(observed.job.name, deletes_claim=deletes_claim)}"
     if status.last_recovery is not None and status.last_recovery.traceback:
         text += ". The traceback is in status.recovery.last.traceback"
     return text

@@ -9,7 +9,7 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Instrumentation, Progress, RecoveryMode, Restore
 from disttrain_operator.core.conditions import ConditionType, find
 from disttrain_operator.core.diagnosis.bugs import is_bug
-from disttrain_operator.core.model import ContainerExit
+from disttrain_operator.core.model import ClaimSpec, ContainerExit
 from support.snapshots import CommandJob, failed, make_checkpoint, make_pod
 
 TRAINER = Instrumentation(integration="Trainer", recovery=RecoveryMode.MEMORY)
@@ -122,6 +122,14 @@ def test_failed_job_counts_from_the_stored_snapshot():
     assert "at step 30, 2 steps lost. After a fix, continue from the stored step 28" in message
     job.plan(200)  # The pods are gone.
     assert find(job.status.conditions, ConditionType.FAILED).message == message
+
+
+def test_advice_keeps_a_claim_that_would_be_deleted():
+    job = CommandJob()
+    fail(job)
+    fail(job)
+    job.job = replace(job.job, spec=replace(job.job.spec, claim=ClaimSpec(name="data", is_deleted_with_job=True)))
+    assert "dtj mnist disttrain.dev/keep-claim=true && kubectl replace" in exit_pods(job, 0, 28)
 
 
 def test_job_without_a_stored_step_gets_no_advice():
