@@ -157,9 +157,27 @@ class CheckpointConfig:
     remote: str | None = None
     """The job's URL in remote storage, such as `s3://bucket/prefix/namespace/job`."""
     is_remote_only: bool = False
-    """Whether the job has no volume. Each pod then has a job directory of its own, and only `remote` lasts."""
+    """Whether the job has no volume. Each pod then has a job directory of its own, and only `remote` lasts.
+
+    The runtime reads this only to choose an implementation. Other code uses the property that it depends on.
+    """
     resume: str = ResumePolicy.IF_UNFINISHED
     resume_from_step: int | None = None
+
+    @property
+    def has_directory_per_pod(self) -> bool:
+        """Whether a pod's job directory lacks what other pods write. A job of one pod counts too."""
+        return self.is_remote_only
+
+    @property
+    def directory_outlives_pod(self) -> bool:
+        """Whether later pods and jobs find the files in the job's directory, if the job has one."""
+        return not self.is_remote_only
+
+    @property
+    def sets_aside_earlier_saves(self) -> bool:
+        """Whether the job's directory may have saves of an earlier job that the program must not find."""
+        return self.resume == ResumePolicy.NEVER and self.directory_outlives_pod
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -327,7 +345,8 @@ def run_from_json(text: str) -> RunConfig:
 
 def has_private_job_dir(env: Mapping[str, str]) -> bool:
     """Return whether the process with these variables is in one of several pods that share only a bucket."""
-    return env.get(PREFIX + "WORKERS", "1") != "1" and run_from_json(env.get(RUN, "{}")).checkpoint.is_remote_only
+    has_several_pods = env.get(PREFIX + "WORKERS", "1") != "1"
+    return has_several_pods and run_from_json(env.get(RUN, "{}")).checkpoint.has_directory_per_pod
 
 
 def compute_stop_seconds(grace_seconds: float) -> float:

@@ -128,7 +128,7 @@ class App:
             worker_index=worker.worker_index,
             stop_seconds=compute_stop_seconds(worker.run.grace_seconds),
             standalone=not worker.operator_url,
-            needs_files=self._storage.is_local,
+            needs_files=self._storage.needs_files,
         )
         self._runs_task = worker.run.entrypoint is not None
         self._agent = sm.AgentSnapshot()
@@ -229,7 +229,7 @@ class App:
         logger.info("exiting: %s, %s", self._agent.state, describe(code))
         if self._client is not None:
             self._client.is_exiting = True
-        if not self._storage.is_local or code != ExitCode.DONE:
+        if not self._storage.needs_close or code != ExitCode.DONE:  # A result counts only once it is stored.
             write_termination_message(self.report, self._paths.termination_log)
         self._watchdog.close()
         self._liveness.close()
@@ -242,7 +242,7 @@ class App:
         if self._starter.evictor.stored_step:
             write_termination_message(self.report, self._paths.termination_log)
             self._notify_operator()
-        if self._storage.is_local:
+        if self._storage.needs_close:
             code = await self._store_files(code)
             write_termination_message(self.report, self._paths.termination_log)
         if self._client is not None and connection is not None:
@@ -602,18 +602,14 @@ class App:
         self._notify_operator(
             urgent=reports.progress is None or event not in (RankEvent.PROGRESS, RankEvent.METRICS, RankEvent.TIMES)
         )
-        self._record_history(spec, body)
+        if self._storage.records_history_of(spec):
+            self._history.record(body, self._agent.incarnation)
 
     def _complete_message(self, body: RankBody) -> RankBody:
         """Add to a rank's message the agent's own facts about the command."""
         if isinstance(body, Restore) and (launch := self._command.state) is not None:
             return number_training(body, self._rank_reports.restore, launch.completed)
         return apply_opt_out(body, self._command.program.worker.run) if isinstance(body, Instrumentation) else body
-
-    def _record_history(self, spec: RankSpec, body: RankBody) -> None:
-        # If each pod has its own directory, another pod's copy would replace the history of the first.
-        if not self._storage.is_local or spec.rank == spec.local_rank:
-            self._history.record(body, self._agent.incarnation)
 
     def _on_rank_mode(self, local_rank: int, attached: Instrumentation) -> None:
         self._announce_tolerated()  # A command that was parked behind its launcher may have missed it.

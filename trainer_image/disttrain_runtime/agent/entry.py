@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 
 from disttrain_contract.agent_protocol import Report
-from disttrain_contract.env import ResumePolicy, WorkerEnv
+from disttrain_contract.env import WorkerEnv
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.features import DISABLE_VARIABLE, describe_mistake
 from disttrain_runtime.agent.app import App, PodPaths
@@ -62,8 +62,8 @@ def run_agent(environment: Mapping[str, str], pod_paths: PodPaths, early_signals
 def _needs_preparation(worker: WorkerEnv) -> bool:
     """Return whether the job's directory must get a source or packages, or may have saves that must be set aside."""
     run = worker.run
-    has_volume = bool(worker.checkpoint_mount) and not run.checkpoint.is_remote_only
-    return run.source is not None or run.pip is not None or (has_volume and run.checkpoint.resume == ResumePolicy.NEVER)
+    sets_saves_aside = bool(worker.checkpoint_mount) and run.checkpoint.sets_aside_earlier_saves
+    return run.source is not None or run.pip is not None or sets_saves_aside
 
 
 async def _run_app(

@@ -391,7 +391,7 @@ class CheckpointManager(ABC):
         volume = self._store.volume
         with suppress(OSError):  # This comes first, because a full volume may refuse the claim.
             steps = volume.steps()
-            self._known_steps = None if self._store.is_remote_only else {*steps}
+            self._known_steps = None if self._store.has_directory_per_pod else {*steps}
             if saved := [each for each in steps if each <= step]:
                 self._latest[volume.call] = saved[0]
         with suppress(OSError):
@@ -525,7 +525,7 @@ class CheckpointManager(ABC):
 
         def write() -> list[FileEntry]:
             # A volume that was detached leaves an empty folder, which must not be taken for it.
-            draft.mkdir(parents=self._store.is_remote_only, exist_ok=True)
+            draft.mkdir(parents=self._store.has_directory_per_pod, exist_ok=True)
             return [self._writer.write(draft, name, file) for name, file in files.items()]
 
         def discard() -> None:
@@ -644,7 +644,8 @@ class CheckpointManager(ABC):
                 self._sweep(volume, fence)
                 known = written() if written else ()
                 sealed = replace(describe(draft), files=seal_draft(draft, script, known))
-                if self._store.is_remote_only and not all((draft / entry.name).exists() for entry in sealed.files):
+                may_be_partial = self._store.has_directory_per_pod
+                if may_be_partial and not all((draft / entry.name).exists() for entry in sealed.files):
                     (draft / PARTIAL_MARKER).touch()
                 return sealed
             finally:

@@ -91,14 +91,13 @@ def search(
     verify: Verify,
     verify_download: Verify | None = None,
     *,
-    is_remote_only: bool = False,
+    remote_may_be_newer: bool = False,
     only_step: int | None = None,
 ) -> SearchResult:
     """Return the latest usable checkpoint on the volume, or else in remote storage.
 
-    With `is_remote_only`, the volume is the pod's own disk, which lacks the checkpoints that other pods have uploaded.
-    The newest checkpoint of either place is then returned. With `only_step`, the volume's other checkpoints are
-    ignored.
+    `remote_may_be_newer` says that the volume lacks the checkpoints that other pods have uploaded. The newest
+    checkpoint of either place is then returned. With `only_step`, the volume's other checkpoints are ignored.
 
     The errors keep a start at step 0 from eventually deleting checkpoints that may still be wanted.
 
@@ -113,10 +112,10 @@ def search(
     if result.verified is None and (foreign := result.list_reasons(ForeignError)):
         raise make_foreign_error("the volume", foreign, str(volume.checkpoints))
     tried: set[str] = set()
-    while fetch is not None and (result.verified is None or (is_remote_only and result.source != "remote")):
+    while fetch is not None and (result.verified is None or (remote_may_be_newer and result.source != "remote")):
         response = fetch(tried, result.verified.manifest.step if result.verified is not None else -1)
         _check_fetch_response(response)
-        result.remote_steps = response.steps if is_remote_only else ()
+        result.remote_steps = response.steps if remote_may_be_newer else ()
         result.reasons |= dict.fromkeys(response.skipped, RejectedError)
         if not response.name:
             break

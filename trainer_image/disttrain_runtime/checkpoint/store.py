@@ -95,7 +95,7 @@ class CheckpointStore:
         last_save: When the last save began, or training started. The client sets it.
         save_seconds: How long training waited for the last save. The client sets it.
         history: If the client sets it, the interval follows from it after a save or a recovery from memory.
-        is_remote_only: Whether the job has only remote storage.
+        has_directory_per_pod: See `CheckpointConfig.has_directory_per_pod`.
         best_steps: The evaluated steps from best to worst, or None while they are unknown. The client sets it.
         chosen_step: The value of `resumeFromStep`, from `check_chosen_step` until `abandon_later_steps`.
         rollback: Set by `find` and `find_snapshot` if they have skipped a state that it has given up.
@@ -127,7 +127,8 @@ class CheckpointStore:
         self.save_seconds = 0.0
         self.history: FailureHistory | None = None
         self.problem: CheckpointProblem | None = None
-        self.is_remote_only = checkpoint.is_remote_only
+        self.has_directory_per_pod = checkpoint.has_directory_per_pod
+        self._outlives_pod = checkpoint.directory_outlives_pod
         self.best_steps: tuple[int, ...] | None = None if config.run.evaluation.metric else ()
         self._snapshot_loads: Path | None = None
 
@@ -151,7 +152,7 @@ class CheckpointStore:
     def join(self, identity: JobIdentity) -> None:
         """Attach to a new process group."""
         self._identity = identity
-        if self.is_remote_only:
+        if self.has_directory_per_pod:  # Only the pod of rank zero calls `claim`.
             with suppress(OSError):  # The next save reports it.
                 (self.volume.job_dir / paths.CHECKPOINT_TRANSFERS).mkdir(parents=True, exist_ok=True)
                 self.volume.create()
@@ -175,7 +176,9 @@ class CheckpointStore:
             ):
                 _refuse_local_locks(job_dir)
             resume = self._config.run.checkpoint.resume
-            action = Action.USE if self.is_remote_only else check_previous_run(job_dir, self._run, resume)
+            action = Action.USE
+            if self._outlives_pod:
+                action = check_previous_run(job_dir, self._run, resume)
             volume, fence = open_volume(job_dir, self.holder)
             finish_archives(job_dir, fence)
             self._archive = archive_previous_run(volume, fence, self._run) if action is Action.ARCHIVE else None
@@ -280,7 +283,7 @@ class CheckpointStore:
             fetch,
             partial(self._verify, volume, verify),
             partial(self._verify, volume, verify_download or verify),
-            is_remote_only=self.is_remote_only,
+            remote_may_be_newer=self.has_directory_per_pod,
             only_step=self.chosen_step,
         )
         if self.chosen_step is not None and result.verified is None:
@@ -303,7 +306,7 @@ class CheckpointStore:
             self.upload(manifest.step, volume.call)
         inherited = str(path) if manifest.job_uid != self._identity.job_uid else ""
         message = replace(message, step=manifest.step, digest=result.verified.digest, inherited_path=inherited)
-        if not inherited and not self.is_remote_only:
+        if not inherited and self._outlives_pod:
             with suppress(OSError):
                 committed = Checkpoint(
                     step=manifest.step,
@@ -476,7 +479,7 @@ class CheckpointStore:
     def upload(self, step: int, call: str = "", *, is_new: bool = False) -> None:
         """Start uploading a committed checkpoint if it is not there yet. This also retries an interrupted upload."""
         if self.fence is not None and (mirror := self._open_mirror(call)) is not None:
-            mirror.best_steps = self.best_steps if self.is_remote_only else ()
+            mirror.best_steps = () if self._outlives_pod else self.best_steps
             self._report_uploads(mirror.offer(self.fence, step, is_new=is_new))
 
     def upload_files(self, draft: Path, step: int, files: Sequence[FileEntry]) -> FileUpload:
@@ -508,15 +511,15 @@ class CheckpointStore:
             self._report_uploads(events)
             last = events[-1]
             has_time = time.monotonic() - started < self._config.run.grace_seconds / 2
-            if not is_result and self.is_remote_only and last.reason in OUTAGES and has_time:
+            if not is_result and not self._outlives_pod and last.reason in OUTAGES and has_time:
                 continue
             if not last.reason or not is_result:
                 return
             if not self._wait_for_retry(last.reason, started):
-                place = "in its pod" if self.is_remote_only else "on the volume"
+                place = "on the volume" if self._outlives_pod else "in its pod"
                 message = f"training finished, but step {last.step} is only {place}, because {last.message}"
                 # A corrected variable would otherwise make it a new run.
-                if last.reason in MISTAKES and not self.is_remote_only:
+                if last.reason in MISTAKES and self._outlives_pod:
                     message += ". Then run the job again with --checkpoint-resume Always, which keeps this result"
                 raise make_remote_error(last.reason, message)
 
@@ -581,7 +584,9 @@ class CheckpointStore:
         """Return the `url`, `root_url` and `locks` of a `MirrorRequest`. The latter two are common to all stages."""
         stage = f"/{self._config.run.stage}" if self._config.run.stage else ""
         url = (self._config.run.checkpoint.remote or "").rstrip("/")
-        locks = f"{str(self.volume.job_dir).removesuffix(stage)}/{paths.UPLOAD_LOCKS}" if self.is_remote_only else ""
+        locks = ""
+        if self.has_directory_per_pod:
+            locks = f"{str(self.volume.job_dir).removesuffix(stage)}/{paths.UPLOAD_LOCKS}"
         return f"{url}/{call}" if call else url, url.removesuffix(stage), locks
 
     def _report_uploads(self, events: list[RemoteCopy]) -> None:

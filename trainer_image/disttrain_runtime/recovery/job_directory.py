@@ -49,6 +49,14 @@ class JobDirectory:
         self.is_owner = runtime.config.rank_info.rank == 0
         self.find_call_name = checkpoints.find_call_name
 
+    def contains(self, path: Path) -> bool:
+        """Return whether `path` is in the job's directory, after resolving links."""
+        return self.path is not None and path.resolve().is_relative_to(self.path.resolve())
+
+    def gathers(self, path: Path) -> bool:
+        """Return whether the pods send their small files in `path` to rank zero, after the snapshot of a save."""
+        return False
+
     def share(self, path: Path) -> Path:
         """Return where this rank can read a directory in rank zero's job directory. Collective."""
         return path

@@ -176,7 +176,7 @@ class SyncPoints:
             intervals = [run.snapshot_every_steps or 0, run.checkpoint.every_steps or 0]
         self._snapshot_steps, self._save_steps = group.all_reduce_max(intervals)
         self._stop_seconds = compute_stop_seconds(run.grace_seconds)
-        self._has_volume = checkpoints.is_enabled and not run.checkpoint.is_remote_only
+        self._has_volume = checkpoints.is_enabled and run.checkpoint.directory_outlives_pod
         self._requests = _NOTHING
         """What this rank will ask for at the next barrier."""
         self._postponed: Request | None = None

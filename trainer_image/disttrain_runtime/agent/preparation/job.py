@@ -19,7 +19,7 @@ from pkgutil import resolve_name
 
 from disttrain_contract import env, paths
 from disttrain_contract.agent_protocol import AgentState, Preparation, Report
-from disttrain_contract.env import ResumePolicy, SourceConfig, WorkerEnv
+from disttrain_contract.env import SourceConfig, WorkerEnv
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.failures import FailureClass
 from disttrain_runtime.agent.launching.launch import get_job_directory
@@ -129,7 +129,7 @@ def _prepare_directory(
         if run.source is not None:
             record = _prepare_source(worker, run.source, job_dir, environment, report)
             result |= {env.SOURCE_DIGEST: record.digest, env.SOURCE_COMMIT: record.commit}
-        if run.checkpoint.resume == ResumePolicy.NEVER and not run.checkpoint.is_remote_only:
+        if run.checkpoint.sets_aside_earlier_saves:
             working_dir = find_working_directory(worker, environment) or Path.cwd()
             set_aside_earlier_saves(job_dir, worker.job_uid, working_dir, environment.get(env.FIRST_JOB_DIR, ""))
         if run.pip is not None:

@@ -68,7 +68,7 @@ class GroupStarter:
         self._fork_server: ForkServerClient | None = None
         self._fork_server_key: object = None
         self.evictor = SnapshotEvictor(
-            snapshots, memory, has_bucket=storage.is_local, is_volume_blocking=storage.monitor.may_be_blocking
+            snapshots, memory, drops_at_once=storage.drops_snapshots, is_volume_blocking=storage.monitor.may_be_blocking
         )
 
     @property

@@ -131,7 +131,7 @@ class SnapshotEvictor:
     Args:
         snapshots: The files.
         memory: Provides the container's limit and its OOM kills.
-        has_bucket: Whether the job's checkpoints are only in a bucket.
+        drops_at_once: See `PodStorage.drops_snapshots`.
         is_volume_blocking: See `VolumeMonitor.may_be_blocking`.
 
     Attributes:
@@ -144,13 +144,13 @@ class SnapshotEvictor:
         snapshots: SnapshotMemory,
         memory: MemoryMonitor,
         *,
-        has_bucket: bool,
+        drops_at_once: bool,
         is_volume_blocking: Callable[[], bool] = lambda: False,
     ) -> None:
         self._is_volume_blocking = is_volume_blocking
         self._snapshots = snapshots
         self._memory = memory
-        self._has_bucket = has_bucket
+        self._drops_at_once = drops_at_once
         self._loop = asyncio.get_running_loop()
         self._eviction: asyncio.Task[None] | None = None
         self._tried: SnapshotStore | None = None
@@ -187,7 +187,7 @@ class SnapshotEvictor:
         if is_forced or self._lacks_room(peak):
             self._snapshots.free_unlabelled()
         if is_forced or self._lacks_room(peak):
-            if self._has_bucket or (self.store is None and is_forced and has_failed_start):
+            if self._drops_at_once or (self.store is None and is_forced and has_failed_start):
                 self._drop()
             elif self._tried != self.store:
                 self._tried = self.store

@@ -21,18 +21,17 @@ WRITE_SECONDS = 10.0
 
 
 async def record_success(
-    worker: WorkerEnv, members: Membership, group_rank: int, problem: CheckpointProblem | None
+    worker: WorkerEnv, members: Membership, group_rank: int, problem: CheckpointProblem | None, url: str | None = None
 ) -> None:
-    """Write this worker's mark. A job without a volume must call this before its last upload."""
+    """Write this worker's mark, and copy it to `url`. A job without a volume must call this before its last upload."""
     if (job_dir := get_job_directory(worker)) is None:
         return
     if problem is not None and problem.reason == RESULT_NOT_STORED:
         return  # The job fails, and the next one must continue from its last checkpoint.
     name = name_mark(worker.job_uid, members.incarnation, group_rank, members.workers)
-    checkpoint = worker.run.checkpoint
     await _write(partial(write_mark, Path(job_dir), name), str(job_dir))
-    if checkpoint.remote is not None and not checkpoint.is_remote_only:  # The next job may have another volume.
-        await _write(partial(_upload_mark, checkpoint.remote, name), checkpoint.remote)
+    if url is not None:
+        await _write(partial(_upload_mark, url, name), url)
 
 
 async def _write(write: Callable[[], None], place: str) -> None:

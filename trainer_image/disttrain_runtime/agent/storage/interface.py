@@ -14,7 +14,7 @@ from pathlib import Path
 from disttrain_contract.agent_protocol import Assignment, Membership, Report
 from disttrain_contract.env import IMAGE_DIGEST, WorkerEnv
 from disttrain_contract.messages import CheckpointProblem, Failure
-from disttrain_runtime.agent.launching.launch import get_job_directory
+from disttrain_runtime.agent.launching.launch import RankSpec, get_job_directory
 from disttrain_runtime.agent.reporting.success import record_success
 from disttrain_runtime.agent.volume_monitor import VolumeMonitor
 from disttrain_runtime.checkpoint.stored_snapshots import SnapshotStore
@@ -44,13 +44,18 @@ class PodStorage:
     """The interface of a pod's storage. Use it on the event loop. No method blocks.
 
     Attributes:
-        is_local: Whether the directory ends with the pod. The ranks of each incarnation then start only after
-            `on_files_ready`, and a result counts only after `close`.
+        needs_files: Whether the ranks of each incarnation start only after `on_files_ready`.
+        needs_close: Whether files would be lost with the pod. A result then counts only after `close`.
+        drops_snapshots: Whether a snapshot that leaves no room for new ranks is dropped without trying to keep it.
+        may_hang: Whether an access to the directory can block indefinitely.
         job_dir: The job's directory, or None if the job has no storage.
-        monitor: Finds out whether the directory hangs, which only a volume does.
+        monitor: Finds out whether the directory hangs.
     """
 
-    is_local = False
+    needs_files = False
+    needs_close = False
+    drops_snapshots = False
+    may_hang = True
 
     def __init__(self, worker: WorkerEnv, environment: Mapping[str, str], callbacks: StorageCallbacks) -> None:
         self._worker = worker
@@ -59,7 +64,7 @@ class PodStorage:
         self.job_dir: Path | None = None
         if (directory := get_job_directory(worker)) is not None:
             self.job_dir = Path(directory)
-        probed = None if self.is_local else self.job_dir
+        probed = self.job_dir if self.may_hang else None
         self.monitor = VolumeMonitor(probed, worker.worker_index, callbacks.list_killed, callbacks.on_change)
 
     def start(self) -> None:
@@ -101,6 +106,10 @@ class PodStorage:
     def create_snapshot_store(self, incarnation: int) -> SnapshotStore | None:
         """Return the place for a snapshot that must leave the pod's memory, or None if there is none."""
         return None
+
+    def records_history_of(self, spec: RankSpec) -> bool:
+        """Return whether this pod writes the messages of one of its ranks to the job's history."""
+        return True
 
     # Problems
 

@@ -16,6 +16,7 @@ from disttrain_contract.agent_protocol import Assignment, Membership, Preparatio
 from disttrain_contract.env import POD_CACHE, WorkerEnv
 from disttrain_contract.messages import CheckpointProblem, Failure
 from disttrain_runtime.agent.group_fence import GroupFence
+from disttrain_runtime.agent.reporting.success import record_success
 from disttrain_runtime.agent.storage import run_check
 from disttrain_runtime.agent.storage.interface import PodStorage, StorageCallbacks
 from disttrain_runtime.checkpoint.fence import FenceHolder
@@ -100,6 +101,8 @@ class VolumeStorage(PodStorage):
         return replace(report, preparation=self._caches.preparation)
 
     async def record_success(self, group: tuple[Membership, int] | None, problem: CheckpointProblem | None) -> None:
-        await super().record_success(group, problem)
+        if group is not None:
+            # Remote storage gets the mark too, because the next job may have another volume.
+            await record_success(self._worker, *group, problem, self._worker.run.checkpoint.remote)
         if self._caches is not None:
             await self._caches.close()

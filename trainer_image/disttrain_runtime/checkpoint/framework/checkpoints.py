@@ -100,7 +100,7 @@ class FrameworkCheckpoints(CheckpointManager):
         self._store.protect_script_saves(self._make_room_after_commits)
         identity = replace(identity, output_dir=restore_job_path(identity.output_dir, os.environ))
         arguments = [restore_job_path(word, os.environ) for word in sys.argv]
-        if self._store.is_remote_only:  # In a local run, each pod has another path.
+        if self._store.has_directory_per_pod:  # In a local run, each pod has another path.
             arguments = [word.replace(os.environ[JOB_DIR], JOB_DIR) for word in arguments]
         self._calls.append(
             CallRecord(

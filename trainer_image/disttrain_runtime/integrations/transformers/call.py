@@ -375,7 +375,7 @@ class TrainerCall(SessionClient):
     def _can_keep_files(self, saved: SavedFiles | None, source: Path) -> bool:
         """Return whether all ranks find the script's checkpoint as its save has left it. Collective."""
         group, directory = self._session.group, self._session.directory
-        is_moved = self._moves_small_files(source)
+        is_moved = directory.gathers(source)
         is_resized = get_saved_world_size(self._start) != group.world_size
         # A commit finds the shards in other pods by the changes of the save, so it would omit unchanged ones.
         if is_resized or (is_moved and self._is_sharded) or not self._can_use_script_checkpoints:
@@ -654,7 +654,7 @@ class TrainerCall(SessionClient):
         """Copy a best checkpoint on the volume, because the next call may overwrite or delete it."""
         best = self._trainer.state.best_model_checkpoint
         is_needed = self._trainer.args.load_best_model_at_end and self._session.group.is_rank_zero
-        if is_needed and best and self._is_on_volume(Path(best)):
+        if is_needed and best and self._session.directory.contains(Path(best)):
             self._session.status.enter_phase(Phase.SAVING)
             self._open_best_copies().add(Path(best))
 
@@ -719,15 +719,9 @@ class TrainerCall(SessionClient):
         args = self._trainer.args
         if self._has_code_around_save() and not self._is_sharded:  # It may put averaged weights in place meanwhile.
             return False
-        return not args.save_only_model and (not self._is_sharded or self._is_on_volume(Path(args.output_dir)))
-
-    def _is_on_volume(self, path: Path) -> bool:
-        job_dir = self._session.directory.path
-        return job_dir is not None and path.resolve().is_relative_to(job_dir.resolve())
-
-    def _moves_small_files(self, source: Path) -> bool:
-        """Return whether the pods send their small files in `source` to rank zero, after the snapshot of a save."""
-        return not self._session.directory.is_shared and self._is_on_volume(source)
+        if args.save_only_model:
+            return False
+        return not self._is_sharded or self._session.directory.contains(Path(args.output_dir))
 
     def _locate_script_checkpoint(self) -> Path:
         return Path(self._trainer._get_output_dir(trial=None), f"checkpoint-{self._trainer.state.global_step}")
@@ -787,7 +781,7 @@ class TrainerCall(SessionClient):
         """Yield the paths in the script's checkpoint that this rank checks in a recovery."""
         if self._session.group.is_rank_zero or self._trainer.args.should_save:
             yield from source.rglob("*")
-        elif not self._moves_small_files(source):
+        elif not self._session.directory.gathers(source):
             yield source / f"rng_state_{self._session.group.rank}.pth"
 
     def _add_to_script_files(self, draft: Draft, source: Path) -> None:
@@ -808,13 +802,13 @@ class TrainerCall(SessionClient):
 
     def _keep_best_checkpoint(self, source: Path, *, is_best: bool) -> None:
         """Make sure that rank zero has all of the best checkpoint in the job's directory. Collective."""
-        is_on_volume = self._is_on_volume(source)
+        is_in_job_dir = self._session.directory.contains(source)
         if self._is_sharded and self._trainer.args.load_best_model_at_end:
             # With FSDP's sharded format, the trainer names the best checkpoint only at the next save.
             state = self._trainer.state
             is_needed = is_best or getattr(state, "best_global_step", None) == state.global_step
-            self._session.directory.collect(source if is_needed and is_on_volume else None)
-        if is_best and not is_on_volume:
+            self._session.directory.collect(source if is_needed and is_in_job_dir else None)
+        if is_best and not is_in_job_dir:
             self._open_best_copies().add(source)
 
     def _run_extra_save(self) -> None:

@@ -42,6 +42,10 @@ class PodDirectory(JobDirectory):
         self.is_owner = rank_info.local_rank == 0
 
     @override
+    def gathers(self, path: Path) -> bool:
+        return self.contains(path)
+
+    @override
     def share(self, path: Path) -> Path:
         return self._transfer.broadcast(path)
 

@@ -312,7 +312,7 @@ def get_pod_memory(runtime: RankRuntime) -> PodMemory:
     config = runtime.config
     is_rejected = config.identity.rejects_snapshot
     store = None
-    if config.job_dir is not None and not config.run.checkpoint.is_remote_only:
+    if config.job_dir is not None and config.run.checkpoint.directory_outlives_pod:
         job_dir = Path(str(config.job_dir).removesuffix(config.run.stage))
         identity = config.identity
         store = SnapshotStore(job_dir, identity.job, FenceHolder(identity.job_uid, identity.incarnation))

@@ -103,7 +103,7 @@ class TaskSaver:
                 f"and run the job again, and it will resume from {start}"
             )
         heartbeat.enter(Phase.SAVING)
-        if self._strategy.is_sharded and not self._runtime.config.run.checkpoint.is_remote_only:
+        if self._strategy.is_sharded and not self._runtime.config.run.checkpoint.has_directory_per_pod:
             try:  # Other programs need the unsharded model.
                 write_full_model(checkpoints.open_call().path(step), lambda: heartbeat.enter(Phase.SAVING))
             except (OSError, ValueError) as error:

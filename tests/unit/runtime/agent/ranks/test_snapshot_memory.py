@@ -34,7 +34,7 @@ class Pod:
         write_label(self.snapshots.files[0], Label(step=7, call=TASK_CALL, total_bytes=LIMIT // 10))
 
     def create_evictor(self, storage: str) -> SnapshotEvictor:
-        evictor = SnapshotEvictor(self.snapshots, self.memory, has_bucket=storage == "bucket")
+        evictor = SnapshotEvictor(self.snapshots, self.memory, drops_at_once=storage == "bucket")
         if storage.endswith("volume"):
             evictor.store = SnapshotStore(self.folder, "job", FenceHolder("uid", 2))
         if storage == "volume":
