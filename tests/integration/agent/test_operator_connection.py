@@ -69,7 +69,12 @@ async def test_full_lifecycle(rig: Rig, connected_agent: MakeAgent) -> None:
     agent = connected_agent(python("print('trained')")).start()
     report = await wait_for_state(rig, AgentState.IDLE, 0)
     assert report == Report(
-        incarnation=0, state=AgentState.IDLE, processes=2, launch=report.launch, runtime_digest=compute_runtime_digest()
+        incarnation=0,
+        state=AgentState.IDLE,
+        processes=2,
+        launch=report.launch,
+        runtime_digest=compute_runtime_digest(),
+        revision=0,
     )
     rig.hub.assign(UID, Assignment(job_uid="job-uid", incarnation=1))
     await wait_for_state(rig, AgentState.IDLE, 1)
@@ -325,7 +330,7 @@ async def test_invalid_assignments_are_skipped(rig: Rig, connected_agent: MakeAg
         async with asyncio.timeout(20):
             while '"state":"running"' not in str(await received.get()):
                 pass
-        assert agent.ranks
+        await rig.until(lambda: agent.ranks)
         agent.cleanup()
 
 

@@ -43,7 +43,10 @@ def start_check(job_dir: Path, run: RunRecord, policy: str) -> asyncio.Future[Fa
         with suppress(RuntimeError):  # The event loop is closed.
             loop.call_soon_threadsafe(finish, failure)
 
-    threading.Thread(target=read, daemon=True).start()  # The exit of the agent would wait for an executor.
+    try:
+        threading.Thread(target=read, daemon=True).start()  # The exit of the agent would wait for an executor.
+    except RuntimeError:  # The pod has reached its limit of processes, which the start of the ranks reports.
+        finish(None)
     loop.call_later(WAIT_SECONDS, finish, None)
     return result
 
