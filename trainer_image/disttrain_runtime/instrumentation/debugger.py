@@ -31,7 +31,7 @@ WAIT_SECONDS = 8 * 60
 MAX_TRANSCRIPT = 16 * 1024
 """The characters of the session so far that a new client gets."""
 
-_PDB = Patch("pdb:Pdb.{__init__, set_continue, set_quit}", feature=Feature.DEBUGGER, scope=Scope.PROCESS)
+_PDB = Patch("pdb:Pdb.{__init__, run, set_continue, set_quit}", feature=Feature.DEBUGGER, scope=Scope.PROCESS)
 
 
 class Console:
@@ -137,6 +137,7 @@ class Console:
 def install() -> None:
     """Patch pdb."""
     _PDB.install(_create_debugger, name="__init__")
+    _PDB.install(_run_program, name="run")
     _PDB.install(_continue, name="set_continue")
     _PDB.install(_quit, name="set_quit")
 
@@ -154,6 +155,20 @@ def _is_input_empty() -> bool:
         return os.path.samestat(os.fstat(sys.stdin.fileno()), os.stat(os.devnull))  # noqa: PTH116
     except (AttributeError, OSError, ValueError):  # The program has replaced it with an object of its own.
         return False
+
+
+def _run_program(run: Handler, debugger: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """End `python -m pdb` after a successful run. It would restart the program, and wait at its first line."""
+    if not isinstance(console := debugger.stdin, Console) or not debugger.mainpyfile:
+        return run(debugger, *args, **kwargs)
+    try:
+        run(debugger, *args, **kwargs)
+    except SystemExit as error:
+        if error.code not in (None, 0):
+            raise
+    console.end_session()
+    debugger._user_requested_quit = True
+    return None
 
 
 def _continue(set_continue: Handler, debugger: Any) -> None:

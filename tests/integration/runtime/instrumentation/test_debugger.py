@@ -98,3 +98,12 @@ def test_own_input_is_kept() -> None:
 def test_unattended_post_mortem_leaves_the_error() -> None:
     with start("debugger.WAIT_SECONDS = 0.01\ntry: 1 / 0\nexcept Exception: pdb.post_mortem(); raise") as process:
         assert "ZeroDivisionError" in process.stdout.read() and process.wait() == 1
+
+
+@pytest.mark.parametrize(("ending", "code"), [("", 0), ("raise SystemExit(0)", 0), ("raise SystemExit(3)", 64)])
+def test_program_under_pdb_ends_without_a_prompt_if_it_succeeds(ending: str, code: int, tmp_path) -> None:
+    (script := tmp_path / "train.py").write_text(f"print('trained', flush=True)\n{ending}\n")
+    arguments = ["pdb", "-c", "continue", str(script)]
+    with start(f"debugger.WAIT_SECONDS = 0.01; sys.argv = {arguments}; raise SystemExit(pdb.main())") as process:
+        output = process.stdout.read()
+        assert (output.splitlines().count("trained"), process.wait()) == (1, code), output
