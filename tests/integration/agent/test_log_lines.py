@@ -39,3 +39,13 @@ async def test_json_stays_parseable_and_a_bar_appears(agent: tuple[str, AgentPro
     else:
         assert json.loads(record) == RECORD | {"disttrain_rank": 0} and split_rank(record) == (0, json.dumps(RECORD))
         assert (text, bar) == ("[rank 0] text", "[rank 0] 59/60 shards")
+
+
+async def test_crash_with_raw_logs_leaves_the_kubelet_no_reason_to_report_them(tmp_path: Path) -> None:
+    run = replace(python("import time; print('private', flush=True); time.sleep(100)"), log_format="Raw")
+    process = AgentProcess(tmp_path, replace(run, processes_per_worker=1)).start()
+    try:
+        await until(lambda: "private\n" in process.output, "the output")
+        assert "without a report" in process.termination_log.read_text()
+    finally:
+        process.cleanup()

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 
 from disttrain_contract.agent_protocol import Report
-from disttrain_contract.env import WorkerEnv
+from disttrain_contract.env import LogFormat, WorkerEnv
 from disttrain_contract.exits import ExitCode
 from disttrain_contract.features import DISABLE_VARIABLE, describe_mistake
 from disttrain_runtime.agent.app import App, PodPaths
@@ -20,6 +20,7 @@ from disttrain_runtime.agent.reporting.output import AGENT_PREFIX, write_stdout
 from disttrain_runtime.agent.reporting.termination import (
     build_internal_error_report,
     build_misconfiguration_report,
+    write_provisional_message,
     write_termination_message,
 )
 
@@ -75,6 +76,8 @@ async def _run_app(
         return _report_agent_failure(build_misconfiguration_report(error), pod_paths)
     except Exception as error:
         return _report_agent_failure(build_internal_error_report(error, 0), pod_paths)
+    if worker.run.log_format == LogFormat.RAW:  # The operator could not tell the training's lines from the agent's.
+        write_provisional_message(pod_paths.termination_log)
     try:
         return await app.run(early_signals)
     except Exception as error:

@@ -19,7 +19,15 @@ from disttrain_contract.truncation import encode_within
 
 def write_termination_message(report: Report, path: PurePosixPath) -> None:
     """Write the report to the file that the kubelet has created. Errors, including a missing file, are ignored."""
-    data = encode_within(report, TERMINATION_LOG_BYTES).encode()
+    _write_message(encode_within(report, TERMINATION_LOG_BYTES).encode(), path)
+
+
+def write_provisional_message(path: PurePosixPath) -> None:
+    """Keep the kubelet from reporting the end of the log if the agent crashes before it has written its report."""
+    _write_message(b"the agent has ended without a report. See the pod's log", path)
+
+
+def _write_message(data: bytes, path: PurePosixPath) -> None:
     try:
         fd = os.open(path, os.O_WRONLY | os.O_TRUNC)  # Without O_CREAT: outside a pod, there is no reader.
     except OSError:
