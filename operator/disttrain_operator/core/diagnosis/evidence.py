@@ -125,12 +125,28 @@ def _find_lost_pods(observed: ObservedJob, members: Sequence[Pod]) -> Diagnosis 
 
     limit = _get_silence_limit(observed, members)
     unanswered = {address for pod in members for address in _list_unanswered(observed, pod, failures=1)}
-    remaining = {
-        pod.uid: silence.count_remaining_seconds(pod, silence.SILENCE_SECONDS if pod.ip in unanswered else limit)
-        for pod in absent
-    }
+    limits = {pod.uid: limit for pod in absent} | dict.fromkeys(_list_possibly_live_members(observed), inf)
+    limits |= {pod.uid: silence.SILENCE_SECONDS for pod in absent if pod.ip in unanswered}
+    remaining = {pod.uid: silence.count_remaining_seconds(pod, limits[pod.uid]) for pod in absent}
     lost = add_silent_neighbors(members, [pod for pod in absent if remaining[pod.uid] <= 0])
     return Diagnosis(Indication.LOST_PODS, min(remaining.values()), lost)
+
+
+def _list_possibly_live_members(observed: ObservedJob) -> Iterator[str]:
+    """Yield the UIDs of the members whose silence proves nothing, while peers hear from one that is cut off.
+
+    That one explains why the peers wait, because it may be evaluating. Another member is then known to be frozen only
+    if it is on another node, and has a connected peer that it could have told.
+    """
+    if not silence.is_group_running(observed) or not (live := silence.find_live_members(observed)):
+        return
+    members = group.member_pods(observed)
+    live_nodes = {pod.node for pod in members.values() if pod.uid in live}
+    connected = {pod.ip for pod in members.values() if pod.agent is not None and pod.agent.connected}
+    is_complete = all(group_rank in members for group_rank in range(len(members)))
+    for group_rank, pod in members.items():
+        if not is_complete or pod.node in live_nodes or connected.isdisjoint(group.list_peers(members, group_rank)):
+            yield pod.uid
 
 
 def add_silent_neighbors(members: Sequence[Pod], lost: Sequence[Pod]) -> tuple[Pod, ...]:
@@ -156,13 +172,10 @@ def _get_silence_limit(observed: ObservedJob, members: Sequence[Pod]) -> float:
     """Return how many seconds a member may be silent while no rank has failed.
 
     Training does not need the connection to the operator, so silence matters only if all connected members are waiting
-    for a peer. If no agent is connected, the operator itself may be cut off. A silent member that its peers hear
-    from explains why they wait, because it may be evaluating.
+    for a peer. If no agent is connected, the operator itself may be cut off.
     """
     if not silence.is_group_running(observed):  # No rank is running that could notice the loss.
         return silence.SILENCE_SECONDS if silence.is_operator_reachable(observed) else inf
-    if silence.find_live_members(observed):
-        return inf
     incarnation = observed.job.status.incarnation
     reports = [pod.report for pod in members if pod.agent is not None and pod.agent.connected and not pod.deleting]
     waiting = {r.waiting if r is not None and r.incarnation == incarnation else False for r in reports}

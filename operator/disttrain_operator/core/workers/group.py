@@ -471,7 +471,7 @@ def assign_agents(observed: ObservedJob, membership: Membership | None) -> Itera
     for group_rank, pod in members.items():
         if is_ready(pod) and not is_active(pod, wait.incarnation):
             needs_peers = membership is not None and not observed.job.run.independent_workers
-            peers = _list_peers(members, group_rank) if needs_peers else ()
+            peers = list_peers(members, group_rank) if needs_peers else ()
             yield Assign(pod.uid, replace(start, group_rank=group_rank, membership=membership, peers=peers))
     for pod in (*ready_standbys(observed), *_find_stopping_surplus(observed)):
         has_copy = pod.report is not None and pod.report.transfer is not None
@@ -479,7 +479,7 @@ def assign_agents(observed: ObservedJob, membership: Membership | None) -> Itera
             yield Assign(pod.uid, wait)
 
 
-def _list_peers(members: dict[int, Pod], group_rank: int) -> tuple[str, ...]:
+def list_peers(members: dict[int, Pod], group_rank: int) -> tuple[str, ...]:
     """Return the value of `Assignment.peers`. With hostNetwork, the pods of a node share an address."""
     ranks = 0, (group_rank - 1) % len(members), (group_rank + 1) % len(members)
     addresses = dict.fromkeys(members[rank].ip for rank in ranks)

@@ -119,6 +119,18 @@ def test_silent_pod_is_kept_while_its_peer_hears_from_it(waiting: bool | None, s
     assert plan_with().status.replacing == plan_with("uid-of-another-pod").status.replacing == ("uid-0", "uid-1")
 
 
+def test_live_pod_does_not_hide_a_frozen_one() -> None:
+    peer = make_pod(2, make_report(waiting=True, live_peers=("uid-0",)), node="c")
+    silent = [active(index, connected=False, silent=9.0, node=node) for index, node in enumerate("ab")]
+    assert run_plan(make_job(workers=3, status=running()), *silent, peer).status.replacing == ("uid-1",)
+
+
+def test_silent_pod_is_kept_if_all_of_its_peers_are_cut_off() -> None:
+    peer = make_pod(3, make_report(waiting=True, live_peers=("uid-0", "uid-2")), node="d")
+    silent = [active(index, connected=False, silent=9.0, node=node) for index, node in enumerate("abc")]
+    assert run_plan(make_job(workers=4, status=running()), *silent, peer).status.replacing == ()
+
+
 def test_live_pod_does_not_hide_one_that_answers_no_probe() -> None:
     probes = (FailedProbe(address="198.18.0.2", failures=1),)
     peer = pausing(2, "c", make_report(waiting=True, live_peers=("uid-0",)), failed_probes=probes)
