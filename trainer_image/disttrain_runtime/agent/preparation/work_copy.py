@@ -53,7 +53,11 @@ class SourceRecord:
     """The other fields that identify the run, as an encoded `RunRecord`."""
     files: Listing = field(default_factory=dict)
     unrelated: Sequence[str] = ()
-    """The entries that the job's directory had before it first got a source, such as data. They are never moved."""
+    """The entries that the job's directory had before it first got a source, such as data. They are never moved.
+
+    It also has "PATH/" for each folder of an entry without files, such as an output folder that an init container has
+    created. What a program puts there counts as saved. Earlier releases would refuse a record with another field.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +133,12 @@ class WorkCopy:
     # Saved files
 
     def _list_unrelated_entries(self) -> list[str]:
-        return sorted(entry.name for entry in self._job_dir.iterdir() if entry.name != paths.CHECKPOINTS)
+        names = sorted(entry.name for entry in self._job_dir.iterdir() if entry.name != paths.CHECKPOINTS)
+        candidates = [
+            self._job_dir / name for name in names if name not in RUNTIME_ENTRIES and not name.startswith(".")
+        ]
+        folders = (folder for entry in candidates for folder in _list_folders_without_files(entry))
+        return [*names, *(f"{folder.relative_to(self._job_dir)}/" for folder in folders)]
 
     def _list_saved_entries(self, old: SourceRecord) -> Iterator[Path]:
         """Yield the files that a program has put into $DISTTRAIN_JOB_DIR, outside the writable copy."""
@@ -142,6 +151,12 @@ class WorkCopy:
             is_candidate = entry.name not in ignored and not entry.name.startswith(".") and entry.suffix != ".lock"
             if is_candidate and not self._has_only_uploads(entry, uploads):
                 yield entry
+        # The folders themselves stay, because the program expects the init container to have created them.
+        folders = {self._job_dir / name for name in old.unrelated if name.endswith("/")}
+        for folder in sorted(folders):
+            if folder.is_dir() and folder.resolve() == self._job_dir.resolve() / folder.relative_to(self._job_dir):
+                entries = sorted(set(folder.iterdir()) - folders)
+                yield from (entry for entry in entries if not self._has_only_uploads(entry, uploads))
 
     def _has_only_uploads(self, entry: Path, uploads: set[tuple[str, str]]) -> bool:
         """Return whether the user has copied all files of an entry to the volume, and no program has changed them."""
@@ -214,6 +229,18 @@ class WorkCopy:
         """Return whether the copy has this entry, without following a link that the program has created."""
         parents = (self._root / parent for parent in Path(name).parents)
         return os.path.lexists(self._root / name) and not any(parent.is_symlink() for parent in parents)
+
+
+def _list_folders_without_files(entry: Path) -> list[Path]:
+    """Return an entry and the folders below it, or nothing if it has a file, a link or another volume."""
+    folders = []
+    for directory, children, files in os.walk(entry):
+        folder = Path(directory)
+        has_link = folder.is_symlink() or any((folder / name).is_symlink() for name in children)
+        if files or has_link or os.path.ismount(folder):
+            return []
+        folders.append(folder)
+    return folders
 
 
 def set_aside(job_dir: Path, job_uid: str, path: Path) -> None:
