@@ -58,7 +58,7 @@ from disttrain_runtime.recovery.tracking.kinds import (
     replace_items,
 )
 from disttrain_runtime.recovery.tracking.outputs import Placeholder
-from disttrain_runtime.recovery.tracking.positions import identify, is_input_file, read_progress
+from disttrain_runtime.recovery.tracking.positions import get_input_path, identify, is_input_file, read_progress
 from disttrain_runtime.recovery.tracking.storage import Anchors, find_dtype, list_live_parts, make_view
 from disttrain_runtime.recovery.tracking.watchers import list_parts
 from disttrain_runtime.serialization.parts import flatten_to_bytes, list_dense_parts
@@ -215,7 +215,9 @@ class Encoder:
         if isinstance(value, logging.Logger):
             return ["logger", value.name]
         self._result.has_outputs = True
-        return ["output", identify(value), read_progress(value) if is_input_file(value) else None]
+        if is_input_file(value):
+            return ["output", identify(value), read_progress(value), get_input_path(value)]
+        return ["output", identify(value), None]
 
     def _encode_new(self, value: Any, kind: Kind) -> list[Any]:
         if kind is Kind.TENSOR:
@@ -623,9 +625,9 @@ class Decoder:
     def _decode(self, node: Any) -> Any:
         return self._decoders[node[0]](*node[1:]) if isinstance(node, list) else node
 
-    def _decode_output(self, name: str, progress: int | str | None) -> Placeholder:
+    def _decode_output(self, name: str, progress: int | str | None, path: str | None = None) -> Placeholder:
         self.has_outputs = True
-        return Placeholder(name, progress)
+        return Placeholder(name, progress, path)
 
     def _decode_items(self, items: Any) -> Any:
         if isinstance(items, dict):

@@ -63,10 +63,12 @@ class Placeholder:
 
     Attributes:
         progress: How far the file had been read, if it is an input.
+        path: The path of an input. The records of 0.6.0 have none.
     """
 
     name: str
     progress: int | str | None
+    path: str | None = None
 
 
 def is_resource(value: Any) -> bool:
@@ -120,7 +122,7 @@ def fill_placeholders(value: Any, current: Any, known: Collection[int]) -> tuple
 
     def fill(item: Any, own: Any) -> Any:
         if type(item) is Placeholder:
-            if positions.identify(own) != item.name:
+            if not positions.is_counterpart(own, item.name, item.path):
                 return _ABSENT
             if item.progress is not None:
                 positions.write_progress(own, item.progress)

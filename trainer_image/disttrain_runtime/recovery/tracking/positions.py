@@ -112,7 +112,7 @@ def reopen(description: list[Any], current: Any) -> object:
     """
     identity, progress, name, opening = description
     try:
-        if identify(current) != identity or not _has_same_data(name, current):
+        if not is_counterpart(current, identity, name):
             if opening is None:
                 raise ValueError("the file cannot be opened again")
             is_compressed, options = opening
@@ -121,6 +121,14 @@ def reopen(description: list[Any], current: Any) -> object:
         raise ValueError("the file cannot be opened again") from error
     write_progress(current, progress)
     return current
+
+
+def is_counterpart(value: Any, identity: str, path: str | None) -> bool:
+    """Return whether an object can take the place of the one with these results of `identify` and `get_input_path`."""
+    try:
+        return identify(value) == identity and _has_same_data(path, value)
+    except OSError:  # One of the two files cannot be read.
+        return False
 
 
 def _has_same_data(name: str | None, file: Any) -> bool:
@@ -141,8 +149,16 @@ def is_input_file(value: Any) -> bool:
 
 def identify(value: Any) -> str:
     """Return a text that an object shares with its counterpart in another process, which reads the same file."""
-    name = getattr(value, "name", None) if is_input_file(value) else None
-    return type(value).__name__ + (f" {PurePath(name).name}" if isinstance(name, str) else "")
+    if (path := get_input_path(value)) is None:
+        return type(value).__name__
+    return f"{type(value).__name__} {PurePath(path).name}"
+
+
+def get_input_path(value: Any) -> str | None:
+    """Return the path with which an input file was opened, or None for any other object."""
+    if is_input_file(value) and isinstance(name := getattr(value, "name", None), str):
+        return name
+    return None
 
 
 def read_progress(value: Any) -> int | str | None:

@@ -80,8 +80,10 @@ class FrameVariables:
             for name, value in read_frame(frame, names).items():
                 kind = classify(value)
                 if _has_position(value, kind):  # A variable that the loop assigns to may hold another file by now.
-                    identity = positions.identify(value) if index or name in self._assigned else ""
-                    yield prefix + name + POSITION, (identity, positions.read_progress(value))
+                    identity, path = "", None
+                    if index or name in self._assigned:
+                        identity, path = positions.identify(value), positions.get_input_path(value)
+                    yield prefix + name + POSITION, (identity, positions.read_progress(value), path)
                 elif kind is Kind.ITERATOR:
                     self.iterators[prefix + name] = value
                 elif kind is Kind.FUNCTION:
@@ -163,8 +165,9 @@ def _has_position(value: Any, kind: Kind) -> bool:
     return kind is Kind.RESOURCE and positions.is_input_file(value)
 
 
-def _move(value: Any, identity: str, progress: object) -> bool:
-    if identity not in ("", positions.identify(value)):
+def _move(value: Any, identity: str, progress: object, path: str | None = None) -> bool:
+    """Move a file or an iterator to a saved position, and return whether it got there. 0.6.0 has saved no path."""
+    if identity and not positions.is_counterpart(value, identity, path):
         return False
     try:
         positions.write_progress(value, progress)
