@@ -204,6 +204,7 @@ class Reconciler:
             await self._complete_job(key, job)
             return await self.reconcile(key)
         if claim_deletion.needs_finalizer(job) and not self.is_local:
+            await self._create_service_early(job)
             await self._set_finalizer(job, is_present=True)
             return REQUEUE_NOW
         return await self._reconcile_job(key, cached)
@@ -213,6 +214,13 @@ class Reconciler:
         if (warning := await claim_deletion.delete_claim(self.api, job)) is not None:
             await self.recorder.record_warning(job, "ClaimKept", warning, self.now())
         await self._set_finalizer(job, is_present=False)
+
+    async def _create_service_early(self, job: Job) -> None:
+        """Give a job that may never start its Service, whose owner is the only lasting sign of `--cascade=orphan`."""
+        self._require_leadership()
+        for failure in await self.applier.apply(job, [CreateService()], self.now()):
+            if not isinstance(failure.error, Rejected):  # A job can train without its Service.
+                raise ActionsFailed(failure.message)
 
     async def _set_finalizer(self, job: Job, *, is_present: bool) -> None:
         self._require_leadership()
@@ -401,7 +409,13 @@ class Reconciler:
         if is_finished(job.status) or job.spec.suspend or (pods_only and job.spec.claim is None):
             self.lookups.forget(key)
             return None
-        return await self.lookups.get_children(job, now)
+        children = await self.lookups.get_children(job, now)
+        if children.claim is not None and claim_deletion.must_retain(job, children.claim):
+            self._require_leadership()
+            if (warning := await claim_deletion.retain_claim(self.api, job, children.claim.name)) is not None:
+                await self.recorder.record_warning(job, "ActionRefused", warning, now)
+            self.lookups.record_claim_retained(job)
+        return children
 
     def _build_observed_job(
         self, job: Job, pods: Sequence[Pod], children: Children | None, memory: JobMemory

@@ -35,7 +35,10 @@ EXCLUDED_NODES = f"{GROUP}/excluded-nodes"
 MAIN_METRIC = f"{GROUP}/main-metric"
 """Annotation of a job with a metric that its status keeps even if there are too many, such as that of a search."""
 DELETE_WITH_JOB = f"{GROUP}/delete-with-job"
-"""Label with the value `true` on a claim that was created with `whenDeleted: Delete`. The operator deletes no other."""
+"""Label with the value `true` on a claim that was created with `whenDeleted: Delete`. The operator deletes no other.
+
+It removes the label when a job without that setting uses the claim.
+"""
 CLAIM_FINALIZER = f"{GROUP}/delete-claim"
 """Finalizer of a job whose claim is deleted with it."""
 KEEP_CLAIM = f"{GROUP}/keep-claim"

@@ -98,11 +98,17 @@ spec:
         request.operation != 'UPDATE' || variables.kind != 'PersistentVolumeClaim' ||
         (['volumeName', 'storageClassName', 'volumeAttributesClassName'].all(f,
         variables.spec[?f] == dyn(oldObject).spec[?f]) &&
-        ['labels', 'annotations', 'ownerReferences', 'finalizers'].all(f,
+        ['annotations', 'ownerReferences', 'finalizers'].all(f,
         dyn(object).metadata[?f] == dyn(oldObject).metadata[?f]) &&
+        [object, oldObject].all(claim, claim.metadata.?labels.orValue({}).all(key,
+        object.metadata.?labels[?key] == oldObject.metadata.?labels[?key] ||
+        (key == 'disttrain.dev/delete-with-job' && !object.metadata.?labels[?key].hasValue()))) &&
+        (variables.spec.resources == dyn(oldObject).spec.resources ||
         !quantity(variables.spec.resources.requests.storage).isGreaterThan(
-        quantity({{ .Values.claimExpansionLimit | default "0" | toJson }})))
-      message: the operator may change only the size of a claim, up to the chart's claimExpansionLimit
+        quantity({{ .Values.claimExpansionLimit | default "0" | toJson }}))))
+      message: >-
+        the operator may change only the size of a claim, up to the chart's claimExpansionLimit, and remove its label
+        disttrain.dev/delete-with-job
       reason: Forbidden
     - expression: variables.kind != 'DistTrainJob' || variables.spec == dyn(oldObject).spec
       message: the operator may not change the spec of a job

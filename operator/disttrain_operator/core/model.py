@@ -918,6 +918,7 @@ class Claim:
     capacity_bytes: int | None = None
     is_expandable: bool = False
     """Whether it was created for this job, is not being resized, and has not refused an expansion recently."""
+    has_deletion_label: bool = False
     deleting: bool = False
 
 

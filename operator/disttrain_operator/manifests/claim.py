@@ -35,7 +35,7 @@ def describe_missing_consent(job: Job, claim: Mapping[str, Any]) -> str | None:
     if not is_created_for(job.name, claim):
         return "it was not created for this job"
     if raw.strings(raw.obj(claim, "metadata"), "labels").get(labels.DELETE_WITH_JOB) != "true":
-        return f"it lacks the label {labels.DELETE_WITH_JOB}=true, as when an earlier job has created it to be retained"
+        return f"it lacks the label {labels.DELETE_WITH_JOB}=true, as when a job has used it without this setting"
     return None
 
 

@@ -199,6 +199,7 @@ def parse_claim(obj: Raw) -> Claim:
         phase=raw.text(state, "phase") or "Pending",
         access_modes=tuple(str(m) for m in modes),
         capacity_bytes=int(size) if size is not None else None,
+        has_deletion_label=labels.DELETE_WITH_JOB in raw.obj(meta, "labels"),
         deleting="deletionTimestamp" in meta,
     )
 

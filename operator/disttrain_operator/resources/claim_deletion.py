@@ -10,7 +10,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from disttrain_contract import labels, names
-from disttrain_operator.core.model import Job
+from disttrain_operator.core.model import Claim, Job
 from disttrain_operator.kube.errors import NotFound, Rejected
 from disttrain_operator.kube.kinds import CLAIMS, JOBS, PODS, SERVICES, Api, Raw
 from disttrain_operator.manifests import claim, raw
@@ -34,6 +34,32 @@ async def set_finalizer(api: Api, job: Job, *, is_present: bool) -> Raw | None:
     return None
 
 
+def must_retain(job: Job, found: Claim) -> bool:
+    """Return whether a job that expects its files to outlive it uses a claim that another job may delete."""
+    return found.has_deletion_label and job.spec.claim is not None and not job.spec.claim.is_deleted_with_job
+
+
+async def retain_claim(api: Api, job: Job, name: str) -> str | None:
+    """Remove the label that allows the deletion of a claim. Return a warning if that is refused.
+
+    Raises:
+        ClusterError: A request has failed, and may succeed later.
+    """
+    try:
+        current = await api.get(CLAIMS, job.namespace, name)
+        metadata = current["metadata"]
+        kept = {key: value for key, value in raw.obj(metadata, "labels").items() if key != labels.DELETE_WITH_JOB}
+        await api.replace(CLAIMS, current | {"metadata": metadata | {"labels": kept}})
+    except NotFound:
+        return None
+    except Rejected as error:
+        return (
+            f"a job with whenDeleted: Delete can delete claim {name}, because the operator may not remove its label: "
+            f"{error}. To keep it: kubectl label pvc {name} -n {job.namespace} {labels.DELETE_WITH_JOB}-"
+        )
+    return None
+
+
 async def delete_claim(api: Api, job: Job) -> str | None:
     """Delete the claim of a job that is being deleted.
 
@@ -49,7 +75,7 @@ async def delete_claim(api: Api, job: Job) -> str | None:
         if current["metadata"]["uid"] != job.uid or not await _is_deletion_wanted(api, job, current):
             return None
         found = await api.get(CLAIMS, job.namespace, name)
-        obstacle = claim.describe_missing_consent(job, found) or await _find_other_user(api, job, name)
+        obstacle = await _find_other_user(api, job, name) or claim.describe_missing_consent(job, found)
         if obstacle is None:
             await api.delete(CLAIMS, job.namespace, name, found["metadata"]["uid"])
             return None

@@ -80,6 +80,13 @@ class Lookups:
         if cached is not None and cached.claim is not None:
             self._children_by_job[key] = (uid, replace(cached, claim=replace(cached.claim, is_expandable=False)))
 
+    def record_claim_retained(self, job: Job) -> None:
+        """Keep the removal of the claim's deletion label from being repeated until the cached result expires."""
+        key = (job.namespace, job.name)
+        uid, cached = self._children_by_job.get(key, ("", None))
+        if cached is not None and cached.claim is not None:
+            self._children_by_job[key] = (uid, replace(cached, claim=replace(cached.claim, has_deletion_label=False)))
+
     def add_unlabeled_pod(self, key: Key, pod: Pod, now: datetime) -> None:
         """Remember a pod that has a worker's name but lacks the job label, so that the watch does not show it."""
         self._unlabeled_pods.setdefault(key, {})[pod.name] = (pod, now + CONFLICT_TTL)

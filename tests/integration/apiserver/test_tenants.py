@@ -232,6 +232,8 @@ def test_operator_changes_only_the_size_of_a_claim(operator: Account, server: Ap
         change_metadata(claim, labels={}),
     ):
         assert "only the size of a claim" in operator.send("PUT", path, changed)
+    labeled = change_metadata(claim, labels=claim["metadata"]["labels"] | {"disttrain.dev/delete-with-job": "true"})
+    assert "only the size of a claim" in operator.send("PUT", path, labeled)
     assert "may delete only a claim" in operator.send("DELETE", path)
     server.kubectl("delete", "storageclass", name)
 

@@ -119,7 +119,18 @@ def _describe_nothing_to_train(observed: ObservedJob, status: Status) -> str:
     return (
         f"trained 0 steps: an earlier job of this name had already reached step {status.inherited_step}{detail}, and "
         f"its model is in {status.inherited_path}.{rest}{caveat} To train again, delete this job and submit it with "
-        "spec.checkpoint.resume: Never (--fresh)"
+        f"spec.checkpoint.resume: Never (--fresh){describe_claim_deletion(observed)}"
+    )
+
+
+def describe_claim_deletion(observed: ObservedJob) -> str:
+    """Return the sentence that follows the advice to delete a job, or an empty string if its claim outlives it."""
+    claim = observed.job.spec.claim
+    if claim is None or not claim.is_deleted_with_job:
+        return ""
+    return (
+        ". Deleting the job also deletes its files (whenDeleted), unless you first run: "
+        f"kubectl annotate --overwrite dtj {observed.job.name} {KEEP_CLAIM}=true"
     )
 
 

@@ -21,6 +21,7 @@ def fail_for_unsupported_status(observed: ObservedJob, now: datetime) -> Plan:
         "are kept. Delete the job and create it again, with that version if it should continue from them. If the job "
         "is new, the cluster has the CRDs of another version, so apply those of this release"
     )
+    message += finish.describe_claim_deletion(observed)
     return finish.fail(observed, observed.job.status, now, "UnsupportedStatus", message)
 
 
