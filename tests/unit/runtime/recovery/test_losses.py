@@ -12,6 +12,7 @@ import tracemalloc
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -22,7 +23,7 @@ from tqdm import tqdm
 
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
-from disttrain_runtime.recovery.tracking import graph, items, tracker, watchers
+from disttrain_runtime.recovery.tracking import graph, items, other_optimizers, tracker, watchers
 from disttrain_runtime.recovery.tracking.carried import Export
 from disttrain_runtime.serialization.packed import PackedState
 from support.harness.tracked_state import Process, restart
@@ -174,6 +175,15 @@ def test_large_mapped_data_is_not_read(tmp_path, monkeypatch):
     export = process.save()
     assert not any("value" in key for key in export.entries)
     assert export.unchecked == ["the writes to owner.value[1] through .data or NumPy"]
+
+
+def test_idle_optimizer_that_only_the_old_process_has_is_no_loss():
+    leftover = torch.optim.SGD([nn.Parameter(torch.zeros(1))])
+    export = Process(list, finds_optimizers=True).save()
+    assert "the other optimizers" in export.entries
+    del leftover
+    with patch.object(other_optimizers, "_find_optimizers", list):
+        assert Process(list, finds_optimizers=True).load(export) == {}
 
 
 class Journal:

@@ -104,6 +104,7 @@ _CONTENTS = ".contents()"
 """Follows the path of an object of `holders` in the key of its contents."""
 _OPENED = ".open()" + POSITION
 """Follows the key of a variable with an input that training has opened, in the key of that file's name and position."""
+_OTHER_OPTIMIZERS = "the other optimizers"
 _UNENTERED = "the further objects of libraries"
 _LARGE_NATIVE_BYTES = 4 * 1024 * 1024
 """A larger object of an extension module is likewise read only for a save."""
@@ -251,7 +252,7 @@ class StateTracker:
         if roots.finds_optimizers and not roots.is_opaque:
             self._other_optimizers = OtherOptimizers(self._graph.paths, optimizer_ids)
             if not self._other_optimizers.is_empty:
-                self._graph.add({"the other optimizers": self._other_optimizers})
+                self._graph.add({_OTHER_OPTIMIZERS: self._other_optimizers})
         self._watch_tensors()
         self._watch_containers()
         self._watch_objects()
@@ -851,6 +852,8 @@ class StateTracker:
         if key.endswith((POSITION, _CONTENTS, _ITEMS, _STATE_DICT)):
             self._load_hidden_entry(key, encoded, decode)
             return
+        if key == _OTHER_OPTIMIZERS and key not in self._graph.objects and not decode(key, encoded):
+            return  # The other process had not freed the optimizer of an earlier call, which has made no step since.
         if key not in self._graph.objects:
             scope, name = self._parse_variable(key)
             value = decode(key, encoded)

@@ -115,7 +115,8 @@ class LoopClient(SessionClient):
         self._follower = pacing.SaveFollower()
         self._num_written = RECORDER.num_written
         self._has_saved = False
-        self._outside_input = OutsideInput(lambda: self._session.step)
+        session = self._session  # A reference to this object would keep the model alive until a collection.
+        self._outside_input = OutsideInput(lambda: session.step)
 
     @abstractmethod
     def _capture_position(self) -> bytes:
