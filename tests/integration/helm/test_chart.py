@@ -143,6 +143,7 @@ def test_operator_environment(render: Render) -> None:
         "sagemaker.amazonaws.com/node-health-status=Unschedulable,ToBeDeletedByClusterAutoscaler,"
         "karpenter.sh/disrupted,cloud.google.com/impending-node-termination,aws-node-termination-handler/spot-itn,"
         "aws-node-termination-handler/asg-lifecycle-termination,aws-node-termination-handler/scheduled-maintenance",
+        "DISTTRAIN_MAX_HOLD": "3600",
         "DISTTRAIN_MAX_CLAIM_SIZE": "100Gi",
         "DISTTRAIN_POD_PERMISSIONS": "{}",
         "DISTTRAIN_ASSIGNED_USER_IDS": "false",
