@@ -125,7 +125,9 @@ def test_stacks_and_debug_reach_a_rank_at_a_breakpoint(kubeconfig: Path, client:
         "if os.environ['RANK'] == '1':\n    breakpoint()\n    print('continued with', answer)\n"
         "sleep_forever()"
     )
-    client.submit(job("paused", code, resources={"requests": {"memory": "256Mi"}, "limits": {"memory": "1Gi"}}))
+    # Without a CPU request, the commands in the pods get no time beside the other tests.
+    resources = {"requests": {"cpu": "250m", "memory": "256Mi"}, "limits": {"memory": "1Gi"}}
+    client.submit(job("paused", code, resources=resources))
     with closing(client._cluster.read_logs("paused", follow=True)) as lines:
         notice = next(line.text for line in lines if "waits in the debugger" in line.text)
     assert f"disttrain debug paused -n {client.namespace}" in notice
