@@ -148,7 +148,7 @@ class App:
             get_job_directory(worker), worker.worker_index, self._on_output_drained, worker.run.log_format
         )
         self._liveness = PeerLiveness(
-            worker.pod_uid, worker.pod_ip, self._is_healthy_but_cut_off, self._notify_operator
+            worker.pod_uid, worker.pod_ip, self._is_healthy_but_disconnected, self._notify_operator
         )
         self._output.capture_logging()
         self._history = HistoryWriter(get_job_directory(worker), worker.job_uid, runs_task=self._runs_task)
@@ -272,7 +272,7 @@ class App:
         agent, storage = self._agent, self._storage
         if (assignment := agent.assignment) is None:
             return
-        storage.follow_assignment(assignment, is_cut_off=bool(agent.live) and not agent.connected)
+        storage.follow_assignment(assignment, is_disconnected=bool(agent.live) and not agent.connected)
         members = assignment.membership
         is_excluded = sm.is_excluded(self._config, assignment)
         if self._is_terminating or is_excluded:
@@ -355,7 +355,7 @@ class App:
             on_connection_change,
         )
 
-    def _is_healthy_but_cut_off(self) -> bool:
+    def _is_healthy_but_disconnected(self) -> bool:
         return self._client is not None and self._client.is_unanswered and is_healthy(self.report)
 
     def _create_watchdog(self, *, has_gpus: bool) -> Watchdog:

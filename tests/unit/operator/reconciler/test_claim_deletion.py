@@ -123,7 +123,7 @@ async def test_job_that_has_never_started_can_orphan_its_claim(is_orphaned: bool
 
 
 @pytest.mark.parametrize("is_deleted", [True, False])
-def test_advice_to_delete_the_job_says_how_to_keep_its_claim(is_deleted: bool) -> None:
+def test_advice_to_delete_the_job_includes_keeping_its_claim(is_deleted: bool) -> None:
     job = make_job()
     job = replace(job, spec=replace(job.spec, claim=ClaimSpec(name=CLAIM, is_deleted_with_job=is_deleted)))
     decision = fail_for_unsupported_status(ObservedJob(job=job), ClusterSimulator().reconciler.now())

@@ -72,8 +72,8 @@ class PodStorage:
 
     # The group
 
-    def follow_assignment(self, assignment: Assignment, *, is_cut_off: bool) -> None:
-        """Take note of the latest assignment. `is_cut_off` says that ranks run while the operator is out of reach."""
+    def follow_assignment(self, assignment: Assignment, *, is_disconnected: bool) -> None:
+        """Take note of the latest assignment. `is_disconnected` means that ranks run without the operator."""
 
     def join_group(self, members: Membership, group_rank: int, *, needs_files: bool) -> None:
         """Enter an incarnation, once the ranks of the previous one have exited. The call may be repeated.

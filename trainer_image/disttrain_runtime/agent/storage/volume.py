@@ -57,13 +57,13 @@ class VolumeStorage(PodStorage):
         if self._caches is not None:
             self._caches.start(self._callbacks.has_trained, partial(self._callbacks.on_change, True))
 
-    def follow_assignment(self, assignment: Assignment, *, is_cut_off: bool) -> None:
+    def follow_assignment(self, assignment: Assignment, *, is_disconnected: bool) -> None:
         if self._fence is None:
             return
         if assignment.group_rank == 0 and assignment.membership is not None:
             self._fence.announce(assignment.incarnation)
         # A pod that knows of the next incarnation was not left out, and its ranks may be taking their last snapshot.
-        self._fence.watch(assignment.incarnation if is_cut_off else None)
+        self._fence.watch(assignment.incarnation if is_disconnected else None)
 
     def begin_start(self) -> None:
         self.monitor.hung_seconds = 0.0

@@ -112,7 +112,7 @@ def test_occurrence(changes, expected):
     assert {name: getattr(found, name) for name in expected} == expected
 
 
-def test_signature_tells_faults_apart():
+def test_signature_distinguishes_faults():
     hang = cause(FailureClass.HANG)
     different = [
         hang,

@@ -275,7 +275,7 @@ def test_harmless_finding_does_not_fail_an_update() -> None:
     assert job.status.tolerances
 
 
-def test_failed_update_says_how_to_continue() -> None:
+def test_failed_update_message_has_the_command_to_continue() -> None:
     job = begin_update(UpdatedJob())
     job.crash(60)
     job.plan(1000, *job.pods())
