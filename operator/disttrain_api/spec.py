@@ -172,9 +172,9 @@ class CheckpointSpec(ApiModel):
     asynchronous: bool = Field(
         True,
         alias="async",
-        description="If true, a checkpoint is flushed, verified and committed in the background. A Task or a "
-        "resumable loop then waits only for the snapshot from which its files are written. Without snapshots, and "
-        "with Trainer or Lightning, training waits while the files are written. "
+        description="If true, a checkpoint is flushed, verified and committed in the background. Training "
+        "then waits only for the snapshot from which the large files are written. Without snapshots, and if Trainer "
+        "or Lightning shards the model, training waits while the files are written. "
         "If false, training also waits for the commit.",
     )
     remote: str | None = Field(

@@ -13,17 +13,26 @@ from disttrain_runtime.serialization.parts import split_into_chunks
 from disttrain_runtime.serialization.tensor_file import compute_layout
 from disttrain_runtime.system.buffers import view_bytes
 
+MAX_COPIED_BYTES = 16 * 1024 * 1024
+"""A rank copies files up to this total size, so that neither training nor the next snapshot waits for the volume."""
+
 
 class TensorSource:
     """Reads the live tensors, so training must wait until the files are written."""
+
+    def can_read_later(self, tensor: Tensor) -> bool:
+        """Return whether the part of a tensor stays valid while training goes on, without a further copy."""
+        return False
 
     def build_part(self, tensor: Tensor, *, is_frozen: bool = False) -> LazyPart:
         """Return the values of a tensor in row-major order. With `is_frozen`, training should not change them."""
         return LazyPart(tensor.nbytes, partial(read_chunks, tensor.detach()))
 
-    def build_file(self, tensors: Mapping[str, Tensor], version: str = "") -> CheckpointFile:
+    def build_file(
+        self, tensors: Mapping[str, Tensor], version: str = "", metadata: Mapping[str, str] | None = None
+    ) -> CheckpointFile:
         """Return a safetensors file. Only one of frozen tensors has a `version`. Raises like `compute_layout`."""
-        layout = compute_layout(tensors)
+        layout = compute_layout(tensors, metadata)
         parts = [self.build_part(tensors[entry.name], is_frozen=bool(version)) for entry in layout.entries]
         return CheckpointFile([layout.header, *parts], version)
 

@@ -274,11 +274,12 @@ class SessionClient(ABC):
 
     def prepare_save(self, saver: CheckpointSaver, reason: SaveReason) -> bool:
         """Wait for an earlier checkpoint if that is needed, and return whether to write this one."""
-        return True
+        return saver.wait_for_reads(is_optional=reason is SaveReason.PERIODIC)
 
     def save_checkpoint(self, saver: CheckpointSaver, request: SaveRequest) -> None:
-        """Write a checkpoint with `save_files`, while training waits."""
-        with saver.save(request.step, is_finished=request.reason is SaveReason.RESULT) as draft:
+        """Write a checkpoint with `save_files`. Training waits for all files that `Draft.deferred` has not taken."""
+        is_result = request.reason is SaveReason.RESULT
+        with saver.save(request.step, is_finished=is_result, snapshot=request.snapshot) as draft:
             if draft is not None:
                 self.save_files(draft)
 

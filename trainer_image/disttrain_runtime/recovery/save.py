@@ -1,14 +1,15 @@
 """`CheckpointSaver`: the one place where the ranks write a checkpoint.
 
-A framework writes its own files while training waits (`save`). A loop or a `Task` describes its files, and a background
-thread writes them from the snapshot (`start_save`). Each way adds the records with which a restore is checked, and ends
-in `CheckpointManager.commit`.
+A loop or a `Task` describes its files, and a background thread writes them from the snapshot (`start_save`). A
+framework writes its small files itself, and leaves the large ones of a replicated model to that thread too (`save`).
+Each way adds the records with which a restore is checked, and ends in `CheckpointManager.commit`.
 
 Without a volume, each pod uploads its large files itself, and rank zero commits when all have done so.
 """
 
 from __future__ import annotations
 
+import errno
 import logging
 import math
 import os
@@ -26,13 +27,14 @@ from pathlib import Path
 from typing import Any
 
 from disttrain_contract.stall import Phase
+from disttrain_runtime.checkpoint.deferred_files import DeferredFiles
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.checkpoint.manifest import FileEntry
 from disttrain_runtime.checkpoint.remote.mirror import FileUpload, make_remote_error
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
 from disttrain_runtime.checkpoint.script_record import SCRIPT_RECORD, add_checkpoint
 from disttrain_runtime.checkpoint.sharing import CheckpointFile
-from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS, TensorSource
+from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS, MAX_COPIED_BYTES, TensorSource
 from disttrain_runtime.checkpoint.volume import WRITING
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import pack_state, unpack_state
@@ -52,8 +54,6 @@ STATE_FILE = "disttrain_state"
 
 It holds no pickle.
 """
-MAX_COPIED_BYTES = 16 * 1024 * 1024
-"""A rank copies files up to this total size, so that neither training nor the next snapshot waits for the volume."""
 MAX_GATHERED_BYTES = 256 * 1024
 """Rank zero writes the files of replicas that have no more than this, so that the commit needs no later sync point."""
 MAX_READING_FRACTION = 0.2
@@ -82,6 +82,7 @@ class Draft:
         path: Its directory.
         is_result: Whether it is the result of the call.
         has_own_optimizers: Whether the session saves each rank's optimizers, because they differ.
+        deferred: Takes the large files that can be written from the snapshot while training goes on.
         catch_write_errors: Lets an error inside a block fail the checkpoint, while the rank goes on with the others.
         catch_collective_errors: Does so for a block that also communicates, or raises `StorageError`. Collective.
     """
@@ -89,6 +90,7 @@ class Draft:
     path: Path
     is_result: bool
     has_own_optimizers: bool
+    deferred: DeferredFiles
     catch_write_errors: Callable[[], AbstractContextManager[None]]
     catch_collective_errors: Callable[[], AbstractContextManager[None]]
 
@@ -104,6 +106,9 @@ class TakenSnapshot:
         open_source: Returns the copies of their tensors, given a function that says when to cancel the reads.
         added_seconds: Its pause, or 0 if it takes the place of a periodic snapshot that would have blocked too.
         hashes: The digests that were computed for it.
+        confirm: Waits for a copy in the background, and raises OSError with ECANCELED on all ranks if it is discarded.
+            Its state has then not passed the review, so no checkpoint may be committed without this call.
+        is_discarded: Returns whether that has happened, without a wait.
     """
 
     position: Mapping[str, Any]
@@ -112,6 +117,8 @@ class TakenSnapshot:
     open_source: Callable[[Callable[[], bool]], TensorSource]
     added_seconds: float = 0.0
     hashes: Hashes | None = None
+    confirm: Callable[[], object] = lambda: None
+    is_discarded: Callable[[], bool] = lambda: False
 
 
 class _Write:
@@ -133,6 +140,7 @@ class _ShardedSave:
     step: int
     written: Future[list[FileEntry]]
     stalled_seconds: float
+    confirm: Callable[[], object]
     is_finished: bool = False
     is_gathered: bool = False
     is_superseded: bool = False
@@ -173,7 +181,9 @@ class CheckpointSaver:
         self.is_spread = False
 
     @contextmanager
-    def save(self, step: int, *, source: Path | None = None, is_finished: bool = False) -> Iterator[Draft | None]:
+    def save(
+        self, step: int, *, source: Path | None = None, is_finished: bool = False, snapshot: TakenSnapshot | None = None
+    ) -> Iterator[Draft | None]:
         """Yield a directory for the checkpoint of `step`, and commit it after the block. Collective.
 
         The directory is None if there is no usable volume. A checkpoint that fails is reported, and training continues.
@@ -182,6 +192,7 @@ class CheckpointSaver:
             step: The number of completed steps.
             source: Where the script's own save, inside the block, writes. Its errors are the script's and propagate.
             is_finished: Whether this is the result of the call.
+            snapshot: The snapshot of this step, from which `Draft.deferred` is written after the block.
         """
         group = self._group
         checkpoints = self._checkpoints
@@ -197,20 +208,46 @@ class CheckpointSaver:
         began = time.monotonic()
         draft = self._create_draft(step)
         self._write_error = None
+        tensors = self._open_source(snapshot) if group.is_rank_zero and not self._state.is_sharded else LIVE_TENSORS
+        deferred = DeferredFiles(None if tensors is LIVE_TENSORS else tensors)
         with self._gather_files(draft, source) as gathered:
             with self.catch_write_errors() if source is None else ExitStack():
-                yield self._open_draft(draft, is_finished=is_finished) if draft is not None else None
+                yield self._open_draft(draft, deferred, is_finished=is_finished) if draft is not None else None
             if draft is not None:
-                build_records = self._state.prepare_save(group)
-                with self.catch_write_errors():
-                    write_directly(draft, build_records())
+                self._add_records(draft, deferred, snapshot, tensors)
         group.wait_for_device()  # Sharded weights are gathered inside the block.
         if draft is not None:
             stalled = time.monotonic() - began if source is None else 0.0
-            self._commit(_ShardedSave(draft, step, _NO_FILES, stalled, is_finished, is_gathered=True), source, gathered)
+            confirm = _get_confirmation(snapshot)
+            save = _ShardedSave(draft, step, _NO_FILES, stalled, confirm, is_finished, is_gathered=True)
+            if snapshot is not None and deferred.files and self._write_error is None:
+                save.stalled_seconds += snapshot.added_seconds
+                save.written = checkpoints.write_files(draft, deferred.files)
+                self._write = _Write(save.written, reads_snapshot=True)
+            self._commit(save, source, gathered)
             if not self._config.run.checkpoint.asynchronous:
                 self.wait()
         self._heartbeat.enter(phase)
+
+    def _open_source(self, snapshot: TakenSnapshot | None) -> TensorSource:
+        if snapshot is None:
+            return LIVE_TENSORS
+        self._cancelled = threading.Event()
+        return snapshot.open_source(self._cancelled.is_set)
+
+    def _add_records(
+        self, draft: Path, deferred: DeferredFiles, snapshot: TakenSnapshot | None, tensors: TensorSource
+    ) -> None:
+        """Add the records of the state that the framework's files have, which a hook may have changed. Collective."""
+        checked = None
+        if snapshot is not None and self._group.all_reduce_max([bool(deferred.files)])[0]:
+            checked = snapshot.checked
+        build_records = self._state.prepare_save(self._group, checked, tensors if deferred.files else LIVE_TENSORS)
+        with self.catch_write_errors():
+            if deferred.files:
+                deferred.files |= build_records()
+            else:
+                write_directly(draft, build_records())
 
     def _create_draft(self, step: int, *, is_lazy: bool = False) -> Path | None:
         group = self._group
@@ -218,12 +255,13 @@ class CheckpointSaver:
         name = group.broadcast_bytes(os.path.relpath(created, self.job_dir).encode() if created else b"").decode()
         return self.job_dir / name if name and self.job_dir is not None else None
 
-    def _open_draft(self, path: Path, *, is_finished: bool) -> Draft:
+    def _open_draft(self, path: Path, deferred: DeferredFiles, *, is_finished: bool) -> Draft:
         state = self._state
         return Draft(
             path=path,
             is_result=is_finished,
             has_own_optimizers=state.has_own_tensors and not state.are_optimizers_equal and not state.is_sharded,
+            deferred=deferred,
             catch_write_errors=self.catch_write_errors,
             catch_collective_errors=partial(
                 catch_collective_errors, path, self._group.world_size, self._record_write_error
@@ -240,6 +278,7 @@ class CheckpointSaver:
         if self.is_spread and (group.is_rank_zero or any(each.kept for each in gathered)):
             names = None if group.is_rank_zero else gathered[0].kept
             with self.catch_write_errors():
+                save.written.result()  # The upload needs all files, and an incomplete one must not be sealed.
                 save.written = checkpoints.seal_files(save.draft, source, names, is_finished=save.is_finished)
         problem = _find_write_error(group.all_gather_int(self._errno))
         if self.is_spread and not problem:
@@ -250,9 +289,18 @@ class CheckpointSaver:
         elif not group.is_rank_zero:
             self._delete_drafts(save.draft)
         elif problem:
+            self.cancel()
+            futures.wait([save.written])  # The thread must not create files in a draft that is being deleted.
             checkpoints.abandon(save.draft, save.step, self._write_error or problem, save.stalled_seconds)
         else:
-            checkpoints.commit(save.draft, save.step, source=source, is_finished=save.is_finished)
+            checkpoints.commit(
+                save.draft,
+                save.step,
+                source=source,
+                is_finished=save.is_finished,
+                written=partial(_confirm_files, save.confirm, save.written.result),
+                stalled_seconds=None if save.written is _NO_FILES else save.stalled_seconds,
+            )
 
     def _record_script_checkpoint(self, save: _ShardedSave, source: Path | None) -> None:
         record = save.draft.with_name(SCRIPT_RECORD)
@@ -268,6 +316,19 @@ class CheckpointSaver:
         if self._sharded is not None:
             self._sharded.is_superseded = True
         return self._checkpoints.is_enabled and self.wait(is_cancelled=lambda: is_optional and self._is_stopping())
+
+    def wait_for_reads(self, *, is_optional: bool) -> bool:
+        """Return whether the next snapshot can be taken, after a wait for the checkpoint that reads the last one.
+
+        SIGTERM or a write that hangs ends the wait for an optional save. Collective.
+        """
+        if not self._group.all_reduce_max([self.is_reading])[0]:
+            return True
+        self._heartbeat.enter(Phase.SAVING)
+        while self.is_reading and not (is_optional and (self._is_stopping() or self._checkpoints.is_write_hung())):
+            futures.wait([self._write.written], _POLL_SECONDS)
+        self._heartbeat.enter(Phase.REPORTING)  # The agent must see that this rank only waits for others.
+        return not self._group.all_reduce_max([self.is_reading])[0]
 
     def start_save(
         self,
@@ -311,10 +372,12 @@ class CheckpointSaver:
         if must_wait:
             self.wait_for_files()
         stalled = time.monotonic() - began
+        confirm = _get_confirmation(snapshot)
         if is_sharded:
-            self._sharded = _ShardedSave(draft, step, written, stalled, is_finished)
+            self._sharded = _ShardedSave(draft, step, written, stalled, confirm, is_finished)
         elif group.is_rank_zero:
-            checkpoints.commit(draft, step, is_finished=is_finished, written=written.result, stalled_seconds=stalled)
+            confirmed = partial(_confirm_files, confirm, written.result)
+            checkpoints.commit(draft, step, is_finished=is_finished, written=confirmed, stalled_seconds=stalled)
         self._complete_save(is_written=bool(must_wait), is_finished=is_finished)
 
     def _complete_save(self, *, is_written: bool, is_finished: bool) -> None:
@@ -336,8 +399,7 @@ class CheckpointSaver:
         self, snapshot: TakenSnapshot | None, build: Callable[[TensorSource], Mapping[str, CheckpointFile]]
     ) -> dict[str, CheckpointFile]:
         self._write_error = None
-        self._cancelled = threading.Event()
-        source = snapshot.open_source(self._cancelled.is_set) if snapshot else LIVE_TENSORS
+        source = self._open_source(snapshot)
         with reuse_hashes(snapshot.hashes if snapshot else None):
             files = dict(build(source))
             build_records = self._state.prepare_save(self._group, snapshot.checked if snapshot else None, source)
@@ -359,7 +421,7 @@ class CheckpointSaver:
 
     @property
     def write_seconds(self) -> float:
-        """For how long this rank has written the files of the last `start_save`."""
+        """For how long this rank has written the files of its last save in the background."""
         return min(self._write.ended, time.monotonic()) - self._write.began
 
     @property
@@ -435,7 +497,7 @@ class CheckpointSaver:
             save.draft,
             save.step,
             is_finished=save.is_finished,
-            written=lambda: files,
+            written=partial(_confirm_files, save.confirm, lambda: files),
             idle_seconds=min(report.idle_seconds for report in reports),
             stalled_seconds=save.stalled_seconds + time.monotonic() - began,
         )
@@ -512,8 +574,21 @@ class CheckpointSaver:
             self._record_write_error(error)
 
     def _record_write_error(self, error: Exception) -> None:
-        logger.warning("this rank's files of the checkpoint were not saved: %s", error)
+        if getattr(error, "errno", None) != errno.ECANCELED:  # A newer state takes its place.
+            logger.warning("this rank's files of the checkpoint were not saved: %s", error)
         self._write_error = self._write_error or error.with_traceback(None)  # Its frames hold the gathered state.
+
+
+def _get_confirmation(snapshot: TakenSnapshot | None) -> Callable[[], object]:
+    """Return `TakenSnapshot.confirm`, which unlike the snapshot keeps no live tensor in memory."""
+    if snapshot is None:
+        return lambda: None
+    return snapshot.confirm
+
+
+def _confirm_files(confirm: Callable[[], object], read_entries: Callable[[], list[FileEntry]]) -> list[FileEntry]:
+    confirm()
+    return read_entries()
 
 
 def write_directly(directory: Path, files: Mapping[str, CheckpointFile]) -> None:

@@ -19,7 +19,8 @@ must rest on those, or on other values that are equal on all ranks. The ranks ta
 
 Two kinds of work continue while the next steps run. A periodic snapshot of a large state is copied and reviewed in the
 background, so later actions first wait for that copy. And a checkpoint is written from the memory of its snapshot, so
-the next snapshot is put off until the files are complete. A stop cancels that checkpoint instead.
+the next snapshot is put off until the files are complete. A stop cancels that checkpoint instead. If the copy for a
+checkpoint is discarded, that checkpoint is never committed, and a later step is saved from a blocking snapshot.
 """
 
 from __future__ import annotations
@@ -187,6 +188,8 @@ class SyncPoints:
         """Whether this rank has written its shard of a checkpoint, and has asked for the barrier that commits it."""
         self._is_save_put_off = False
         """Whether a checkpoint was asked for while the previous one kept rank zero busy."""
+        self._has_lost_save: Callable[[], bool] = lambda: False
+        """Returns whether the last checkpoint was discarded together with its snapshot in the background."""
         self._is_script_save_slow = False
         """Whether the script's last save took more than half of the time that a stop has."""
         self._snapshot_put_off_at: float | None = None
@@ -422,7 +425,7 @@ class SyncPoints:
         # A user who sets an interval in steps gets these very steps, even if training must wait for the volume.
         if has_interval_passed and self._save_steps:
             return True
-        is_wanted = has_interval_passed or self._is_save_put_off
+        is_wanted = has_interval_passed or self._is_save_put_off or self._has_lost_save()
         return is_wanted and not self._saver.is_busy
 
     # Barriers
@@ -480,7 +483,7 @@ class SyncPoints:
         is_other_save_next = script_saves or is_last  # The script's own save or the result will contain this step.
         can_save = not is_other_save_next and Request.BUSY not in agreed
         if Request.SAVE in agreed and can_save:
-            self.save(SaveReason.PERIODIC)
+            self.save(SaveReason.PERIODIC, can_finish_later=Request.REVIEW not in agreed)
         elif Request.SNAPSHOT in agreed and self._can_take_snapshot:
             is_required = is_last or must_stop or needs_snapshot
             self._run_snapshot(fixed, agreed, reviewed, is_optional=not is_required)
@@ -582,16 +585,21 @@ class SyncPoints:
         """Whether both the copy and the review of the next snapshot can run during the next step."""
         return self._snapshots.can_overlap and self._reviewer.can_defer_check
 
-    def _start_snapshot(self) -> None:
-        """Begin a review and a snapshot that end in the background."""
+    def _start_snapshot(self, *, is_for_save: bool = False) -> TakenSnapshot | None:
+        """Begin a review and a snapshot that end in the background. See `Snapshots.start_in_background`."""
         self._group.wait_for_device()
         began = self._runtime.clock()
-        with reuse_hashes(), reuse_lookups():
+        with reuse_hashes() as hashes, reuse_lookups():
             self._reviewer.find_problems(self.client, self.step)
             start_check = partial(self._reviewer.defer_check, self.client, self.step)
-            self._snapshots.start_in_background(self.client, self.step, began, start_check)
+            taken = self._snapshots.start_in_background(
+                self.client, self.step, began, start_check, is_for_save=is_for_save
+            )
         self._reviewer.repeats.note_snapshot(self.step)
         self._requests &= ~Request.SNAPSHOT
+        if taken is None:
+            return None
+        return replace(taken, hashes=hashes)
 
     def _take_snapshot(
         self,
@@ -647,15 +655,29 @@ class SyncPoints:
 
     # Checkpoints
 
-    def save(self, reason: SaveReason) -> None:
-        """Take a snapshot, and have the client write a checkpoint."""
+    def save(self, reason: SaveReason, *, can_finish_later: bool = False) -> None:
+        """Take a snapshot, and have the client write a checkpoint.
+
+        Args:
+            reason: Why it is written.
+            can_finish_later: Whether the snapshot and its review may end during the next step.
+        """
         phase = self._runtime.heartbeat.phase
         self._prepare_save()
         self._snapshots.finish_copy()
         self._is_commit_requested = self._is_save_put_off = False
         needs_snapshot = reason is not SaveReason.RESULT  # No step follows the result.
         can_save = self.client.prepare_save(self._saver, reason)
-        if can_save:
+        if can_save and can_finish_later and self._can_save_in_background():
+            self._is_snapshot_in_use = False
+            self._snapshot_put_off_at = None
+            taken = self._start_snapshot(is_for_save=True)
+            self._status.check_losses()
+            if taken is None:
+                self._has_lost_save = lambda: True
+            else:
+                self._write_checkpoint(reason, taken)
+        elif can_save:
             self._is_snapshot_in_use = False
             taken = None
             if needs_snapshot:
@@ -671,6 +693,16 @@ class SyncPoints:
             self._drop_outdated_snapshot()
         self._runtime.heartbeat.enter(phase)
 
+    def _can_save_in_background(self) -> bool:
+        """Return whether a checkpoint may depend on a copy that can still be discarded. It follows `finish_copy`."""
+        snapshots = self._snapshots
+        # An interval in steps promises these very steps, and a synchronous save waits for its commit anyway.
+        if self._save_steps or not self._runtime.config.run.checkpoint.asynchronous:
+            return False
+        if self._has_lost_save():  # A state that fails every such copy must still get its checkpoints.
+            return False
+        return snapshots.is_enabled and self._can_overlap and snapshots.can_save_from_background
+
     def _prepare_save(self) -> None:
         """Make sure that the live state may be saved, or else end the process."""
         self.cancel_stop()  # The next sync point stops again.
@@ -683,6 +715,7 @@ class SyncPoints:
         # The save may fail, and it may need the memory. Storing the snapshot needs none.
         if self._has_outdated_snapshot and self._snapshots.store():
             self._snapshots.drop()
+        self._has_lost_save = taken.is_discarded if taken is not None else lambda: False
         self.client.save_checkpoint(self._saver, SaveRequest(self.step, reason, taken))
         self._reviewer.repeats.note_checkpoint(self.step)
 
@@ -725,6 +758,10 @@ class SyncPoints:
             yield draft
             is_slow = self._runtime.clock() - began > self._stop_seconds / 2
             self._is_script_save_slow = self._is_true_on_any_rank(is_slow)
+            # The snapshot cannot be put off, because the save may have deleted files that the last one refers to.
+            if not self._saver.wait_for_reads(is_optional=True):
+                self._saver.cancel()
+            self._is_snapshot_in_use = False
             if (taken := self._take_snapshot()) is not None:  # The record of the checkpoint describes the same state.
                 digests.enter_context(reuse_hashes(taken.hashes))
             self._runtime.heartbeat.enter(Phase.SAVING)

@@ -55,7 +55,7 @@ class FileLayout:
     """The size of the data section."""
 
 
-def compute_layout(tensors: Mapping[str, Tensor]) -> FileLayout:
+def compute_layout(tensors: Mapping[str, Tensor], metadata: Mapping[str, str] | None = None) -> FileLayout:
     """Compute the file layout for a set of tensors.
 
     Tensors are sorted by decreasing element size, then by name. This aligns every tensor and makes equal state produce
@@ -75,7 +75,9 @@ def compute_layout(tensors: Mapping[str, Tensor]) -> FileLayout:
         entries.append(TensorEntry(name, tensor.dtype, tuple(tensor.shape), end, size))
         end += size
     alignment = PAGE_BYTES if end >= LARGE_BYTES else ALIGNMENT
-    header = encode_header(((entry.name, DTYPE_NAMES[entry.dtype], entry.shape) for entry in entries), alignment)
+    header = encode_header(
+        ((entry.name, DTYPE_NAMES[entry.dtype], entry.shape) for entry in entries), alignment, metadata
+    )
     return FileLayout(header, tuple(entries), end)
 
 

@@ -335,7 +335,8 @@ class FitCall(SessionClient):
         supplement = shards.capture_supplement(trainer, self._session.group) if self._is_parallel else None
         if support.is_replicated(self._package, trainer.strategy):
             checkpoint = self._dump_checkpoint()
-            if trainer.is_global_zero:  # The script's CheckpointIO may write elsewhere, or in the background.
+            # The script's CheckpointIO may write elsewhere, or in the background.
+            if trainer.is_global_zero and not draft.deferred.add_torch_file(resume.CHECKPOINT_FILE, checkpoint):
                 with path.open("wb") as file:
                     torch.save(checkpoint, file)
         else:
@@ -848,8 +849,10 @@ class FitCall(SessionClient):
         with self._session.measure_script_save(setting):
             save(filepath, weights_only, *args, **kwargs)
         self._files |= {os.fspath(filepath)}
-        # A script cannot resume from weights alone, but the callback may now delete a file that the snapshot names.
-        self._session.request_save(is_snapshot_enough=bool(weights_only))
+        # The callback may now delete a file that the snapshot names, and a checkpoint may have to wait for the volume.
+        self._session.request_save(is_snapshot_enough=True)
+        if not weights_only:  # A script cannot resume from weights alone.
+            self._session.request_save()
 
 
 def _load_on_cpu(patches: ExitStack, plugin: Any) -> None:

@@ -3,9 +3,9 @@
 It relies on the callback events and on `_save_checkpoint`, which have been stable since transformers 4.4x. The hooks
 wrap the trainer's `CallbackHandler` rather than join its list, so that they run before or after all callbacks.
 
-The trainer writes every checkpoint itself. Checkpoints that the script asks for go to `output_dir` as always, and are
+The trainer makes every checkpoint itself. Checkpoints that the script asks for go to `output_dir` as always, and are
 then linked into the job's volume. Checkpoints that `spec.checkpoint` or SIGTERM asks for go only to the volume, so they
-do not count against `save_total_limit`.
+do not count against `save_total_limit`, and a thread writes their large files (see `deferred_saves`).
 
 Each step has one sync point, after the `on_step_end` callbacks. A save of the script also takes a snapshot.
 """
@@ -41,6 +41,7 @@ from disttrain_runtime.integrations.transformers.best_model import (
     compare_best_model,
     record_best_model,
 )
+from disttrain_runtime.integrations.transformers.deferred_saves import defer_large_files
 from disttrain_runtime.integrations.transformers.export import ShardedExport
 from disttrain_runtime.integrations.transformers.live_state import (
     LiveEngine,
@@ -829,6 +830,7 @@ class TrainerCall(SessionClient):
                 patches.enter_context(
                     SAVE_METHODS.apply(self._save_scheduler, owner=trainer, name="_save_optimizer_and_scheduler")
                 )
+            patches.enter_context(defer_large_files(trainer, draft))
             self._run_extra_save()
         self._write_omitted_weights(draft.path)
 

@@ -12,7 +12,7 @@ from disttrain_runtime.recovery.snapshots.source import SnapshotSource
 from disttrain_runtime.recovery.snapshots.state_file import Region, StateFile
 from disttrain_runtime.recovery.snapshots.writer import SHARED_KEY
 from disttrain_runtime.recovery.tracking.records import add_checksums
-from disttrain_runtime.serialization.packed import FlatState
+from disttrain_runtime.serialization.packed import FlatState, Name
 from disttrain_runtime.serialization.parts import identify_bytes
 
 POSITION_KEY, STATE_KEY, CHECKED_KEY, CHECKSUMS_KEY, CALL_KEY = "position", "state", "checked", "checksums", "call"
@@ -49,12 +49,17 @@ class SavedSnapshot:
         """Return the argument for `CheckedState.load`."""
         return add_checksums(self.read(CHECKED_KEY), self.read(CHECKSUMS_KEY))
 
-    def open_source(self, state: FlatState, is_cancelled: Callable[[], bool]) -> SnapshotSource:
-        """Return the copies of the live tensors from which this snapshot has just been taken."""
+    def locate_tensors(self) -> dict[Name, Region]:
+        """Return the place of each tensor, other than the frozen weights that were left out."""
         shared = {name: place for file in self._slices for (_, name), place in file.locate_tensors().items()}
         places = {
-            identify_bytes(state.tensors[name]): shared.get(place) if isinstance(place, str) else place
+            name: shared.get(place) if isinstance(place, str) else place
             for name, place in self._own.locate_tensors().items()
         }
-        regions: dict[Hashable, Region] = {key: place for key, place in places.items() if isinstance(place, Region)}
-        return SnapshotSource(regions, places.keys() - regions.keys(), is_cancelled)
+        return {name: place for name, place in places.items() if isinstance(place, Region)}
+
+    def open_source(self, state: FlatState, is_cancelled: Callable[[], bool]) -> SnapshotSource:
+        """Return the copies of the live tensors from which this snapshot has just been taken."""
+        keys = {name: identify_bytes(tensor) for name, tensor in state.tensors.items()}
+        regions: dict[Hashable, Region] = {keys[name]: place for name, place in self.locate_tensors().items()}
+        return SnapshotSource(regions, set(keys.values()) - regions.keys(), is_cancelled)

@@ -52,6 +52,7 @@ from disttrain_runtime.recovery.save import TakenSnapshot
 from disttrain_runtime.recovery.snapshots.background import BackgroundCopy, CopyOutcome, DeferredCheck
 from disttrain_runtime.recovery.snapshots.budget import RankMemory, describe_shortage, format_quantity
 from disttrain_runtime.recovery.snapshots.deferred import DeferredState, TensorSelector, find_blocker
+from disttrain_runtime.recovery.snapshots.pending import PendingCopy
 from disttrain_runtime.recovery.snapshots.placement import SMALL_PART_BYTES
 from disttrain_runtime.recovery.snapshots.pod import PodMemory
 from disttrain_runtime.recovery.snapshots.saved import (
@@ -184,6 +185,7 @@ class Snapshots:
         """Why the last plan allows no copy in the background, or an empty string."""
         self._unshared: set[Name] = set()
         """The tensors that were in no shared part of the last blocking snapshot."""
+        self._has_turns = False  # Whether the last plan gives each background snapshot to only half of the pods.
         self._copy: BackgroundCopy | None = None
         """The copy in the background, until its outcome has been recorded."""
         self._copy_seconds = 0.0
@@ -341,6 +343,11 @@ class Snapshots:
         if self._mode.is_blocking:  # A recent copy was discarded, has failed or has saved no time.
             return False
         return not self._describe_blocking()
+
+    @property
+    def can_save_from_background(self) -> bool:
+        """Whether a snapshot for which `can_overlap` is true would leave each pod the state for a checkpoint."""
+        return not self._has_turns
 
     def _describe_blocking(self) -> str:
         """Return why periodic snapshots block, or an empty string. A single retry after a discard does not count."""
@@ -504,8 +511,14 @@ class Snapshots:
     # Snapshots in the background
 
     def start_in_background(
-        self, client: SessionClient, step: int, began: float, start_check: Callable[[], DeferredCheck]
-    ) -> None:
+        self,
+        client: SessionClient,
+        step: int,
+        began: float,
+        start_check: Callable[[], DeferredCheck],
+        *,
+        is_for_save: bool = False,
+    ) -> TakenSnapshot | None:
         """Capture and hash the present state, and start a thread that copies its large tensors during the next step.
 
         Collective, at a sync point at which `can_overlap` is true. The optimizer's next update waits for the copy.
@@ -515,9 +528,14 @@ class Snapshots:
             step: The number of completed steps.
             began: When training paused for this snapshot.
             start_check: Begins the review, without which the copy does not become a snapshot.
+            is_for_save: Whether a checkpoint is to be written from it.
+
+        Returns:
+            With `is_for_save`, the state, or None on all ranks if any could not capture it.
         """
         self._wait_for_files()
         captured = self._capture(client, step, is_blocking=False)
+        live = dict(captured.state.tensors) if is_for_save else {}  # The thread replaces some of them by copies.
         state, blocker = self._defer_tensors(captured)
         must_wait = blocker is not Blocker.NONE
         read_checksums = None
@@ -529,10 +547,51 @@ class Snapshots:
         if self._group.is_rank_zero and self._costs.history.is_blocking_cheaper:
             blocker = max(blocker, Blocker.COST)
         write = partial(self._write_in_background, captured, state, read_checksums, check, blocker)
+        taken = None
+        if is_for_save:
+            pending = PendingCopy()
+            taken = self._describe_pending(captured, live, read_checksums, pending)
+            write = partial(self._write_for_save, write, pending)
         self._copy = BackgroundCopy(write, state.list_storages(), self._runtime.heartbeat, self._call.device)
         self._end_pause(began, is_blocking=False)
         if must_wait:  # This rank still uses the thread, because the threads of the other ranks communicate with it.
             self._copy.wait_for_release()
+        if taken is None:
+            return None
+        return replace(taken, added_seconds=self._runtime.clock() - began)
+
+    def _describe_pending(
+        self,
+        captured: _Captured,
+        live: Mapping[Name, Tensor],
+        read_checksums: Callable[[], dict[str, Any]] | None,
+        pending: PendingCopy,
+    ) -> TakenSnapshot | None:
+        """Return the state of a copy that is about to start, or None if any rank will discard it. Collective."""
+        if not self._is_true_on_all_ranks(read_checksums is not None and not captured.problem):
+            return None
+        assert read_checksums is not None
+        return TakenSnapshot(
+            position=captured.client.position,
+            state=captured.client.state,
+            checked=add_checksums(captured.record.state, read_checksums()),  # `DeferredState` has hashed the tensors.
+            open_source=partial(pending.open_source, live, captured.omitted),
+            confirm=pending.wait,
+            is_discarded=pending.is_discarded,
+        )
+
+    def _write_for_save(
+        self, write: Callable[[BackgroundCopy], CopyOutcome], pending: PendingCopy, copy: BackgroundCopy
+    ) -> CopyOutcome:
+        """Call `write`, and tell the checkpoint where its tensors are before another snapshot can be the newest."""
+        regions = None
+        try:
+            outcome = write(copy)
+            if outcome.record_review is not None and not self._has_turns:
+                regions = self.open_latest().locate_tensors()
+            return outcome
+        finally:
+            pending.end(regions)
 
     def _defer_tensors(self, captured: _Captured) -> tuple[DeferredState, Blocker]:
         """Prepare the tensors for the thread. Return them, and the reason why this rank must wait for it, if any."""
@@ -708,6 +767,7 @@ class Snapshots:
     def _record_sizes(self, plan: WritePlan) -> None:
         self._wanted_bytes, self._optional_bytes = plan.count_bytes()
         self._total_bytes = plan.total_bytes
+        self._has_turns = plan.has_turns
 
     def _commit(
         self, plan: WritePlan, checksums: Mapping[str, Any], on_chunk: Callable[[], None], *, is_blocking: bool

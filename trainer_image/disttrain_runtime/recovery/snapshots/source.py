@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
 from functools import partial
+from typing import Protocol
 
 import torch
 from torch import Tensor
@@ -16,11 +17,17 @@ from typing_extensions import override
 
 from disttrain_runtime.checkpoint.sharing import LazyPart
 from disttrain_runtime.checkpoint.tensor_source import TensorSource, copy_to_host, read_chunks
-from disttrain_runtime.recovery.snapshots.state_file import Region
 from disttrain_runtime.serialization.digests import RunningChecksum, compute_checksums
 from disttrain_runtime.serialization.parts import identify_bytes, split_into_chunks
 from disttrain_runtime.system.buffers import view_bytes
 from disttrain_runtime.system.durable import CHUNK
+
+
+class ReadableCopy(Protocol):
+    """The copy of one tensor in a snapshot."""
+
+    def read(self, start: int, size: int) -> bytes | None:
+        """Return some bytes, or None if the next snapshot has taken their place."""
 
 
 class SnapshotSource(TensorSource):
@@ -34,11 +41,16 @@ class SnapshotSource(TensorSource):
     """
 
     def __init__(
-        self, regions: Mapping[Hashable, Region], frozen: Collection[Hashable], is_cancelled: Callable[[], bool]
+        self, regions: Mapping[Hashable, ReadableCopy], frozen: Collection[Hashable], is_cancelled: Callable[[], bool]
     ) -> None:
         self._regions = regions
         self._frozen = frozen
         self._is_cancelled = is_cancelled
+
+    @override
+    def can_read_later(self, tensor: Tensor) -> bool:
+        key = identify_bytes(tensor.detach())
+        return key is not None and (key in self._regions or key in self._frozen)
 
     @override
     def build_part(self, tensor: Tensor, *, is_frozen: bool = False) -> LazyPart:
@@ -57,7 +69,7 @@ class SnapshotSource(TensorSource):
         if self._is_cancelled():
             raise OSError(errno.ECANCELED, "the checkpoint is no longer needed")
 
-    def _read_region(self, region: Region, size: int) -> Iterator[bytes]:
+    def _read_region(self, region: ReadableCopy, size: int) -> Iterator[bytes]:
         for start in range(0, size, CHUNK):
             data = region.read(start, min(CHUNK, size - start))
             self._raise_if_cancelled()
@@ -65,7 +77,7 @@ class SnapshotSource(TensorSource):
                 raise OSError(errno.ETIMEDOUT, "the volume was too slow, and the next snapshot needed the memory")
             yield data
 
-    def _read_permuted(self, region: Region, like: Tensor) -> Iterator[memoryview]:
+    def _read_permuted(self, region: ReadableCopy, like: Tensor) -> Iterator[memoryview]:
         flat = torch.frombuffer(bytearray().join(self._read_region(region, like.nbytes)), dtype=like.dtype)
         return read_chunks(flat.as_strided(like.shape, like.stride()))
 

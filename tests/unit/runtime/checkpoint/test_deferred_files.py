@@ -1,0 +1,117 @@
+"""A framework's file that is written from a snapshot has the values of that step, in the framework's own format."""
+
+from __future__ import annotations
+
+import errno
+import io
+import zipfile
+from collections import OrderedDict
+
+import pytest
+
+pytest.importorskip("torch")
+
+import safetensors
+import safetensors.torch
+import torch
+
+from disttrain_runtime.checkpoint import deferred_files
+from disttrain_runtime.checkpoint.deferred_files import DeferredFiles
+from disttrain_runtime.recovery.snapshots import pending
+from disttrain_runtime.recovery.snapshots.saved import SavedSnapshot
+from disttrain_runtime.recovery.snapshots.state_file import StateFile
+from disttrain_runtime.serialization.packed import FlatState, PackedState
+from disttrain_runtime.system.durable import write_file
+
+pytestmark = pytest.mark.torch
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch):
+    monkeypatch.setattr(deferred_files, "MIN_DEFERRED_BYTES", 100)
+    monkeypatch.setattr(deferred_files, "MAX_COPIED_BYTES", 400)
+    monkeypatch.setattr(pending, "MAX_COPIED_BYTES", 8)
+
+
+def take_snapshot(state):
+    file = StateFile()
+    file.write(PackedState(state))
+    return SavedSnapshot([file], None)
+
+
+def open_files(live):
+    state = FlatState({"state": live})
+    return DeferredFiles(take_snapshot(state).open_source(state, lambda: False))
+
+
+def write(deferred, path):
+    write_file(path, deferred.files[path.name].read_blocks())
+    return path
+
+
+@pytest.mark.parametrize("is_zip64", [False, True])
+def test_archive_loads_like_that_of_torch_save(tmp_path, monkeypatch, is_zip64):
+    live = {"weight": torch.randn(20, 30), "half": torch.randn(7).bfloat16(), "step": torch.tensor(3)}
+    live |= {"float8": torch.randn(9).to(torch.float8_e4m3fn), "empty": torch.ones(0)}
+    value = OrderedDict(live, view=live["weight"].t()[2:], tied=live["weight"], rates=[0.1], computed=torch.ones(3))
+    value["parameter"] = torch.nn.Parameter(torch.randn(2, 3, 2, 2).to(memory_format=torch.channels_last))
+    torch.save(value, reference := io.BytesIO())
+    deferred = open_files(live)
+    assert deferred.add_torch_file("optimizer.pt", value)
+    for name in ("weight", "half", "step", "computed"):
+        value[name].add_(1)
+    value["rates"].clear()
+    with monkeypatch.context() as patch:
+        if is_zip64:
+            patch.setattr(zipfile, "ZIP64_LIMIT", 1000)
+            patch.setattr(deferred_files, "_ZIP64_BYTES", 500)
+        path = write(deferred, tmp_path / "optimizer.pt")
+    assert zipfile.ZipFile(path).testzip() is None
+    expected = torch.load(io.BytesIO(reference.getvalue()), weights_only=True)
+    assert expected.pop("rates") == [0.1]
+    for mmap in (False, True):
+        loaded = torch.load(path, weights_only=True, mmap=mmap)
+        assert loaded.pop("rates") == [0.1] and type(loaded) is OrderedDict and loaded.keys() == expected.keys()
+        for name, tensor in expected.items():
+            found = loaded[name]
+            assert (type(found), found.dtype, found.stride()) == (type(tensor), tensor.dtype, tensor.stride())
+            assert torch.equal(found.float(), tensor.float())
+            assert found.untyped_storage().data_ptr() % 64 == 0
+        assert loaded["view"].untyped_storage().data_ptr() == loaded["tied"].data_ptr()
+
+
+def test_safetensors_file_keeps_its_metadata(tmp_path):
+    live = {"weight": torch.randn(20, 30), "bias": torch.randn(7).half()}
+    expected = {name: tensor.clone() for name, tensor in live.items()}
+    deferred = open_files(live)
+    assert deferred.add_safetensors("model.safetensors", live, {"format": "pt"})
+    live["weight"].zero_()
+    path = write(deferred, tmp_path / "model.safetensors")
+    torch.testing.assert_close(safetensors.torch.load_file(path), expected, rtol=0, atol=0)
+    with safetensors.safe_open(path, "pt") as file:
+        assert file.metadata() == {"format": "pt"}
+
+
+def test_other_files_are_left_to_the_framework():
+    live = {"weight": torch.randn(20, 30), "bias": torch.randn(7)}
+    deferred = open_files(live)
+    for tensors in ({"bias": live["bias"]}, live | {"converted": live["weight"] * 2}):
+        assert not deferred.add_safetensors("a", tensors) and not deferred.add_torch_file("b", tensors)
+    assert not deferred.add_torch_file("d", live | {"bits": live["weight"].view(torch.int32)})
+    assert not deferred.files and not DeferredFiles().add_torch_file("e", live)
+
+
+@pytest.mark.parametrize("is_discarded", [False, True])
+def test_file_is_described_before_its_snapshot_is_complete(tmp_path, is_discarded):
+    live = {"weight": torch.randn(20, 30)}
+    expected, state, copy = live["weight"].clone(), FlatState({"state": live}), pending.PendingCopy()
+    deferred = DeferredFiles(copy.open_source(state.tensors, (), lambda: False))
+    assert deferred.add_torch_file("model.ckpt", live) and not copy.is_discarded()
+    copy.end(None if is_discarded else take_snapshot(state).locate_tensors())
+    live["weight"].zero_()
+    assert copy.is_discarded() == is_discarded
+    if is_discarded:
+        with pytest.raises(OSError, match=f"Errno {errno.ECANCELED}"):
+            write(deferred, tmp_path / "model.ckpt")
+    else:
+        assert torch.equal(torch.load(write(deferred, tmp_path / "model.ckpt"))["weight"], expected)
