@@ -26,6 +26,8 @@ class Benchmark:
 
 BENCHMARKS = {
     "goodput": Benchmark("goodput", "Useful steps with and without kills, against tuned torchrun and torchft"),
+    "whole-job": Benchmark("overhead.whole_job", "A job without faults from launch to exit, against torchrun"),
+    "checkpoint-cost": Benchmark("overhead.checkpoint_cost", "The time that a checkpoint adds, against async_save"),
     "faults": Benchmark("faults", "Healing of 13 faults, and false actions without any", nodes=3, image="trainer"),
     "rivals": Benchmark(
         "faults.compare", "The cost of those faults, against JobSet and NVRx", nodes=3, image="trainer"

@@ -15,9 +15,10 @@ TARGETS = Path(__file__).parent / "results" / "targets.json"
 PAGE = Path(__file__).parents[1] / "docs" / "benchmarks.md"
 SUMMARIES = {
     "protection": {
+        "whole_job_time": "A job with 1 GB of state and no fault, from its launch to its exit",
+        "checkpoint_cost": "The time that a periodic checkpoint of 1 GB adds to training",
         "loop_step_time": "A short step of a DDP loop with `resumeLoops`",
         "api_step_time": "A short step with `protect`",
-        "quiet_goodput": "The speed of a loop with 1 GB of state",
         "lora_snapshot_bytes": "The size of a snapshot with LoRA",
     },
     "restarts": {
@@ -63,17 +64,20 @@ def is_met(value: float, target: str) -> bool:
     return bool(_COMPARISONS[comparison](value, float(limit)))
 
 
-def record_target(name: str, value: float, target: str, **details: Any) -> None:
+def record_target(name: str, value: float, target: str | None, **details: Any) -> None:
     """Replace the latest result of one target.
 
     Args:
         name: The target's ID.
         value: A ratio of two measurements, or an absolute figure in the unit that the ID names.
-        target: "<=" or ">=", a space, and the limit.
+        target: "<=" or ">=", a space, and the limit. None is for a figure that is published without a target.
         **details: `ours`, `baseline`, `n`, `commit` and `command`, and optionally a `note`.
     """
     results = json.loads(TARGETS.read_text()) if TARGETS.exists() else {}
-    results[name] = {"value": round(value, 3), "target": target, "met": is_met(value, target), **details}
+    results[name] = {"value": round(value, 3)}
+    if target is not None:
+        results[name] |= {"target": target, "met": is_met(value, target)}
+    results[name] |= details
     TARGETS.write_text(json.dumps(results, indent=1) + "\n")
     write_tables(results)
 
@@ -109,7 +113,8 @@ def format_counts(results: Mapping[str, Mapping[str, Any]]) -> str:
 
 def format_misses(results: Mapping[str, Mapping[str, Any]]) -> str:
     """Format every result that misses its target, so that the page cannot leave out an unfavorable one."""
-    rows = [(f"`{name}`", row["value"], row["target"], row["ours"]) for name, row in results.items() if not row["met"]]
+    missed = {name: row for name, row in results.items() if "target" in row and not row["met"]}
+    rows = [(f"`{name}`", row["value"], row["target"], row["ours"]) for name, row in missed.items()]
     return _format_table(("ID", "Value", "Target", "Measured"), rows)
 
 

@@ -19,7 +19,7 @@ from benchmarks.recovery.step_log import NO_DIGEST, StepLog, StepRecord, complet
 from benchmarks.recovery.systems.base import POLL_SECONDS, START_SECONDS, Run, RunningJob, System, wait_until
 from benchmarks.recovery.systems.torchft import Torchft
 from benchmarks.recovery.systems.torchrun import Torchrun
-from benchmarks.scripts.results import create_work_directory, read_commit
+from benchmarks.scripts.results import create_work_directory
 from benchmarks.scripts.systems import SHARED_ENV, LocalDisttrain
 
 SCRIPT = Path(__file__).with_name("script.py")
@@ -27,14 +27,14 @@ TORCHFT_PROGRAM = ("-m", "benchmarks.goodput.torchft_script")
 REFERENCE, OURS, TUNED, TORCHFT = "torchrun", "disttrain", "tuned-torchrun", "torchft"
 PASS_SECONDS = 0.25
 WARM_UP_STEPS = 20
-"""The first steps of a job without kills, which are timed separately."""
+"""The first steps of a job without kills, which are not timed."""
 NEVER = 10**9
 _TUNING_SAVES, _SKIPPED_SAVES = 8, 2
 _PACED_TUNING_STEPS, _SATURATED_TUNING_STEPS = 8, 24
 """The steps between saves while their cost is measured. A write must end within half of them."""
 _MIN_SAVE_SECONDS = 0.005
 """The tuning cannot resolve a smaller cost."""
-_SLOW_POLL_SECONDS = 0.5
+SLOW_POLL_SECONDS = 0.5
 _ENV = SHARED_ENV | {"RES_OPTIONS": "attempts:0"}
 """torch's store looks up the name of each client, so a slow name server would delay the rivals' restarts."""
 
@@ -51,7 +51,17 @@ class Job:
 
     @property
     def environment(self) -> dict[str, str]:
-        return _ENV | {"BENCH_PASS_SECONDS": str(self.pass_seconds)}
+        return build_environment(self.pass_seconds)
+
+
+def build_environment(pass_seconds: float) -> dict[str, str]:
+    """Return the environment variables that the workload needs beyond those of its `Run`."""
+    return _ENV | {"BENCH_PASS_SECONDS": str(pass_seconds)}
+
+
+def read_updates(run: Run) -> list[float]:
+    """Return the seconds of the optimizer's arithmetic in each step of each rank."""
+    return [float(line) for line in (run.folder / "updates.log").read_text().split("\n")[:-1]]
 
 
 def build_system(job: Job, save_steps: int = 0) -> System:
@@ -81,7 +91,7 @@ def _list_full_steps(records: Sequence[StepRecord]) -> list[tuple[int, int]]:
 def train_until(system: System, megabytes: int, step: int) -> list[StepRecord]:
     """Run a job until all ranks have ended a step, and return its log."""
     with start_job(system, megabytes) as (running, run, log):
-        wait_until(lambda: log.refresh().latest_step > step, START_SECONDS + step, running, run, _SLOW_POLL_SECONDS)
+        wait_until(lambda: log.refresh().latest_step > step, START_SECONDS + step, running, run, SLOW_POLL_SECONDS)
     return log.records
 
 
@@ -135,7 +145,7 @@ def _describe_kills(records: Sequence[StepRecord], killed: Mapping[int, int], st
 
 def measure(job: Job, logs: Path) -> dict[str, Any]:
     """Run a job, and copy its logs into a folder. A job that stalls is counted as it is."""
-    result: dict[str, Any] = {"commit": read_commit()}
+    result: dict[str, Any] = {}
     if job.system == TUNED:
         result["tuning"] = tune_torchrun(job)
     system = build_system(job, result["tuning"]["save_steps"] if job.system == TUNED else 0)
@@ -143,15 +153,14 @@ def measure(job: Job, logs: Path) -> dict[str, Any]:
         start, _ = _list_full_steps(log.records)[0]
         if not job.kills:
             wait_until(lambda: log.refresh().latest_step > WARM_UP_STEPS + 1, START_SECONDS, running, run)
-            warm, _ = _list_full_steps(log.records)[WARM_UP_STEPS]
-            result["warm_up_seconds"], start = (warm - start) / 1e9, warm
+            start, _ = _list_full_steps(log.records)[WARM_UP_STEPS]
         end = start + int(job.seconds * 1e9)
         killed = _inject_kills(log, job.kills, start, end)
         _sleep_until(end)
         if not running.is_alive():
             raise SystemExit(f"The job of {job.system} has ended. Its logs are in {run.folder}.")
         records = list(log.refresh().records)
-        updates = [float(line) for line in (run.folder / "updates.log").read_text().split("\n")[:-1]]
+        updates = read_updates(run)
         result["status"] = dict(running.last_recovery())
         logs.mkdir(parents=True, exist_ok=True)
         for file in run.folder.glob("*.log"):

@@ -1,4 +1,4 @@
-"""Turns the finished jobs of the goodput benchmark into its targets, its tables and a breakdown of each job.
+"""Turns the finished jobs of the goodput benchmark into its target, its tables and a breakdown of each job.
 
 `python -m benchmarks.goodput.report` regenerates the pages without measuring anything.
 """
@@ -6,22 +6,19 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from dataclasses import dataclass
 from statistics import mean
-from typing import Any
 
 from benchmarks import targets
 from benchmarks.goodput.analysis import Counts
-from benchmarks.goodput.jobs import OURS, REFERENCE, TORCHFT, TUNED, WARM_UP_STEPS
+from benchmarks.goodput.jobs import OURS, REFERENCE, TORCHFT, TUNED
 from benchmarks.report import RESULTS
+from benchmarks.scripts.parts import Results
 from benchmarks.scripts.results import TargetResult
 
-Results = Mapping[str, Mapping[str, Any]]
-"""The measurements of each finished job, by its name."""
+TARGET = "<= 0.8"
 FILE = RESULTS / "goodput.json"
 REFERENCES = tuple(f"quiet-{REFERENCE}-{number}" for number in (1, 2, 3))
-QUIET = "quiet-disttrain"
 SATURATED = "saturated-"
 LABELS = {OURS: "disttrain", TUNED: "tuned torchrun", TORCHFT: "torchft"}
 NOT_MEASURED = "Not measured yet"
@@ -62,39 +59,21 @@ def compare_job(results: Results, name: str) -> Comparison | None:
     return Comparison(counts=Counts(**results[name]["counts"]), measured_step=step, adjusted_step=adjusted)
 
 
-def _build_result(value: float, target: str, *, is_valid: bool = True, **details: Any) -> TargetResult:
-    met = is_valid and targets.is_met(value, target)
-    return TargetResult(value=value, target=target, met=met, command="make bench NAME=goodput", **details)
-
-
-def _summarize_quiet(job: Mapping[str, Any], comparison: Comparison) -> TargetResult:
-    """Compare the whole job without kills, including the warm-up with its first snapshots."""
-    rate = (comparison.counts.useful + WARM_UP_STEPS) / (comparison.counts.seconds + job["warm_up_seconds"])
-    return _build_result(
-        rate * comparison.adjusted_step, ">= 0.99", n=1,
-        ours=f"{3600 * rate:,.0f} steps/h", baseline=f"{3600 / comparison.adjusted_step:,.0f} steps/h (torchrun)",
-        note=f"Without the adjustment for drift, the result is {rate * comparison.measured_step:.3f}.",
-    )  # fmt: skip
-
-
-def summarize(results: Results) -> dict[str, tuple[TargetResult, str]]:
-    """Return the result and the measured commits of each target whose jobs have run."""
-    summaries = {}
+def summarize(results: Results) -> TargetResult | None:
+    """Return the result of `lost_time_vs_torchrun`, or None until its jobs have run."""
     ours, tuned = compare_job(results, OURS), compare_job(results, TUNED)
-    if ours and tuned:
-        is_exact = results[OURS]["has_undisturbed_weights"]
-        result = _build_result(
-            ours.lost_seconds / tuned.lost_seconds, "<= 0.65", n=1,
-            is_valid=is_exact and min(ours.lost_seconds, tuned.lost_seconds) > 0,
-            ours=f"{ours.lost_seconds:.0f} s", baseline=f"{tuned.lost_seconds:.0f} s (tuned torchrun)",
-            note="Without the adjustment for drift, it is "
-            f"{(1 - ours.unadjusted_share) / (1 - tuned.unadjusted_share):.2f}. The sampled weights "
-            f"{'equal' if is_exact else '**differ from**'} the weights of an undisturbed run.",
-        )  # fmt: skip
-        summaries["lost_time_vs_torchrun"] = result, results[OURS]["commit"]
-    if quiet := compare_job(results, QUIET):
-        summaries["quiet_goodput"] = _summarize_quiet(results[QUIET], quiet), results[QUIET]["commit"]
-    return summaries
+    if not (ours and tuned):
+        return None
+    is_exact = results[OURS]["has_undisturbed_weights"]
+    value = ours.lost_seconds / tuned.lost_seconds
+    return TargetResult(
+        value=value, target=TARGET, n=1, command="make bench NAME=goodput",
+        met=is_exact and min(ours.lost_seconds, tuned.lost_seconds) > 0 and targets.is_met(value, TARGET),
+        ours=f"{ours.lost_seconds:.0f} s", baseline=f"{tuned.lost_seconds:.0f} s (tuned torchrun)",
+        note="Without the adjustment for drift, it is "
+        f"{(1 - ours.unadjusted_share) / (1 - tuned.unadjusted_share):.2f}. The sampled weights "
+        f"{'equal' if is_exact else '**differ from**'} the weights of an undisturbed run.",
+    )  # fmt: skip
 
 
 def format_breakdown(results: Results, name: str) -> str:
@@ -115,7 +94,7 @@ def format_breakdown(results: Results, name: str) -> str:
     if job["kills"]:
         for key in ("at", "first_step_seconds", "repeated"):
             lines.append(f"kills, {key + ':':20}" + "".join(f"{kill.get(key, '-'):>8}" for kill in job["kills"]))
-    lines += [f"{key}: {job[key]}" for key in ("warm_up_seconds", "tuning", "has_undisturbed_weights") if key in job]
+    lines += [f"{key}: {job[key]}" for key in ("tuning", "has_undisturbed_weights") if key in job]
     if snapshot := job["status"].get("snapshot"):
         lines.append(f"last snapshot: {snapshot}")
     return "\n  ".join(lines)

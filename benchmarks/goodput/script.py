@@ -22,14 +22,14 @@ def main() -> None:
     log = StepLogWriter(os.environ["BENCH_STEP_LOG"])
     head, body = workload.build_model()
     model = DistributedDataParallel(head)
-    optimizer = workload.build_optimizer(head, body)
+    optimizer = workload.build_optimizer([*head.parameters(), *body])
     checkpoint = None
     if SAVE_STEPS:
         checkpoint = OverlappedCheckpoint(Path(workload.FOLDER), optimizer, has_idle_cores=workload.PASS_SECONDS > 0)
     first_step = checkpoint.load() + 1 if checkpoint else 1
     for step in range(first_step, 10**6):
         workload.compute_loss(model, body, step, rank).backward()
-        workload.fill_gradients(head, body)
+        workload.fill_gradients(body, head.bias.grad)
         optimizer.step()
         optimizer.zero_grad()
         workload.log_step(log, step, rank, dist.get_world_size(), body)

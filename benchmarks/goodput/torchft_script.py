@@ -29,7 +29,7 @@ def main() -> None:
     log = StepLogWriter(os.environ["BENCH_STEP_LOG"])
     head, body = workload.build_model()
     model = nn.ModuleList([head, body])
-    optimizer = workload.build_optimizer(head, body)
+    optimizer = workload.build_optimizer([*head.parameters(), *body])
 
     def load(state: dict[str, Any]) -> None:
         model.load_state_dict(state["model"])
@@ -47,7 +47,7 @@ def main() -> None:
         workload.compute_loss(head, body, manager.current_step() + 1, rank).backward()
         for work in [manager.allreduce(parameter.grad) for parameter in head.parameters()]:
             work.wait()
-        workload.fill_gradients(head, body)
+        workload.fill_gradients(body, head.bias.grad)
         participants = manager.num_participants()
         if manager.should_commit():
             optimizer.step()

@@ -9,6 +9,8 @@ from __future__ import annotations
 import hashlib
 import os
 import time
+from collections.abc import Iterable
+from functools import cache
 from importlib import import_module
 from typing import Any
 
@@ -33,8 +35,14 @@ def build_model() -> tuple[nn.Linear, nn.ParameterList]:
     return nn.Linear(FEATURES, 1), nn.ParameterList(torch.full((ELEMENTS,), i / 1000) for i in range(TENSORS))
 
 
-def build_optimizer(head: nn.Module, body: nn.Module) -> torch.optim.SGD:
+def build_optimizer(parameters: Iterable[nn.Parameter]) -> torch.optim.SGD:
     """Return the optimizer, whose arithmetic is timed in `updates.log` to show the speed of the machine."""
+    _time_updates()
+    return torch.optim.SGD(parameters, 1e-3, momentum=0.9)
+
+
+@cache
+def _time_updates() -> None:
     module: Any = import_module("torch.optim.sgd")
     update = module.sgd
 
@@ -46,29 +54,32 @@ def build_optimizer(head: nn.Module, body: nn.Module) -> torch.optim.SGD:
 
     log = os.open(f"{FOLDER}/updates.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
     module.sgd = time_update
-    return torch.optim.SGD([*head.parameters(), *body.parameters()], 1e-3, momentum=0.9)
+
+
+def wait_for_pass() -> None:
+    """Sleep for as long as the GPU would need for a forward or a backward pass."""
+    time.sleep(PASS_SECONDS)
 
 
 def compute_loss(head: nn.Module, body: nn.ParameterList, step: int, rank: int) -> Tensor:
     """Run the forward pass on a batch that depends only on the step and the rank."""
-    time.sleep(PASS_SECONDS)
+    wait_for_pass()
     inputs = torch.randn(8, FEATURES, generator=torch.Generator().manual_seed(2 * step + rank))
     return nn.functional.mse_loss(head(inputs), body[step % TENSORS].detach()[0].expand(8, 1))
 
 
-def fill_gradients(head: nn.Linear, body: nn.ParameterList) -> None:
-    """Finish the backward pass, once the head's gradients are equal on all ranks."""
-    time.sleep(PASS_SECONDS)
-    assert head.bias.grad is not None
-    gradient = torch.full((ELEMENTS,), head.bias.grad.item())
+def fill_gradients(body: nn.ParameterList, value: Tensor) -> None:
+    """Finish the backward pass. All gradients get the one element of `value`, which must be equal on all ranks."""
+    wait_for_pass()
+    gradient = torch.full((ELEMENTS,), value.item())
     for parameter in body:
         parameter.grad = gradient
 
 
-def log_step(log: StepLogWriter, step: int, rank: int, world_size: int, body: nn.ParameterList) -> None:
-    """Log a finished step, at times with a digest of evenly spaced elements of each tensor."""
+def log_step(log: StepLogWriter, step: int, rank: int, world_size: int, body: nn.ParameterList, count: int = 0) -> None:
+    """Log a finished step with any count, and at times with a digest of evenly spaced elements of each tensor."""
     digest = ""
     if step % DIGEST_STEPS == 0:
         sample = torch.cat([parameter.detach()[:: ELEMENTS // SAMPLED_ELEMENTS] for parameter in body])
         digest = hashlib.sha256(sample.numpy().tobytes()).hexdigest()[:16]
-    log.write(step, rank, world_size, digest, [0])
+    log.write(step, rank, world_size, digest, [count])

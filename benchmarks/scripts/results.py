@@ -21,8 +21,9 @@ class TargetResult:
     """One row of the table of targets. `ours` and `baseline` are the absolute figures behind the ratio `value`."""
 
     value: float
-    target: str
-    met: bool
+    target: str | None = None
+    """None for a figure that is published without a target."""
+    met: bool = False
     ours: str
     baseline: str
     n: int
@@ -41,17 +42,28 @@ def create_work_directory() -> Iterator[Path]:
 def publish(name: str, samples: Any, table: report.Report, result: TargetResult, *, is_full_run: bool) -> None:
     """Print a result. Only a run of the size that was fixed beforehand is recorded in the repository."""
     print(report.table(table))
-    print(f"{name}: {result.value:.3f} (target {result.target}, {'met' if result.met else 'not met'}). {result.note}")
-    if not is_full_run:
+    if is_full_run:
+        report.write(name, samples, table)
+    announce_result(name, result, is_full_run=is_full_run)
+
+
+def announce_result(name: str, result: TargetResult, *, is_full_run: bool, commit: str | None = None) -> None:
+    """Print one row of the table of targets, and record it if the run had the full size."""
+    verdict = ""
+    if result.target is not None:
+        verdict = f" (target {result.target}, {'met' if result.met else 'not met'})"
+    print(f"{name}: {result.value:.3f}{verdict}. {result.note}", flush=True)
+    if is_full_run:
+        record_result(name, result, commit)
+    else:
         print("This was not a full run, so nothing was recorded.")
-        return
-    report.write(name, samples, table)
-    record_result(name, result)
 
 
 def record_result(name: str, result: TargetResult, commit: str | None = None) -> None:
     """Write one row of the table of targets. By default, it describes the commit that is checked out."""
-    details = {field: getattr(result, field) for field in ("met", "ours", "baseline", "note", "n", "command")}
+    details = {field: getattr(result, field) for field in ("ours", "baseline", "note", "n", "command")}
+    if result.target is not None:
+        details["met"] = result.met
     record_target(name, result.value, result.target, commit=commit or read_commit(), **details)
 
 

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from benchmarks.recovery.systems.base import Run, run_python
+from benchmarks.recovery.systems.base import LaunchedJob, Run, run_python
 from disttrain.local.directory import JOB_FILE, STATE
 from disttrain_contract import labels
 
@@ -83,15 +83,12 @@ class LocalDisttrain:
             yield _RunningJob(child, run.folder / "job" / STATE / JOB_FILE)
 
 
-class _RunningJob:
+class _RunningJob(LaunchedJob):
     def __init__(self, child: subprocess.Popen[bytes], job_file: Path) -> None:
-        self._child = child
+        super().__init__(child)
         self._job_file = job_file
 
     def last_recovery(self) -> Mapping[str, Any]:
         recovery = json.loads(self._job_file.read_text()).get("status", {}).get("recovery", {})
         names = ("detectSeconds", "recoverSeconds", "lostSteps", "source", "class", "method", "fallback")
         return {name: recovery.get("last", {}).get(name) for name in names} | {"snapshot": recovery.get("snapshot")}
-
-    def is_alive(self) -> bool:
-        return self._child.poll() is None

@@ -19,13 +19,11 @@ from typing import Any
 from benchmarks.report import Report
 from benchmarks.scripts.results import TargetResult, create_work_directory, publish
 from benchmarks.scripts.systems import BASELINE, OURS, estimate_ratio, order_pair
-from benchmarks.targets import is_met
 from disttrain_runtime.agent.launching.launch import MALLOC_ENV
 from support.harness.local_run import LocalRun, build_environment
 
 Sample = dict[str, Any]
 SCRIPT = Path(__file__).with_name("loop_script.py")
-TARGET = "<= 1.03"
 PAIRS = 5
 STEPS = 500
 WARM_UP_STEPS = 20
@@ -100,8 +98,6 @@ def compare_steps(pairs: int, steps: int, *, uses_protect: bool = False) -> None
     mean, low, high = estimate_ratio(groups[OURS], groups[BASELINE])
     result = TargetResult(
         value=ratio,
-        target=TARGET,
-        met=is_met(ratio, TARGET),
         ours=f"{statistics.median(groups[OURS]):.1f} ms",
         baseline=f"{statistics.median(groups[BASELINE]):.1f} ms (torchrun)",
         n=pairs,

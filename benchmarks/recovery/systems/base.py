@@ -60,6 +60,25 @@ class RunningJob(Protocol):
         """Return False if the system has given up on the job."""
 
 
+class LaunchedJob:
+    """A job that lasts as long as the process that has launched it."""
+
+    def __init__(self, launcher: subprocess.Popen[bytes]) -> None:
+        self._launcher = launcher
+
+    def last_recovery(self) -> Mapping[str, Any]:
+        return {}
+
+    def is_alive(self) -> bool:
+        return self._launcher.poll() is None
+
+    def wait(self, seconds: float) -> int | None:
+        """Return the launcher's exit code, or None if it still runs after this time."""
+        with suppress(subprocess.TimeoutExpired):
+            self._launcher.wait(seconds)
+        return self._launcher.returncode
+
+
 class System(Protocol):
     """A fault-tolerant way to run training."""
 

@@ -6,12 +6,10 @@ addresses of the old one, and most gloo restarts fail with "Connection refused",
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
 
-from benchmarks.recovery.systems.base import Run, run_python
+from benchmarks.recovery.systems.base import LaunchedJob, Run, run_python
 
 SEPARATE_STORES = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 
@@ -34,22 +32,11 @@ class Torchrun:
         return None
 
     @contextmanager
-    def train(self, run: Run) -> Iterator[_RunningJob]:
+    def train(self, run: Run) -> Iterator[LaunchedJob]:
         """Start one torchrun agent for all ranks."""
         argv = [
             "-m", "torch.distributed.run", "--standalone", "--rdzv-backend=c10d", f"--nproc-per-node={run.ranks}",
             "--max-restarts=1000", "--monitor-interval=0.1", *self._program,
         ]  # fmt: skip
         with run_python(argv, run.environment() | self._environment, run.folder / "torchrun.log") as child:
-            yield _RunningJob(child)
-
-
-class _RunningJob:
-    def __init__(self, child: subprocess.Popen[bytes]) -> None:
-        self._child = child
-
-    def last_recovery(self) -> Mapping[str, Any]:
-        return {}
-
-    def is_alive(self) -> bool:
-        return self._child.poll() is None
+            yield LaunchedJob(child)

@@ -7,9 +7,10 @@ import pytest
 
 from benchmarks import targets
 from benchmarks.goodput import report
-from benchmarks.goodput.__main__ import FULL_RUN, plan_jobs, select_jobs
+from benchmarks.goodput.__main__ import FULL_RUN, plan_jobs
 from benchmarks.goodput.analysis import Counts, count_steps, draw_kills, estimate_update, list_pauses
 from benchmarks.recovery.step_log import StepRecord
+from benchmarks.scripts.parts import select_parts
 
 SECOND = 10**9
 
@@ -25,16 +26,8 @@ def log_steps(steps, start, pid=1, ranks=2):
 
 def build_job(useful=100, seconds=100, update=0.2, **fields):
     counts = Counts(seconds=seconds, useful=useful, repeated=0, steady_steps=useful, steady_seconds=seconds)
-    defaults = {"commit": "abc", "warm_up_seconds": 20, "has_undisturbed_weights": True, "kills": []}
+    defaults = {"commit": "abc", "has_undisturbed_weights": True, "kills": []}
     return defaults | {"counts": asdict(counts), "update_seconds": update} | fields
-
-
-def build_quiet_jobs(ours):
-    return {report.QUIET: ours} | {name: build_job() for name in report.REFERENCES}
-
-
-def list_values(results):
-    return {name: result.value for name, (result, _) in report.summarize(results).items()}
 
 
 def test_kills_are_seeded_and_leave_time_to_recover():
@@ -68,19 +61,18 @@ def test_update_time_follows_drift_but_not_background_work():
 
 def test_targets_appear_with_their_jobs():
     results = {"disttrain": build_job(useful=96)}
-    assert list_values(results) == {}
+    assert report.summarize(results) is None
     results["quiet-torchrun-1"] = build_job()
-    assert list_values(results) == {}
+    assert report.summarize(results) is None
     results["tuned-torchrun"] = build_job(useful=92)
-    assert list_values(results) == pytest.approx({"lost_time_vs_torchrun": 0.5})
+    assert report.summarize(results).value == pytest.approx(0.5)
     assert "| disttrain | 0 | 4 s | 0 s | 0 s | 4 s | 96.0 % |" in report.format_losses(results)
 
 
 @pytest.mark.parametrize(("update", "share"), [(0.45, 1), (0.2, 0.8)], ids=["slower machine", "slower system"])
 def test_only_a_slower_update_is_adjusted(update, share):
-    job = build_job(useful=80, update=update, warm_up_seconds=25)
-    values = list_values(build_quiet_jobs(job))
-    assert values == pytest.approx({"quiet_goodput": share})
+    results = {"quiet-torchrun-1": build_job(), "disttrain": build_job(useful=80, update=update)}
+    assert report.compare_job(results, "disttrain").share == pytest.approx(share)
 
 
 def test_saturated_row_is_not_adjusted():
@@ -88,14 +80,10 @@ def test_saturated_row_is_not_adjusted():
     assert "| Saturated cores | 80.0 % | Not measured yet |" in report.format_shares(results)
 
 
-def test_warm_up_counts_once():
-    assert list_values(build_quiet_jobs(build_job(warm_up_seconds=50))) == pytest.approx({"quiet_goodput": 0.8})
-
-
 def test_wrong_weights_miss_the_target():
     results = {"quiet-torchrun-1": build_job(), "disttrain": build_job(useful=99, has_undisturbed_weights=False)}
     results["tuned-torchrun"] = build_job(useful=90)
-    assert not report.summarize(results)["lost_time_vs_torchrun"][0].met
+    assert not report.summarize(results).met
 
 
 def test_systems_get_the_same_kills():
@@ -105,9 +93,9 @@ def test_systems_get_the_same_kills():
 
 def test_jobs_are_selected_by_pattern():
     jobs = plan_jobs(FULL_RUN)
-    assert select_jobs(jobs, ["disttrain", "quiet-*-[12]"], ["quiet-torchrun-1"]) == ["disttrain", "quiet-torchrun-2"]
-    with pytest.raises(SystemExit, match="No job is named 'ours'"):
-        select_jobs(jobs, ["ours"], [])
+    assert select_parts(jobs, ["disttrain", "quiet-*-[12]"], ["quiet-torchrun-1"]) == ["disttrain", "quiet-torchrun-2"]
+    with pytest.raises(SystemExit, match="No part is named 'ours'"):
+        select_parts(jobs, ["ours"], [])
 
 
 def test_pages_have_the_recorded_results():
