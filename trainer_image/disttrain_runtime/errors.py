@@ -102,6 +102,12 @@ class RemoteOutageError(WorkerError):
     failure_class = FailureClass.REMOTE_OUTAGE
 
 
+class MixedSettingsError(WorkerError):
+    """An edit of a mounted file has reached only some of the pods so far."""
+
+    failure_class = FailureClass.OUTAGE
+
+
 class SharedMemoryError(WorkerError):
     """/dev/shm is full. The original error would read like a full disk."""
 

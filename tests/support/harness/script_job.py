@@ -69,6 +69,12 @@ def save_every(steps: int, **settings: Any) -> CheckpointConfig:
     return CheckpointConfig(every_steps=steps, asynchronous=False, **settings)
 
 
+def write_earlier(path: Path, text: str) -> None:
+    """Write a file as a user would, who needs a moment to start the job. Otherwise its command may have written it."""
+    path.write_text(text)
+    os.utime(path, (path.stat().st_mtime - 1,) * 2)
+
+
 class ScriptJob:
     """A job whose ranks share one machine and one volume.
 

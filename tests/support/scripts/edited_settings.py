@@ -1,6 +1,6 @@
 """Trains with Trainer or Lightning, and prints the learning rate of each update and the sum of the weights.
 
-Its settings come from the variable SETTINGS, which stands for a mounted file. `fails_at` raises an error in that step.
+Its settings come from the variable SETTINGS and from `settings.json`. `fails_at` raises an error in that step.
 """
 
 import json
@@ -11,6 +11,9 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 settings = {"rate": 0.01, "batch": 8, "accumulation": 1, "fails_at": None} | json.loads(os.environ["SETTINGS"])
+if os.path.exists("settings.json"):
+    with open("settings.json") as file:
+        settings |= json.load(file)
 STEPS = 12
 torch.manual_seed(0)
 rows = torch.randn(256, 4, dtype=torch.float64)

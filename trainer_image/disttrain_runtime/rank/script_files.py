@@ -68,6 +68,10 @@ class ScriptFiles:
         """Return whether a file or folder was written while an earlier start of the program trained."""
         return False
 
+    def may_be_own(self, path: str) -> bool:
+        """Return whether the program may have written a file in this start or an earlier one, given its real path."""
+        return True
+
     def end(self) -> None:
         """End the call, after its result has been saved or with an error."""
 

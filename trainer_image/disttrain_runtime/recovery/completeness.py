@@ -13,6 +13,7 @@ import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
+from pathlib import PurePath
 from typing import NoReturn
 
 import xxhash
@@ -20,9 +21,10 @@ import xxhash
 from disttrain_contract.rollback import EVERY_STEP, MAX_CAUSE, IncompleteState, identify_call
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.errors import IncompleteStateError, WorkerError
+from disttrain_runtime.errors import IncompleteStateError, MixedSettingsError, WorkerError
 from disttrain_runtime.rank import script_files
 from disttrain_runtime.rank.checks import Check
+from disttrain_runtime.rank.input_files import MIXED, list_edited_files
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.data.members import DatasetMembers
 from disttrain_runtime.recovery.lineage import Lineage, digest_user_code
@@ -81,6 +83,29 @@ class CompletenessGuard:
         """Follow the datasets and loaders among these objects, which training has not changed yet."""
         self._members = DatasetMembers(objects)
 
+    def record_settings(self, inputs: Mapping[str, str], settings: str) -> None:
+        """Set `Lineage.inputs` and `Lineage.settings`."""
+        self.lineage = replace(self.lineage, inputs=inputs, settings=settings)
+
+    def has_edited_settings(self, encoded: str) -> bool:
+        """Return whether an edit of a file has changed the settings since the state with this lineage."""
+        return self.lineage.has_edited_settings(Lineage.decode(encoded))
+
+    @property
+    def edited_files(self) -> list[str]:
+        """The script's modules and configuration files that have changed since the restored state."""
+        return list_edited_files(self._restored.inputs, self.lineage.inputs)
+
+    def require_complete_edit(self) -> None:
+        """Raise MixedSettingsError if an edit has reached only some ranks, which would train with different rates."""
+        if self._restored.world_size != self.lineage.world_size:  # Each new pod may have a file of its own.
+            return
+        if names := [PurePath(name).name for name in self.edited_files if self.lineage.inputs[name] == MIXED]:
+            raise MixedSettingsError(
+                f"the edit of {summarize_names(names)} has not reached all pods yet, so their optimizers have "
+                "different settings. Training continues when all pods read the same contents"
+            )
+
     def inherit(self, encoded: str) -> bool:
         """Continue the lineage of the loaded state, and return whether the steps that followed it can be compared."""
         restored = self._restored = Lineage.decode(encoded)
@@ -102,6 +127,10 @@ class CompletenessGuard:
             self._runtime.checks.add_not_restored(restored.unnamed_loss)
         if is_update(restored.job_uid or self._runtime.config.identity.job_uid, self.lineage.job_uid):
             self._runtime.checks.add_change("the update of the code")
+            return False
+        if self.lineage.has_edited_settings(restored):
+            names = summarize_names([PurePath(name).name for name in self.edited_files])
+            self._runtime.checks.add_change(f"the edit of {names}")
             return False
         if not restored.has_other_program(self.lineage):
             if restored.world_size == self.lineage.world_size:

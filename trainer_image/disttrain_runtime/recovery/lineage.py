@@ -16,6 +16,7 @@ from pathlib import Path
 import xxhash
 
 from disttrain_contract.decode import build, parse_object
+from disttrain_runtime.rank.input_files import list_edited_files
 from disttrain_runtime.system.user_code import is_user_module
 
 _MAX_FILES = 200
@@ -39,6 +40,8 @@ class Lineage:
         job_uid: The `JobIdentity.code_id` of the ranks that have saved the state.
         run: A digest of its command, image and variables.
         code: The result of `digest_user_code`.
+        inputs: The result of `share_inputs`.
+        settings: A hash of the settings with which the call has begun.
     """
 
     steps: int = 0
@@ -53,6 +56,8 @@ class Lineage:
     job_uid: str = ""
     run: str = ""
     code: Mapping[str, str] = field(default_factory=dict)
+    inputs: Mapping[str, str] = field(default_factory=dict)
+    settings: str = ""
 
     def encode(self) -> str:
         """Return the text for `StateRecord.lineage`."""
@@ -68,9 +73,22 @@ class Lineage:
         common = self.code.keys() & other.code.keys()  # A module may be imported later in one of the processes.
         return self.run != other.run or any(self.code[name] != other.code[name] for name in common)
 
+    def has_edited_settings(self, old: Lineage) -> bool:
+        """Return whether the settings differ from earlier ones, and an edit of a file explains that."""
+        return self.settings != old.settings and bool(list_edited_files(old.inputs, self.inputs))
+
 
 def digest_user_code() -> dict[str, str]:
-    """Return a digest of each imported module in the script's folder or the working directory, by its name."""
+    """Return a digest of each module of `list_user_modules`, by its name."""
+    digests = {}
+    for name, path in list_user_modules().items():
+        with suppress(OSError):
+            digests[name] = xxhash.xxh3_64_hexdigest(Path(path).read_bytes())
+    return digests
+
+
+def list_user_modules() -> dict[str, str]:
+    """Return the file of each imported module in the script's folder or the working directory, by its name."""
     try:
         folders = (f"{Path(sys.path[0]).absolute()}/", f"{Path.cwd()}/")
     except OSError:  # The script has removed its working directory.
@@ -78,8 +96,4 @@ def digest_user_code() -> dict[str, str]:
     files = {name: getattr(module, "__dict__", {}).get("__file__") for name, module in list(sys.modules.items())}
     paths = {name: file for name, file in files.items() if isinstance(file, str) and is_user_module(name, file)}
     names = sorted(name for name, path in paths.items() if str(Path(path).absolute()).startswith(folders))
-    digests = {}
-    for name in names[:_MAX_FILES]:
-        with suppress(OSError):
-            digests[name] = xxhash.xxh3_64_hexdigest(Path(paths[name]).read_bytes())
-    return digests
+    return {name: paths[name] for name in names[:_MAX_FILES]}

@@ -24,7 +24,7 @@ from disttrain_contract.env import LaunchMode
 from disttrain_contract.messages import REGISTER_STATE_FIX
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints
-from disttrain_runtime.checkpoint.framework.calls import normalize_identity
+from disttrain_runtime.checkpoint.framework.calls import hash_description, normalize_identity
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.arrival import ArrivalMonitor
 from disttrain_runtime.distributed.group import Group
@@ -67,6 +67,7 @@ from disttrain_runtime.recovery.client import (
 )
 from disttrain_runtime.recovery.completeness import CompletenessGuard
 from disttrain_runtime.recovery.damage.handler import FindingHandler
+from disttrain_runtime.recovery.edits import share_inputs
 from disttrain_runtime.recovery.find import StateFinder
 from disttrain_runtime.recovery.global_batch import GroupSizes
 from disttrain_runtime.recovery.job_directory import open_job_directory
@@ -213,6 +214,11 @@ class TrainingSession:
         handler = FindingHandler(runtime, group, call, snapshots, checkpoints, self._saver)
         guard = self._guard = CompletenessGuard(runtime, checkpoints)
         state.encode_lineage = guard.encode_lineage
+        state.has_edited_settings = guard.has_edited_settings
+        if (entry := call.identity.entry) is not None:
+            guard.record_settings(entry.inputs, hash_description(entry.values))
+        elif not call.is_task:
+            guard.record_settings(share_inputs(group, call.identity.inputs), hash_description(call.identity.settings))
         self._reviewer = Reviewer(runtime, group, call, state, self._repeats, self.status, handler, guard)
         test = self._test = DifferenceTest(runtime, group, self._repeats, guard)
         self._lockstep = Lockstep(group, is_needed=isinstance(group, LinkedGroup) and not call.is_task)
@@ -511,6 +517,15 @@ class TrainingSession:
         self.checks.add_change(description)
         self._is_edited = True
         self._repeats.cancel_comparison()
+
+    @property
+    def has_edited_files(self) -> bool:
+        """Whether a module or a configuration file has changed since the restored state. It is equal on all ranks."""
+        return bool(self._guard.edited_files)
+
+    def require_complete_edit(self) -> None:
+        """Raise MixedSettingsError if the ranks differ in an edited file. Call this before an optimizer is changed."""
+        self._guard.require_complete_edit()
 
     def restore_again(self) -> None:
         """Undo what has changed since `restore`, before the first step. The session does not communicate for this."""

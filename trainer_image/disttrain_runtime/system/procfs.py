@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -21,6 +22,7 @@ _PARENT = 1
 _FLAGS = 6
 _USER_TIME = 11
 _SYSTEM_TIME = 12
+_START_TIME = 19
 _EXIT_CODE = 49
 _TIMES_WITH_REAPED_CHILDREN = slice(11, 15)
 _PF_EXITING = 0x4
@@ -59,6 +61,16 @@ class ResidentMemory:
         if not anonymous_peak:
             return self
         return replace(self, peak=min(self.peak, self.total + max(0, anonymous_peak - self.anonymous)))
+
+
+def read_start_time(pid: int) -> float:
+    """Return when a process has started, in seconds since the epoch, or 0 if it no longer exists."""
+    try:
+        ticks = int(read_stat_fields(f"/proc/{pid}/stat")[_START_TIME])
+    except (OSError, IndexError):
+        return 0.0
+    age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / _TICKS_PER_SECOND
+    return time.time() - age  # noqa: TID251 - it is compared with the times of files
 
 
 def read_stat_fields(path: Path | str) -> list[str]:

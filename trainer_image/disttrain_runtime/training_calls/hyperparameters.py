@@ -79,8 +79,9 @@ def _assign(group: dict[str, Any], key: str, value: Any) -> None:
 class InitialHyperparameters:
     """The settings with which Trainer or Lightning has created its optimizers, before it loads any state into them.
 
-    Within one run, the saved settings stay, as they would without the restart: the script may have drawn or measured
-    its rate. So do settings that follow from the number of ranks, because a resize keeps the global batch.
+    Within one run, the saved settings stay unless a file has been edited, as they would without the restart: the script
+    may have drawn or measured its rate. So do settings that follow from the number of ranks, because a resize keeps the
+    global batch.
     """
 
     def __init__(self, session: TrainingSession) -> None:
@@ -129,7 +130,12 @@ class InitialHyperparameters:
             return False
         ratio = saved["world_size"] / self._world_size
         edits = {name: new[name] for name in new if name in old and self._is_edit(old[name], new[name], ratio)}
-        if saved["run"] == self._run:
+        if edits and saved["run"] == self._run and not session.has_edited_files:
+            session.status.add_note(
+                f"the optimizer keeps its saved settings ({_describe_edits(old, edits)} is not applied), because no "
+                "file that the script reads has been edited, so it may have drawn or measured the new ones. To apply "
+                "them, change spec.revision"
+            )
             edits = {}
         # A later edit is compared with the values that are in effect, and with the size for which they were chosen.
         self._values = {name: edits.get(name, old.get(name, value)) for name, value in new.items()}
@@ -139,8 +145,9 @@ class InitialHyperparameters:
         if not edits:
             return False
         old = {**old, **saved.get("kept", {})}
+        session.require_complete_edit()
         apply_hyperparameters(optimizers, old, edits, schedulers)
-        changes = summarize_names([f"{name} from {old[name]} to {value}" for name, value in edits.items()])
+        changes = _describe_edits(old, edits)
         session.report_edit(f"the optimizer's new settings ({changes})")
         session.status.log(f"training continues with the optimizer's new settings: {changes}")
         return True
@@ -151,4 +158,8 @@ class InitialHyperparameters:
         with suppress(ValueError):  # A pair of numbers or a flag does not follow from the size.
             if follows_size(float(old), float(new), size_ratio):
                 return False
-        return self._may_be_edited
+        return self._may_be_edited or self._session.has_edited_files
+
+
+def _describe_edits(old: Mapping[str, str], edits: Mapping[str, str]) -> str:
+    return summarize_names([f"{name} from {old[name]} to {value}" for name, value in edits.items()])

@@ -8,7 +8,7 @@ import pytest
 from disttrain_contract.messages import Failure
 from support.cases import more
 from support.harness.local_run import SCRIPTS
-from support.harness.script_job import ScriptJob, save_every
+from support.harness.script_job import ScriptJob, save_every, write_earlier
 
 pytestmark = [pytest.mark.torch, pytest.mark.parametrize("framework", ["trainer", *more("lightning")])]
 
@@ -32,10 +32,22 @@ def test_edited_rate_takes_effect_once(tmp_path, framework):
 
     edited = create_job(tmp_path, framework, rate=0.001, fails_at=9)
     assert not edited.start()
-    edited._env["SETTINGS"] = json.dumps({"rate": 0.5})  # Without the restart, this job would not read it either.
+    edited._env["SETTINGS"] = json.dumps({"rate": 0.5})  # No edit of a file explains this one.
     assert edited.run().restores == ["volume 4", "memory 9"]
     assert list_rates(edited) == pytest.approx([0.001 * (1 - step / 12) for step in range(4, 12)])
     assert not edited.not_restored and not edited.recovery.difference
+    assert "the optimizer keeps its saved settings" in edited.instrumentation.message
+
+
+def test_rate_in_a_mounted_file_takes_effect_within_a_job(tmp_path, framework):
+    write_earlier(tmp_path / "settings.json", json.dumps({"fails_at": 6}))
+    job = create_job(tmp_path, framework, resume="IfUnfinished")
+    assert not job.start()
+    write_earlier(tmp_path / "settings.json", json.dumps({"rate": 0.001}))
+    job.memory.clear()
+    assert job.run().restores == ["volume 4"]
+    assert list_rates(job)[6:] == pytest.approx([0.001 * (1 - step / 12) for step in range(4, 12)])
+    assert not job.not_restored and not job.recovery.difference
 
 
 @pytest.mark.parametrize("ranks", [2, *more(1)])

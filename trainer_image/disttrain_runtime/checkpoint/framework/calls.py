@@ -20,6 +20,7 @@ from disttrain_contract.formats import LaterFormatError, encode_versioned, parse
 from disttrain_contract.paths import CALL_PREFIX
 from disttrain_runtime.errors import ForeignCheckpointError
 from disttrain_runtime.rank.identity import join_stable_arguments
+from disttrain_runtime.rank.input_files import list_edited_files
 from disttrain_runtime.serialization.digests import summarize_names
 
 WEIGHTS_VERSION = 1
@@ -59,6 +60,7 @@ class LoopEntry:
         seed: The seed of torch's default generator.
         is_later_call: Whether the process has entered a training loop before.
         revision: The number of the job's updates.
+        inputs: The digests of the script's modules and configuration files.
     """
 
     run: str
@@ -87,14 +89,23 @@ class LoopEntry:
     weight_sum: int = field(default=0, compare=False)
     samples: str = field(default="", compare=False)
     revision: int = field(default=0, compare=False)
+    inputs: Mapping[str, str] = field(default_factory=dict, compare=False)
 
     def has_same_weights(self, old: LoopEntry) -> bool:
         """Return whether an earlier start has begun with the same weights."""
         return old.weights == self.weights or (old.weights_version == 0 and old.weights == self.weight_sum)
 
     def is_same_run(self, old: LoopEntry) -> bool:
-        """Return whether the job, the source and the number of ranks are the same."""
-        return (self.run, self.source, self.world_size) == (old.run, old.source, old.world_size)
+        """Return whether the job, the source and the number of ranks are the same, and no setting has been edited."""
+        is_same = (self.run, self.source, self.world_size) == (old.run, old.source, old.world_size)
+        return is_same and not self.has_edited_settings(old)
+
+    def has_edited_settings(self, old: LoopEntry) -> bool:
+        """Return whether this is the same call with other values, which an edit of a file explains."""
+        files = list_edited_files(old.inputs, self.inputs)
+        # The rate may stand in the line of a caller. Without an edit of the code, another line is another training.
+        is_same_call = self.callers == old.callers or any(name.endswith(".py") for name in files)
+        return bool(files) and is_same_call and self.values != old.values and not self.has_resumed_since(old)
 
     def describe_size_conflict(self, old: LoopEntry) -> str:
         """Return why these ranks cannot load the state of an earlier run, or an empty string."""
@@ -122,11 +133,11 @@ class LoopEntry:
         return self.has_optimizer_state and not self.has_same_weights(old)
 
     def may_continue(self, old: LoopEntry) -> bool:
-        """Return whether an unchanged script may be starting the same loop again.
+        """Return whether the script may be starting the same loop again.
 
         A search may draw other settings in a restart, whereas a loop that runs once may draw a seed or a port.
         """
-        if self.has_resumed_since(old) or self.revision > old.revision:
+        if self.has_resumed_since(old) or self.revision > old.revision or self.has_edited_settings(old):
             return True
         if (self.source, self.world_size) != (old.source, old.world_size):  # Any setting may follow from these.
             return self.callers == old.callers or self.source != old.source
@@ -160,6 +171,8 @@ class CallIdentity:
     iteration: str = ""
     """A hash of the variables of the script's loops around the call, such as a fold."""
     entry: LoopEntry | None = None
+    inputs: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
+    """The digests of the script's modules and configuration files. A loop has them in `entry`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -424,7 +437,8 @@ def _rate_unfinished_loop(
     is_same_place = is_same_position or (is_unique and old.callers == new.callers)
     is_changed = (old.run, old.source) != (new.run, new.source)  # A suspended job can be edited too.
     # The resume policy has already refused an edit wherever the source is a part of the run.
-    is_only_edited = old.source != new.source and record.program_without_times == call.program_without_times
+    is_edited = old.source != new.source or new.has_edited_settings(old)
+    is_only_edited = is_edited and record.program_without_times == call.program_without_times
     if is_only_edited or (is_changed and (allow_changes or record.job_uid == call.job_uid)):
         # Only the script knows which of its new settings count after its own resume.
         return _rate_program(record, call) if is_same_place and not new.has_resumed_since(old) else 0
@@ -440,12 +454,13 @@ def _rate_program(record: CallRecord, call: CallRecord) -> int:
 
 
 def _is_later_program(name: str, free: Collection[str], records: Mapping[str, CallRecord], call: CallRecord) -> bool:
-    """Return whether the loop of `call` may as well belong to a program which the earlier job had run before."""
+    """Return whether a loop or an edited call may as well belong to a program which the command had run before."""
 
     def locate(record: CallRecord) -> object:
         return record.job_uid, record.position, record.identity.model, record.identity.iteration
 
-    return call.identity.entry is not None and any(
+    is_edited = bool(list_edited_files(records[name].identity.inputs, call.identity.inputs))
+    return (call.identity.entry is not None or is_edited) and any(
         earlier.is_finished
         and locate(earlier) == locate(records[name])
         and _rate_program(earlier, call) >= _rate_program(records[name], call)

@@ -23,6 +23,7 @@ from disttrain_runtime.instrumentation.files.cleared import list_files
 from disttrain_runtime.instrumentation.files.history import Change
 from disttrain_runtime.instrumentation.files.recorder import MAX_FILES, RECORDER
 from disttrain_runtime.instrumentation.files.watcher import WATCHER
+from disttrain_runtime.rank import input_files
 from disttrain_runtime.rank.import_hooks import when_imported
 from disttrain_runtime.rank.script_calls import is_script_call
 from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
@@ -116,8 +117,10 @@ def report_write(path: str, action: journal.Action = "write", *, is_in_place: bo
         RECORDER.record(path, action, is_overwritten=is_in_place)
 
 
-def _report_read(file: object, directory_fd: int | None = None) -> None:
+def _report_read(file: Any, directory_fd: int | None = None) -> None:
     WATCHER.cleared.note_read_name(file)
+    if WATCHER.cleared.is_watching and input_files.may_be_settings(file) and (path := resolve(file, directory_fd)):
+        input_files.note_read(file, path)
     if (RECORDER.on_read is not None or WATCHER.cleared.is_repeated) and (path := resolve(file, directory_fd)):
         WATCHER.cleared.note_read(path)
         RECORDER.record_read(path)

@@ -339,6 +339,10 @@ class FileWatcher(ScriptFiles):
         return self.cleared.is_from_training(str(path))
 
     @override
+    def may_be_own(self, path: str) -> bool:
+        return self.cleared.is_own(path)
+
+    @override
     def end(self) -> None:
         if self._phase is _Phase.SET_UP:
             return

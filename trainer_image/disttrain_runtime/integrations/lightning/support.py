@@ -13,6 +13,7 @@ import torch
 
 from disttrain_runtime.checkpoint.framework import CallIdentity, flatten_settings, hash_description
 from disttrain_runtime.integrations.lightning.private_api import find_missing_name
+from disttrain_runtime.recovery.edits import read_inputs
 from disttrain_runtime.training_calls.data_fingerprint import fingerprint_data, fingerprint_samples
 from disttrain_runtime.training_calls.frames import find_iteration
 
@@ -74,6 +75,7 @@ def identify_call(trainer: Any, model: Any) -> CallIdentity:
             settings[name] = {**_select_settings(attributes), "hparams": _select_settings(owner.hparams)}
     with suppress(AttributeError, TypeError, NotImplementedError):
         settings["samples"] = len(trainer.fit_loop._data_source.instance.dataset)
+    iteration = find_iteration()
     return CallIdentity(
         framework=NAME,
         model=hash_description([type(model).__qualname__, shapes]),
@@ -81,7 +83,8 @@ def identify_call(trainer: Any, model: Any) -> CallIdentity:
         output_dir=str(getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir),
         data=fingerprint_data(_find_data(trainer, model)),
         samples=fingerprint_samples(_find_data(trainer, model)),
-        iteration=find_iteration().key,
+        iteration=iteration.key,
+        inputs=read_inputs(is_named=iteration.is_named),
     )
 
 

@@ -102,7 +102,7 @@ class Resume:
         if is_from_memory and not new.may_continue(old):
             raise RecoveryError(
                 f"the loop in line {self._nest.outermost.line} has other callers or settings than the one whose state "
-                "is in memory. If the script draws its settings, give it a seed"
+                "is in memory, and no edit of a file explains that. If the script draws its settings, give it a seed"
             )
         if conflict := new.describe_size_conflict(old):
             raise EntrypointError(conflict)
@@ -343,6 +343,8 @@ class Resume:
         if not (changed := self._entry.list_changed_settings(self.position.entry)):
             return
         session = self._session
+        if self._entry.hyperparameters != self.position.entry.hyperparameters:
+            session.require_complete_edit()
         apply_hyperparameters(
             self._state.objects.optimizers, self.position.entry.hyperparameters, self._entry.hyperparameters
         )

@@ -16,6 +16,7 @@ from disttrain_runtime.integrations.transformers.live_state import is_sharded_at
 from disttrain_runtime.integrations.transformers.parallel_call import ParallelTrainerCall
 from disttrain_runtime.rank.features import switch_off
 from disttrain_runtime.recovery.client import PlainResume, TrainingCall
+from disttrain_runtime.recovery.edits import read_inputs
 from disttrain_runtime.system.patching import Feature
 from disttrain_runtime.training_calls.data_fingerprint import fingerprint_data, fingerprint_samples
 from disttrain_runtime.training_calls.frames import find_iteration
@@ -86,6 +87,7 @@ def _describe_call(trainer: Any) -> CallIdentity:
     has_shapes = not is_sharded(trainer)
     weights = [(name, list(p.shape) if has_shapes else None) for name, p in trainer.model.named_parameters()]
     settings = {name: getattr(trainer.args, name, None) for name in _SETTINGS}
+    iteration = find_iteration()
     return CallIdentity(
         framework=INTEGRATION,
         model=hash_description(weights),
@@ -93,5 +95,6 @@ def _describe_call(trainer: Any) -> CallIdentity:
         output_dir=str(trainer.args.output_dir),
         data=fingerprint_data(trainer.train_dataset),
         samples=fingerprint_samples(trainer.train_dataset),
-        iteration=find_iteration().key,
+        iteration=iteration.key,
+        inputs=read_inputs(is_named=iteration.is_named),
     )

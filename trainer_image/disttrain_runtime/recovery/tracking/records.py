@@ -206,6 +206,8 @@ class CheckedState:
         self.attempt = secrets.token_hex(8)
         self.restored_attempt = self.restored_file_mark = self.restored_lineage = ""
         self.encode_lineage: Callable[[], str] = str
+        self.has_edited_settings: Callable[[str], bool] = lambda _: False
+        """Returns whether an edit of a mounted file has changed the settings since the state with a lineage."""
         self.optimizers: OptimizerState | None = None
         self._roots = StateRoots(models={})
         self._placement = device.type
@@ -376,18 +378,18 @@ class CheckedState:
         """
         assert self.optimizers is not None
         record = StateRecord.from_state_dict(packed["record"])
-        allows_changes = allows_changes or is_update(record.job_uid, self._code_id)
+        is_changed = self._is_changed(record, allows_changes=allows_changes)
         self._weights = {}
         if is_resized and not (record.are_replicas_equal and record.are_optimizers_equal):
             lost = "each rank's own weights and optimizer state in a group of another size"
             self._checks.add_not_restored(lost, Check.WEIGHTS, Check.OPTIMIZER, kind=Deviation.CHOSEN)
         self.optimizers.load_state_dict(packed["optimizers"])
         export = replace(record.export, checksums={}) if is_resized else record.export
-        if allows_changes and record.job_uid != self._code_id:
+        if is_changed:
             export, can_refuse = replace(export, checksums={}, constants={}), False
-        self._load_record(record, export, allows_changes=allows_changes)
+        self._load_record(record, export, is_changed=is_changed)
         self._check_weights(record, record, omitted=record.frozen)
-        is_optimizer_equal = self._check_client(record, allows_changes=allows_changes)
+        is_optimizer_equal = self._check_client(record, allows_changes=allows_changes or is_changed)
         if not is_optimizer_equal and can_refuse and record.is_client_plain and not is_resized:
             raise StateMismatchError("the optimizer state differs after loading")
         if names := find_differences(record.optimizer, self._checksum_optimizers()):
@@ -398,15 +400,21 @@ class CheckedState:
         elif is_optimizer_equal:
             self._checks.add_passed(Check.OPTIMIZER)
 
+    def _is_changed(self, record: StateRecord, *, allows_changes: bool) -> bool:
+        """Return whether the user continues the state of a record with other code or settings."""
+        if is_update(record.job_uid, self._code_id) or (allows_changes and record.job_uid != self._code_id):
+            return True
+        return self.has_edited_settings(record.lineage)
+
     def _classify_optimizer(self, record: StateRecord) -> Deviation:
         """Return the kind of a difference in the optimizers, which the record may have explained already."""
         if record.is_optimizer_complete or record.incomplete:
             return self._misfit
         return Deviation.REPORTING
 
-    def _load_record(self, record: StateRecord, export: Export, *, allows_changes: bool) -> None:
+    def _load_record(self, record: StateRecord, export: Export, *, is_changed: bool) -> None:
         self._misfit = Deviation.INCOMPLETE
-        if allows_changes and record.job_uid != self._code_id:
+        if is_changed:
             self._misfit = Deviation.CHOSEN
         if LOCAL_STEPS_STATE in export.entries and LOCAL_STEPS_STATE not in self._roots.objects:
             raise EntrypointError(
@@ -498,17 +506,17 @@ class CheckedState:
             return
         record = (_read_record(directory, rank, first) if rank else None) or first
         export = record.export
-        allows_changes = allows_changes or is_update(record.job_uid, self._code_id)
-        if is_resized or record.layout != self._layout or (allows_changes and record.job_uid != self._code_id):
+        is_changed = self._is_changed(record, allows_changes=allows_changes)
+        if is_resized or record.layout != self._layout or is_changed:
             export = replace(export, checksums={}, constants={})
         if self._roots.is_tracked and (path := find_tensors_file(directory, rank, is_resized=is_resized)) is not None:
             self._load_tensors(StateFile(path, os.O_RDONLY).read())
-        self._load_record(record, export, allows_changes=allows_changes)
+        self._load_record(record, export, is_changed=is_changed)
         if record.layout != self._layout:
             self._checks.add_unchecked("the weights and the optimizer state, which were saved in another layout")
             return
         self._check_weights(record, first, is_resized=is_resized)
-        is_optimizer_equal = self._check_client(record, allows_changes=allows_changes)
+        is_optimizer_equal = self._check_client(record, allows_changes=allows_changes or is_changed)
         if names := find_differences(record.optimizer, self._checksum_optimizers()):
             lost = f"the optimizer state of {summarize_names(names)}"
             self._checks.add_not_restored(lost, kind=self._classify_optimizer(record))

@@ -48,6 +48,7 @@ from disttrain_runtime.recovery.client import (
     TrainingCall,
     WeightReview,
 )
+from disttrain_runtime.recovery.edits import share_inputs
 from disttrain_runtime.recovery.load import convert_to_recovery_error
 from disttrain_runtime.recovery.rank_state import (
     from_bytes,
@@ -90,7 +91,8 @@ class LoopClient(SessionClient):
         group = link_ranks(objects.device)
         partition = self._partition = find_partition(group, objects, entry.weights)
         objects.has_own_part = partition.is_sharded
-        self._entry = replace(entry, can_resize=objects.can_resize, partition=partition.digest)
+        inputs = share_inputs(group, entry.inputs)
+        self._entry = replace(entry, can_resize=objects.can_resize, partition=partition.digest, inputs=inputs)
         identity = CallIdentity(
             framework=INTEGRATION,
             model=partition.model,

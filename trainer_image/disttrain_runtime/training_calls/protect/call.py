@@ -406,8 +406,8 @@ class ProtectCall(LoopClient):
         earlier = position.entry
         if is_from_memory(start) and not self._entry.may_continue(earlier):
             raise RecoveryError(
-                "this call of protect() has other callers or settings than the call whose state is in memory. If the "
-                "script draws its settings, give it a seed"
+                "this call of protect() has other callers or settings than the call whose state is in memory, and no "
+                "edit of a file explains that. If the script draws its settings, give it a seed"
             )
         if (earlier.world_size, earlier.partition) != (self._entry.world_size, self._entry.partition):
             raise EntrypointError(
@@ -449,6 +449,8 @@ class ProtectCall(LoopClient):
         if is_edited := self._entry.source != earlier.source:
             checks.add_change("the edit of the script")
         if changed := self._entry.list_changed_settings(earlier):
+            if self._entry.hyperparameters != earlier.hyperparameters:
+                self._session.require_complete_edit()
             apply_hyperparameters(self._objects.optimizers, earlier.hyperparameters, self._entry.hyperparameters)
             checks.add_change(f"settings that have changed ({summarize_names(changed)})")
         return is_edited or bool(changed)
