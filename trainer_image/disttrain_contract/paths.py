@@ -58,6 +58,11 @@ PREPARATION = ".preparation"
 """The lock, the records and the temporary files with which the agents prepare WORK and PACKAGES once per job."""
 CACHES = ".disttrain-caches"
 """Copies of the pods' compiled code and downloaded models. The prefix keeps them out of listings and downloads."""
+BEFORE_INIT = ".before-init-"
+"""Precedes the job's UID in the name of a list of the directory's entries before its init containers first ran.
+
+Each name ends with a null byte, and the last one is ".". An agent empties the file when it has read it.
+"""
 UPLOADS = ".disttrain-uploads"
 """A JSON file for each `disttrain cp` to the job. Its `files` maps each path to "SIZE-MTIME_NS"."""
 TRANSFERS = ".transfers"

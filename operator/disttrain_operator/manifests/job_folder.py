@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 from pathlib import PurePosixPath
 
 from disttrain_contract import paths
@@ -12,6 +14,8 @@ from disttrain_operator.manifests.meta import Manifest
 PARENT_VOLUME = "disttrain-folders"
 _CREATE_FOLDER = 'mkdir -p "$0"; exec "$@"'
 """Runs the init container's own command afterwards. If the folder cannot be created, the kubelet tries again."""
+_LIST_ENTRIES = r'''mkdir -p "$0"; (set -C; cd "$0" && printf '%s\0' * . >{name}) 2>/dev/null; exec "$@"'''
+"""Also writes `paths.BEFORE_INIT`, unless an earlier pod has."""
 
 
 def mount_job_folder(job: Job, spec: Manifest) -> Manifest:
@@ -44,9 +48,12 @@ def mount_job_folder(job: Job, spec: Manifest) -> Manifest:
         trainer = trainer | {"volumeMounts": [*(m for m in trainer["volumeMounts"] if m is not whole), *mounts]}
     elif not receivers:  # The agent creates the folder.
         return spec
+    script = _CREATE_FOLDER
+    if receivers and job.spec.claim is not None and job.run.source is not None:
+        script = _LIST_ENTRIES.format(name=_name_listing(job, [init_containers[i] for i in receivers]))
     # The kubelet would create a subPath as root, which fails or leaves it unwritable without fsGroup, as on NFS.
     installer = installer | {
-        "command": ["sh", "-c", _CREATE_FOLDER, folder, *installer["command"]],
+        "command": ["sh", "-c", script, folder, *installer["command"]],
         "volumeMounts": [*installer["volumeMounts"], dict(whole)],
     }
     for position in receivers:
@@ -56,6 +63,13 @@ def mount_job_folder(job: Job, spec: Manifest) -> Manifest:
     init_containers.insert(min(receivers, default=len(init_containers)), installer)
     containers = [trainer, *spec["containers"][1:]]
     return spec | {"initContainers": init_containers, "containers": containers, "volumes": volumes}
+
+
+def _name_listing(job: Job, containers: list[Manifest]) -> str:
+    """Return a name that changes only with the init containers, so that no program runs while the list is written."""
+    programs = [[each.get(key) for key in ("name", "image", "command", "args")] for each in containers]
+    digest = hashlib.sha256(json.dumps(programs).encode()).hexdigest()[:8]
+    return f"{paths.BEFORE_INIT}{job.uid}-{digest}"
 
 
 def _mounts_storage(job: Job, spec: Manifest, container: Manifest, volume_name: str) -> bool:

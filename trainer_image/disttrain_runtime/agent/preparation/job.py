@@ -154,6 +154,7 @@ def _prepare_source(
     report: Callable[[Preparation], None],
 ) -> SourceRecord:
     copy = WorkCopy(job_dir, worker.job_uid)
+    copy.record_init_entries()
     if (record := copy.find_record()) is not None:
         return record
     with _fetch_source(source, job_dir, environment, report) as fetched:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import os
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import count, islice
@@ -26,7 +26,7 @@ from disttrain_runtime.agent.preparation.files import Listing, has_content, list
 from disttrain_runtime.agent.preparation.records import read_record, write_record
 from disttrain_runtime.checkpoint.job_success import has_succeeded
 from disttrain_runtime.run_record import RunRecord, decode_record, describe_differences, encode_record, resolve_policy
-from disttrain_runtime.system.durable import sync_directory
+from disttrain_runtime.system.durable import replace_file, sync_directory
 
 logger = logging.getLogger(__name__)
 
@@ -53,7 +53,8 @@ class SourceRecord:
     """The other fields that identify the run, as an encoded `RunRecord`."""
     files: Listing = field(default_factory=dict)
     unrelated: Sequence[str] = ()
-    """The entries that the job's directory had before it first got a source, such as data. They are never moved.
+    """The entries that the job's directory had before it first got a source, such as data, and those that an init
+    container has added since. They are never moved.
 
     It also has "PATH/" for each folder of an entry without files, such as an output folder that an init container has
     created. What a program puts there counts as saved. Earlier releases would refuse a record with another field.
@@ -84,6 +85,19 @@ class WorkCopy:
         if not self._root.is_dir():
             raise SourceError(f"the job's copy of spec.source in {self._root} was deleted. Submit the job again")
         return record
+
+    def record_init_entries(self) -> None:
+        """Count the entries that new init containers have created as unrelated, and not as an earlier job's saves."""
+        for listing in sorted(self._job_dir.glob(f"{paths.BEFORE_INIT}*")):
+            data = listing.read_bytes()
+            old = read_record(self._record_path, SourceRecord)
+            if old is not None and data.endswith(b"\0.\0"):  # Otherwise it has been read, or its writer was killed.
+                added = self._list_unrelated_entries(ignored=set(map(os.fsdecode, data.split(b"\0"))))
+                write_record(self._record_path, replace(old, unrelated=sorted({*old.unrelated, *added})))
+            if not listing.name.startswith(paths.BEFORE_INIT + self._job_uid):
+                listing.unlink()
+            elif data:  # It stays, because a later pod would list the entries again while the program runs.
+                replace_file(listing, b"")
 
     def install(self, source: FetchedSource, run: RunRecord, policy: str, advice: str) -> SourceRecord:
         """Make `source` the writable copy. Discarded files are left next to `source.root`.
@@ -132,11 +146,10 @@ class WorkCopy:
 
     # Saved files
 
-    def _list_unrelated_entries(self) -> list[str]:
-        names = sorted(entry.name for entry in self._job_dir.iterdir() if entry.name != paths.CHECKPOINTS)
-        candidates = [
-            self._job_dir / name for name in names if name not in RUNTIME_ENTRIES and not name.startswith(".")
-        ]
+    def _list_unrelated_entries(self, ignored: Collection[str] = ()) -> list[str]:
+        found = {entry.name for entry in self._job_dir.iterdir()} - {paths.CHECKPOINTS, *ignored}
+        names = sorted(name for name in found if not name.startswith("."))
+        candidates = [self._job_dir / name for name in names if name not in RUNTIME_ENTRIES]
         folders = (folder for entry in candidates for folder in _list_folders_without_files(entry))
         return [*names, *(f"{folder.relative_to(self._job_dir)}/" for folder in folders)]
 
