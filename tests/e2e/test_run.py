@@ -65,7 +65,7 @@ def test_too_little_memory_is_fixed_under_limit_range(project: Project) -> None:
     output = project.run("run", "--name=first", "--memory=300Mi", "--", "python", "train.py", code=1)
     assert "run --memory" in output and "NodeAvoided" not in output
     status = cluster.job("first").status
-    assert cluster.job("first").condition("Failed")["reason"] == "NoProgress"
+    assert cluster.job("first").condition("Failed")["reason"] == "ProgramError"
     # Another node takes an attempt of its own, unless there is none or a new pod has already gone there.
     responses = [each["response"] for each in status["recovery"]["history"]]
     assert status["attempts"] == (4 if responses == ["RestartRanks", "ReplacePods", "LeaveNode"] else 3)

@@ -110,7 +110,7 @@ def test_rejecting_the_only_state_starts_over(tmp_path: Path) -> None:
 def test_bug_fails_the_job(tmp_path: Path) -> None:
     with start(tmp_path, {(incarnation, 1, 7): "raise" for incarnation in range(1, 9)}) as run:
         status = run.wait()["status"]
-    assert (status["state"], status["incarnation"], run.condition("Failed")["reason"]) == ("Failed", 3, "NoProgress")
+    assert (status["state"], status["incarnation"], run.condition("Failed")["reason"]) == ("Failed", 3, "ProgramError")
     assert "torchrunFallback" not in status["recovery"] and status["checkpoint"]["storedSnapshotStep"] == 7
 
 

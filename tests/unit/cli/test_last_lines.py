@@ -24,7 +24,7 @@ TRACEBACK = (
 )
 
 
-def build_job(reason="NoProgress", message="it failed", stored=STORED, **spec):
+def build_job(reason="ProgramError", message="it failed", stored=STORED, **spec):
     last = {"class": "CodeError", "rank": 1, "pod": "mnist-1", "traceback": TRACEBACK}
     status = {"progress": {"step": 300}, "checkpoint": stored, "recovery": {"last": last}}
     status["instrumentation"] = {"integration": "Trainer", "recovery": "Memory"}
@@ -72,7 +72,7 @@ def test_cluster_run_ends_with_traceback_step_and_command(has_shown):
 
 def test_held_job_is_continued_with_an_update():
     raw = dict(build_job(reason=None, source=ARCHIVE).raw)
-    raw["status"]["hold"] = {"since": "2020-01-01T00:00:00Z", "reason": "NoProgress", "message": "it failed"}
+    raw["status"]["hold"] = {"since": "2020-01-01T00:00:00Z", "reason": "ProgramError", "message": "it failed"}
     output = io.StringIO()
     view = follow.FollowView(Console(file=output, width=200))
     for _ in range(2):

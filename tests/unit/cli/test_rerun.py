@@ -104,7 +104,7 @@ def test_chosen_step_excludes_privacy_and_fresh() -> None:
     ("reason", "advice"),
     [
         ("RunChanged", "disttrain delete mnist --keep-claim --wait"),
-        ("NoProgress", "dtj mnist disttrain.dev/keep-claim=true && kubectl replace --force"),
+        ("ProgramError", "dtj mnist disttrain.dev/keep-claim=true && kubectl replace --force"),
     ],
 )
 def test_advice_to_continue_keeps_the_claim(api: FakeApi, cli: Cli, reason: str, advice: str) -> None:

@@ -38,7 +38,7 @@ def test_traceback_is_printed_once(ranks: int, capfd: pytest.CaptureFixture[str]
         for rank in range(ranks):
             view.show_output(rank, f"[rank {rank}] [rank{rank}]: {line}\n".encode())
     last = {"class": "CodeError", "cause": TRACEBACK[-1], "traceback": "\n".join(TRACEBACK)}
-    view.show_summary(build_job("Failed", "NoProgress", TRACEBACK[-1], recovery={"count": 2, "last": last}), Path())
+    view.show_summary(build_job("Failed", "ProgramError", TRACEBACK[-1], recovery={"count": 2, "last": last}), Path())
     printed = capfd.readouterr().err
     assert printed.count(HEADER) == printed.count("│     step()") == 1  # The summary repeats the user's frames.
     assert " \n" not in printed

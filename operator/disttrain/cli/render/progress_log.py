@@ -28,7 +28,7 @@ REPEATED_EVENTS = frozenset({"FailedScheduling"})
 SHORT_MESSAGES: dict[str, str] = {
     FailureClass.RUN_CHANGED: "the job cannot continue the earlier run",
     FailureClass.ENTRYPOINT: "the job cannot run as written",
-    "NoProgress": "a restart would not help, so the job has failed",
+    "ProgramError": "a restart would not help, so the job has failed",
     "BudgetExhausted": "the job has failed too often",
 }
 MAX_RECENT = 64

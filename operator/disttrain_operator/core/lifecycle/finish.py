@@ -29,7 +29,8 @@ _LOSS_SEPARATOR = "; training ended"
 """Separates the cause from the lost steps in the message of a failed job."""
 ADVICE_SEPARATOR = ". After a fix, "
 """Begins the instructions for kubectl in the message of a failed job. The CLI prints its own command instead."""
-_ERROR_REASONS = frozenset({"NoProgress", "BudgetExhausted", "UpdateFailed", *FailureClass})
+_ERROR_REASONS = frozenset({"ProgramError", "NoProgress", "BudgetExhausted", "UpdateFailed", *FailureClass})
+"""A status that an earlier release has stored has NoProgress in the place of ProgramError."""
 _OWN_ADVICE = frozenset({FailureClass.INEXACT, FailureClass.RUN_CHANGED, FailureClass.LAUNCH})
 """The failures whose message says what to do, which is not just to continue."""
 _STOP_REASON = "the job has finished"

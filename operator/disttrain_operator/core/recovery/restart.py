@@ -253,7 +253,7 @@ def _decide(
     if choice is Conclusion.FAIL:
         message = f"{_describe_repetition(status, cause)}; last: {message}"
         status = faults.blame_program(status, cause.failure_class)
-        return _fail_or_skip_restore(observed, status, cause, "NoProgress", message, pods_to_replace, now)
+        return _fail_or_skip_restore(observed, status, cause, "ProgramError", message, pods_to_replace, now)
 
     was_training = progressed or cause.failure_class is FailureClass.STRAGGLER
     delay = timing.restart_delay(status.without_progress, charged=charged, progressed=was_training)
@@ -357,7 +357,7 @@ def _record_response(status: Status, failure_class: FailureClass) -> Status:
 def _find_exceeded_limit(spec: Spec, status: Status, cause: MemberFailure, message: str) -> tuple[str, str] | None:
     """Return the reason and the message with which the job fails because it has failed too often, or None."""
     if (outcome := torchrun_fallback.describe_failure(status, cause)) is not None:
-        return "NoProgress", outcome
+        return "ProgramError", outcome
     if len(status.charges) > spec.max_failures:
         failures = format_count(len(status.charges), "failure")
         limit = f"{failures}, but spec.recovery.budget.failures is {spec.max_failures}"

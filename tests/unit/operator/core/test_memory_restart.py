@@ -246,7 +246,7 @@ def test_repeated_steps_are_no_progress(restored_steps: tuple[int, ...]) -> None
     for step in restored_steps:
         assert job.status.state != "Failed"
         fail_all_ranks(job, error, step=step + 1 if step < 30 else None, restore=replace(FROM_MEMORY, step=step))
-    assert (job.status.state, job.events[-1].reason, job.status.attempts) == ("Failed", "NoProgress", 3)
+    assert (job.status.state, job.events[-1].reason, job.status.attempts) == ("Failed", "ProgramError", 3)
 
 
 @pytest.mark.parametrize("source", ["memory", "volume", "remote"])

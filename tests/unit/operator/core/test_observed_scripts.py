@@ -136,7 +136,7 @@ def test_progress_means_passing_the_failed_step(steps: tuple[int, ...], state: s
         if incarnation == 2:  # The suspect pod is replaced.
             job.job = replace(job.job, status=replace(job.status, last_recovery=replace(job.recovery, pod="other")))
     assert job.status.state == state
-    assert state != "Failed" or condition(decision, ConditionType.FAILED).reason == "NoProgress"
+    assert state != "Failed" or condition(decision, ConditionType.FAILED).reason == "ProgramError"
 
 
 def test_suspension_reports_no_lost_steps_until_they_are_known() -> None:

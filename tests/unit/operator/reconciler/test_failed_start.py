@@ -94,7 +94,7 @@ async def test_broken_interpreter_fails_third_attempt() -> None:
     sim = FailedStartSimulator({"containerStatuses": [{"name": "trainer", "state": ended(1, message=CRASH)}]})
     await sim.until(lambda w: w.finished)
     failed = find(sim.status.conditions, ConditionType.FAILED)
-    assert failed is not None and (failed.reason, sim.status.attempts) == ("NoProgress", 3)
+    assert failed is not None and (failed.reason, sim.status.attempts) == ("ProgramError", 3)
 
 
 def test_unusable_image_fails_once() -> None:

@@ -185,7 +185,7 @@ def test_rule_fails_job_whose_nan_returns_elsewhere() -> None:
     job = LoopJob(rules=(Rule(action=RuleAction.RESTART_GROUP, reason=FailureClass.NON_FINITE),))
     for step in (30, 32, 31, 33):
         decision = job.find(replace(NAN, step=step))
-    assert condition(decision, ConditionType.FAILED).reason == "NoProgress"
+    assert condition(decision, ConditionType.FAILED).reason == "ProgramError"
     assert (job.list_responses(), job.list_evidence()) == ([*STAGES, None], [])
 
 

@@ -118,7 +118,7 @@ ERROR = replace(failed(), step=5)
 def test_third_identical_error_fails_job(indices: tuple[int, ...]) -> None:
     decision = fail_in_turn(ERROR, ERROR, ERROR, indices=indices)
     result = condition(decision, ConditionType.FAILED)
-    assert (result.reason, decision.status.attempts, decision.status.node_failures) == ("NoProgress", 3, ())
+    assert (result.reason, decision.status.attempts, decision.status.node_failures) == ("ProgramError", 3, ())
     assert "3 failures in a row without progress, the last two with the same error at step 5" in result.message
 
 
@@ -145,7 +145,7 @@ REWORDED = {
 @pytest.mark.parametrize(("before", "now", "kind"), REWORDED.values(), ids=REWORDED.keys())
 def test_same_error_from_another_rank_matches(before: str, now: str, kind: FailureClass) -> None:
     decision = fail_in_turn(*(replace(failed(text, kind), traceback=trace(9)) for text in (before, before, now)))
-    assert condition(decision, ConditionType.FAILED).reason == "NoProgress"
+    assert condition(decision, ConditionType.FAILED).reason == "ProgramError"
 
 
 DIFFERENT = {
@@ -202,7 +202,7 @@ def test_bug_fails_fast_and_outage_is_retried_for_minutes() -> None:
     task, command = (make_job(workers=1, status=saved, runs_task=reports) for reports in (True, False))
     for job, step in ((task, 7), (command, None)):
         reason, seconds = fail_repeatedly(job, "KeyError: 'lr'", FailureClass.CODE, step=step)
-        assert reason == "NoProgress" and seconds < 2
+        assert reason == "ProgramError" and seconds < 2
         reason, seconds = fail_repeatedly(job, "ConnectionRefusedError: [Errno 111]", FailureClass.OUTAGE, step=step)
         assert reason == "BudgetExhausted" and seconds > 300
 
