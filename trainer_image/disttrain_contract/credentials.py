@@ -13,6 +13,8 @@ import re
 _START = r"(?<![A-Za-z0-9_-])"
 # A placeholder, such as a prefix followed by a row of x, does not mix the cases.
 _MIXED_CASE = r"(?=[\w-]{0,60}[A-Z])(?=[\w-]{0,60}[a-z])"
+_MIN_SECRET_LENGTH = 16
+"""Each match of `_TOKENS` and of `_SETTING` must contain this many characters in a row without any whitespace."""
 _TOKENS = {
     "a private key": r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY(?: BLOCK)?-----[\s\S]{1,200}?[A-Za-z0-9+/]{60}",
     "a Hugging Face token": rf"(?:hf|api_org)_{_MIXED_CASE}[A-Za-z0-9]{{34,40}}\b",
@@ -74,11 +76,13 @@ def find_credential_in_file(text: str) -> str | None:
 
     This asks for more evidence than `find_credential`, because documentation and data mention passwords too.
     """
-    if kind := find_token(text):
-        return kind
-    for name, value in _SETTING.findall(text):
-        if (_SECRET_NAME.search(_normalize_name(name)) or _is_bare_token(name)) and _is_random(value):
-            return "a password or a key"
+    # Most prose has no long word, and splitting it is ten times as fast as the two searches.
+    if max(map(len, text.split()), default=0) >= _MIN_SECRET_LENGTH:
+        if kind := find_token(text):
+            return kind
+        for name, value in _SETTING.findall(text):
+            if (_SECRET_NAME.search(_normalize_name(name)) or _is_bare_token(name)) and _is_random(value):
+                return "a password or a key"
     if any(_is_random(password, min_length=8) for password in _URL_PASSWORD.findall(text)):
         return "a URL with a password"
     return None

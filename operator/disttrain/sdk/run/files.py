@@ -15,7 +15,14 @@ from enum import Enum, auto
 from pathlib import Path, PurePosixPath
 
 from disttrain.sdk.errors import BadInput
-from disttrain.sdk.run.ignore import CREDENTIAL_PATTERNS, GENERATED_PATTERNS, Rule, find_last_match, parse_rules
+from disttrain.sdk.run.ignore import (
+    CREDENTIAL_PATTERNS,
+    GENERATED_PATTERNS,
+    Rule,
+    find_default_match,
+    find_last_match,
+    parse_rules,
+)
 from disttrain.sdk.run.inspection import TrackedFiles, has_credentials
 from disttrain.sdk.user_files import read_lines
 
@@ -177,12 +184,12 @@ class _Walker:
     def _walk_directory(self, directory: Path, scope: _Scope) -> Iterator[Entry]:
         self._tracked.add_repository(directory)
         scope = replace(self._add_rules(scope, directory), real_parents=(*scope.real_parents, directory.resolve()))
-        for path in sorted(directory.iterdir()):
+        for path in sorted(directory.iterdir(), key=str):
             yield from self._visit(path, scope)
 
     def _visit(self, path: Path, scope: _Scope) -> Iterator[Entry]:
-        name = path.relative_to(self._root).as_posix()
         text = path.as_posix()
+        name = text.removeprefix(self._root.as_posix()).removeprefix("/")
         # os.path does not raise for a link whose target is unreadable or a loop.
         is_link = path.is_symlink()
         is_directory = os.path.isdir(path)  # noqa: PTH112
@@ -219,16 +226,15 @@ class _Walker:
             self.left_out[name] = reason
 
     def _add(self, path: Path, name: str, scope: _Scope) -> Iterator[Entry]:
-        real = Path(os.path.realpath(path))
         if path.is_symlink() and self._is_inside(path):
-            target = Path(os.path.relpath(real, path.parent)).as_posix()
+            target = Path(os.path.relpath(os.path.realpath(path), path.parent)).as_posix()
             yield Entry(name=name, kind=EntryKind.LINK, target=target)
         elif stat.S_ISREG((status := path.stat()).st_mode):
             is_executable = bool(status.st_mode & stat.S_IXUSR)
             yield Entry(name=name, kind=EntryKind.FILE, content=path, size=status.st_size, is_executable=is_executable)
         elif not stat.S_ISDIR(status.st_mode):
             self.left_out[name] = "it is not a regular file"
-        elif real in scope.real_parents:
+        elif path.resolve() in scope.real_parents:
             self.left_out[name] = "it is a link to a directory that contains it"
         else:
             yield Entry(name=name, kind=EntryKind.DIRECTORY)
@@ -262,12 +268,12 @@ class _Walker:
             return reason
         if self._has_credential_name(text, is_directory):
             return CREDENTIALS
-        if rule := find_last_match(self._generated, text, is_directory=is_directory):
+        if rule := find_default_match(self._generated, text, is_directory=is_directory):
             return f"{rule.glob} is left out by default"
         return CREDENTIALS if has_credentials(path) else None
 
     def _has_credential_name(self, path: str, is_directory: bool) -> bool:
-        rule = find_last_match(self._credentials, path, is_directory=is_directory)
+        rule = find_default_match(self._credentials, path, is_directory=is_directory)
         return rule is not None and not rule.is_negated
 
     def _add_rules(self, scope: _Scope, directory: Path) -> _Scope:

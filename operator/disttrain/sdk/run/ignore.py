@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from fnmatch import fnmatchcase
+from fnmatch import fnmatchcase, translate
 
 from pathspec import GitIgnoreSpec
 
@@ -28,6 +28,9 @@ GENERATED_PATTERNS = (
     ".git", ".hg", ".svn", "disttrain-runs", ".disttrain", ".venv", "node_modules", "__pycache__", "*.pyc",
     ".ipynb_checkpoints", ".mypy_cache", ".pytest_cache", ".ruff_cache", ".tox", ".DS_Store", ".*.swp",
 )  # fmt: skip
+_DEFAULT_NAMES = re.compile(
+    "|".join(translate(line.removeprefix("!").rpartition("/")[2]) for line in CREDENTIAL_PATTERNS + GENERATED_PATTERNS)
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,7 +98,18 @@ def parse_rules(lines: Iterable[str], base: str, origin: str) -> tuple[Rule, ...
 
 def find_last_match(rules: Sequence[Rule], path: str, *, is_directory: bool) -> Rule | None:
     """Return the rule that decides on the entry at this absolute path, or None if no rule matches."""
-    return next((rule for rule in reversed(rules) if rule.matches(path, is_directory=is_directory)), None)
+    for rule in reversed(rules):
+        if rule.matches(path, is_directory=is_directory):
+            return rule
+    return None
+
+
+def find_default_match(rules: Sequence[Rule], path: str, *, is_directory: bool) -> Rule | None:
+    """Return `find_last_match` for rules from the default patterns, of which one search excludes most names."""
+    name = path.rpartition("/")[2].removesuffix("\n")  # The `$` of a rule also matches before a final newline.
+    if _DEFAULT_NAMES.match(name) is None:
+        return None
+    return find_last_match(rules, path, is_directory=is_directory)
 
 
 def _parse_rule(line: str, base: str, origin: str) -> Rule | None:

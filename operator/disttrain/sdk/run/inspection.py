@@ -31,7 +31,7 @@ def has_credentials(path: Path) -> bool:
     text = path.read_bytes().replace(b"\0", b"").decode("ascii", errors="replace")
     if is_code:  # The job cannot run without its code, so only the form of a known issuer counts.
         return find_token(text) is not None
-    return bool(find_credential_in_file(text) or _KUBECONFIG.match(text))
+    return bool(find_credential_in_file(text) or ("kind:" in text and _KUBECONFIG.match(text)))
 
 
 class TrackedFiles:

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from disttrain.sdk.errors import BadInput
+from disttrain.sdk.run import ignore
 from disttrain.sdk.run.archive import check_program, check_size, describe_selection, pack_files
 from disttrain.sdk.run.files import CREDENTIALS, OUTSIDE_LINK, select_files
 from disttrain_runtime.agent.preparation.files import unpack_archive
@@ -203,3 +204,15 @@ def test_undecodable_ignore_file_is_refused(tmp_path: Path, content: bytes) -> N
     (tmp_path / ".disttrainignore").write_bytes(content)
     with pytest.raises(BadInput, match=r"\.disttrainignore is not text in UTF-8"):
         select_files(tmp_path)
+
+
+@pytest.mark.parametrize("patterns", [ignore.CREDENTIAL_PATTERNS, ignore.GENERATED_PATTERNS])
+def test_shortcut_for_default_rules_changes_no_match(patterns):
+    rules = ignore.parse_rules(patterns, "/project", "")
+    for pattern in patterns:
+        name = pattern.removeprefix("!").replace("**", "a").replace("*", "x.y").replace("[-_]", "_")
+        assert ignore.find_default_match(rules, f"/project/{name}", is_directory=False) is not None
+        for variant in (name, f"{name}\n", f"{name}x", f"x{name}", f"a/{name}", f"{name}/a", name.upper()):
+            path = f"/project/{variant}"
+            expected = ignore.find_last_match(rules, path, is_directory=False)
+            assert ignore.find_default_match(rules, path, is_directory=False) is expected
