@@ -378,10 +378,10 @@ class ShardedPlan(ParallelPlan):
         return self.shard
 
     def release_memory(self) -> None:
-        """Free the remains of the model as it was built. For a small model that is not worth the time."""
-        if self._is_large:
+        """Free the remains of the model as it was built, and of its trials."""
+        if self._is_large:  # For a small model, a collection is not worth its time.
             gc.collect()
-            release_free_memory()
+        release_free_memory()
 
     @override
     def watch_task_code(self) -> AbstractContextManager[None]:
