@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 
 from disttrain.cli.exits import CliExitCode
 
+_OBJECTS_PER_COLLECTION = 50_000
+"""A command's imports create many objects and no garbage. With Python's default, it spends much of its time on them."""
+
 
 def main() -> None:
     """Run `disttrain` or `kubectl-disttrain`."""
+    gc.set_threshold(_OBJECTS_PER_COLLECTION)
     try:
         from disttrain.cli.main import run
     except ModuleNotFoundError as error:
         sys.exit(report_missing_package(error))
-    sys.exit(run(sys.argv[1:]))
+    code = run(sys.argv[1:])
+    gc.freeze()  # The interpreter would otherwise search all objects several times while it exits.
+    sys.exit(code)
 
 
 def report_missing_package(error: ModuleNotFoundError) -> int:
