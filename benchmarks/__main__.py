@@ -51,6 +51,7 @@ BENCHMARKS = {
     "large-state": Benchmark("snapshots.large", "Time and memory per GB of a job that loses a pod (needs 24 GiB)"),
     "no-harm": Benchmark("no_harm", "Results and files of fixed and generated scripts, against torchrun"),
     "storm": Benchmark("recovery.storm", "Identical weights after random faults", nodes=3),
+    "operations": Benchmark("operations", "Each command, SDK call and dashboard view, against the usual tool"),
     "transfers": Benchmark("transfers", "Uploads and downloads, against kubectl cp", nodes=2),
     "partition": Benchmark("recovery.partition", "Fencing of a partitioned node", nodes=2),
     "bucket-restore": Benchmark("services.restore_time", "A restore from a bucket, against one connection and rclone"),

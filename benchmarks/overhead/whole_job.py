@@ -10,12 +10,14 @@ from collections.abc import Mapping
 from statistics import median
 from typing import Any
 
+from benchmarks.checkout import compile_sources
 from benchmarks.goodput.jobs import PASS_SECONDS
 from benchmarks.overhead.jobs import CLIENTS, TASK, Job, time_whole_job
 from benchmarks.scripts.parts import Results, StoredParts, add_part_options
 from benchmarks.scripts.results import TargetResult, announce_result
 from benchmarks.scripts.systems import BASELINE, OURS, order_pair
 from benchmarks.targets import is_met
+from dev.access import REPOSITORY
 
 NAME, TARGET = "whole_job_time", "<= 1.015"
 FULL_RUN = {"megabytes": 1000, "pass_seconds": PASS_SECONDS, "short_steps": 80, "long_steps": 1000}
@@ -103,6 +105,7 @@ def main() -> None:
     settings = FULL_RUN
     if options.smoke:
         settings = SMOKE_TEST
+    compile_sources(REPOSITORY)
     parts = StoredParts(NAME, settings, options, is_full_run=not options.smoke)
     for name in parts.select(PAIRS):
         client = SHORT_PAIRS.get(name) or choose_client(parts.results)

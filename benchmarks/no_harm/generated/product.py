@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import compileall
 import hashlib
 import re
 import shutil
@@ -13,6 +12,7 @@ import subprocess
 import tempfile
 from pathlib import Path
 
+from benchmarks.checkout import compile_sources
 from benchmarks.no_harm.generated.recipes import TIME_SCALE
 from dev.access import REPOSITORY
 
@@ -42,8 +42,7 @@ def export_product(folder: Path) -> Path:
         shutil.copytree(REPOSITORY / root, folder / root, ignore=shutil.ignore_patterns("__pycache__"))
     for name, constants in LIMITS.items():
         (folder / name).write_text(scale_constants((folder / name).read_text(), constants))
-    for root in ROOTS:
-        compileall.compile_dir(folder / root, quiet=1)
+    compile_sources(folder)
     return folder
 
 
