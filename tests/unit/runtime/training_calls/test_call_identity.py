@@ -82,6 +82,31 @@ def test_loop_in_doubt_is_not_skipped(changes, continues_unfinished, skips_finis
     assert matches == [continues_unfinished, skips_finished]
 
 
+@pytest.mark.parametrize(
+    ("changes", "continues"),
+    [
+        pytest.param({"inputs": {"a.yaml": "2"}}, True, id="edited file"),
+        pytest.param({"inputs": {"a.py": "2"}, "callers": "other"}, True, id="edited line of the caller"),
+        pytest.param({"inputs": {"a.yaml": "1"}}, False, id="drawn rate"),
+        pytest.param({"inputs": {"a.yaml": "recent 2"}}, False, id="generated file"),
+        pytest.param({"inputs": {"b.yaml": "2"}}, False, id="file of another trial"),
+        pytest.param({"inputs": {"a.yaml": "2"}, "callers": "other"}, False, id="skipped call"),
+        pytest.param({"inputs": {"a.yaml": "2"}, "iteration": "1"}, False, id="edited sweep"),
+    ],
+)
+def test_other_rate_continues_only_after_an_edit(changes, continues):
+    record = describe_loop(inputs={"a.yaml": "1", "a.py": "1"})
+    call = describe_loop(hyperparameters={"lr": "0.2"}, **changes)
+    assert bool(rate_match(record, call, allow_changes=False)) is continues
+
+
+def test_edited_program_does_not_take_a_later_trial_of_the_command():
+    first = replace(describe_loop(inputs={"a.yaml": "1"}), is_finished=True)
+    second = describe_loop(inputs={"a.yaml": "1"}, hyperparameters={"lr": "0.2"})
+    call = describe_loop(inputs={"a.yaml": "2"}, hyperparameters={"lr": "0.3"})
+    assert choose_directories([call], {"call-0001": first, "call-0002": second}, allow_changes=False) == ["call-0003"]
+
+
 @pytest.mark.parametrize(("program", "expected"), [("fold 0", 3), ("fold 1", 2), ("changed", 3)])
 def test_second_job_does_not_take_a_later_program(program, expected):
     records = {
