@@ -100,3 +100,14 @@ def test_command_waits_for_the_stored_step(monkeypatch):
 def test_wrong_result_is_explained_only_in_the_summary():
     failed = build_job("NonFiniteWeights", "the program has finished, but its training has diverged")
     assert "diverged" not in str(ProgressLog().lines(JobUpdated(failed))) and not rerun.for_job(failed)
+
+
+def test_unchecked_state_is_named_once():
+    log = ProgressLog()
+    first = "not checked: the effect of the edit of the script; checked: optimizer state"
+    messages = [first, f"{first}; 3 repeated steps had the same losses as before", first.replace(";", ", a queue;")]
+    printed = []
+    for message in messages:
+        status = {"conditions": [condition("RecoveryExact", "Unknown", "StateNotChecked", message)]}
+        printed += [line.message for line in log.lines(JobUpdated(Job(job() | {"status": status})))]
+    assert printed == [messages[0], messages[2]]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -34,6 +35,8 @@ SHORT_MESSAGES: dict[str, str] = {
 MAX_RECENT = 64
 PREFIX_LENGTH = 200
 """Messages are compared by a prefix of this length, because events are truncated more than conditions."""
+PASSED_CHECKS = re.compile(r"; (checked: |(in total, )?\d+ repeated steps had)")
+"""Begins the end of a message of RecoveryExact, which grows as checks pass. The summary shows its final text."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,9 +102,10 @@ class ProgressLog:
                 yield replace(entry, time=session.now()) if has_old_time else entry
 
     def _is_new(self, message: str) -> bool:
-        if message[:PREFIX_LENGTH] in self._recent:
+        prefix = PASSED_CHECKS.split(message, maxsplit=1)[0][:PREFIX_LENGTH]
+        if prefix in self._recent:
             return False
-        self._recent.append(message[:PREFIX_LENGTH])
+        self._recent.append(prefix)
         return True
 
 
