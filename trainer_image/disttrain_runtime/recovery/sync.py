@@ -50,10 +50,10 @@ from disttrain_runtime.recovery.repeats.difference import DifferenceTest
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft, TakenSnapshot
 from disttrain_runtime.recovery.snapshots.snapshots import Snapshots
 from disttrain_runtime.recovery.status import CallStatus
-from disttrain_runtime.recovery.stop import SYNC_POINTS_AFTER_STOP, StopPlan, has_time_for_steps, plan_stop
+from disttrain_runtime.recovery.stop import SYNC_POINTS_AFTER_STOP, StopPlan, has_time_for_steps
+from disttrain_runtime.recovery.stop_save import StopSaver
 from disttrain_runtime.serialization.digests import Hashes, reuse_hashes
 from disttrain_runtime.system.lookups import Lookups, reuse_lookups
-from disttrain_runtime.system.volume_state import is_volume_hanging
 
 logger = logging.getLogger(__name__)
 
@@ -65,27 +65,6 @@ MAX_FOLLOW_FRACTION = 0.05
 """The fraction of the time that the snapshots after the script's saves may take."""
 CALL_LISTENERS: list[Callable[[SyncPoints], None]] = []
 """They are told when a training call begins. Only `disttrain verify` adds one."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _StopEstimate:
-    """One rank's input for the plan of a stop.
-
-    Attributes:
-        seconds_left: The time until its pod is killed, or None if the pod stays.
-        save_seconds: The expected duration of a checkpoint.
-        transfer_seconds: The expected duration of the transfer of a snapshot to the buddy.
-        is_reading: Whether it is writing a checkpoint from the snapshot.
-        is_saving_best: Whether that checkpoint has the best evaluation so far.
-        is_volume_hanging: Whether the volume has stopped answering its pod.
-    """
-
-    seconds_left: float | None
-    save_seconds: float
-    transfer_seconds: float
-    is_reading: bool
-    is_saving_best: bool
-    is_volume_hanging: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,7 +156,7 @@ class SyncPoints:
             intervals = [run.snapshot_every_steps or 0, run.checkpoint.every_steps or 0]
         self._snapshot_steps, self._save_steps = group.all_reduce_max(intervals)
         self._stop_seconds = compute_stop_seconds(run.grace_seconds)
-        self._has_volume = checkpoints.is_enabled and run.checkpoint.directory_outlives_pod
+        self._stop_saver = StopSaver(runtime, group, checkpoints, snapshots, saver)
         self._requests = _NOTHING
         """What this rank will ask for at the next barrier."""
         self._postponed: Request | None = None
@@ -797,7 +776,7 @@ class SyncPoints:
         continues = False
         try:
             began = runtime.clock()
-            plan, is_late = self._save_for_stop()
+            plan, is_late = self._stop_saver.save(self.step, self._take_stop_snapshot, self._write_stop_checkpoint)
             if not (must_end or is_late or plan.is_too_slow):
                 continues = self._has_time_for_steps(plan, runtime.clock() - began)
         finally:
@@ -844,74 +823,9 @@ class SyncPoints:
             raise TrainingStopped
         raise PeerStoppedError(f"rank {signaled_rank} was asked to stop, so the group stopped at step {step}")
 
-    def _plan_stop(self) -> tuple[StopPlan, bool]:
-        """Return the plan, and whether a checkpoint that is being written from the snapshot is worth a wait."""
-        group, saver, checkpoints = self._group, self._saver, self._checkpoints
-        checkpoints.poll()
-        own = _StopEstimate(
-            seconds_left=self._runtime.heartbeat.read_seconds_left(),
-            save_seconds=max(checkpoints.save_seconds, saver.write_seconds),
-            transfer_seconds=self._snapshots.read_transfer_seconds(),
-            is_reading=saver.is_reading,
-            is_saving_best=checkpoints.is_saving_best,
-            is_volume_hanging=is_volume_hanging(),
-        )
-        ranks = group.all_gather(own)
-        seconds_left = [rank.seconds_left for rank in ranks[:: group.local_world_size]]  # One for each pod.
-        save_seconds = max(rank.save_seconds for rank in ranks)
-        transfer_seconds = max(rank.transfer_seconds for rank in ranks)
-        plan = plan_stop(seconds_left, save_seconds, transfer_seconds, has_volume=self._has_volume)
-        # A blocked checkpoint would keep the ranks of the other pods from restarting.
-        if plan.is_drain and any(rank.is_volume_hanging for rank in ranks):
-            return plan_stop(seconds_left, math.inf, transfer_seconds, has_volume=self._has_volume), False
-        # No later checkpoint would have the weights of the best evaluation.
-        is_best = any(rank.is_saving_best for rank in ranks)
-        # The time is too short for a new checkpoint, and no other pods keep the whole snapshot, as in a suspension.
-        is_last_possible = plan.is_too_slow and not plan.is_drain
-        is_needed = is_best or is_last_possible
-        return plan, is_needed and any(rank.is_reading for rank in ranks)
-
-    def _save_for_stop(self) -> tuple[StopPlan, bool]:
-        """Hand a new snapshot over and write a checkpoint, so that neither a slow link nor the volume delays both.
-
-        Returns:
-            The plan, and whether this rank's transfer was late, so that it may have missed a collective.
-        """
-        runtime, snapshots = self._runtime, self._snapshots
-        plan, waits_for_checkpoint = self._plan_stop()
-        began = runtime.clock()
-        deadline, transfer_deadline = began + plan.seconds, began + plan.transfer_seconds
-        if waits_for_checkpoint:
-            self._saver.wait(min(plan.seconds, self._stop_seconds) / 2)
-        self._cancel_save()
-        taken = self._take_stop_snapshot(plan, deadline, transfer_deadline)
-
-        # In a drain, the next ranks start from the snapshot in the pods that stay. Its transfer therefore comes first,
-        # and a timer ends these ranks if the checkpoint outlasts the pod that leaves.
-        timer = None
-        resumes_from_memory = plan.is_drain and snapshots.is_enabled and snapshots.latest is not None
-        if resumes_from_memory:
-            snapshots.wait(transfer_deadline - runtime.clock())
-            timer = runtime.exit_after(deadline - runtime.clock())
-        self._write_stop_checkpoint(plan, taken)
-
-        is_late = False  # A rank whose wait fails has missed a collective, and must not join another one.
-        with suppress(RuntimeError, WorkerError):  # The volume gets this step too.
-            has_transfer_ended = snapshots.wait(transfer_deadline - runtime.clock())
-            is_late = not has_transfer_ended or taken is None
-        runtime.heartbeat.enter(Phase.SAVING)
-        self._checkpoints.finish(is_result=False)
-        # After a slow transfer, the pods that stay would offer the next ranks a snapshot of an earlier step.
-        keeps_older_snapshot = plan.keeps_pods and snapshots.latest is not None and is_late
-        if keeps_older_snapshot:
-            with suppress(RuntimeError, WorkerError):
-                self._finish_late_handover(plan, deadline)
-        if timer is not None:
-            timer.cancel()  # The script's own handler runs next.
-        return plan, is_late and snapshots.is_enabled
-
     def _take_stop_snapshot(self, plan: StopPlan, deadline: float, transfer_deadline: float) -> TakenSnapshot | None:
         """Take a snapshot if the transfer of the previous one ends in time, and otherwise only review the state."""
+        self._is_snapshot_in_use = False  # The stop has cancelled the checkpoint that read it.
         has_time = plan.takes_snapshot and self._snapshots.wait(transfer_deadline - self._runtime.clock())
         if not has_time:
             if self.count:
@@ -932,15 +846,3 @@ class SyncPoints:
             self._write_checkpoint(SaveReason.STOP, taken)
             if self._saver.has_shards:  # No later barrier will commit them.
                 self._saver.wait()
-
-    def _finish_late_handover(self, plan: StopPlan, deadline: float) -> None:
-        """Let the checkpoint of this step replace the last complete snapshot, or else give the transfer more time."""
-        # Without a volume, a committed checkpoint may exist only in the pod that terminates.
-        is_saved = self._has_volume and self._checkpoints.committed_step == self.step
-        # In other stops, the agents need the remaining time to store their parts on the volume.
-        depends_on_transfer = plan.is_drain or not self._has_volume
-        if self._is_true_on_any_rank(self._group.is_rank_zero and is_saved):
-            self._snapshots.abort_transfers()
-            self._snapshots.give_up_before(self.step)
-        elif depends_on_transfer:
-            self._snapshots.wait(deadline - self._runtime.clock())

@@ -169,7 +169,7 @@ def test_drain_on_a_slow_link(volume: str, step: int, generations: int) -> None:
 
 @pytest.mark.parametrize("is_hanging", [False, True])
 def test_drain_skips_checkpoint_while_volume_hangs(monkeypatch: pytest.MonkeyPatch, is_hanging: bool) -> None:
-    monkeypatch.setattr("disttrain_runtime.recovery.sync.is_volume_hanging", lambda: is_hanging)
+    monkeypatch.setattr("disttrain_runtime.recovery.stop_save.is_volume_hanging", lambda: is_hanging)
     with open_job(SHARDED) as job:
         job.volume = "fast"
         job.run(1, Fault("drain", point=0, pod=1, seconds=30))
