@@ -103,7 +103,7 @@ def run_fsdp():
     return model
 
 
-def run_trainer(layers=4, **settings):
+def run_trainer(layers=4, save_strategy="no", **settings):
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
     class Faults(TrainerCallback):
@@ -111,13 +111,18 @@ def run_trainer(layers=4, **settings):
             end_step(state.global_step, objects["model"])
 
     arguments = TrainingArguments(
-        options.output_dir, max_steps=STEPS, per_device_train_batch_size=2, use_cpu=True, save_strategy="no",
+        options.output_dir, max_steps=STEPS, per_device_train_batch_size=2, use_cpu=True, save_strategy=save_strategy,
         disable_tqdm=True, report_to=[], ddp_find_unused_parameters=False, **settings,
     )  # fmt: skip
     rows = [{"inputs": row} for row in torch.randn(200, WIDTH)]
     trainer = Trainer(Model(layers), arguments, train_dataset=rows, callbacks=[Faults()])
     trainer.train()
     return trainer.model
+
+
+def run_saving_trainer():
+    """It saves its last step."""
+    return run_trainer(save_strategy="steps")
 
 
 def run_zero():

@@ -520,13 +520,18 @@ class CheckpointManager(ABC):
         self._drafts[self.open_call().draft_path(name)] = time.monotonic()
         return name
 
-    def write_files(self, draft: Path, files: Mapping[str, CheckpointFile]) -> Future[list[FileEntry]]:
-        """Start writing this rank's files into a draft, in the background thread. The result raises OSError."""
+    def write_files(
+        self, draft: Path, files: Mapping[str, CheckpointFile], replaced: Path | None = None
+    ) -> Future[list[FileEntry]]:
+        """Start writing this rank's files into a draft, in the background thread. The result raises OSError.
+
+        For `replaced`, see `FileWriter.write`.
+        """
 
         def write() -> list[FileEntry]:
             # A volume that was detached leaves an empty folder, which must not be taken for it.
             draft.mkdir(parents=self._store.has_directory_per_pod, exist_ok=True)
-            return [self._writer.write(draft, name, file) for name, file in files.items()]
+            return [self._writer.write(draft, name, file, replaced) for name, file in files.items()]
 
         def discard() -> None:
             for name in files:

@@ -4,6 +4,8 @@ Each checkpoint remains a complete directory, so it can be deleted, moved and do
 damage to a shared file affects all of them. A file is therefore linked only after this process has written it or
 compared it with the snapshot, and a damaged one is replaced in every checkpoint that has it.
 
+A checkpoint that replaces one of the same step, as a result often does, takes over its unchanged large files.
+
 On a file system without hard links, every checkpoint gets its own copy.
 """
 
@@ -15,10 +17,12 @@ import mmap
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import BinaryIO
 
 from disttrain_contract.checkpoint_files import is_shared_file
+from disttrain_runtime.checkpoint.drafts import hash_file
 from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
 from disttrain_runtime.system.durable import CHUNK, LARGE_BYTES, sync_directory, write_file
@@ -47,10 +51,13 @@ class CheckpointFile:
     Attributes:
         parts: The data to write, in order.
         version: For a shared file, a digest that changes whenever the contents do.
+        is_equivalent: Returns whether a file that a framework has written loads like this one. With it, a file that
+            the script's own checkpoint has too may take the place of this one.
     """
 
     parts: Sequence[bytes | memoryview | LazyPart]
     version: str = ""
+    is_equivalent: Callable[[BinaryIO], bool] | None = None
 
     @property
     def size(self) -> int:
@@ -93,10 +100,15 @@ class FileWriter:
     def __init__(self) -> None:
         self._known: dict[str, _KnownFile] = {}
 
-    def write(self, draft: Path, name: str, file: CheckpointFile) -> FileEntry:
-        """Create a durable file in a draft, as a link if a checkpoint has the same one. Raises OSError."""
+    def write(self, draft: Path, name: str, file: CheckpointFile, replaced: Path | None = None) -> FileEntry:
+        """Create a durable file in a draft, as a link if a checkpoint has the same one. Raises OSError.
+
+        `replaced` is the checkpoint of the same step, which need not exist.
+        """
         target = draft / name
         if not is_shared_file(name):
+            if replaced is not None and (taken := self._take_over(replaced / name, target, file)) is not None:
+                return replace(taken, name=name)
             return FileEntry(name, *write_file(target, file.read_blocks()))
         entry = None
         suspects = []
@@ -121,6 +133,23 @@ class FileWriter:
             _replace_if_listed(checkpoint, target, entry)
         return entry
 
+    def _take_over(self, stored: Path, target: Path, file: CheckpointFile) -> FileEntry | None:
+        """Link a stored file into a draft and return its entry, if it is large and has the contents of `file`."""
+        if file.size < LARGE_BYTES:
+            return None
+        try:
+            os.link(stored, target, follow_symlinks=False)
+        except OSError:
+            return None
+        entry = None
+        if file.is_equivalent is not None:
+            entry = _match_equivalent(target, file.is_equivalent)
+        elif target.lstat().st_nlink == 2:  # A further link is the script's file, which it may overwrite in place.
+            entry = self._match(target, file, _get_signature(target))
+        if entry is None:
+            target.unlink()
+        return entry
+
     def _match(self, path: Path, file: CheckpointFile, signature: _Signature) -> FileEntry | None:
         """Return the manifest entry of the file at `path` if it has the contents of `file`."""
         known = self._known.get(path.name)
@@ -142,6 +171,20 @@ class FileWriter:
         except (OSError, RejectedError):
             return None
         return FileEntry(path.name, size, digest.hexdigest())
+
+
+def _match_equivalent(path: Path, is_equivalent: Callable[[BinaryIO], bool]) -> FileEntry | None:
+    with (
+        suppress(OSError, RejectedError),
+        CheckpointReader(path.parent) as reader,
+        reader.open_files([path.name]) as (stored,),
+    ):
+        os.fsync(stored.fileno())  # The script may have rewritten it since its commit.
+        os.posix_fadvise(stored.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # Read the disk, not the cache.
+        if is_equivalent(stored):
+            stored.seek(0)
+            return FileEntry(path.name, *hash_file(stored))
+    return None
 
 
 def repair_shared_files(volume: Volume, files: Mapping[str, CheckpointFile]) -> None:

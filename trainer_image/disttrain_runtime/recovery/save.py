@@ -26,6 +26,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from disttrain_contract.paths import step_dir_name
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.deferred_files import DeferredFiles
 from disttrain_runtime.checkpoint.manager import CheckpointManager
@@ -226,7 +227,7 @@ class CheckpointSaver:
             if deferred.files and self._write_error is None:
                 if snapshot is not None:
                     save.stalled_seconds += snapshot.added_seconds
-                save.written = checkpoints.write_files(draft, deferred.files)
+                save.written = checkpoints.write_files(draft, deferred.files, draft.with_name(step_dir_name(step)))
                 self._write = _Write(save.written, reads_snapshot=snapshot is not None)
             self._commit(save, source, gathered)
             if not self._config.run.checkpoint.asynchronous:
@@ -350,7 +351,7 @@ class CheckpointSaver:
 
         Args:
             step: The number of completed steps.
-            snapshot: The snapshot of this step. Without one or `copies_result`, this returns when the files are written.
+            snapshot: The snapshot of this step. Without one or `copies_result`, this waits for the files.
             build: Returns this rank's files. It may use `catch_write_errors`.
             is_finished: Whether this is the result of a script's call.
         """
@@ -374,7 +375,9 @@ class CheckpointSaver:
         if not is_sharded:
             files, self.is_spread = self._send_to_rank_zero(files), False
         group.wait_for_device()  # The background thread uses another stream.
-        written = checkpoints.write_files(draft, files) if files else _NO_FILES
+        written = _NO_FILES
+        if files:
+            written = checkpoints.write_files(draft, files, draft.with_name(step_dir_name(step)))
         self._write = _Write(written, reads_snapshot=is_lazy and snapshot is not None)
         if must_wait:
             self.wait_for_files()

@@ -74,3 +74,13 @@ def test_second_training_follows_the_commit(tmp_path):
     job = create_job(tmp_path, "again", "protect").run()
     assert len({each.path for each in job.reports.of(Checkpoint) if each.step == 28}) == 2
     assert_result_is_loaded(job, 28)
+
+
+@pytest.mark.more
+def test_result_shares_the_optimizer_that_the_trainer_has_saved(tmp_path):
+    job = create_job(tmp_path, "return", "saving_trainer").run()
+    (own,) = tmp_path.rglob("checkpoint-28")
+    (result,) = job.job_dir.glob("checkpoints/*/step-*")
+    assert [path.name for path in result.iterdir() if path.stat().st_nlink > 1] == ["optimizer.pt"]
+    assert (own / "optimizer.pt").samefile(result / "optimizer.pt")
+    assert_result_is_loaded(job, 28)
