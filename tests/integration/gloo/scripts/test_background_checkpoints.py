@@ -38,7 +38,7 @@ def assert_undisturbed(job, kind):
 
 
 @pytest.mark.parametrize("kind", ["trainer", *more("lightning", "protect")])
-def test_training_goes_on_during_the_write(tmp_path, kind):
+def test_training_continues_during_the_write(tmp_path, kind):
     job = create_job(tmp_path, kind, "plain", workers=2)
     assert not job.start()
     step = find_background_step(job)
