@@ -3,9 +3,11 @@
 import array
 import collections
 import contextlib
+import ctypes
 import dataclasses
 import gzip
 import io
+import multiprocessing
 import queue
 import sqlite3
 import threading
@@ -66,6 +68,50 @@ def test_holder_that_training_creates_is_restored(kind):
     create, change, read = (COPIED | QUEUES)[kind]
     old, new, losses = restart(lambda: None, use_late(create, change))
     assert (read(new.value), losses) == (read(old.value), {})
+
+
+def add_to_value(number):
+    number.value += 3
+
+
+def add_to_item(numbers):
+    numbers[1] += 3
+
+
+C_DATA = {
+    "number": (ctypes.c_double, add_to_value, lambda number: number.value),
+    "array": (ctypes.c_float * 4, add_to_item, list),
+    "large array": (ctypes.c_int * (2 << 20), add_to_item, lambda numbers: numbers[1]),
+}
+SHARED = {
+    "shared number": (lambda: multiprocessing.Value("i", 1), add_to_value, lambda number: number.value),
+    "shared array": (lambda: multiprocessing.Array("d", 3), add_to_item, list),
+    "shared without a lock": (lambda: multiprocessing.RawArray("q", 3), add_to_item, list),
+}
+
+
+@pytest.mark.parametrize("kind", C_DATA | SHARED)
+def test_c_data_of_the_set_up_is_restored(kind):
+    create, change, read = (C_DATA | SHARED)[kind]
+    old, new, losses = restart(create, lambda owner: change(owner.value))
+    assert (read(new.value), losses) == (read(old.value), {})
+
+
+@pytest.mark.parametrize("kind", C_DATA)
+def test_c_data_that_training_creates_is_restored(kind):
+    create, change, read = C_DATA[kind]
+    old, new, losses = restart(lambda: None, use_late(create, change))
+    assert (type(new.value), read(new.value), losses) == (type(old.value), read(old.value), {})
+
+
+@pytest.mark.parametrize("kind", SHARED)
+def test_new_shared_memory_makes_the_state_incomplete(kind):
+    create, change, _ = SHARED[kind]
+    assert list(restart(lambda: None, use_late(create, change))[2].values()) == [Deviation.INCOMPLETE]
+
+
+def test_address_is_never_restored():
+    assert restart(ctypes.c_void_p, lambda owner: setattr(owner.value, "value", 64))[1].value.value is None
 
 
 def insert(database):

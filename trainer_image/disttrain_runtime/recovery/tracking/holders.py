@@ -1,13 +1,14 @@
 """Reads and writes the standard library's objects that hold data in the memory of their process.
 
-A byte array, a file in memory, a database in memory and a queue look like resources, but no other process can get their
-contents by opening them again. A queue counts only while no other thread may use it, because a thread that loads or
-logs has its counterpart in the next process.
+A byte array, a `multiprocessing.Value`, a file or a database in memory and a queue look like resources, but no new
+process can get their contents by opening them again. A queue counts only while no other thread may use it, because a
+thread that loads or logs has its counterpart in the next process.
 """
 
 from __future__ import annotations
 
 import array
+import ctypes
 import io
 import queue
 import sys
@@ -27,6 +28,8 @@ from disttrain_runtime.system.user_code import is_user_frame
 _BUFFERS = (bytearray, array.array, io.BytesIO, io.StringIO)
 _QUEUES = (queue.Queue, queue.LifoQueue, queue.PriorityQueue)
 _CREATED: dict[str, type] = {cls.__name__: cls for cls in (*_BUFFERS, *_QUEUES)}
+_POINTER_CODES = "zZPO"
+"""The type codes of `ctypes` whose values are addresses in this process."""
 _LARGE_BYTES = 4 * 1024 * 1024
 """Larger contents are read only for a save."""
 
@@ -45,12 +48,40 @@ def is_copyable(value: object) -> bool:
     """Return whether `create` can build a copy of an object."""
     if is_queue(value):
         return not _is_shared(value)
+    if _is_plain_c_type(type(value)):  # Shared memory has an attribute, and other processes would not see a copy.
+        return not vars(value) and _name_c_type(type(value)) is not None
     return type(value) in _BUFFERS and not getattr(value, "closed", False)
 
 
 def holds_data(value: Any) -> bool:
     """Return whether an object has contents that another process would lack."""
-    return is_copyable(value) or _is_database_in_memory(value)
+    return is_copyable(value) or _is_database_in_memory(value) or _view_c_data(value) is not None
+
+
+def _view_c_data(value: Any) -> memoryview | None:
+    """Return the bytes of a `ctypes` number or array, or of one that `multiprocessing` guards with a lock."""
+    shared = sys.modules.get("multiprocessing.sharedctypes")
+    if shared is not None and issubclass(type(value), shared.SynchronizedBase):
+        value = value.get_obj()
+    if not _is_plain_c_type(type(value)):
+        return None
+    return memoryview((ctypes.c_char * ctypes.sizeof(value)).from_buffer(value)).cast("B")
+
+
+def _is_plain_c_type(cls: Any) -> bool:
+    if issubclass(cls, ctypes.Array):
+        return _is_plain_c_type(cls._type_)
+    return issubclass(cls, ctypes._SimpleCData) and cls._type_ not in _POINTER_CODES
+
+
+def _name_c_type(cls: Any) -> tuple[str, int | None] | None:
+    """Return the name of a number's class in `ctypes`, and the length if `cls` is an array of such numbers."""
+    length = None
+    if issubclass(cls, ctypes.Array):
+        cls, length = cls._type_, cls._length_
+    if getattr(ctypes, cls.__name__, None) is not cls:
+        return None
+    return cls.__name__, length
 
 
 def _is_database_in_memory(value: Any) -> bool:
@@ -93,6 +124,8 @@ def is_large(value: Any) -> bool:
         return not value.closed and (value.tell() > _LARGE_BYTES or len(value.getvalue()) > _LARGE_BYTES)
     if type(value) in _BUFFERS:
         return sys.getsizeof(value) > _LARGE_BYTES
+    if (view := _view_c_data(value)) is not None:
+        return view.nbytes > _LARGE_BYTES
     return type(value) not in _QUEUES
 
 
@@ -104,6 +137,8 @@ def read(value: Any) -> Any:
     """
     if type(value) in _QUEUES:
         return list(value.queue), (value.unfinished_tasks, value.maxsize)
+    if (view := _view_c_data(value)) is not None:
+        return from_bytes(bytes(view)), _name_c_type(type(value))
     if _is_closed(value):
         return None
     if isinstance(value, io.StringIO):
@@ -150,6 +185,8 @@ def write(value: Any, contents: Any) -> None:
         _write_sequence(value, to_bytes(data))
     elif isinstance(value, array.array):
         _write_sequence(value, array.array(detail, to_bytes(data)))
+    elif (view := _view_c_data(value)) is not None:
+        view[:] = to_bytes(data)
     else:
         try:
             value.rollback()
@@ -181,10 +218,19 @@ def _write_sequence(sequence: Any, items: Any) -> None:
 
 def create(name: str, contents: Any) -> Any:
     """Return an instance of the class with this name that has a result of `read`."""
-    cls = _CREATED[name]
+    cls = _CREATED.get(name) or _find_c_type(*contents[1])
     created = cls(contents[1]) if cls is array.array else cls()
     write(created, contents)
     return created
+
+
+def _find_c_type(name: str, length: int | None) -> Any:
+    cls = getattr(ctypes, name)
+    if not isinstance(cls, type) or not _is_plain_c_type(cls):
+        raise ValueError(f"{name} is not a number of ctypes")
+    if length is None:
+        return cls
+    return cls * length
 
 
 def _summarize(value: Any) -> object:
@@ -193,6 +239,8 @@ def _summarize(value: Any) -> object:
         return list(map(id, value.queue)), value.unfinished_tasks
     if isinstance(value, bytearray | array.array):
         return xxhash.xxh3_64_intdigest(value)
+    if (view := _view_c_data(value)) is not None:
+        return xxhash.xxh3_64_intdigest(view)
     if isinstance(value, io.StringIO | io.BytesIO):
         if value.closed:
             return None

@@ -224,7 +224,7 @@ def _classify_by_origin(cls: type) -> Kind:
         return Kind.ITERATOR
     packages = set(map(get_package, cls.__mro__))
     if is_script or packages & _trainer_packages:
-        return Kind.RESOURCE if packages & {"threading", "logging", "multiprocessing"} else Kind.OBJECT
+        return Kind.RESOURCE if packages & {"threading", "logging", "multiprocessing", "_ctypes"} else Kind.OBJECT
     if cls.__module__.startswith("torch.distributed.algorithms.") and cls.__name__.endswith(("State", "Averager")):
         return Kind.OBJECT  # The state of a communication hook, or the step of local SGD.
     if package in FRAMEWORKS:
