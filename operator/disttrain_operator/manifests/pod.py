@@ -19,6 +19,7 @@ from disttrain_operator.core.admission import is_kept_on_one_node
 from disttrain_operator.core.model import GangScheduler, Job
 from disttrain_operator.core.workers.rank_label import has_rank_zero
 from disttrain_operator.manifests import quantity, raw
+from disttrain_operator.manifests.edit_mounts import add_no_edit_mounts
 from disttrain_operator.manifests.errors import SpecError
 from disttrain_operator.manifests.job_folder import mount_job_folder
 from disttrain_operator.manifests.meta import Manifest, build_owner_reference, child_labels
@@ -117,7 +118,7 @@ def build_pod(job: Job, index: int, incarnation: int, endpoint: AgentEndpoint, a
             | {labels.REVISION: str(job.status.revision.number if job.status.revision is not None else 0)},
             "ownerReferences": [build_owner_reference(job)],
         },
-        "spec": template["spec"] | {"hostname": name, "subdomain": names.service_name(job.name)},
+        "spec": add_no_edit_mounts(template["spec"]) | {"hostname": name, "subdomain": names.service_name(job.name)},
     }
 
 

@@ -72,7 +72,7 @@ def save_every(steps: int, **settings: Any) -> CheckpointConfig:
 def write_earlier(path: Path, text: str) -> None:
     """Write a file as a user would, who needs a moment to start the job. Otherwise its command may have written it."""
     path.write_text(text)
-    os.utime(path, (path.stat().st_mtime - 1,) * 2)
+    time.sleep(0.05)
 
 
 class ScriptJob:

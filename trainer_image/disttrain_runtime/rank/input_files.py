@@ -1,44 +1,126 @@
-"""Digests of the files from which a script takes its settings, which tell an edit from a value that it has drawn.
+"""The numbers in the files from which a script takes its settings, which tell an edit from a value that it has drawn.
 
-    rate = yaml.safe_load(open("/config/train.yaml"))["rate"]  # Another value in a restart is an edit of that file.
+    rate = yaml.safe_load(open("/config/train.yaml"))["rate"]  # Another value in a restart stands in that file.
     rate = study.ask().suggest_float("rate", 1e-5, 1e-2)  # Another value in a restart is another trial.
 
-The inputs are the user's modules and the small configuration files that the set-up reads. A file that the program
-writes itself is none, because it changes without an edit.
+The inputs are the user's modules and the small configuration files that the set-up reads. Only their floating-point
+literals are recorded, because the record reaches checkpoints and buckets, where a digest would give away a password.
 """
 
 from __future__ import annotations
 
+import json
+import math
 import os
 import re
 import stat
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from functools import cache
+from dataclasses import dataclass, replace
 from pathlib import Path
-
-import xxhash
 
 from disttrain_contract import env
 from disttrain_runtime.rank import script_files
 from disttrain_runtime.system.procfs import read_start_time
 from disttrain_runtime.system.user_code import is_installed_file
 
-RECENT = "recent "
-"""Precedes the digest of a file that has changed since the command began, so that the command may have written it."""
-MIXED = "mixed"
-"""Replaces the digest of a file in which the ranks differ, as they do while a ConfigMap reaches the nodes."""
 _SUFFIXES = frozenset({".cfg", ".conf", ".env", ".gin", ".ini", ".json", ".py", ".toml", ".txt", ".yaml", ".yml", ""})
-_NUMBER = re.compile(rb"\s*[-+]?\d*\.?\d+(e[-+]?\d+)?\s*", re.IGNORECASE)
+_FLOAT = re.compile(r"(?<![\w.])(?:(?:\d+\.\d*|\.\d+)(?:e[-+]?\d+)?|\d+e[-+]?\d+)(?![\w.])", re.IGNORECASE | re.ASCII)
+_CREDENTIAL = r"(?:secret|passw|passphrase|credential|token(?!iz)|key(?![a-z]))"
+_CREDENTIAL_PATH = re.compile(rf"/\.?secrets?/|{_CREDENTIAL}[^/]*$", re.IGNORECASE)
+_COMMENT_OR_CREDENTIAL = re.compile(rf"""#.*|{_CREDENTIAL}\w{{0,20}}["']? {{0,20}}[:=] *[^\s,]*""", re.IGNORECASE)
 _MAX_FILES = 128
 """The set-up may scan a dataset, which usually follows its configuration."""
 _MAX_BYTES = 256 * 1024
+_MAX_FILE_NUMBERS = 256
+_MAX_NUMBERS = 2048
+"""Every snapshot carries the numbers of all files."""
 _CLOCK_TICK = 0.02
 """The times of files and of processes are both rounded down."""
 
-_read: dict[str, tuple[str, str]] = {}
-"""The real path and the digest of each file that the set-up has read. The digest is empty if it is no configuration."""
-_modules: dict[str, str] = {}
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class InputFile:
+    """A module or a configuration file, as one start of the script has found it.
+
+    Attributes:
+        numbers: The result of `list_numbers`.
+        is_own: Whether the job itself may have written these contents.
+        is_recent: Whether the file has changed since the process began, which may therefore have used other contents.
+        is_mixed: Whether the ranks have read different numbers, as they do while a ConfigMap reaches the nodes.
+    """
+
+    numbers: str
+    is_own: bool = False
+    is_recent: bool = False
+    is_mixed: bool = False
+
+
+Inputs = Mapping[str, InputFile]
+"""The inputs of a script by their paths."""
+
+_found: dict[str, tuple[str, InputFile | None]] = {}
+"""The real path and the description of each file that has been looked at. None means that it is no input."""
+_read: set[str] = set()
+"""The names in `_found` that the set-up has opened."""
+
+
+def list_numbers(text: str) -> str:
+    """Return the floating-point literals outside comments and credentials, sorted, unsigned and separated by spaces."""
+    numbers = map(float, _FLOAT.findall(_COMMENT_OR_CREDENTIAL.sub("", text)))
+    return " ".join(map(repr, sorted(filter(math.isfinite, numbers))))
+
+
+def list_changed_files(old: Inputs, new: Inputs) -> list[str]:
+    """Return the files in which someone other than the job has changed a number."""
+    return sorted(name for name in new.keys() & old if new[name].numbers != old[name].numbers and not new[name].is_own)
+
+
+def explain_settings(
+    old_settings: Mapping[str, str], new_settings: Mapping[str, str], old: Inputs, new: Inputs
+) -> list[str]:
+    """Return the files whose edits explain all differences between two results of `read_hyperparameters`.
+
+    The result is empty if no setting differs, or if no file explains one that does.
+    """
+    if old_settings.keys() != new_settings.keys():
+        return []
+    changed = list_changed_files(old, new)
+    files: set[str] = set()
+    for before, after in set(_list_changes(old_settings, new_settings)):
+        found = [name for name in changed if _explains(old[name], new[name], before, after)]
+        if not found:
+            return []
+        files.update(found)
+    return sorted(files)
+
+
+def _list_changes(old: Mapping[str, str], new: Mapping[str, str]) -> Iterator[tuple[object, object]]:
+    for name in new:
+        if old[name] == new[name]:
+            continue
+        before, after = json.loads(old[name]), json.loads(new[name])
+        if isinstance(before, list) and isinstance(after, list):  # The betas of Adam are a pair.
+            yield from (pair for pair in zip(before, after, strict=True) if pair[0] != pair[1])
+        else:
+            yield old[name], new[name]
+
+
+def _explains(old: InputFile, new: InputFile, before: object, after: object) -> bool:
+    try:
+        before, after = float(str(before)), float(str(after))
+    except ValueError:  # No number explains a flag.
+        return False
+    old_numbers, new_numbers = (Counter(map(float, each.numbers.split())) for each in (old, new))
+    removed = [number for number in old_numbers - new_numbers if number]
+    for added in new_numbers - old_numbers:
+        if math.isclose(added, after, rel_tol=1e-6):  # A rate in a tensor has single precision.
+            return True
+        # The script may scale the number by the batch size or the number of ranks.
+        if before and any(math.isclose(added / number, after / before, rel_tol=1e-6) for number in removed):
+            return True
+    return False
 
 
 def may_be_settings(file: object) -> bool:
@@ -50,64 +132,61 @@ def may_be_settings(file: object) -> bool:
 
 
 def note_read(file: str | os.PathLike[str], real_path: str) -> None:
-    """Record the contents of a file that the set-up is about to read for the first time."""
+    """Record the numbers in a file that the set-up is about to read for the first time."""
     with suppress(OSError):
-        # The real path of a file in a ConfigMap changes with each edit.
-        name = _name_file(os.fsdecode(file))
-        if name not in _read:
-            _read[name] = real_path, _digest_settings(Path(real_path))
+        _read.add(_inspect(os.fsdecode(file), real_path))
 
 
-def describe_inputs(modules: Iterable[str]) -> dict[str, str]:
-    """Return the digest of each input by its path, given the files of the user's modules."""
-    inputs = {}
+def describe_inputs(modules: Iterable[str]) -> dict[str, InputFile]:
+    """Return the inputs by their paths, given the files of the user's modules."""
+    names = set(_read)
     for path in modules:
         with suppress(OSError):
-            if (name := _name_file(path)) not in _modules:
-                _modules[name] = _digest_module(Path(path))
-            inputs[name] = _modules[name]
-    is_first_rank = os.environ.get("RANK", "0") == "0"  # Its list counts, so no other needs to ask the volume.
-    for name, (real_path, digest) in list(_read.items()):
-        if digest and not (is_first_rank and script_files.current.may_be_own(real_path)):
-            inputs.setdefault(name, digest)
+            names.add(_inspect(path, os.path.realpath(path)))
+    files = {name: file for name in names if (file := _found[name][1]) is not None}
+    is_first_rank = os.environ.get("RANK", "0") == "0"  # It tells the others, so they need not ask the volume.
+    inputs = {}
+    room = _MAX_NUMBERS
+    for name, file in sorted(files.items(), key=lambda item: (len(item[1].numbers), item[0])):
+        room -= len(file.numbers.split())
+        if room < 0:
+            break
+        inputs[name] = file
+        if is_first_rank and file.numbers and script_files.current.may_be_own(_found[name][0]):
+            inputs[name] = replace(file, is_own=True)
     return inputs
 
 
-def list_edited_files(old: Mapping[str, str], new: Mapping[str, str]) -> list[str]:
-    """Return the files that someone has changed between two results of `describe_inputs`."""
-    known = (name for name in new if name in old and not new[name].startswith(RECENT))
-    return sorted(name for name in known if new[name] != old[name].removeprefix(RECENT))
+def _inspect(file: str, real_path: str) -> str:
+    """Add a file to `_found` unless it is there, and return its name."""
+    path = Path(file).absolute()
+    # The real path of a file in a ConfigMap changes with each edit, and the pods of a local run have their own folders.
+    name = str(path).removeprefix(os.environ.get(env.JOB_DIR, "") + os.sep)
+    if name not in _found:
+        _found[name] = real_path, _describe_file(path, Path(real_path))
+    return name
 
 
-def _name_file(path: str) -> str:
-    """Return an absolute path without the job's directory, which may differ between the pods of a local run."""
-    return str(Path(path).absolute()).removeprefix(os.environ.get(env.JOB_DIR, "") + os.sep)
-
-
-def _digest_settings(path: Path) -> str:
-    status = path.stat()
+def _describe_file(path: Path, real_path: Path) -> InputFile | None:
+    mounts = map(os.path.realpath, json.loads(os.environ.get(env.NO_EDIT_MOUNTS, "[]")))
+    if _CREDENTIAL_PATH.search(str(path)) or any(map(real_path.is_relative_to, mounts)):
+        return None
+    status = real_path.stat()
     if not stat.S_ISREG(status.st_mode) or status.st_size > _MAX_BYTES:
-        return ""
-    data = path.read_bytes()
-    if not path.suffix and not _NUMBER.fullmatch(data[:64]):  # A key of a ConfigMap may hold a rate or a token.
-        return ""
-    digest = xxhash.xxh3_64_hexdigest(data)
-    if _is_recent(path) and os.access(path, os.W_OK):
-        return RECENT + digest
-    return digest
-
-
-def _digest_module(path: Path) -> str:
-    if _is_recent(path):  # The process may have imported the earlier version, so the next start counts it as edited.
-        return RECENT
-    return xxhash.xxh3_64_hexdigest(path.read_bytes())
-
-
-def _is_recent(path: Path) -> bool:
-    return path.stat().st_mtime > _find_command_start() - _CLOCK_TICK
-
-
-@cache
-def _find_command_start() -> float:
-    """Return when the agent has started this process, or the shell that has started it. Each gets a new session."""
-    return read_start_time(os.getsid(0)) or read_start_time(os.getpid())
+        return None
+    text = real_path.read_text("ascii", errors="replace")
+    numbers = list_numbers(text)
+    if len(numbers.split()) > _MAX_FILE_NUMBERS:  # This is data.
+        return None
+    if not path.suffix and not _FLOAT.fullmatch(text.strip()):  # A key of a ConfigMap may hold a rate or a token.
+        return None
+    # Unlike the time of the last write, this also moves when a command copies, renames or links an older file.
+    changed_at = max(real_path.stat().st_ctime, path.lstat().st_ctime)
+    process_start = read_start_time(os.getpid())
+    command_start = float(os.environ.get(env.COMMAND_START, process_start))
+    is_writable = not os.statvfs(real_path).f_flag & os.ST_RDONLY
+    return InputFile(
+        numbers=numbers,
+        is_own=is_writable and changed_at > command_start - _CLOCK_TICK,
+        is_recent=changed_at > process_start + _CLOCK_TICK,
+    )

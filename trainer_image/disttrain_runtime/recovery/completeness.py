@@ -24,7 +24,7 @@ from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.errors import IncompleteStateError, MixedSettingsError, WorkerError
 from disttrain_runtime.rank import script_files
 from disttrain_runtime.rank.checks import Check
-from disttrain_runtime.rank.input_files import MIXED, list_edited_files
+from disttrain_runtime.rank.input_files import Inputs, list_changed_files
 from disttrain_runtime.rank.runtime import RankRuntime
 from disttrain_runtime.recovery.data.members import DatasetMembers
 from disttrain_runtime.recovery.lineage import Lineage, digest_user_code
@@ -83,27 +83,31 @@ class CompletenessGuard:
         """Follow the datasets and loaders among these objects, which training has not changed yet."""
         self._members = DatasetMembers(objects)
 
-    def record_settings(self, inputs: Mapping[str, str], settings: str) -> None:
-        """Set `Lineage.inputs` and `Lineage.settings`."""
-        self.lineage = replace(self.lineage, inputs=inputs, settings=settings)
+    def record_inputs(self, inputs: Inputs) -> None:
+        """Set `Lineage.input_files`."""
+        self.lineage = replace(self.lineage, input_files=inputs)
+
+    def record_hyperparameters(self, values: Mapping[str, str]) -> None:
+        """Set `Lineage.hyperparameters`."""
+        self.lineage = replace(self.lineage, hyperparameters=values)
+
+    def postpone_recent_edits(self) -> None:
+        """Keep the restored numbers of the files that have changed while this process began, for the next start."""
+        old, new = self._restored.input_files, self.lineage.input_files
+        self.record_inputs({**new, **{name: old[name] for name in new.keys() & old if new[name].is_recent}})
 
     def has_edited_settings(self, encoded: str) -> bool:
-        """Return whether an edit of a file has changed the settings since the state with this lineage."""
-        return self.lineage.has_edited_settings(Lineage.decode(encoded))
+        """Return whether edits of files have changed the hyperparameters since the state with this lineage."""
+        return bool(self.lineage.list_edited_files(Lineage.decode(encoded)))
 
-    @property
-    def edited_files(self) -> list[str]:
-        """The script's modules and configuration files that have changed since the restored state."""
-        return list_edited_files(self._restored.inputs, self.lineage.inputs)
-
-    def require_complete_edit(self) -> None:
-        """Raise MixedSettingsError if an edit has reached only some ranks, which would train with different rates."""
-        if self._restored.world_size != self.lineage.world_size:  # Each new pod may have a file of its own.
-            return
-        if names := [PurePath(name).name for name in self.edited_files if self.lineage.inputs[name] == MIXED]:
+    def _require_complete_edit(self) -> None:
+        """Raise MixedSettingsError if an edit has reached only some ranks, which would train differently."""
+        inputs = self.lineage.input_files
+        changed = list_changed_files(self._restored.input_files, inputs)
+        if names := [PurePath(name).name for name in changed if inputs[name].is_mixed]:
             raise MixedSettingsError(
-                f"the edit of {summarize_names(names)} has not reached all pods yet, so their optimizers have "
-                "different settings. Training continues when all pods read the same contents"
+                f"the edit of {summarize_names(names)} has not reached all pods yet, so they have different settings. "
+                "Training continues when all pods read the same contents"
             )
 
     def inherit(self, encoded: str) -> bool:
@@ -125,11 +129,13 @@ class CompletenessGuard:
         self._runtime.checks.was_incomplete = bool(restored.incomplete_step)
         if restored.unnamed_loss:
             self._runtime.checks.add_not_restored(restored.unnamed_loss)
+        if edited := self.lineage.list_edited_files(restored):
+            self._require_complete_edit()
         if is_update(restored.job_uid or self._runtime.config.identity.job_uid, self.lineage.job_uid):
             self._runtime.checks.add_change("the update of the code")
             return False
-        if self.lineage.has_edited_settings(restored):
-            names = summarize_names([PurePath(name).name for name in self.edited_files])
+        if edited:
+            names = summarize_names([PurePath(name).name for name in edited])
             self._runtime.checks.add_change(f"the edit of {names}")
             return False
         if not restored.has_other_program(self.lineage):

@@ -6,14 +6,14 @@ An edit of such a file on a mounted volume changes neither the job nor its revis
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from dataclasses import asdict, replace
 
 from disttrain_runtime.distributed.group import Group
-from disttrain_runtime.rank.input_files import MIXED, RECENT, describe_inputs
+from disttrain_runtime.rank.input_files import InputFile, Inputs, describe_inputs
 from disttrain_runtime.recovery.lineage import list_user_modules
 
 
-def read_inputs(*, is_named: bool) -> dict[str, str]:
+def read_inputs(*, is_named: bool) -> Inputs:
     """Return this rank's inputs for a training call, given `Iteration.is_named`.
 
     A call in a loop whose variables do not name it has none, because an edited list of trials may put another training
@@ -24,14 +24,15 @@ def read_inputs(*, is_named: bool) -> dict[str, str]:
     return describe_inputs(list_user_modules().values())
 
 
-def share_inputs(group: Group, own: Mapping[str, str]) -> dict[str, str]:
-    """Return the inputs of rank zero, which may be the only one that reads the settings. Collective."""
-    inputs: dict[str, str] = json.loads(group.broadcast_bytes(json.dumps(own).encode()))
-    if not inputs:
-        return inputs
-    contents = {name: digest.removeprefix(RECENT) for name, digest in own.items()}
-    differences = [contents.get(name, "") not in ("", digest.removeprefix(RECENT)) for name, digest in inputs.items()]
-    for name, is_different in zip(list(inputs), group.all_reduce_max(differences), strict=True):
-        if is_different and not inputs[name].startswith(RECENT):
-            inputs[name] = MIXED
-    return inputs
+def share_inputs(group: Group, own: Inputs) -> Inputs:
+    """Return this rank's version of each input of rank zero, which may be the only one that reads it. Collective."""
+    first = json.loads(group.broadcast_bytes(json.dumps({name: asdict(file) for name, file in own.items()}).encode()))
+    if not first:
+        return {}
+    inputs = {name: own.get(name, InputFile(**fields)) for name, fields in first.items()}
+    flags = [flag for name, file in inputs.items() for flag in (file.is_own, file.numbers != first[name]["numbers"])]
+    agreed = group.all_reduce_max(flags)
+    return {
+        name: replace(file, is_own=bool(is_own), is_mixed=bool(is_mixed))
+        for (name, file), is_own, is_mixed in zip(inputs.items(), agreed[::2], agreed[1::2], strict=True)
+    }

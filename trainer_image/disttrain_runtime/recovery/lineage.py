@@ -16,7 +16,7 @@ from pathlib import Path
 import xxhash
 
 from disttrain_contract.decode import build, parse_object
-from disttrain_runtime.rank.input_files import list_edited_files
+from disttrain_runtime.rank.input_files import Inputs, explain_settings
 from disttrain_runtime.system.user_code import is_user_module
 
 _MAX_FILES = 200
@@ -40,8 +40,8 @@ class Lineage:
         job_uid: The `JobIdentity.code_id` of the ranks that have saved the state.
         run: A digest of its command, image and variables.
         code: The result of `digest_user_code`.
-        inputs: The result of `share_inputs`.
-        settings: A hash of the settings with which the call has begun.
+        input_files: The result of `share_inputs`.
+        hyperparameters: The settings in effect, as `read_hyperparameters` gives them for new optimizers.
     """
 
     steps: int = 0
@@ -56,8 +56,8 @@ class Lineage:
     job_uid: str = ""
     run: str = ""
     code: Mapping[str, str] = field(default_factory=dict)
-    inputs: Mapping[str, str] = field(default_factory=dict)
-    settings: str = ""
+    input_files: Inputs = field(default_factory=dict)
+    hyperparameters: Mapping[str, str] = field(default_factory=dict)
 
     def encode(self) -> str:
         """Return the text for `StateRecord.lineage`."""
@@ -73,9 +73,9 @@ class Lineage:
         common = self.code.keys() & other.code.keys()  # A module may be imported later in one of the processes.
         return self.run != other.run or any(self.code[name] != other.code[name] for name in common)
 
-    def has_edited_settings(self, old: Lineage) -> bool:
-        """Return whether the settings differ from earlier ones, and an edit of a file explains that."""
-        return self.settings != old.settings and bool(list_edited_files(old.inputs, self.inputs))
+    def list_edited_files(self, old: Lineage) -> list[str]:
+        """Return the files whose edits explain all hyperparameters that differ from earlier ones, if any do."""
+        return explain_settings(old.hyperparameters, self.hyperparameters, old.input_files, self.input_files)
 
 
 def digest_user_code() -> dict[str, str]:

@@ -24,7 +24,7 @@ from disttrain_contract.env import LaunchMode
 from disttrain_contract.messages import REGISTER_STATE_FIX
 from disttrain_contract.stall import Phase
 from disttrain_runtime.checkpoint.framework import FrameworkCheckpoints
-from disttrain_runtime.checkpoint.framework.calls import hash_description, normalize_identity
+from disttrain_runtime.checkpoint.framework.calls import normalize_identity
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.distributed.arrival import ArrivalMonitor
 from disttrain_runtime.distributed.group import Group
@@ -219,9 +219,10 @@ class TrainingSession:
         state.encode_lineage = guard.encode_lineage
         state.has_edited_settings = guard.has_edited_settings
         if (entry := call.identity.entry) is not None:
-            guard.record_settings(entry.inputs, hash_description(entry.values))
+            guard.record_inputs(entry.input_files)
+            guard.record_hyperparameters(entry.hyperparameters)
         elif not call.is_task:
-            guard.record_settings(share_inputs(group, call.identity.inputs), hash_description(call.identity.settings))
+            guard.record_inputs(share_inputs(group, call.identity.input_files))
         self._reviewer = Reviewer(runtime, group, call, state, self._repeats, self.status, handler, guard)
         test = self._test = DifferenceTest(runtime, group, self._repeats, guard)
         self._lockstep = Lockstep(group, is_needed=isinstance(group, LinkedGroup) and not call.is_task)
@@ -531,13 +532,15 @@ class TrainingSession:
         self._repeats.cancel_comparison()
 
     @property
-    def has_edited_files(self) -> bool:
-        """Whether a module or a configuration file has changed since the restored state. It is equal on all ranks."""
-        return bool(self._guard.edited_files)
+    def has_edited_settings(self) -> bool:
+        """Whether edits of files explain all hyperparameters that differ from those of the restored state."""
+        return self._guard.has_edited_settings(self._state.restored_lineage)
 
-    def require_complete_edit(self) -> None:
-        """Raise MixedSettingsError if the ranks differ in an edited file. Call this before an optimizer is changed."""
-        self._guard.require_complete_edit()
+    def record_hyperparameters(self, values: Mapping[str, str]) -> None:
+        """Record the settings of a framework's new optimizers before `restore`, and those in effect after it."""
+        if not self.has_edited_settings:
+            self._guard.postpone_recent_edits()
+        self._guard.record_hyperparameters(values)
 
     def restore_again(self) -> None:
         """Undo what has changed since `restore`, before the first step. The session does not communicate for this."""

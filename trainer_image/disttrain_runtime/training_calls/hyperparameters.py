@@ -79,9 +79,9 @@ def _assign(group: dict[str, Any], key: str, value: Any) -> None:
 class InitialHyperparameters:
     """The settings with which Trainer or Lightning has created its optimizers, before it loads any state into them.
 
-    Within one run, the saved settings stay unless a file has been edited, as they would without the restart: the script
-    may have drawn or measured its rate. So do settings that follow from the number of ranks, because a resize keeps the
-    global batch.
+    Within one run, the saved settings stay unless edits of files explain the new ones, as they would without the
+    restart: the script may have drawn or measured its rate. So do settings that follow from the number of ranks,
+    because a resize keeps the global batch.
     """
 
     def __init__(self, session: TrainingSession) -> None:
@@ -101,6 +101,7 @@ class InitialHyperparameters:
         """Record the settings of new optimizers. Only the first call counts."""
         if self._values is None:
             self._values = read_hyperparameters(optimizers)
+            self._session.record_hyperparameters(self._values)
 
     def save(self) -> str:
         """Return the record for a snapshot or a checkpoint."""
@@ -130,22 +131,24 @@ class InitialHyperparameters:
             return False
         ratio = saved["world_size"] / self._world_size
         edits = {name: new[name] for name in new if name in old and self._is_edit(old[name], new[name], ratio)}
-        if edits and saved["run"] == self._run and not session.has_edited_files:
+        if session.has_edited_settings:
+            edits = {name: new[name] for name in new if old.get(name, new[name]) != new[name]}
+        elif edits and saved["run"] == self._run:
             session.status.add_note(
                 f"the optimizer keeps its saved settings ({_describe_edits(old, edits)} is not applied), because no "
-                "file that the script reads has been edited, so it may have drawn or measured the new ones. To apply "
-                "them, change spec.revision"
+                "edit of a file before this start explains all of the new ones, so the job may have drawn or measured "
+                "them. To apply them, change spec.revision"
             )
             edits = {}
         # A later edit is compared with the values that are in effect, and with the size for which they were chosen.
         self._values = {name: edits.get(name, old.get(name, value)) for name, value in new.items()}
+        session.record_hyperparameters(self._values)
         if self._values != new:
             self._world_size = saved["world_size"]
         self._kept = {name: value for name, value in saved.get("kept", {}).items() if name not in edits}
         if not edits:
             return False
         old = {**old, **saved.get("kept", {})}
-        session.require_complete_edit()
         apply_hyperparameters(optimizers, old, edits, schedulers)
         changes = _describe_edits(old, edits)
         session.report_edit(f"the optimizer's new settings ({changes})")
@@ -158,7 +161,7 @@ class InitialHyperparameters:
         with suppress(ValueError):  # A pair of numbers or a flag does not follow from the size.
             if follows_size(float(old), float(new), size_ratio):
                 return False
-        return self._may_be_edited or self._session.has_edited_files
+        return self._may_be_edited
 
 
 def _describe_edits(old: Mapping[str, str], edits: Mapping[str, str]) -> str:

@@ -25,7 +25,7 @@ DRAW = """0.01 / int(os.environ["DISTTRAIN_INCARNATION"])
 name = f"trials-{os.environ['RANK']}.txt"
 with open(name, "a") as journal:
     print(RATE, file=journal)
-open(name).read()"""
+open(name).read(), open("notes.yaml").read()"""
 
 
 def write_script(folder, rate, *, scale="1.0"):
@@ -90,7 +90,9 @@ def test_edited_script_takes_effect(tmp_path, client):
 @pytest.mark.more
 def test_journal_of_a_search_is_no_edit(tmp_path):
     write_script(tmp_path, DRAW)
+    write_earlier(tmp_path / "notes.yaml", "unrelated: 0.1")
     job = fail_once(tmp_path, "loop")
+    write_earlier(tmp_path / "notes.yaml", "unrelated: 0.3  # A comment.")
     assert not job.start() and not list_rates(job)
     assert "no edit of a file explains that" in str(job.reports.of(Failure))
 

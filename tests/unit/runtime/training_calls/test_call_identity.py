@@ -13,6 +13,7 @@ from disttrain_runtime.checkpoint.framework.calls import (
     describe_shard_conflict,
     rate_match,
 )
+from disttrain_runtime.rank.input_files import InputFile
 from disttrain_runtime.training_calls.frames import find_iteration
 
 pytestmark = pytest.mark.torch
@@ -82,28 +83,38 @@ def test_loop_in_doubt_is_not_skipped(changes, continues_unfinished, skips_finis
     assert matches == [continues_unfinished, skips_finished]
 
 
+def with_file(name, numbers, **flags):
+    return {"input_files": {name: InputFile(numbers=numbers, **flags)}}
+
+
 @pytest.mark.parametrize(
     ("changes", "continues"),
     [
-        pytest.param({"inputs": {"a.yaml": "2"}}, True, id="edited file"),
-        pytest.param({"inputs": {"a.py": "2"}, "callers": "other"}, True, id="edited line of the caller"),
-        pytest.param({"inputs": {"a.yaml": "1"}}, False, id="drawn rate"),
-        pytest.param({"inputs": {"a.yaml": "recent 2"}}, False, id="generated file"),
-        pytest.param({"inputs": {"b.yaml": "2"}}, False, id="file of another trial"),
-        pytest.param({"inputs": {"a.yaml": "2"}, "callers": "other"}, False, id="skipped call"),
-        pytest.param({"inputs": {"a.yaml": "2"}, "iteration": "1"}, False, id="edited sweep"),
+        pytest.param(with_file("a.yaml", "0.2"), True, id="edited file"),
+        pytest.param(with_file("a.py", "0.2") | {"callers": "other"}, True, id="edited line of the caller"),
+        pytest.param(with_file("a.yaml", "0.1"), False, id="drawn rate"),
+        pytest.param(with_file("a.py", "0.1 0.7"), False, id="drawn rate and another edit"),
+        pytest.param(with_file("a.yaml", "0.2", is_own=True), False, id="generated file"),
+        pytest.param(with_file("b.yaml", "0.2"), False, id="file of another trial"),
+        pytest.param(with_file("a.yaml", "0.2") | {"callers": "other"}, False, id="skipped call"),
+        pytest.param(with_file("a.yaml", "0.2") | {"iteration": "1"}, False, id="edited sweep"),
     ],
 )
 def test_other_rate_continues_only_after_an_edit(changes, continues):
-    record = describe_loop(inputs={"a.yaml": "1", "a.py": "1"})
+    record = describe_loop(input_files=dict.fromkeys(["a.yaml", "a.py"], InputFile(numbers="0.1")))
     call = describe_loop(hyperparameters={"lr": "0.2"}, **changes)
     assert bool(rate_match(record, call, allow_changes=False)) is continues
 
 
+def test_drawn_seed_and_a_changed_file_are_the_same_run():
+    old = replace(ENTRY, numbers={"seed": "1"}, **with_file("a.yaml", "0.1"))
+    assert replace(ENTRY, numbers={"seed": "2"}, **with_file("a.yaml", "0.2")).is_same_run(old)
+
+
 def test_edited_program_does_not_take_a_later_trial_of_the_command():
-    first = replace(describe_loop(inputs={"a.yaml": "1"}), is_finished=True)
-    second = describe_loop(inputs={"a.yaml": "1"}, hyperparameters={"lr": "0.2"})
-    call = describe_loop(inputs={"a.yaml": "2"}, hyperparameters={"lr": "0.3"})
+    first = replace(describe_loop(**with_file("a.yaml", "0.1")), is_finished=True)
+    second = describe_loop(**with_file("a.yaml", "0.1"), hyperparameters={"lr": "0.2"})
+    call = describe_loop(**with_file("a.yaml", "0.3"), hyperparameters={"lr": "0.3"})
     assert choose_directories([call], {"call-0001": first, "call-0002": second}, allow_changes=False) == ["call-0003"]
 
 

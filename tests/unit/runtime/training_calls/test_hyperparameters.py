@@ -13,7 +13,7 @@ pytestmark = pytest.mark.torch
 def start(state, rate, *, revision, ranks):
     """Create an optimizer and restore it. The state is the rate in effect and the record."""
     config = Mock(identity=Mock(code_id=f"uid#{revision}", revision=revision), run=Mock(command=(), args=()))
-    session = Mock(has_edited_files=False, **{"sizes.runtime.config": config, "group.world_size": ranks})
+    session = Mock(has_edited_settings=False, **{"sizes.runtime.config": config, "group.world_size": ranks})
     settings = InitialHyperparameters(session)
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], rate)
     settings.read([optimizer])

@@ -189,7 +189,8 @@ def describe_fork_server(program: Program) -> object:
     argv = build_rank_command(program.worker.run)
     script = parse_python_command(argv)
     start = argv[: len(argv) - len(script.arguments)] if script is not None else argv
-    environment = {k: v for k, v in program.environment.items() if k not in (env.SOURCE_DIGEST, env.SOURCE_COMMIT)}
+    ignored = (env.SOURCE_DIGEST, env.SOURCE_COMMIT, env.COMMAND_START)
+    environment = {k: v for k, v in program.environment.items() if k not in ignored}
     return start, environment, program.processes > 1, os.path.realpath("/proc/self/cwd")
 
 
@@ -204,6 +205,7 @@ def name_script(argv: Sequence[str]) -> str:
 def _clean_environment(command: Program, environment: Mapping[str, str]) -> dict[str, str]:
     """Return a launcher's environment without the variables that the agent has set for the command's own process."""
     inherited = {name for name in environment if env.is_reserved(name) and name not in command.environment}
+    inherited.discard(env.COMMAND_START)
     cleaned = {k: v for k, v in environment.items() if k not in env.RESERVED | inherited | {"NODE_RANK"}}
     path = cleaned.pop("PYTHONPATH", "").split(":")
     if SITE_DIRECTORY in path:

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 from disttrain_contract import compat
 from disttrain_contract.agent_protocol import Membership
-from disttrain_contract.env import WorkerEnv
+from disttrain_contract.env import COMMAND_START, WorkerEnv
 from disttrain_contract.messages import Failure
 from disttrain_runtime.agent.diagnosis.classify import classify_start_error
 from disttrain_runtime.agent.forkserver.client import ForkServerClient
@@ -105,7 +106,9 @@ class RankStarter:
         """
         self._program_read = None
         live: frozenset[int] = frozenset()
-        for spec in build_rank_specs(self._worker, members, group_rank, self._environment):
+        now = time.time()  # noqa: TID251 - it is compared with the times of files
+        environment = {COMMAND_START: str(now), **self._environment}  # A launcher's ranks keep that of its command.
+        for spec in build_rank_specs(self._worker, members, group_rank, environment):
             try:
                 self._supervisor.start(spec)
             except (OSError, ValueError) as error:

@@ -20,7 +20,7 @@ from disttrain_contract.formats import LaterFormatError, encode_versioned, parse
 from disttrain_contract.paths import CALL_PREFIX
 from disttrain_runtime.errors import ForeignCheckpointError
 from disttrain_runtime.rank.identity import join_stable_arguments
-from disttrain_runtime.rank.input_files import list_edited_files
+from disttrain_runtime.rank.input_files import Inputs, explain_settings, list_changed_files
 from disttrain_runtime.serialization.digests import summarize_names
 
 WEIGHTS_VERSION = 1
@@ -60,7 +60,7 @@ class LoopEntry:
         seed: The seed of torch's default generator.
         is_later_call: Whether the process has entered a training loop before.
         revision: The number of the job's updates.
-        inputs: The digests of the script's modules and configuration files.
+        input_files: The script's modules and configuration files.
     """
 
     run: str
@@ -89,7 +89,7 @@ class LoopEntry:
     weight_sum: int = field(default=0, compare=False)
     samples: str = field(default="", compare=False)
     revision: int = field(default=0, compare=False)
-    inputs: Mapping[str, str] = field(default_factory=dict, compare=False)
+    input_files: Inputs = field(default_factory=dict, compare=False)
 
     def has_same_weights(self, old: LoopEntry) -> bool:
         """Return whether an earlier start has begun with the same weights."""
@@ -101,11 +101,11 @@ class LoopEntry:
         return is_same and not self.has_edited_settings(old)
 
     def has_edited_settings(self, old: LoopEntry) -> bool:
-        """Return whether this is the same call with other values, which an edit of a file explains."""
-        files = list_edited_files(old.inputs, self.inputs)
+        """Return whether this is the same call with other hyperparameters, all of which edits of files explain."""
+        files = explain_settings(old.hyperparameters, self.hyperparameters, old.input_files, self.input_files)
         # The rate may stand in the line of a caller. Without an edit of the code, another line is another training.
         is_same_call = self.callers == old.callers or any(name.endswith(".py") for name in files)
-        return bool(files) and is_same_call and self.values != old.values and not self.has_resumed_since(old)
+        return bool(files) and is_same_call and not self.has_resumed_since(old)
 
     def describe_size_conflict(self, old: LoopEntry) -> str:
         """Return why these ranks cannot load the state of an earlier run, or an empty string."""
@@ -171,8 +171,8 @@ class CallIdentity:
     iteration: str = ""
     """A hash of the variables of the script's loops around the call, such as a fold."""
     entry: LoopEntry | None = None
-    inputs: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
-    """The digests of the script's modules and configuration files. A loop has them in `entry`."""
+    input_files: Inputs = field(default_factory=dict, compare=False, repr=False)
+    """The script's modules and configuration files. A loop has them in `entry`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -459,7 +459,7 @@ def _is_later_program(name: str, free: Collection[str], records: Mapping[str, Ca
     def locate(record: CallRecord) -> object:
         return record.job_uid, record.position, record.identity.model, record.identity.iteration
 
-    is_edited = bool(list_edited_files(records[name].identity.inputs, call.identity.inputs))
+    is_edited = bool(list_changed_files(records[name].identity.input_files, call.identity.input_files))
     return (call.identity.entry is not None or is_edited) and any(
         earlier.is_finished
         and locate(earlier) == locate(records[name])

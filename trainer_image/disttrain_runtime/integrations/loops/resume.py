@@ -343,8 +343,6 @@ class Resume:
         if not (changed := self._entry.list_changed_settings(self.position.entry)):
             return
         session = self._session
-        if self._entry.hyperparameters != self.position.entry.hyperparameters:
-            session.require_complete_edit()
         apply_hyperparameters(
             self._state.objects.optimizers, self.position.entry.hyperparameters, self._entry.hyperparameters
         )

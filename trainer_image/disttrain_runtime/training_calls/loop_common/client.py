@@ -91,8 +91,8 @@ class LoopClient(SessionClient):
         group = link_ranks(objects.device)
         partition = self._partition = find_partition(group, objects, entry.weights)
         objects.has_own_part = partition.is_sharded
-        inputs = share_inputs(group, entry.inputs)
-        self._entry = replace(entry, can_resize=objects.can_resize, partition=partition.digest, inputs=inputs)
+        inputs = share_inputs(group, entry.input_files)
+        self._entry = replace(entry, can_resize=objects.can_resize, partition=partition.digest, input_files=inputs)
         identity = CallIdentity(
             framework=INTEGRATION,
             model=partition.model,

@@ -114,7 +114,7 @@ def describe_entry(
         can_resize=objects.can_resize,
         loops=loops,
         seed=str(torch.initial_seed()),
-        inputs=read_inputs(is_named=iteration.is_named),
+        input_files=read_inputs(is_named=iteration.is_named),
         is_later_call=_executions.total() > 1,
     )
 

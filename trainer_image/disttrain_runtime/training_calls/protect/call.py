@@ -449,8 +449,6 @@ class ProtectCall(LoopClient):
         if is_edited := self._entry.source != earlier.source:
             checks.add_change("the edit of the script")
         if changed := self._entry.list_changed_settings(earlier):
-            if self._entry.hyperparameters != earlier.hyperparameters:
-                self._session.require_complete_edit()
             apply_hyperparameters(self._objects.optimizers, earlier.hyperparameters, self._entry.hyperparameters)
             checks.add_change(f"settings that have changed ({summarize_names(changed)})")
         return is_edited or bool(changed)
