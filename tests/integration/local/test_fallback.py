@@ -100,8 +100,8 @@ def test_methods_are_tried_in_order(tmp_path: Path) -> None:
 
 
 def test_rejecting_the_only_state_starts_over(tmp_path: Path) -> None:
-    """The snapshot gets two attempts, and a third without the loop's position."""
-    faults = {(1, 0, 3): "kill", (2, 0, 3): "raise", (3, 0, 3): "raise", (4, 0, 3): "raise"}
+    """The snapshot gets two attempts."""
+    faults = {(1, 0, 3): "kill", (2, 0, 3): "raise", (3, 0, 3): "raise"}
     with start(tmp_path, faults, **ONE_POD) as run:
         (last,) = wait_for_recoveries(run)
     assert (last["method"], last["lostSteps"]) == ("Restart", 3)
