@@ -11,7 +11,7 @@ import sys
 import zipfile
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
-from typing import IO, BinaryIO, cast
+from typing import IO, cast
 
 import torch
 from torch import Tensor
@@ -60,11 +60,8 @@ class DeferredFiles:
         self.files[name] = self._source.build_file(tensors, metadata=metadata)
         return True
 
-    def add_torch_file(self, name: str, value: object, *, may_share: bool = False) -> bool:
-        """Take the place of `torch.save`. The object is pickled at once, so it may change afterward.
-
-        With `may_share`, the file becomes a hard link if the script has saved an equal one at the same step.
-        """
+    def add_torch_file(self, name: str, value: object) -> bool:
+        """Take the place of `torch.save`. The object is pickled at once, so it may change afterward."""
         if self._source is None or (pickled := pickle_without_data(value)) is None:
             return False
         data, storages = pickled
@@ -75,10 +72,7 @@ class DeferredFiles:
             records[f"data/{key}"] = CheckpointFile([self._source.build_part(storage)])
         records["version"] = CheckpointFile([b"3\n"])
         size = sum(record.size for record in records.values())  # The manifest gets the size with the ZIP headers.
-        is_equivalent = partial(_has_records, records) if may_share else None
-        self.files[name] = CheckpointFile(
-            [LazyPart(size, partial(_read_archive, records))], is_equivalent=is_equivalent
-        )
+        self.files[name] = CheckpointFile([LazyPart(size, partial(_read_archive, records))])
         return True
 
 
@@ -95,22 +89,6 @@ def _should_defer(source: TensorSource, tensors: Iterable[Tensor]) -> bool:
         if not source.can_read_later(tensor):
             missing += tensor.nbytes
     return total >= MIN_DEFERRED_BYTES and missing <= MAX_COPIED_BYTES
-
-
-def _has_records(records: Mapping[str, CheckpointFile], file: BinaryIO) -> bool:
-    """Return whether an archive of `torch.save` has these records. Its further ones only describe its layout."""
-    try:
-        with zipfile.ZipFile(file) as archive:
-            members = {info.filename.partition("/")[2]: info for info in archive.infolist()}
-            for name, record in records.items():
-                if name not in members or members[name].file_size != record.size:
-                    return False
-                with archive.open(members[name]) as member:
-                    if any(member.read(len(chunk)) != bytes(chunk) for chunk in record.read()):
-                        return False
-    except Exception:  # A damaged archive can cause many kinds of error, and the file is then written instead.
-        return False
-    return True
 
 
 class _Output:

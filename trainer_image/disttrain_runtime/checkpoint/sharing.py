@@ -19,10 +19,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import BinaryIO
 
 from disttrain_contract.checkpoint_files import is_shared_file
-from disttrain_runtime.checkpoint.drafts import hash_file
 from disttrain_runtime.checkpoint.manifest import FileEntry, RejectedError
 from disttrain_runtime.checkpoint.volume import CheckpointReader, Volume
 from disttrain_runtime.system.durable import CHUNK, LARGE_BYTES, sync_directory, write_file
@@ -51,13 +49,10 @@ class CheckpointFile:
     Attributes:
         parts: The data to write, in order.
         version: For a shared file, a digest that changes whenever the contents do.
-        is_equivalent: Returns whether a file that a framework has written loads like this one. With it, a file that
-            the script's own checkpoint has too may take the place of this one.
     """
 
     parts: Sequence[bytes | memoryview | LazyPart]
     version: str = ""
-    is_equivalent: Callable[[BinaryIO], bool] | None = None
 
     @property
     def size(self) -> int:
@@ -142,9 +137,7 @@ class FileWriter:
         except OSError:
             return None
         entry = None
-        if file.is_equivalent is not None:
-            entry = _match_equivalent(target, file.is_equivalent)
-        elif target.lstat().st_nlink == 2:  # A further link is the script's file, which it may overwrite in place.
+        if target.lstat().st_nlink == 2:  # A further link is the script's file, which it may overwrite in place.
             entry = self._match(target, file, _get_signature(target))
         if entry is None:
             target.unlink()
@@ -171,20 +164,6 @@ class FileWriter:
         except (OSError, RejectedError):
             return None
         return FileEntry(path.name, size, digest.hexdigest())
-
-
-def _match_equivalent(path: Path, is_equivalent: Callable[[BinaryIO], bool]) -> FileEntry | None:
-    with (
-        suppress(OSError, RejectedError),
-        CheckpointReader(path.parent) as reader,
-        reader.open_files([path.name]) as (stored,),
-    ):
-        os.fsync(stored.fileno())  # The script may have rewritten it since its commit.
-        os.posix_fadvise(stored.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # Read the disk, not the cache.
-        if is_equivalent(stored):
-            stored.seek(0)
-            return FileEntry(path.name, *hash_file(stored))
-    return None
 
 
 def repair_shared_files(volume: Volume, files: Mapping[str, CheckpointFile]) -> None:

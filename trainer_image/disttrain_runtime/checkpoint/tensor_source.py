@@ -7,7 +7,6 @@ from functools import partial
 
 import torch
 from torch import Tensor
-from typing_extensions import override
 
 from disttrain_runtime.checkpoint.sharing import CheckpointFile, LazyPart
 from disttrain_runtime.serialization.parts import split_into_chunks
@@ -22,7 +21,7 @@ class TensorSource:
     """Reads the live tensors, so training must wait until the files are written."""
 
     def can_read_later(self, tensor: Tensor) -> bool:
-        """Return whether the part of a tensor stays valid while training goes on, with no unplanned copy."""
+        """Return whether the part of a tensor stays valid while training goes on, without a further copy."""
         return False
 
     def build_part(self, tensor: Tensor, *, is_frozen: bool = False) -> LazyPart:
@@ -36,18 +35,6 @@ class TensorSource:
         layout = compute_layout(tensors, metadata)
         parts = [self.build_part(tensors[entry.name], is_frozen=bool(version)) for entry in layout.entries]
         return CheckpointFile([layout.header, *parts], version)
-
-
-class CopiedTensors(TensorSource):
-    """Copies each tensor into host memory when its part is built, so that the script may then change or free it."""
-
-    @override
-    def can_read_later(self, tensor: Tensor) -> bool:
-        return True
-
-    @override
-    def build_part(self, tensor: Tensor, *, is_frozen: bool = False) -> LazyPart:
-        return super().build_part(copy_to_host(tensor))
 
 
 LIVE_TENSORS = TensorSource()

@@ -146,7 +146,7 @@ def link_ranks(device: torch.device) -> Group:
         if "cpu:gloo" in dist.get_backend_config():
             authenticate_peers()  # The script's own messages use these connections.
         links = _links[world] = _connect_tree()
-        weakref.finalize(world, links.retain())
+        weakref.finalize(world, links.close)
         listeners = attach(links=links, channel_id=links.create_channel()).all_gather(_Listener(links.address))
         links.addresses = {rank: listener.address for rank, listener in enumerate(listeners)}
     return attach(links=_links[world], channel_id=_links[world].create_channel())

@@ -63,7 +63,6 @@ class Links:
         self.addresses: dict[int, tuple[str, int]] = {}
         self.is_broken = self._is_closed = False
         self._num_channels = _TREE
-        self._num_users = 0
         self._retired = range(0)
         self._lock = threading.RLock()
         """Guards the tables below. It is never held while waiting for a peer."""
@@ -108,20 +107,6 @@ class Links:
                     self._sockets.remove(connection)
                     _shut_down(connection)
                     connection.close()
-
-    def retain(self) -> Callable[[], None]:
-        """Add a user, and return the function that removes it. The links are closed when the last user has gone."""
-        with self._lock:
-            self._num_users += 1
-        return self._release
-
-    def _release(self) -> None:
-        if os.getpid() != self._pid:  # In a forked process, a thread that no longer exists may hold the lock.
-            return
-        with self._lock:
-            self._num_users -= 1
-            if not self._num_users:
-                self.close()
 
     def close(self) -> None:
         """Make all waits fail, here and on the peers. Any thread may call this."""

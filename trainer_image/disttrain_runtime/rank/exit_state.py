@@ -39,8 +39,6 @@ def record_exit_state(heartbeat: Heartbeat, *, is_rank: bool) -> None:
     pid = os.getpid()
 
     def record(*, has_failed: bool) -> None:
-        if heartbeat.exit_state is ExitState.COMMITTING:
-            return
         if os.getpid() == pid and (is_below_shell or not has_failed):  # A forked child shares the page.
             heartbeat.set_exit_state(ExitState.FAILED if has_failed else ExitState.ENDED)
 

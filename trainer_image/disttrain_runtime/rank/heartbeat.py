@@ -112,8 +112,6 @@ class ExitState(IntEnum):
     """Recorded only below a shell."""
     ENDED = 3
     """The program has returned or called `sys.exit`. The interpreter may still be shutting down."""
-    COMMITTING = 4
-    """The script goes on while this process commits its result, so an exit in this state has lost that result."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -280,11 +278,6 @@ class Heartbeat:
     def set_at_store(self, is_at_store: bool) -> None:
         """Set `HeartbeatRecord.is_at_store`."""
         self._page[_AT_STORE_OFFSET] = is_at_store
-
-    @property
-    def exit_state(self) -> ExitState:
-        """The last argument of `set_exit_state`."""
-        return ExitState(self._page[_EXIT_STATE_OFFSET])
 
     def set_exit_state(self, state: ExitState) -> None:
         """Record whether this process is running or how it ends, for a shell that hides its exit code."""

@@ -152,8 +152,7 @@ class RankRuntime:
         if self._exit_code is not None:
             return self._exit_code
         # DataLoader's handler raises wherever the main thread is when a worker process dies, which could be here.
-        if threading.current_thread() is threading.main_thread():
-            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         failure = self._build_failure(error, step)
         self._exit_code = failure.exit_code
         self.reporter.report_failure(failure)

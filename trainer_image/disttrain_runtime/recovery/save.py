@@ -35,7 +35,7 @@ from disttrain_runtime.checkpoint.remote.mirror import FileUpload, make_remote_e
 from disttrain_runtime.checkpoint.remote.mirror_request import MirrorResponse
 from disttrain_runtime.checkpoint.script_record import SCRIPT_RECORD, add_checkpoint
 from disttrain_runtime.checkpoint.sharing import CheckpointFile
-from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS, MAX_COPIED_BYTES, CopiedTensors, TensorSource
+from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS, MAX_COPIED_BYTES, TensorSource
 from disttrain_runtime.checkpoint.volume import WRITING
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.state_transfer import pack_state, unpack_state
@@ -155,7 +155,6 @@ class CheckpointSaver:
     Attributes:
         job_dir: The job's directory on the volume, if there is one.
         is_spread: Whether the last checkpoint has files that only the bucket has for the next rank zero.
-        copies_result: Whether the result is written from a copy, so that its save need not wait. All ranks set it.
     """
 
     def __init__(
@@ -180,7 +179,7 @@ class CheckpointSaver:
         self._write_error: Exception | None = None
         self._failed_upload: MirrorResponse | None = None
         self.job_dir = runtime.config.job_dir
-        self.is_spread = self.copies_result = False
+        self.is_spread = False
 
     @contextmanager
     def save(
@@ -210,9 +209,7 @@ class CheckpointSaver:
         began = time.monotonic()
         draft = self._create_draft(step)
         self._write_error = None
-        tensors = LIVE_TENSORS
-        if group.is_rank_zero and not self._state.is_sharded:
-            tensors = self._open_source(snapshot, is_finished=is_finished)
+        tensors = self._open_source(snapshot) if group.is_rank_zero and not self._state.is_sharded else LIVE_TENSORS
         deferred = DeferredFiles(None if tensors is LIVE_TENSORS else tensors)
         with self._gather_files(draft, source) as gathered:
             with self.catch_write_errors() if source is None else ExitStack():
@@ -224,19 +221,16 @@ class CheckpointSaver:
             stalled = time.monotonic() - began if source is None else 0.0
             confirm = _get_confirmation(snapshot)
             save = _ShardedSave(draft, step, _NO_FILES, stalled, confirm, is_finished, is_gathered=True)
-            if deferred.files and self._write_error is None:
-                if snapshot is not None:
-                    save.stalled_seconds += snapshot.added_seconds
+            if snapshot is not None and deferred.files and self._write_error is None:
+                save.stalled_seconds += snapshot.added_seconds
                 save.written = checkpoints.write_files(draft, deferred.files, draft.with_name(step_dir_name(step)))
-                self._write = _Write(save.written, reads_snapshot=snapshot is not None)
+                self._write = _Write(save.written, reads_snapshot=True)
             self._commit(save, source, gathered)
             if not self._config.run.checkpoint.asynchronous:
                 self.wait()
         self._heartbeat.enter(phase)
 
-    def _open_source(self, snapshot: TakenSnapshot | None, *, is_finished: bool) -> TensorSource:
-        if is_finished and self.copies_result:
-            return CopiedTensors()
+    def _open_source(self, snapshot: TakenSnapshot | None) -> TensorSource:
         if snapshot is None:
             return LIVE_TENSORS
         self._cancelled = threading.Event()
@@ -351,7 +345,7 @@ class CheckpointSaver:
 
         Args:
             step: The number of completed steps.
-            snapshot: The snapshot of this step. Without one or `copies_result`, this waits for the files.
+            snapshot: The snapshot of this step. Without one, this returns when the files are written.
             build: Returns this rank's files. It may use `catch_write_errors`.
             is_finished: Whether this is the result of a script's call.
         """
@@ -362,14 +356,13 @@ class CheckpointSaver:
         began = time.monotonic() - (snapshot.added_seconds if snapshot else 0.0)
         if (draft := self._create_draft(step, is_lazy=True)) is None:
             return
-        files = self._build_files(snapshot, build, is_finished=is_finished)
+        files = self._build_files(snapshot, build)
         if self._abandon_after_error(draft, step):
             return
         size = sum(file.size for file in files.values())
         writes_own = not group.is_rank_zero and (self._state.is_sharded or size > MAX_GATHERED_BYTES)
         is_lazy = size > MAX_COPIED_BYTES
-        is_copied = is_finished and self.copies_result
-        is_sharded, must_wait = group.all_reduce_max([writes_own, is_lazy and snapshot is None and not is_copied])
+        is_sharded, must_wait = group.all_reduce_max([writes_own, is_lazy and snapshot is None])
         if not is_lazy:
             files = {name: replace(file, parts=[b"".join(file.read())]) for name, file in files.items()}
         if not is_sharded:
@@ -388,15 +381,15 @@ class CheckpointSaver:
         elif group.is_rank_zero:
             confirmed = partial(_confirm_files, confirm, written.result)
             checkpoints.commit(draft, step, is_finished=is_finished, written=confirmed, stalled_seconds=stalled)
-        self._complete_save(is_written=bool(must_wait), must_commit=is_finished and not is_copied)
+        self._complete_save(is_written=bool(must_wait), is_finished=is_finished)
 
-    def _complete_save(self, *, is_written: bool, must_commit: bool) -> None:
+    def _complete_save(self, *, is_written: bool, is_finished: bool) -> None:
         self._failed_upload = None
         if is_written and self._directory.is_shared:
             self.commit_shards()
-        if must_commit or not self._config.run.checkpoint.asynchronous:
+        if is_finished or not self._config.run.checkpoint.asynchronous:
             self.wait()
-        if must_commit:
+        if is_finished:
             self.check_result()
 
     def _abandon_after_error(self, draft: Path, step: int) -> bool:
@@ -406,14 +399,10 @@ class CheckpointSaver:
         return bool(problem)
 
     def _build_files(
-        self,
-        snapshot: TakenSnapshot | None,
-        build: Callable[[TensorSource], Mapping[str, CheckpointFile]],
-        *,
-        is_finished: bool,
+        self, snapshot: TakenSnapshot | None, build: Callable[[TensorSource], Mapping[str, CheckpointFile]]
     ) -> dict[str, CheckpointFile]:
         self._write_error = None
-        source = self._open_source(snapshot, is_finished=is_finished)
+        source = self._open_source(snapshot)
         with reuse_hashes(snapshot.hashes if snapshot else None):
             files = dict(build(source))
             build_records = self._state.prepare_save(self._group, snapshot.checked if snapshot else None, source)

@@ -42,7 +42,7 @@ from disttrain_runtime.errors import (
     is_peer_failure,
     unwrap_checkpoint_error,
 )
-from disttrain_runtime.rank import pending_result, script_files, training_start
+from disttrain_runtime.rank import script_files, training_start
 from disttrain_runtime.rank.checks import Deviation
 from disttrain_runtime.rank.connection import AgentConnection, Connection, connect, report_fixed_workers
 from disttrain_runtime.rank.features import is_enabled
@@ -76,7 +76,6 @@ from disttrain_runtime.recovery.lockstep import Lockstep, RanksSeparatedError
 from disttrain_runtime.recovery.repeats.check import MEMORY_ROWS, VOLUME_ROWS, RepeatCheck
 from disttrain_runtime.recovery.repeats.difference import DifferenceTest
 from disttrain_runtime.recovery.repeats.history import StepHistory, VolumeHistory
-from disttrain_runtime.recovery.result import can_write_in_background, commit_in_background
 from disttrain_runtime.recovery.save import CheckpointSaver, Draft
 from disttrain_runtime.recovery.script_group import has_replaced_frozen_weights
 from disttrain_runtime.recovery.script_save_meter import ScriptSaveMeter
@@ -88,7 +87,6 @@ from disttrain_runtime.recovery.sync import SyncPoints
 from disttrain_runtime.recovery.tracking.records import CheckedState
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
 from disttrain_runtime.serialization.digests import compute_joint_checksum
-from disttrain_runtime.system.memory import find_memory_cgroup, read_memory_limits
 from disttrain_runtime.system.patching import Feature, override_value
 from disttrain_runtime.torch_compat.ddp import skip_equal_broadcast
 
@@ -184,7 +182,6 @@ class TrainingSession:
         checkpoints: CheckpointManager | None = None,
         group: Group | None = None,
     ) -> None:
-        pending_result.wait_for_commit()  # The previous call may still use the checkpoints and the pod's memory.
         connection = connection or connect()
         assert connection is not None, "there is no agent"
         runtime = self._runtime = connection.runtime
@@ -233,8 +230,6 @@ class TrainingSession:
         self._strategy = ScriptStrategy()
         self._arrivals: ArrivalMonitor | None = None
         """Exists until all ranks have ended their local steps."""
-        self._is_result_pending = False
-        """Whether the script goes on before the result is committed."""
         self._is_finished = self._has_restored_files = self._is_edited = self.is_dry_run = False
         if isinstance(group, LinkedGroup):  # After the collectives above, no rank is in an earlier call.
             group.links.close_retired_channels()
@@ -364,9 +359,6 @@ class TrainingSession:
         if self._saver.has_shards:
             self._saver.wait()
         self._snapshots.prepare_drop()
-        if self._saver.copies_result and not self.group.all_reduce_max([self._runtime.stop_requested])[0]:
-            self._is_result_pending = True
-            return
         self._heartbeat.enter(Phase.SAVING)
         self._checkpoints.finish()
         self._heartbeat.enter(Phase.REPORTING)
@@ -440,7 +432,7 @@ class TrainingSession:
         TIMER.stop()
         self._heartbeat.mark_ended_call()
         if self._is_finished:  # After an error, the snapshot is still the source of a recovery.
-            self._points.announce(is_training=self._is_result_pending)
+            self._points.announce(is_training=False)
             if not self._snapshots.has_other_call:  # The snapshot of a later call covers the set-up of that call.
                 self._heartbeat.mark_finished_training()
         self._heartbeat.enter(Phase.BETWEEN_STEPS)
@@ -450,12 +442,8 @@ class TrainingSession:
         self._state.release()
         if isinstance(self.group, LinkedGroup) and not self._memory.is_inherited:  # Or its fetch may need them.
             self.group.links.retire_channels(self.group.channel_id)
-        if self._is_result_pending:
-            commit_in_background(self._connection, self.group, self._checkpoints, self._memory.clear)
 
     def _wait_for_writes(self) -> None:
-        if self._is_result_pending:
-            return
         with suppress(Exception):
             self._checkpoints.wait_unless_hanging()
 
@@ -713,26 +701,8 @@ class TrainingSession:
             self._checkpoints.mark_exhausted()
         if reason is SaveReason.RESULT and not self._is_finished:
             self.check_last_step()
-        if not self.is_protecting:
-            return
-        if reason is SaveReason.RESULT and not self._call.is_task:  # No script follows a task.
-            self._saver.copies_result = not self.group.all_reduce_max([not self._can_leave_result()])[0]
-        self._points.save(reason)
-
-    def _can_leave_result(self) -> bool:
-        """Return whether this rank lets the script go on while the result is written."""
-        snapshots = self._snapshots
-        if not self._checkpoints.is_enabled or self._call.is_sharded or self._state.has_own_tensors:
-            return False  # Rank zero must be able to write and commit all files alone.
-        if self._runtime.config.identity.incarnation > 1:  # The script's next work may have ended the earlier ranks.
-            return False
-        # If the script's next work kills the process, the steps since the last snapshot are repeated.
-        can_repeat = self._call.compares_steps and self.status.can_repeat_steps
-        if not (snapshots.is_enabled and snapshots.latest is not None and can_repeat):
-            return False
-        frozen = sum(weight.nbytes for weight in self._points.client.list_weights() if not weight.requires_grad)
-        limits = read_memory_limits(find_memory_cgroup())
-        return can_write_in_background(self._runtime.config.run.checkpoint, snapshots.state_bytes + frozen, limits)
+        if self.is_protecting:
+            self._points.save(reason)
 
     def save_with_script(self, source: Path) -> AbstractContextManager[Draft | None]:
         """Make a checkpoint of the script's save to `source` inside the block, and take a snapshot. Collective.

@@ -8,6 +8,7 @@ import io
 import os
 import zipfile
 from collections import OrderedDict
+from unittest.mock import Mock
 
 import pytest
 
@@ -19,7 +20,7 @@ import torch
 
 from disttrain_runtime.checkpoint import deferred_files, sharing
 from disttrain_runtime.checkpoint.deferred_files import DeferredFiles
-from disttrain_runtime.checkpoint.tensor_source import CopiedTensors
+from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS
 from disttrain_runtime.recovery.snapshots import pending
 from disttrain_runtime.recovery.snapshots.saved import SavedSnapshot
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
@@ -129,49 +130,27 @@ def folders(tmp_path, monkeypatch):
     return tmp_path / "draft", tmp_path / "stored"
 
 
-def write_over(deferred, name, draft, stored):
+def write_over(file, name, draft, stored):
     """Write a file into the draft, check its entry, and return whether it is the stored file."""
-    entry = sharing.FileWriter().write(draft, name, deferred.files[name], stored)
+    entry = sharing.FileWriter().write(draft, name, file, stored)
     data = (draft / name).read_bytes()
     assert (entry.name, entry.bytes, entry.sha256) == (name, len(data), hashlib.sha256(data).hexdigest())
     return (draft / name).samefile(stored / name)
 
 
-@pytest.mark.parametrize("change", ["nothing", "weight", "stored file", "link of the script"])
-def test_file_of_the_same_step_is_not_written_again(folders, tmp_path, change):
+@pytest.mark.parametrize("change", ["nothing", "weight", "stored file", "link of the script", "no hard links"])
+def test_file_of_the_same_step_is_not_written_again(folders, tmp_path, monkeypatch, change):
     draft, stored = folders
-    name, live, deferred = "model.safetensors", {"weight": torch.randn(20, 30)}, DeferredFiles(CopiedTensors())
-    assert deferred.add_safetensors(name, live)
-    path = write(deferred, stored / name)
+    name, live = "model.safetensors", {"weight": torch.randn(20, 30)}
+    sharing.FileWriter().write(stored, name, LIVE_TENSORS.build_file(live))
+    path = stored / name
     if change == "weight":
         live["weight"][-1, -1] += 1
     elif change == "stored file":
         path.write_bytes(path.read_bytes()[:-4] + bytes(4))
     elif change == "link of the script":
         os.link(path, tmp_path / name)
-    assert deferred.add_safetensors(name, live)
-    assert write_over(deferred, name, draft, stored) == (change == "nothing")
+    elif change == "no hard links":
+        monkeypatch.setattr(os, "link", Mock(side_effect=OSError(errno.EPERM, os.strerror(errno.EPERM))))
+    assert write_over(LIVE_TENSORS.build_file(live), name, draft, stored) == (change == "nothing")
     assert torch.equal(safetensors.torch.load_file(draft / name)["weight"], live["weight"])
-
-
-@pytest.mark.parametrize("change", ["nothing", "moment", "rate", "stored file", "permission"])
-def test_optimizer_that_the_script_has_saved_is_not_written_again(folders, tmp_path, change):
-    draft, stored = folders
-    model = torch.nn.Linear(30, 20)
-    optimizer = torch.optim.AdamW(model.parameters())
-    model(torch.randn(30)).sum().backward()
-    optimizer.step()
-    torch.save(optimizer.state_dict(), path := tmp_path / "optimizer.pt")
-    os.link(path, stored / path.name)
-    if change == "moment":
-        optimizer.state[model.bias]["exp_avg_sq"][-1] += 1
-    elif change == "rate":
-        optimizer.param_groups[0]["lr"] = 0.5
-    elif change == "stored file":
-        os.truncate(path, path.stat().st_size // 2)
-    deferred = DeferredFiles(CopiedTensors())
-    assert deferred.add_torch_file(path.name, optimizer.state_dict(), may_share=change != "permission")
-    assert write_over(deferred, path.name, draft, stored) == (change == "nothing")
-    loaded, expected = torch.load(draft / path.name), optimizer.state_dict()
-    assert loaded["param_groups"] == expected["param_groups"]
-    torch.testing.assert_close(loaded["state"], expected["state"], rtol=0, atol=0)

@@ -132,13 +132,10 @@ def classify_start_error(rank: int, local_rank: int, program: str, error: OSErro
 
 
 def _build_hidden_failure(rank_exit: RankExit) -> Failure:
-    """Return the failure of a training process whose shell has exited with code 0, or that has ended too early."""
-    was_killed = rank_exit.program_state in (ExitState.RUNNING, ExitState.COMMITTING)
+    """Return the failure of a training process whose shell has exited with code 0."""
+    was_killed = rank_exit.program_state == ExitState.RUNNING
     if was_killed and rank_exit.oom_kills:
         return _build_oom_failure(rank_exit, FAILED, "")
-    if rank_exit.program_state == ExitState.COMMITTING:
-        message = "the training process ended before its final checkpoint was committed"
-        return _build_failure(rank_exit, FAILED, FailureClass.SIGNAL, message)
     trace = find_last_traceback(strip_progress_bars(rank_exit.stderr))
     if find_abort(rank_exit.stderr) if was_killed else trace:
         return explain_failure(_infer_failure(replace(rank_exit, status=FAILED), trace))
@@ -184,8 +181,7 @@ def _infer_failure(rank_exit: RankExit, trace: ParsedTraceback | None) -> Failur
 
 def _find_own_abort(rank_exit: RankExit, trace: ParsedTraceback | None) -> Abort | None:
     """Return the abort that ended the program, whose exit code a shell may have replaced, but not one of a helper."""
-    was_running = rank_exit.program_state in (ExitState.RUNNING, ExitState.COMMITTING)
-    has_raised = trace is not None and trace.message != "Aborted" and not was_running
+    has_raised = trace is not None and trace.message != "Aborted" and rank_exit.program_state != ExitState.RUNNING
     is_possible = _exit_code(rank_exit.status) == _ABORTED or (rank_exit.status > 0 and not has_raised)
     abort = find_abort(rank_exit.stderr) if is_possible else None
     has_own_error = trace is not None and not PEER_FAILURE.search(trace.message)

@@ -15,8 +15,6 @@ from disttrain_runtime.system.patching import Feature, Handler, Patch, Scope
 _SAVE_METHODS = ("_save_checkpoint", "save_model", "_save", "_save_optimizer_and_scheduler", "_save_rng_state")
 _KNOWN_PACKAGES = ("transformers", "peft", "trl", "huggingface_hub")
 """Their methods do nothing more with a file of tensors once they have written it."""
-_SHARED_FILE = "optimizer.pt"
-"""Only a trainer's save overwrites it, which first breaks hard links. Other code may overwrite the weights."""
 
 _SAVE = Patch("torch:save", feature=Feature.TRAINER, scope=Scope.BLOCK)
 _SAVE_FILE = Patch("safetensors.torch:save_file", feature=Feature.TRAINER, scope=Scope.BLOCK)
@@ -43,7 +41,7 @@ def defer_large_files(trainer: Any, draft: Draft) -> Iterator[None]:
 
     def save(original: Handler, obj: object, f: object, *args: Any, **kwargs: Any) -> None:
         name = find_name(f)
-        if args or kwargs or not name or not draft.deferred.add_torch_file(name, obj, may_share=name == _SHARED_FILE):
+        if args or kwargs or not name or not draft.deferred.add_torch_file(name, obj):
             original(obj, f, *args, **kwargs)
 
     def save_file(original: Handler, tensors: Any, filename: object, metadata: Any = None, **kwargs: Any) -> None:

@@ -26,7 +26,6 @@ from disttrain_runtime.distributed.background import BackgroundTransfer
 from disttrain_runtime.distributed.group import Group
 from disttrain_runtime.distributed.linked_group import LinkedGroup
 from disttrain_runtime.errors import RecoveryError
-from disttrain_runtime.rank.pending_result import wait_for_commit
 from disttrain_runtime.recovery.snapshots.placement import FetchPlan, Transfer, describe_loss, plan_fetch
 from disttrain_runtime.recovery.snapshots.state_file import StateFile
 
@@ -118,7 +117,6 @@ class PodMemory:
             group: The ranks.
             num_shards: How many shards a snapshot must have that a group of another size has taken.
         """
-        wait_for_commit()  # The end of the previous call drops its snapshot.
         world = dist.group.WORLD  # A single rank may have none.
         if self._world() is world:
             return

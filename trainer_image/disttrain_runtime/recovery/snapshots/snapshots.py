@@ -272,11 +272,6 @@ class Snapshots:
         return self._select_own(self._memory.completed)
 
     @property
-    def state_bytes(self) -> int:
-        """The size of this rank's state without its frozen weights, or 0 before the first snapshot of this process."""
-        return self._total_bytes
-
-    @property
     def has_other_call(self) -> bool:
         """Whether the previous processes have left a snapshot of another call of the script."""
         return self._inherited is not None and self.latest is None

@@ -13,7 +13,6 @@ from disttrain_contract.failures import FailureClass
 from disttrain_contract.messages import Failure
 from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit, classify_start_error
 from disttrain_runtime.errors import classify_failure
-from disttrain_runtime.rank.heartbeat import ExitState
 
 TRACEBACK = """\
 epoch 3
@@ -210,9 +209,3 @@ def test_inconclusive_and_oom_kill_fields() -> None:
     assert get_flags(1, "set --data") == get_flags(1, "MemoryError") == (False, False)
     assert get_flags(-9, oom_kills=1) == (False, True)
     assert classify_start_error(0, 0, "python", OSError(errno.EAGAIN, "try again")).is_inconclusive
-
-
-def test_exit_before_the_commit_of_the_result_is_a_failure() -> None:
-    failure = classify_exit(RankExit(rank=0, local_rank=0, status=0, program_state=ExitState.COMMITTING))
-    assert failure is not None and failure.failure_class == FailureClass.SIGNAL
-    assert "before its final checkpoint was committed" in failure.message
