@@ -79,9 +79,10 @@ def _name_c_type(cls: Any) -> tuple[str, int | None] | None:
     length = None
     if issubclass(cls, ctypes.Array):
         cls, length = cls._type_, cls._length_
-    if getattr(ctypes, cls.__name__, None) is not cls:
+    name = cls.__name__
+    if vars(ctypes).get(name) is not cls:
         return None
-    return cls.__name__, length
+    return name, length
 
 
 def _is_database_in_memory(value: Any) -> bool:
@@ -226,7 +227,7 @@ def create(name: str, contents: Any) -> Any:
 
 def _find_c_type(name: str, length: int | None) -> Any:
     cls = getattr(ctypes, name)
-    if not isinstance(cls, type) or not _is_plain_c_type(cls):
+    if not name.startswith("c_") or not _is_plain_c_type(cls):
         raise ValueError(f"{name} is not a number of ctypes")
     if length is None:
         return cls
