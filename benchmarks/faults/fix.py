@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
@@ -88,22 +90,27 @@ def measure_update(megabytes: int) -> float:
         return seconds
 
 
-def measure_recreations(megabytes: int, trials: int) -> list[float]:
-    """Let a JobSet save the step before the typo, and then recreate it with the corrected script in each trial."""
-    system, seconds = TypoJobSet(megabytes=megabytes), []
+@contextmanager
+def prepare_recreations(megabytes: int) -> Iterator[Callable[[], float]]:
+    """Let a JobSet save the step before the typo. Yield a function that recreates it with the corrected script."""
+    system = TypoJobSet(megabytes=megabytes)
     with install_jobset(OUTPUT / "jobset.log"), create_namespace("bench-fix-jobset") as cluster:
         cluster.apply(jobs.build_claim(jobs.SHARED_CLAIM, "16Mi"), build_code(is_fixed=False))
         train = system.submit(cluster, Case(steps=SAVED_STEP), ())
         log = open_step_log(cluster)
-        for _ in range(trials):
-            train.wait_state("Succeeded", timeout=900)
+        train.wait_state("Succeeded", timeout=900)
+
+        def measure_recreation() -> float:
             began = time.monotonic_ns()
             cluster.kubectl("delete", "jobset", train.name, "--cascade=foreground")
             cluster.apply(build_code(is_fixed=True))
-            train = system.submit(cluster, Case(steps=SAVED_STEP + 1), ())
-            seconds.append(time_first_step(cluster, log, began))
+            fixed = system.submit(cluster, Case(steps=SAVED_STEP + 1), ())
+            seconds = time_first_step(cluster, log, began)
+            fixed.wait_state("Succeeded", timeout=900)
+            return seconds
+
+        yield measure_recreation
         cluster.kubectl("delete", "jobset", train.name, "--cascade=foreground")
-    return seconds
 
 
 def main() -> None:
@@ -114,8 +121,12 @@ def main() -> None:
     options = parser.parse_args()
     commit = read_commit()
     OUTPUT.mkdir(parents=True, exist_ok=True)
-    samples = [measure_update(options.megabytes) for _ in range(options.trials)]
-    rival = measure_recreations(options.megabytes, options.trials)
+    samples, rival = [], []
+    with prepare_recreations(options.megabytes) as measure_recreation:
+        for _ in range(options.trials):
+            samples.append(measure_update(options.megabytes))
+            rival.append(measure_recreation())
+            print(f"update: {samples[-1]:.1f} s, new JobSet: {rival[-1]:.1f} s", flush=True)
     ours, baseline = (f"{median(each):.1f} s ({min(each):.1f} to {max(each):.1f})" for each in (samples, rival))
     ratio = median(samples) / median(rival)
     print(f"fix_to_step: {ratio:.3f}, {ours} against {baseline}")
