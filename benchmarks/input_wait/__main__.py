@@ -89,6 +89,8 @@ def measure_script(script: Script) -> Result:
 def measure_example(name: str) -> Result:
     """Run one example. Between a quarter and a half of a step, and in a short run, either result is right."""
     text = (REPOSITORY / "examples" / name / "job.yaml").read_text().replace("/workspace/", f"{REPOSITORY}/")
+    # The development environment has the packages but no pip, so pip would change the machine's own Python.
+    text = re.sub(r"pip install [^&]*&&", "", text)
     spec = next(each for each in yaml.safe_load_all(text) if each["kind"] == "DistTrainJob")["spec"]
     with tempfile.TemporaryDirectory() as folder:
         warnings, status = run_job(Path(folder), spec, EXAMPLE_SECONDS)
