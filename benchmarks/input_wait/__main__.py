@@ -93,6 +93,7 @@ def measure_example(name: str) -> Result:
     text = re.sub(r"pip install [^&]*&&", "", text)
     spec = next(each for each in yaml.safe_load_all(text) if each["kind"] == "DistTrainJob")["spec"]
     with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "examples").symlink_to(REPOSITORY / "examples")  # A command may be relative to the repository.
         warnings, status = run_job(Path(folder), spec, EXAMPLE_SECONDS)
     rows = status["progress"]["stepTimes"]
     share = median_low(r["dataSeconds"] / (r["dataSeconds"] + r["computeSeconds"] + r["waitSeconds"]) for r in rows)
