@@ -16,20 +16,20 @@ from benchmarks.targets import is_met
 
 NAME, TARGET = "checkpoint_cost", "<= 1"
 ASYNC_SAVE = "async-save"
-FULL_RUN = {"megabytes": 1000, "pass_seconds": PASS_SECONDS, "save_steps": 24, "checkpoints": 5}
-SMOKE_TEST = {"megabytes": 8, "pass_seconds": 0.04, "save_steps": 16, "checkpoints": 2}
+FULL_RUN = {"megabytes": 1000, "pass_seconds": PASS_SECONDS, "window": 14, "save_seconds": 18, "checkpoints": 5}
+SMOKE_TEST = {"megabytes": 8, "pass_seconds": 0.04, "window": 8, "save_seconds": 2, "checkpoints": 2}
 
 
 def plan_jobs(settings: Mapping[str, Any]) -> dict[str, Job]:
     """Return all jobs by name, in the order in which they run."""
-    every = settings["save_steps"]
-    common = {
-        "megabytes": settings["megabytes"], "pass_seconds": settings["pass_seconds"], "save_steps": every,
-        "steps": (settings["checkpoints"] + 2) * every,
-    }  # fmt: skip
-    # A snapshot between two checkpoints would slow down the steps that count as undisturbed.
-    jobs = {client: Job(client=client, system=OURS, snapshot_steps=every, **common) for client in CLIENTS}
-    return {ASYNC_SAVE: Job(client=LOOP, system=BASELINE, **common), **jobs}
+    every = 2 * settings["window"] + 2
+    steps = 2 * (settings["checkpoints"] + 2) * every
+    common = {"megabytes": settings["megabytes"], "pass_seconds": settings["pass_seconds"], "steps": steps}
+    # Like the default, the interval is a time. A snapshot between two checkpoints would slow down the steps that count
+    # as undisturbed.
+    ours = {"system": OURS, "save_seconds": settings["save_seconds"], "snapshot_steps": steps, **common}
+    jobs = {client: Job(client=client, **ours) for client in CLIENTS}
+    return {ASYNC_SAVE: Job(client=LOOP, system=BASELINE, save_steps=every, **common), **jobs}
 
 
 def summarize(results: Results, megabytes: int) -> TargetResult | None:
@@ -42,7 +42,7 @@ def summarize(results: Results, megabytes: int) -> TargetResult | None:
     note = ", ".join(f"{client}: {seconds:.2f} s" for client, seconds in costs.items()) + "."
     late = [name for name, job in results.items() if median(job["bytes"]) < 0.95e6 * megabytes]
     if late:
-        note += f" **Not valid**, because {', '.join(late)} did not write the state in the first half of an interval."
+        note += f" **Not valid**, because {', '.join(late)} did not write the state within one window."
     if baseline <= 0:
         note += " **Not valid**, because the cost of `async_save` is within the noise."
     value = costs[worst] / max(baseline, 0.001)
@@ -65,7 +65,8 @@ def main() -> None:
     parts = StoredParts(NAME, settings, options, is_full_run=not options.smoke)
     jobs = plan_jobs(settings)
     for name in parts.select(jobs):
-        parts.store(name, time_checkpoints(jobs[name]))
+        min_bytes = settings["megabytes"] * 10**6 // 100
+        parts.store(name, time_checkpoints(jobs[name], settings["checkpoints"], settings["window"], min_bytes))
         print(f"{name}: {parts.results[name]}", flush=True)
     if result := summarize(parts.results, settings["megabytes"]):
         announce_result(NAME, result, is_full_run=not options.smoke, commit=parts.commits)

@@ -22,6 +22,8 @@ from benchmarks.scripts.systems import OURS, LocalDisttrain
 
 LOOP, TASK = "loop", "task"
 CLIENTS = (LOOP, "trainer", "lightning", TASK)
+LEAD_STEPS = 3
+"""How many steps before its first write a checkpoint may begin to cost time, because it copies the state."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -31,6 +33,7 @@ class Job:
     Attributes:
         system: disttrain or torchrun, which runs the loop in place of a task.
         save_steps: The steps between checkpoints. With 0, disttrain has its default and torchrun never saves.
+        save_seconds: The seconds between disttrain's checkpoints, instead of `save_steps`.
         snapshot_steps: The steps between disttrain's snapshots, or 0 for the default.
     """
 
@@ -40,6 +43,7 @@ class Job:
     pass_seconds: float
     steps: int
     save_steps: int = 0
+    save_seconds: int = 0
     snapshot_steps: int = 0
 
 
@@ -63,6 +67,8 @@ def _build_system(job: Job, folder: Path) -> LocalDisttrain | Torchrun:
         spec["strategy"] = {"synchronization": {"staticGraph": True}}
     if job.save_steps:
         spec["checkpoint"]["everySteps"] = job.save_steps
+    if job.save_seconds:
+        spec["checkpoint"]["everySeconds"] = job.save_seconds
     if job.snapshot_steps:
         recovery["snapshotEverySteps"] = job.snapshot_steps
     return LocalDisttrain([_get_script(job.client)], environment, recovery, spec)
@@ -109,20 +115,33 @@ def time_whole_job(job: Job) -> dict[str, Any]:
         }
 
 
-def time_checkpoints(job: Job) -> dict[str, Any]:
-    """Run a job until the interval after its last periodic checkpoint has passed, which is before its last step."""
+def time_checkpoints(job: Job, count: int, window: int, min_bytes: int) -> dict[str, list[float]]:
+    """Run a job until `describe_checkpoints` has `count` results, which is before its last step."""
     with _launch(job) as (running, run, _):
-        log, last_step = StepLog(run.step_log), job.steps - job.save_steps
-        seconds = START_SECONDS + 2 * job.steps
-        wait_until(lambda: log.refresh().latest_step >= last_step, seconds, running, run, SLOW_POLL_SECONDS)
-        return describe_checkpoints([step for step in _read_steps(run) if step.step < last_step], job.save_steps)
+
+        def describe() -> dict[str, list[float]]:
+            steps = [record for record in log.refresh().records if record.rank == 0]
+            return describe_checkpoints(steps, window, min_bytes)
+
+        log, seconds = StepLog(run.step_log), START_SECONDS + 2 * job.steps
+        wait_until(lambda: len(describe()["bytes"]) >= count, seconds, running, run, SLOW_POLL_SECONDS)
+        return describe_checkpoints(_read_steps(run), window, min_bytes)
 
 
-def describe_checkpoints(steps: Sequence[StepRecord], every_steps: int) -> dict[str, list[float]]:
+def describe_checkpoints(steps: Sequence[StepRecord], window: int, min_bytes: int) -> dict[str, list[float]]:
     """Return the seconds that each checkpoint has added, and the bytes that were written in those steps. Pure.
 
-    Both are differences between the halves of an interval, so a write that outlasts the first half lowers the bytes.
+    A checkpoint's `window` steps begin `LEAD_STEPS` before the first that writes `min_bytes`. Both figures are
+    differences from the next window, so a write that outlasts the first one lowers the bytes.
     """
-    seconds = analysis.list_pauses({step.step: step.at / 1e9 for step in steps}, every_steps, skipped=0)
-    written = analysis.list_pauses({step.step: step.samples[0] for step in steps}, every_steps, skipped=0)
-    return {"added_seconds": [round(added, 4) for added, _ in seconds], "bytes": [added for added, _ in written]}
+    result: dict[str, list[float]] = {"added_seconds": [], "bytes": []}
+    index = LEAD_STEPS + 1
+    while index - LEAD_STEPS - 1 + 2 * window < len(steps):
+        if steps[index].samples[0] - steps[index - 1].samples[0] < min_bytes:
+            index += 1
+            continue
+        before, middle, end = steps[index - LEAD_STEPS - 1 :: window][:3]
+        result["added_seconds"].append(round((2 * middle.at - before.at - end.at) / 1e9, 4))
+        result["bytes"].append(2 * middle.samples[0] - before.samples[0] - end.samples[0])
+        index += 2 * window - LEAD_STEPS
+    return result

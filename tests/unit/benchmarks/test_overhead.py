@@ -22,11 +22,11 @@ def build_pair(client, seconds, update=0.1):
 
 
 def test_checkpoint_costs_its_pause_and_its_slower_steps():
-    seconds = [1, 1, 1, 1, 1] + [1, 3, 2, 1, 1, 1] + [1, 2, 1, 1, 1, 1]
-    written = [0, 0, 0, 0, 0] + [0, 5, 5, 0, 0, 0] + [0, 4, 4, 2, 0, 0]
+    seconds = [1, 1] + [1, 3, 1, 2, 1] + [1] * 7 + [2, 1, 1, 1, 1] + [1] * 5
+    written = [0, 1] + [0, 0, 0, 5, 5] + [0] * 7 + [0, 0, 0, 4, 4] + [2, 0, 0, 0, 0]
     rows = enumerate(zip(accumulate(seconds), accumulate(written), strict=True), 1)
     steps = [StepRecord(step, 0, 2, 1, at * 10**9, "-", (count,)) for step, (at, count) in rows]
-    assert describe_checkpoints(steps, 6) == {"added_seconds": [3, 1], "bytes": [10, 6]}
+    assert describe_checkpoints(steps, 5, 3) == {"added_seconds": [3, 1], "bytes": [10, 6]}
 
 
 @pytest.mark.parametrize(("written", "is_met"), [(10**6, True), (10**5, False)], ids=["in time", "late"])
