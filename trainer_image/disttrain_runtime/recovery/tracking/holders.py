@@ -69,8 +69,8 @@ def _view_c_data(value: Any) -> memoryview | None:
 
 
 def _is_plain_c_type(cls: Any) -> bool:
-    if issubclass(cls, ctypes.Array):
-        return _is_plain_c_type(cls._type_)
+    if issubclass(cls, ctypes.Array):  # Native code uses a buffer of characters for anything, including addresses.
+        return cls._type_ is not ctypes.c_char and _is_plain_c_type(cls._type_)
     return issubclass(cls, ctypes._SimpleCData) and cls._type_ not in _POINTER_CODES
 
 
