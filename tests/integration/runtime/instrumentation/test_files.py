@@ -9,6 +9,7 @@ import shutil
 import sqlite3
 import subprocess
 import threading
+import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -415,6 +416,27 @@ def test_database_that_set_up_changes_is_named(job):
 
     assert not job.run(do_nothing, 0, 3, set_up) and "losses.db" in job.seen.obstacle
     assert not job.run(do_nothing, 3, 6, set_up) and "losses.db, which the set-up may have" in job.seen.possible[0]
+
+
+@pytest.mark.parametrize("journal_mode", ["delete", "wal"])
+@pytest.mark.parametrize(
+    ("statement", "is_lost"),
+    [("drop table if exists 'a\"b'", True), ("delete from 'a\"b'", True), ("insert into 'a\"b' values (0)", False)],
+)
+def test_rows_that_set_up_removes_from_a_database_are_a_loss(job, journal_mode, statement, is_lost):
+    held = []
+
+    def set_up(out):
+        held.append(sqlite3.connect(out / "losses #1.db", isolation_level=None))
+        create = "create table if not exists 'a\"b'(step)"
+        held[0].executescript(f"pragma journal_mode = {journal_mode}; {create}; {statement}; {create}")
+
+    def save(_, step):
+        time.sleep(0.02)  # The times of files are coarse.
+        held[0].execute("insert into 'a\"b' values (?)", (step,))
+
+    assert not job.run(save, 0, 3, set_up) and not job.run(save, 3, 6, set_up)
+    assert ["losses #1.db" in each for each in job.seen.certain] == [True] * is_lost
 
 
 @pytest.mark.parametrize(

@@ -33,7 +33,7 @@ from typing import Any
 from disttrain_contract import env, paths
 from disttrain_runtime.checkpoint.locks import file_lock
 from disttrain_runtime.instrumentation import records
-from disttrain_runtime.instrumentation.files import backups, journal
+from disttrain_runtime.instrumentation.files import backups, databases, journal
 from disttrain_runtime.instrumentation.files.history import Change, FileHistory, Position
 from disttrain_runtime.instrumentation.files.logs import TABLES, OpenLogs
 from disttrain_runtime.instrumentation.files.recorder import MAX_FILES, RECORDER
@@ -90,6 +90,8 @@ class ClearedFiles:
         self._read_names: deque[str] = deque(maxlen=MAX_FILES)
         self._native: set[str] = set()
         """The files in which a library may change anything, such as a database."""
+        self._row_counts: dict[str, dict[str, int]] = {}
+        """The rows of the databases that training has written, from before the set-up could change them."""
 
     # The set-up
 
@@ -99,6 +101,7 @@ class ClearedFiles:
         self._start, self._earlier = start, start.record if start is not None else self._earlier
         self.obstacle = self._earlier.obstacle
         self._written, self._read, self._native = {}, set(), set()
+        self._row_counts = {}
         self.began = time.time()  # noqa: TID251 - it is compared with the times of files
         self.is_watching, self._is_first_call = True, not num_calls
         if start is None:
@@ -125,8 +128,11 @@ class ClearedFiles:
 
     def note_native_file(self, path: str) -> None:
         """Note that a library opens a file for changes that cannot be seen."""
-        if self.is_watching and len(self._native) < MAX_FILES:
-            self._native.add(path)
+        if not self.is_watching or path in self._native or len(self._native) >= MAX_FILES:
+            return
+        self._native.add(path)
+        if self.is_repeated and _may_be_output(path) and (self.is_result(path) or self.is_from_training(f"{path}-wal")):
+            self._row_counts[path] = databases.count_rows(path) or {}
 
     def note_read_name(self, file: object) -> None:
         """Note the name of a file that any code of the set-up reads. This is cheap enough for a scan of a dataset."""
@@ -351,6 +357,8 @@ class ClearedFiles:
     @guarded(Feature.OUTPUT_FOLDERS)
     def finish_recovery(self) -> FileLosses:
         """Describe the output of training that is not back in place, and set it aside."""
+        counted, self._row_counts = self._row_counts, {}
+        self.lost += [path for path, counts in counted.items() if counts and databases.has_lost_rows(path, counts)]
         lost, self.lost = sorted(set(self.lost)), []
         certain = [f"the earlier contents of {summarize_names(lost)}"] if lost else []
         possible = []
