@@ -35,6 +35,8 @@ _SIGNAL_SECONDS = 1.0
 """A longer wait shows the progress of the copy to the agent, so that it is not taken for a hang."""
 _MAX_UPDATE_SECONDS = 2.0
 """The checks pause for at most this long during an update, which may itself be waiting for a peer."""
+_MAX_PAUSED_UPDATES = 2
+"""An update with a closure, as in Lightning, lasts for the whole step, so pausing for each would starve the thread."""
 
 _FREE = Patch("torch:UntypedStorage.resize_", feature=Feature.BACKGROUND_SNAPSHOTS, scope=Scope.BLOCK)
 _RELEASE = Patch("torch.cuda:empty_cache", feature=Feature.BACKGROUND_SNAPSHOTS, scope=Scope.BLOCK)
@@ -82,7 +84,7 @@ class BackgroundCopy:
         self._pid = os.getpid()
         self._released, self._ended, self._may_check = threading.Event(), threading.Event(), threading.Event()
         self._may_check.set()
-        self._num_chunks = 0
+        self._num_chunks = self._num_updates = 0
         self._is_cancelled = False
         self._outcome: CopyOutcome | None = None
         self.waited_seconds = 0.0
@@ -127,7 +129,9 @@ class BackgroundCopy:
 
     def _begin_update(self, _: object) -> None:
         self.wait_for_release()
-        self._may_check.clear()
+        self._num_updates += 1
+        if self._num_updates <= _MAX_PAUSED_UPDATES:
+            self._may_check.clear()
 
     def _resize_storage(self, resize: Callable[..., Any], storage: Any, *args: Any, **kwargs: Any) -> Any:
         if id(storage) in self._storage_ids:  # Reading freed memory would end the process.
