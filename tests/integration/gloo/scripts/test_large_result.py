@@ -18,7 +18,7 @@ def assert_result_is_loaded(job):
 
 
 @pytest.mark.parametrize("case", ["protect SIGTERM", *more("trainer SIGKILL", "lightning SIGKILL")])
-def test_result_is_committed_before_the_script_goes_on(tmp_path, case):
+def test_result_is_committed_before_the_script_continues(tmp_path, case):
     kind, signal = case.split()
     command = ["python", SCRIPTS / "with_slow_result.py", signal, *SCRIPT, kind]
     framework = {"trainer": "trainer", "lightning": "lightning"}.get(kind)
