@@ -1,4 +1,4 @@
-# Values for Google Kubernetes Engine (docs/admin/install.md). They have not been run there.
+# Values for Google Kubernetes Engine (see README.md). They have not been run there.
 
 # Persistent Disks keep each job on one node. standard-rwx does not, but creates a Filestore instance for every job.
 defaultStorageClass: standard-rwo

@@ -2,7 +2,7 @@
 
 A value is *equal* if it is identical, or if noise that was observed in the gradients before it explains its difference.
 No gradient precedes the first forward pass, so its loss must be identical. Any other value is *close* if it is within
-the tolerance, and *different* if it is not. See docs/reference/limits.md for the limits and their measurement.
+the tolerance, and *different* if it is not. See docs/design/0059-checked-recovery.md for the limits.
 """
 
 from __future__ import annotations

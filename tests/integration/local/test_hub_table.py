@@ -48,7 +48,8 @@ def read_cells() -> list[tuple[str, str, str]]:
     page = (ROOT / "docs/training/parallelism.md").read_text()
     lines = page.partition("## Tested models")[2].partition("\n## ")[0].splitlines()
     header, *rows = (line.strip("| ").split(" | ") for line in lines if line.startswith("| "))
-    return [(row[0], column, row[header.index(column)]) for row in rows for column in STRATEGIES]
+    results = {model: dict(zip(header, row, strict=True)) for row in rows for model in row[0].split(", ")}
+    return [(model, column, results[model][column]) for model in results for column in STRATEGIES]
 
 
 def train_private_reference(task: Task, ledger: LedgerState, *, has_samples: bool) -> Weights:

@@ -166,6 +166,8 @@ def spec_errors(spec: dict[str, Any]) -> list[str]:
 
 DOCS = Path(__file__).parents[3] / "docs" / "training" / "parallelism.md"
 YES, NO = "✓", "—"
+UNRESTRICTED = ("bf16", "activationCheckpointing", "maxGradNorm")
+"""The options that have no column, because the page says that they work with every row."""
 
 
 def with_method(method: str) -> dict[str, Any]:
@@ -234,7 +236,12 @@ def read_docs_table() -> dict[str, dict[str, str]]:
     lines = DOCS.read_text().split("## Supported combinations")[1].split("\n## ")[0].strip().splitlines()
     rows = [[c.strip().replace("`", "") for c in line.strip("|").split("|")] for line in lines if line.startswith("|")]
     (_, *columns), _, *body = rows
-    return {name: dict(zip(columns, marks, strict=True)) for name, *marks in body}
+    unrestricted = dict.fromkeys(UNRESTRICTED, YES)
+    return {
+        name: dict(zip(columns, marks, strict=True)) | unrestricted
+        for names, *marks in body
+        for name in names.split(", ")
+    }
 
 
 def test_documented_combinations_match_api_server() -> None:
