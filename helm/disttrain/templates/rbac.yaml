@@ -22,15 +22,11 @@
 - apiGroups: [""]
   resources: [services, persistentvolumeclaims]
   verbs: [get, create]
-# For spec.checkpoint.volume.whenDeleted. The admission policy limits this to the claims that were created with it.
+# For spec.checkpoint.volume.whenDeleted. The admission policy limits deletions to the claims that were created with it.
+# An update expands a claim, or removes that label from a claim that a later job wants to keep.
 - apiGroups: [""]
   resources: [persistentvolumeclaims]
-  verbs: [delete]
-{{- if .Values.claimExpansionLimit }}
-- apiGroups: [""]
-  resources: [persistentvolumeclaims]
-  verbs: [update]
-{{- end }}
+  verbs: [update, delete]
 {{- if .Values.jobDisruptionBudget.enabled }}
 - apiGroups: [policy]
   resources: [poddisruptionbudgets]

@@ -90,6 +90,11 @@ def test_operator_namespace_can_be_watched(render: Render) -> None:
     }
 
 
+def test_claim_can_lose_its_deletion_label_without_expansion(render: Render) -> None:
+    granted = collect_bound_grants(render(claimExpansionLimit=""))["ClusterRoleBinding", ""]
+    assert ("", "persistentvolumeclaims", "update") in granted
+
+
 def test_node_access_can_be_turned_off(render: Render) -> None:
     objects = render(**{"unhealthyNodes.conditions": [], "unhealthyNodes.taints": []})
     assert not NODES & collect_bound_grants(objects)["ClusterRoleBinding", ""]
