@@ -157,6 +157,12 @@ def load_job(options: JobOptions) -> tuple[Manifest, list[Manifest]]:
     return job, objects
 
 
+def _format_line(worker: int, line: str) -> bytes:
+    if line.startswith("[agent] "):  # All workers share one log here, so the prefix has to say which one it is.
+        line = f"[agent {worker}] {line.removeprefix('[agent] ')}"
+    return f"{line}\n".encode(errors="surrogateescape")
+
+
 class LocalRunView:
     """Prints the workers' output to one stream, and notices and the job's progress to stderr. It is thread-safe.
 
@@ -185,19 +191,16 @@ class LocalRunView:
         self._write(sys.stderr, f"disttrain: {text}\n".encode(errors="replace"))
 
     def show_output(self, worker: int, lines: bytes) -> None:
+        shown = []
         with self._lock:
             for line in lines.decode(errors="surrogateescape").removesuffix("\n").split("\n"):
                 rank, written = split_rank(line)
                 prefix = "" if rank is None else f"[rank {rank}] "
                 for text in self._filter.feed((worker, prefix), written):
-                    self._write_line(worker, prefix + text)
+                    shown.append(_format_line(worker, prefix + text))
+            self._write(self._worker_output, b"".join(shown))
         if self._prompt is not None and DEBUGGER_NOTICE.encode() in lines:
             self._prompt.connect()
-
-    def _write_line(self, worker: int, line: str) -> None:
-        if line.startswith("[agent] "):  # All workers share one log here, so the prefix has to say which one it is.
-            line = f"[agent {worker}] {line.removeprefix('[agent] ')}"
-        self._write(self._worker_output, f"{line}\n".encode(errors="surrogateescape"))
 
     def show_state(self, job: Manifest, new_events: Sequence[Manifest]) -> None:
         if self._follow is None:
@@ -218,7 +221,7 @@ class LocalRunView:
 
         with self._lock:
             for (worker, prefix), text in self._filter.flush():
-                self._write_line(worker, prefix + text)
+                self._write(self._worker_output, _format_line(worker, prefix + text))
             print_local_summary(self._create_console(), job, output_dir, self._filter.has_shown, invocation)
         self._flush_rendered()
 

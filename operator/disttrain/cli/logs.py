@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import closing
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -119,15 +120,21 @@ def show(lines: Iterable[LogLine], console: Console) -> int:
 
     from disttrain.cli.render.palette import rank_style
 
+    @cache  # rich takes twenty times as long for a prefix as everything else does for a line.
+    def render_prefix(pod: str, rank: int | None) -> str:
+        label = f"[rank {rank}] " if rank is not None else f"[{pod}] "
+        with console.capture() as capture:
+            console.print(Text(label, rank_style(rank)), end="", soft_wrap=True)
+        return capture.get()
+
     printed = 0
     for line in lines:
         if line.note:
             console.print(Text(f"── {line.pod}: {line.text}", style="yellow"), soft_wrap=True)
             continue
         printed += 1
-        label = f"[rank {line.rank}] " if line.rank is not None else f"[{line.pod}] "
-        console.print(Text(label, rank_style(line.rank)), end="", soft_wrap=True)
-        console.file.write(f"{line.text}\n")  # Bypass rich, to preserve tabs and carriage returns.
+        # Bypass rich, to preserve tabs and carriage returns.
+        console.file.write(f"{render_prefix(line.pod, line.rank)}{line.text}\n")
         console.file.flush()
     return printed
 
