@@ -12,7 +12,7 @@ import pytest
 
 from disttrain.local.directory import STATE
 from disttrain_runtime.agent.state_machine import ABANDON_SECONDS, UNKILLABLE_SECONDS
-from disttrain_runtime.checkpoint.manager import NICENESS
+from disttrain_runtime.system.priority import NICENESS
 from disttrain_runtime.system.procfs import list_blocked_threads, read_stat_fields
 from support.harness.hanging_disk import HangingDisk
 from support.harness.local_run import LocalRun, Raw, assert_restored, find_warning, reference_digests, with_fault

@@ -10,7 +10,6 @@ from __future__ import annotations
 import errno
 import logging
 import math
-import os
 import threading
 import time
 import uuid
@@ -50,6 +49,7 @@ from disttrain_runtime.checkpoint.volume import PARTIAL_MARKER, Volume
 from disttrain_runtime.config import WorkerConfig
 from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.system import procfs
+from disttrain_runtime.system.priority import lower_thread_priority
 from disttrain_runtime.system.schedule import StepTime
 from disttrain_runtime.system.volume_state import is_volume_hanging, run_or_defer
 from disttrain_runtime.system.wording import name_storage
@@ -60,8 +60,6 @@ MAX_PENDING_COMMITS = 2
 """A script that saves faster than the volume can make its files durable waits, so that drafts do not pile up."""
 SLOW_SAVE_SECONDS = 600.0
 """A save that makes no progress for this long, and for three times the duration of the last one, is reported."""
-NICENESS = 10
-"""Training takes priority when cores are scarce. A rank that waits for a save leaves its own core free."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -144,10 +142,8 @@ class CheckpointManager(ABC):
         self._reset_call()
 
     def _start_thread(self) -> None:
-        """Let training take priority when cores are scarce. On Linux, each thread has its own priority."""
         self._thread_id = threading.get_native_id()
-        with suppress(OSError):
-            os.setpriority(os.PRIO_PROCESS, self._thread_id, NICENESS)
+        lower_thread_priority()
 
     def _reset_call(self) -> None:
         self._volume: Volume | None = None

@@ -81,6 +81,7 @@ from disttrain_runtime.serialization.parts import identify_view
 from disttrain_runtime.system.lookups import allow_changes
 from disttrain_runtime.system.memory import find_memory_cgroup, read_memory_limits
 from disttrain_runtime.system.patching import Feature
+from disttrain_runtime.system.priority import lower_thread_priority
 from disttrain_runtime.system.procfs import read_resident_memory
 
 logger = logging.getLogger(__name__)
@@ -777,7 +778,7 @@ class Snapshots:
         return self._writer.commit(plan, on_chunk, is_blocking=is_blocking)
 
     def _start_allocation(self, plan: WritePlan) -> None:
-        self._allocation = BackgroundTransfer([partial(file.allocate, size) for file, size in plan.list_allocations()])
+        self._allocation = BackgroundTransfer([partial(_allocate_files, plan.list_allocations())])
 
     def _wait_for_allocation(self) -> None:
         if self._allocation is not None:
@@ -949,6 +950,13 @@ class Snapshots:
         """Free the memory unless it has the snapshot of a later call. No rank may still read or write it."""
         if not self.has_other_call:
             self._memory.clear()
+
+
+def _allocate_files(allocations: Sequence[tuple[StateFile, int]]) -> None:
+    """Get the pages of each file. The kernel clears them with this thread's CPU time, which training may need."""
+    lower_thread_priority()
+    for file, size in allocations:
+        file.allocate(size)
 
 
 def _count_generations(shortage: str) -> int:
