@@ -17,6 +17,8 @@ WEIGHTS_FILE = re.compile(r"\.writing-0+28-\w{8}/(checkpoint-28/)?model\.\w+$")
 def delay_write(event, arguments):
     if event == "open" and WEIGHTS_FILE.search(str(arguments[0])):
         time.sleep(1)
+        if arguments[1] == "r":
+            print("the weights of the draft are read again", flush=True)
 
 
 sys.addaudithook(delay_write)

@@ -2,6 +2,7 @@
 
 The framework still decides what its checkpoint contains, and writes the small files itself. Only the step in which
 `torch.save` or safetensors would move the bytes is replaced, so the files keep their formats and their readers.
+Without a snapshot, `ImmediateFiles` takes that step at once, which spares the commit from reading the files again.
 """
 
 from __future__ import annotations
@@ -11,13 +12,17 @@ import sys
 import zipfile
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
+from pathlib import Path
 from typing import IO, cast
 
 import torch
 from torch import Tensor
+from typing_extensions import override
 
-from disttrain_runtime.checkpoint.sharing import CheckpointFile, LazyPart
-from disttrain_runtime.checkpoint.tensor_source import MAX_COPIED_BYTES, TensorSource
+from disttrain_runtime.checkpoint.manifest import FileEntry
+from disttrain_runtime.checkpoint.script_saves import retry_when_full
+from disttrain_runtime.checkpoint.sharing import CheckpointFile, FileWriter, LazyPart
+from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS, MAX_COPIED_BYTES, TensorSource
 from disttrain_runtime.serialization.tensor_file import DTYPE_NAMES
 from disttrain_runtime.torch_compat.archives import pickle_without_data
 
@@ -55,9 +60,9 @@ class DeferredFiles:
         """Take the place of `safetensors.torch.save_file`."""
         if self._source is None or not all(map(_is_plain, tensors.values())):
             return False
-        if not _should_defer(self._source, tensors.values()):
+        if not self._accepts(name, tensors.values()):
             return False
-        self.files[name] = self._source.build_file(tensors, metadata=metadata)
+        self._add(name, self._source.build_file(tensors, metadata=metadata))
         return True
 
     def add_torch_file(self, name: str, value: object) -> bool:
@@ -65,30 +70,62 @@ class DeferredFiles:
         if self._source is None or (pickled := pickle_without_data(value)) is None:
             return False
         data, storages = pickled
-        if not _should_defer(self._source, storages):
+        if not self._accepts(name, storages):
             return False
         records = {"data.pkl": CheckpointFile([data]), "byteorder": CheckpointFile([sys.byteorder.encode()])}
-        for key, storage in enumerate(storages):
-            records[f"data/{key}"] = CheckpointFile([self._source.build_part(storage)])
+        for key, part in enumerate(self._source.build_parts(storages)):
+            records[f"data/{key}"] = CheckpointFile([part])
         records["version"] = CheckpointFile([b"3\n"])
         size = sum(record.size for record in records.values())  # The manifest gets the size with the ZIP headers.
-        self.files[name] = CheckpointFile([LazyPart(size, partial(_read_archive, records))])
+        self._add(name, CheckpointFile([LazyPart(size, partial(_read_archive, records))]))
         return True
+
+    def _accepts(self, name: str, tensors: Iterable[Tensor]) -> bool:
+        """Return whether a file is large and in the snapshot. Other tensors need copies, and memory may be short."""
+        assert self._source is not None
+        total = missing = 0
+        for tensor in tensors:
+            total += tensor.nbytes
+            if not self._source.can_read_later(tensor):
+                missing += tensor.nbytes
+        return total >= MIN_DEFERRED_BYTES and missing <= MAX_COPIED_BYTES
+
+    def _add(self, name: str, file: CheckpointFile) -> None:
+        self.files[name] = file
+
+
+class ImmediateFiles(DeferredFiles):
+    """Writes and hashes each large file from the live tensors before its method returns, which may raise OSError.
+
+    Args:
+        draft: The directory to write to.
+        replaced: The checkpoint of the same step, whose unchanged files are linked. It need not exist.
+
+    Attributes:
+        entries: The files that have been written, for the manifest.
+    """
+
+    def __init__(self, draft: Path, replaced: Path) -> None:
+        super().__init__(LIVE_TENSORS)
+        self._draft = draft
+        self._replaced = replaced
+        self.entries: list[FileEntry] = []
+
+    @override
+    def _accepts(self, name: str, tensors: Iterable[Tensor]) -> bool:
+        is_nested = "/" in name  # A Trainer's folders are moved into the draft only after its save.
+        return not is_nested and sum(tensor.nbytes for tensor in tensors) >= MIN_DEFERRED_BYTES
+
+    @override
+    def _add(self, name: str, file: CheckpointFile) -> None:
+        path = self._draft / name
+        write = partial(FileWriter().write, self._draft, name, file, self._replaced)
+        self.entries.append(retry_when_full(path, write, reset=path.unlink))
 
 
 def _is_plain(tensor: Tensor) -> bool:
     is_dense = type(tensor.detach()) is Tensor and tensor.layout == torch.strided
     return is_dense and tensor.dtype in DTYPE_NAMES and not tensor.is_meta
-
-
-def _should_defer(source: TensorSource, tensors: Iterable[Tensor]) -> bool:
-    """Return whether a file is large and in the snapshot. Other tensors need copies, for which memory may be short."""
-    total = missing = 0
-    for tensor in tensors:
-        total += tensor.nbytes
-        if not source.can_read_later(tensor):
-            missing += tensor.nbytes
-    return total >= MIN_DEFERRED_BYTES and missing <= MAX_COPIED_BYTES
 
 
 class _Output:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
 import torch
@@ -28,12 +28,16 @@ class TensorSource:
         """Return the values of a tensor in row-major order. With `is_frozen`, training should not change them."""
         return LazyPart(tensor.nbytes, partial(read_chunks, tensor.detach()))
 
+    def build_parts(self, tensors: Sequence[Tensor], *, is_frozen: bool = False) -> list[LazyPart]:
+        """Return the result of `build_part` for each tensor of one file."""
+        return [self.build_part(tensor, is_frozen=is_frozen) for tensor in tensors]
+
     def build_file(
         self, tensors: Mapping[str, Tensor], version: str = "", metadata: Mapping[str, str] | None = None
     ) -> CheckpointFile:
         """Return a safetensors file. Only one of frozen tensors has a `version`. Raises like `compute_layout`."""
         layout = compute_layout(tensors, metadata)
-        parts = [self.build_part(tensors[entry.name], is_frozen=bool(version)) for entry in layout.entries]
+        parts = self.build_parts([tensors[entry.name] for entry in layout.entries], is_frozen=bool(version))
         return CheckpointFile([layout.header, *parts], version)
 
 

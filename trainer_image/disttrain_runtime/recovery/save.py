@@ -28,7 +28,7 @@ from typing import Any
 
 from disttrain_contract.paths import step_dir_name
 from disttrain_contract.stall import Phase
-from disttrain_runtime.checkpoint.deferred_files import DeferredFiles
+from disttrain_runtime.checkpoint.deferred_files import DeferredFiles, ImmediateFiles
 from disttrain_runtime.checkpoint.manager import CheckpointManager
 from disttrain_runtime.checkpoint.manifest import FileEntry
 from disttrain_runtime.checkpoint.remote.mirror import FileUpload, make_remote_error
@@ -83,7 +83,7 @@ class Draft:
         path: Its directory.
         is_result: Whether it is the result of the call.
         has_own_optimizers: Whether the session saves each rank's optimizers, because they differ.
-        deferred: Takes the large files that can be written from the snapshot while training goes on.
+        deferred: Takes the large files. With a snapshot, they are written while training goes on.
         catch_write_errors: Lets an error inside a block fail the checkpoint, while the rank goes on with the others.
         catch_collective_errors: Does so for a block that also communicates, or raises `StorageError`. Collective.
     """
@@ -209,8 +209,13 @@ class CheckpointSaver:
         began = time.monotonic()
         draft = self._create_draft(step)
         self._write_error = None
-        tensors = self._open_source(snapshot) if group.is_rank_zero and not self._state.is_sharded else LIVE_TENSORS
-        deferred = DeferredFiles(None if tensors is LIVE_TENSORS else tensors)
+        writes_replicas = group.is_rank_zero and not self._state.is_sharded
+        tensors = self._open_source(snapshot) if writes_replicas else LIVE_TENSORS
+        deferred = DeferredFiles()
+        if tensors is not LIVE_TENSORS:
+            deferred = DeferredFiles(tensors)
+        elif draft is not None and writes_replicas:
+            deferred = ImmediateFiles(draft, draft.with_name(step_dir_name(step)))
         with self._gather_files(draft, source) as gathered:
             with self.catch_write_errors() if source is None else ExitStack():
                 yield self._open_draft(draft, deferred, is_finished=is_finished) if draft is not None else None
@@ -225,6 +230,9 @@ class CheckpointSaver:
                 save.stalled_seconds += snapshot.added_seconds
                 save.written = checkpoints.write_files(draft, deferred.files, draft.with_name(step_dir_name(step)))
                 self._write = _Write(save.written, reads_snapshot=True)
+            elif isinstance(deferred, ImmediateFiles) and deferred.entries:
+                save.written = Future()
+                save.written.set_result(deferred.entries)
             self._commit(save, source, gathered)
             if not self._config.run.checkpoint.asynchronous:
                 self.wait()

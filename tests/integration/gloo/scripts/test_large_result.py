@@ -24,6 +24,7 @@ def test_result_is_committed_before_the_script_continues(tmp_path, case):
     framework = {"trainer": "trainer", "lightning": "lightning"}.get(kind)
     job = ScriptJob(tmp_path, command, framework=framework, checkpoint=DEFAULT_CHECKPOINTS, snapshot_every_steps=7)
     assert not job.start()
+    assert "read again" not in job.log  # They are hashed while they are written.
     assert_result_is_loaded(job)
 
 

@@ -19,7 +19,7 @@ import safetensors.torch
 import torch
 
 from disttrain_runtime.checkpoint import deferred_files, sharing
-from disttrain_runtime.checkpoint.deferred_files import DeferredFiles
+from disttrain_runtime.checkpoint.deferred_files import DeferredFiles, ImmediateFiles
 from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS
 from disttrain_runtime.recovery.snapshots import pending
 from disttrain_runtime.recovery.snapshots.saved import SavedSnapshot
@@ -121,6 +121,13 @@ def test_file_is_described_before_its_snapshot_is_complete(tmp_path, is_discarde
         assert torch.equal(torch.load(write(deferred, tmp_path / "model.ckpt"))["weight"], expected)
 
 
+def test_large_file_of_a_pending_snapshot_copies_no_tensor(monkeypatch):
+    live = {"bias": torch.randn(2), "weight": torch.randn(20, 30)}
+    monkeypatch.setattr(pending, "copy_to_host", copy := Mock())
+    deferred = DeferredFiles(pending.PendingCopy().open_source(FlatState({"state": live}).tensors, (), lambda: False))
+    assert deferred.add_torch_file("model.ckpt", live) and not copy.called
+
+
 @pytest.fixture
 def folders(tmp_path, monkeypatch):
     """A draft, and the checkpoint of the same step."""
@@ -154,3 +161,19 @@ def test_file_of_the_same_step_is_not_written_again(folders, tmp_path, monkeypat
         monkeypatch.setattr(os, "link", Mock(side_effect=OSError(errno.EPERM, os.strerror(errno.EPERM))))
     assert write_over(LIVE_TENSORS.build_file(live), name, draft, stored) == (change == "nothing")
     assert torch.equal(safetensors.torch.load_file(draft / name)["weight"], live["weight"])
+
+
+def test_files_without_a_snapshot_are_written_and_hashed_at_once(folders):
+    draft, stored = folders
+    live = {"weight": torch.randn(20, 30).t()}
+    expected = {"weight": live["weight"].clone()}
+    sharing.FileWriter().write(stored, "model.safetensors", LIVE_TENSORS.build_file(live))
+    files = ImmediateFiles(draft, stored)
+    assert files.add_safetensors("model.safetensors", live) and files.add_torch_file("optimizer.pt", live)
+    assert not files.add_torch_file("adapter/weights.pt", live) and not files.add_torch_file("small.pt", torch.ones(2))
+    live["weight"].zero_()
+    torch.testing.assert_close(safetensors.torch.load_file(draft / "model.safetensors"), expected, rtol=0, atol=0)
+    torch.testing.assert_close(torch.load(draft / "optimizer.pt"), expected, rtol=0, atol=0)
+    assert (draft / "model.safetensors").samefile(stored / "model.safetensors") and not files.files
+    digests = {path.name: hashlib.sha256(path.read_bytes()).hexdigest() for path in draft.iterdir()}
+    assert {entry.name: entry.sha256 for entry in files.entries} == digests

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import threading
-from collections.abc import Callable, Collection, Hashable, Mapping
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 
 from torch import Tensor
@@ -71,6 +71,12 @@ class _PendingSource(SnapshotSource):
     ) -> None:
         super().__init__(regions, frozen, is_cancelled)
         self._room = MAX_COPIED_BYTES
+
+    @override
+    def build_parts(self, tensors: Sequence[Tensor], *, is_frozen: bool = False) -> list[LazyPart]:
+        if sum(tensor.nbytes for tensor in tensors) > MAX_COPIED_BYTES:  # The thread will write all of the files.
+            self._room = 0
+        return super().build_parts(tensors, is_frozen=is_frozen)
 
     @override
     def build_part(self, tensor: Tensor, *, is_frozen: bool = False) -> LazyPart:
