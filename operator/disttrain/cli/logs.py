@@ -118,15 +118,6 @@ def show(lines: Iterable[LogLine], console: Console) -> int:
     """Print log lines, and return how many came from ranks and agents."""
     from rich.text import Text
 
-    from disttrain.cli.render.palette import rank_style
-
-    @cache  # rich takes twenty times as long for a prefix as everything else does for a line.
-    def render_prefix(pod: str, rank: int | None) -> str:
-        label = f"[rank {rank}] " if rank is not None else f"[{pod}] "
-        with console.capture() as capture:
-            console.print(Text(label, rank_style(rank)), end="", soft_wrap=True)
-        return capture.get()
-
     printed = 0
     for line in lines:
         if line.note:
@@ -134,9 +125,21 @@ def show(lines: Iterable[LogLine], console: Console) -> int:
             continue
         printed += 1
         # Bypass rich, to preserve tabs and carriage returns.
-        console.file.write(f"{render_prefix(line.pod, line.rank)}{line.text}\n")
+        console.file.write(f"{_render_prefix(console, line.pod, line.rank)}{line.text}\n")
         console.file.flush()
     return printed
+
+
+@cache  # rich takes ten times as long for a prefix as everything else does for a line.
+def _render_prefix(console: Console, pod: str, rank: int | None) -> str:
+    from rich.text import Text
+
+    from disttrain.cli.render.palette import rank_style
+
+    label = f"[rank {rank}] " if rank is not None else f"[{pod}] "
+    with console.capture() as capture:
+        console.print(Text(label, rank_style(rank)), end="", soft_wrap=True)
+    return capture.get()
 
 
 def _find_job(client: ClusterClient, name: str) -> Job | None:
