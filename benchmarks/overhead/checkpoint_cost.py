@@ -23,7 +23,8 @@ SMOKE_TEST = {"megabytes": 8, "pass_seconds": 0.04, "window": 8, "save_seconds":
 def plan_jobs(settings: Mapping[str, Any]) -> dict[str, Job]:
     """Return all jobs by name, in the order in which they run."""
     every = 2 * settings["window"] + 2
-    steps = 2 * (settings["checkpoints"] + 2) * every
+    # A job ends after its last window. A slow first checkpoint makes disttrain put off the second one.
+    steps = 4 * (settings["checkpoints"] + 2) * every
     common = {"megabytes": settings["megabytes"], "pass_seconds": settings["pass_seconds"], "steps": steps}
     # Like the default, the interval is a time. A snapshot between two checkpoints would slow down the steps that count
     # as undisturbed.
