@@ -778,7 +778,9 @@ class Snapshots:
         return self._writer.commit(plan, on_chunk, is_blocking=is_blocking)
 
     def _start_allocation(self, plan: WritePlan) -> None:
-        self._allocation = BackgroundTransfer([partial(_allocate_files, plan.list_allocations())])
+        self._allocation = BackgroundTransfer(
+            [partial(_allocate, file, size) for file, size in plan.list_allocations()]
+        )
 
     def _wait_for_allocation(self) -> None:
         if self._allocation is not None:
@@ -952,11 +954,10 @@ class Snapshots:
             self._memory.clear()
 
 
-def _allocate_files(allocations: Sequence[tuple[StateFile, int]]) -> None:
-    """Get the pages of each file. The kernel clears them with this thread's CPU time, which training may need."""
+def _allocate(file: StateFile, size: int) -> None:
+    """Get the pages of a file. The kernel clears them with this thread's CPU time, which training may need."""
     lower_thread_priority()
-    for file, size in allocations:
-        file.allocate(size)
+    file.allocate(size)
 
 
 def _count_generations(shortage: str) -> int:
