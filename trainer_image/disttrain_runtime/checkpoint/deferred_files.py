@@ -2,7 +2,7 @@
 
 The framework still decides what its checkpoint contains, and writes the small files itself. Only the step in which
 `torch.save` or safetensors would move the bytes is replaced, so the files keep their formats and their readers.
-Without a snapshot, `ImmediateFiles` takes that step at once, which spares the commit from reading the files again.
+A result has no snapshot, so `ImmediateFiles` takes that step at once, and the commit need not read the files again.
 """
 
 from __future__ import annotations
@@ -99,17 +99,17 @@ class ImmediateFiles(DeferredFiles):
 
     Args:
         draft: The directory to write to.
-        replaced: The checkpoint of the same step, whose unchanged files are linked. It need not exist.
+        replaced: The checkpoint of the same step, whose unchanged safetensors files are linked. It need not exist.
 
     Attributes:
-        entries: The files that have been written, for the manifest.
+        entries: The manifest entry of each file that has been written, by its name.
     """
 
     def __init__(self, draft: Path, replaced: Path) -> None:
         super().__init__(LIVE_TENSORS)
         self._draft = draft
         self._replaced = replaced
-        self.entries: list[FileEntry] = []
+        self.entries: dict[str, FileEntry] = {}
 
     @override
     def _accepts(self, name: str, tensors: Iterable[Tensor]) -> bool:
@@ -119,8 +119,10 @@ class ImmediateFiles(DeferredFiles):
     @override
     def _add(self, name: str, file: CheckpointFile) -> None:
         path = self._draft / name
+        discard = partial(path.unlink, missing_ok=True)
+        discard()  # As with `torch.save`, a second file of this name replaces the first.
         write = partial(FileWriter().write, self._draft, name, file, self._replaced)
-        self.entries.append(retry_when_full(path, write, reset=path.unlink))
+        self.entries[name] = retry_when_full(path, write, reset=discard)
 
 
 def _is_plain(tensor: Tensor) -> bool:

@@ -214,7 +214,7 @@ class CheckpointSaver:
         deferred = DeferredFiles()
         if tensors is not LIVE_TENSORS:
             deferred = DeferredFiles(tensors)
-        elif draft is not None and writes_replicas:
+        elif draft is not None and writes_replicas and is_finished:  # Otherwise training need not wait for the disk.
             deferred = ImmediateFiles(draft, draft.with_name(step_dir_name(step)))
         with self._gather_files(draft, source) as gathered:
             with self.catch_write_errors() if source is None else ExitStack():
@@ -232,7 +232,7 @@ class CheckpointSaver:
                 self._write = _Write(save.written, reads_snapshot=True)
             elif isinstance(deferred, ImmediateFiles) and deferred.entries:
                 save.written = Future()
-                save.written.set_result(deferred.entries)
+                save.written.set_result(list(deferred.entries.values()))
             self._commit(save, source, gathered)
             if not self._config.run.checkpoint.asynchronous:
                 self.wait()

@@ -18,7 +18,7 @@ import safetensors
 import safetensors.torch
 import torch
 
-from disttrain_runtime.checkpoint import deferred_files, sharing
+from disttrain_runtime.checkpoint import deferred_files, script_saves, sharing
 from disttrain_runtime.checkpoint.deferred_files import DeferredFiles, ImmediateFiles
 from disttrain_runtime.checkpoint.tensor_source import LIVE_TENSORS
 from disttrain_runtime.recovery.snapshots import pending
@@ -163,7 +163,7 @@ def test_file_of_the_same_step_is_not_written_again(folders, tmp_path, monkeypat
     assert torch.equal(safetensors.torch.load_file(draft / name)["weight"], live["weight"])
 
 
-def test_files_without_a_snapshot_are_written_and_hashed_at_once(folders):
+def test_files_of_a_result_are_written_and_hashed_at_once(folders):
     draft, stored = folders
     live = {"weight": torch.randn(20, 30).t()}
     expected = {"weight": live["weight"].clone()}
@@ -176,4 +176,21 @@ def test_files_without_a_snapshot_are_written_and_hashed_at_once(folders):
     torch.testing.assert_close(torch.load(draft / "optimizer.pt"), expected, rtol=0, atol=0)
     assert (draft / "model.safetensors").samefile(stored / "model.safetensors") and not files.files
     digests = {path.name: hashlib.sha256(path.read_bytes()).hexdigest() for path in draft.iterdir()}
-    assert {entry.name: entry.sha256 for entry in files.entries} == digests
+    assert {entry.name: entry.sha256 for entry in files.entries.values()} == digests
+
+
+def test_file_of_a_result_is_written_again_after_room_was_made(folders, tmp_path, monkeypatch):
+    def write_until_full(path, parts):
+        if make_room.called:
+            return write_file(path, parts)
+        path.write_bytes(b"the first part")
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(script_saves, "_owner", None)
+    script_saves.register(tmp_path, make_room := Mock(), str)
+    monkeypatch.setattr(sharing, "write_file", write_until_full)
+    files = ImmediateFiles(*folders)
+    for value in (1, 2):
+        assert files.add_torch_file("optimizer.pt", torch.full((100,), value))
+        assert torch.load(folders[0] / "optimizer.pt")[0] == value
+    assert make_room.call_count == 1 and files.entries.keys() == {"optimizer.pt"}
