@@ -30,8 +30,8 @@ class ScriptFiles:
     has_new_saves = False
     consumed_file = ""
 
-    def begin(self, step: int, add_note: Callable[[str], object], *, is_restored: bool) -> None:
-        """Start a call at a step. `add_note` writes to the job's status."""
+    def begin(self, step: int, add_note: Callable[[str], object], *, call_id: int, is_restored: bool) -> None:
+        """Start a call at a step. `add_note` writes to the job's status, and `call_id` is equal on all ranks."""
 
     def has_cleared_files(self) -> bool:
         """Return whether code that has run again has removed or emptied files of the restored training."""

@@ -462,7 +462,8 @@ class TrainingSession:
         world_size = self.group.world_size
         is_restored = not isinstance(self._restorer.start, Fresh | FromScript)
         training_start.announce(StartKind.RESTORED if is_restored else StartKind.NOT_RESTORED)
-        script_files.current.begin(self.step, self.status.add_note, is_restored=is_restored)
+        call_id = self._snapshots.owner ^ self._memory.group_id  # Another call of another start may have this owner.
+        script_files.current.begin(self.step, self.status.add_note, call_id=call_id, is_restored=is_restored)
         self.put_back_files()
         if strategy_state := self._strategy.track_state():
             roots = replace(roots, objects={**roots.objects, **strategy_state})

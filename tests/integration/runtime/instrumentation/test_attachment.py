@@ -56,7 +56,7 @@ before = list_functions()
 owners = {owner for owner, _ in before} - {id(sys.modules["__main__"])}
 os.environ["DISTTRAIN_INSTRUMENTATION"] = "Full"
 instrumentation.install(command=["python", "train.py"])
-script_files.current.begin(0, print, is_restored=False)
+script_files.current.begin(0, print, call_id=1, is_restored=False)
 step_timer.TIMER.start(torch.device("cpu"))
 if "disttrain_runtime.integrations.loops.attach" in sys.modules:
     hook_iterators(lambda *_: None)
@@ -232,7 +232,7 @@ def test_destructor_removes_file_at_exit(tmp_path: Path) -> None:
         "from disttrain_runtime.rank import script_files\n"
         "class Scratch:\n"
         f"    def __del__(self, remove=os.remove): remove('{tmp_path}/scratch.bin')\n"
-        "script_files.current.begin(0, print, is_restored=False)\n"
+        "script_files.current.begin(0, print, call_id=1, is_restored=False)\n"
         f"open('{tmp_path}/scratch.bin', 'w').close()\n"
         "scratch = Scratch()\n"
     )

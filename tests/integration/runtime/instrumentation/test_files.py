@@ -71,7 +71,7 @@ class Job:
         """Call `save(out, step)` in each step, and take a snapshot after every third."""
         seen = self.seen
         training_start.announce(training_start.StartKind.NOT_RESTORED)
-        WATCHER.begin(start, seen.notes.append, is_restored=start > 0)
+        WATCHER.begin(start, seen.notes.append, call_id=time.monotonic_ns(), is_restored=start > 0)
         for action in (seek, do_nothing):
             if WATCHER.has_cleared_files():
                 WATCHER.put_back_cleared_files()
@@ -218,6 +218,26 @@ def test_only_saves_ask_for_a_snapshot(job):
             (out / "last.pt").write_text("weights")
 
     assert not job.run(save, 0, 9) and job.seen.followed == [6]
+
+
+@pytest.mark.parametrize("first_row", [3, 4])
+def test_only_lost_rows_are_hidden_if_a_restart_skips_finished_calls(job, first_row):
+    def train(trial, start, stop):
+        def save(out, step):
+            if step >= first_row:
+                with (out / f"rows-{trial}.txt").open("a") as file:
+                    print(step, file=file)
+
+        job.train(save, start, stop)
+
+    def continue_last_trial(start, stop):
+        train(2, start, stop)
+        for trial, last in enumerate((5, 5, stop)):
+            assert (job.out / f"rows-{trial}.txt").read_text().split() == list(map(str, range(first_row, last + 1)))
+
+    assert not job.start(lambda: [train(trial, 0, 5) for trial in range(3)])
+    assert not job.start(lambda: continue_last_trial(3, 7))
+    assert not job.start(lambda: continue_last_trial(6, 8))
 
 
 def test_history_does_not_grow_with_steps(job, monkeypatch):

@@ -33,7 +33,7 @@ class Change(StrEnum):
     WRITTEN = "written"
     APPENDED = "appended"
     STARTED = "started"
-    """It was missing or empty when training first appended to it."""
+    """It was missing or empty when training first appended to it. Its position begins with `FileState.call_id`."""
     CREATED = "created"
     """By an operation that fails if the name is taken."""
     RENAMED = "renamed"

@@ -61,12 +61,15 @@ class FileState:
         open_logs: See `OpenLogs.list_continued`.
         ends: Where each file ended to which training appends, and whether no other program does so.
         tracker_steps: The next step of each run in an experiment tracker that counts its steps itself.
+        call_id: Identifies the training call in all processes. Its number does not, because a script that restarts may
+            skip the calls that have finished.
     """
 
     saved: dict[str, None] = field(default_factory=dict)
     open_logs: list[str] = field(default_factory=list)
     ends: dict[str, tuple[int, str, bool]] = field(default_factory=dict)
     tracker_steps: dict[str, int] = field(default_factory=dict)
+    call_id: int = 0
 
 
 class FileWatcher(ScriptFiles):
@@ -132,7 +135,7 @@ class FileWatcher(ScriptFiles):
 
     def _note_append(self, path: str) -> None:
         if path not in self._started and path not in self.state.ends and _is_empty(path):
-            self._history.add(Change.STARTED, path, self._position)
+            self._history.add(Change.STARTED, path, (self.state.call_id, self._position[1]))
         elif path not in self._started:
             return
         # Other jobs may add their results to a table that this one has begun, but hardly to a file of its steps.
@@ -207,14 +210,14 @@ class FileWatcher(ScriptFiles):
     # The training call
 
     @override
-    def begin(self, step: int, add_note: Callable[[str], object], *, is_restored: bool) -> None:
+    def begin(self, step: int, add_note: Callable[[str], object], *, call_id: int, is_restored: bool) -> None:
         if self._phase is not _Phase.SET_UP:
             return
         self._position = (self._position[0] + 1, step)
         self._restored = self._position if is_restored else None
         self._phase = _Phase.SEEKING
         self._add_note = add_note
-        self.state = FileState()
+        self.state = FileState(call_id=call_id)
         self.cleared.inspect_set_up()
         if not is_restored:
             if self._position[0] == 1 and not is_volume_hanging():
@@ -238,7 +241,7 @@ class FileWatcher(ScriptFiles):
             return FileLosses()
         losses = self.cleared.finish_recovery() or FileLosses()
         with guard(Feature.REPEATED_FILES):
-            values = json.loads(state or "{}")
+            values = {"call_id": self.state.call_id} | json.loads(state or "{}")
             self.state = FileState(**{name: values[name] for name in FileState.__slots__ if name in values})
             self.logs.expected = {*self.state.open_logs} - {*self.logs.list_streams().values()}
             self._find_lost_files()
@@ -262,11 +265,12 @@ class FileWatcher(ScriptFiles):
             return
         self.logs.flush()  # The set-up may have written a header again.
         ends, started = self.state.ends, self._history.list_started()
+        restored_step = self._restored[1]
         # What a step has begun at the restored position is in the record, unless it came after the snapshot.
         marks: dict[str, Mark] = {
             path: EMPTY
-            for path, at in started.items()
-            if at > self._restored or (at == self._restored and path not in ends)
+            for path, (call_id, step) in started.items()
+            if call_id == self.state.call_id and (step > restored_step or (step == restored_step and path not in ends))
         }
         marks = {path: (size, digest) for path, (size, digest, _) in ends.items()} | marks
         job_directory = os.environ.get(env.JOB_DIR, os.devnull) + os.sep
