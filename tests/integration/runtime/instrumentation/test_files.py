@@ -13,6 +13,7 @@ import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from functools import partial
 from types import SimpleNamespace
 
 import numpy as np
@@ -67,11 +68,11 @@ class Job:
     def run(self, save, start, stop, set_up=do_nothing, seek=do_nothing):
         return self.start(lambda: [set_up(self.out), self.train(save, start, stop, seek)])
 
-    def train(self, save, start, stop, seek=do_nothing):
+    def train(self, save, start, stop, seek=do_nothing, call_id=0):
         """Call `save(out, step)` in each step, and take a snapshot after every third."""
         seen = self.seen
         training_start.announce(training_start.StartKind.NOT_RESTORED)
-        WATCHER.begin(start, seen.notes.append, call_id=time.monotonic_ns(), is_restored=start > 0)
+        WATCHER.begin(start, seen.notes.append, call_id=call_id or time.monotonic_ns(), is_restored=start > 0)
         for action in (seek, do_nothing):
             if WATCHER.has_cleared_files():
                 WATCHER.put_back_cleared_files()
@@ -238,6 +239,30 @@ def test_only_lost_rows_are_hidden_if_a_restart_skips_finished_calls(job, first_
     assert not job.start(lambda: [train(trial, 0, 5) for trial in range(3)])
     assert not job.start(lambda: continue_last_trial(3, 7))
     assert not job.start(lambda: continue_last_trial(6, 8))
+
+
+@pytest.mark.parametrize("first_row", [3, 4])
+def test_only_lost_rows_are_hidden_in_the_file_of_another_rank(job, first_row):
+    def train(rank, start, stop):
+        def save(out, step):
+            if step >= first_row:
+                with (out / f"rows-{rank}.txt").open("a") as file:
+                    print(step, file=file)
+
+        os.environ["RANK"] = str(rank)
+        job.seen.states = states[rank]
+        job.train(save, start, stop, call_id=1)
+
+    def continue_and_read(rank):
+        train(rank, 3, 6)
+        assert (job.out / f"rows-{rank}.txt").read_text().split() == list(map(str, range(first_row, 7)))
+
+    states = [{}, {}]
+    for rank in (0, 1):
+        assert not job.start(partial(train, rank, 0, 5))
+        states[rank] = job.seen.states
+    for rank in (0, 1):
+        assert not job.start(partial(continue_and_read, rank))
 
 
 def test_history_does_not_grow_with_steps(job, monkeypatch):

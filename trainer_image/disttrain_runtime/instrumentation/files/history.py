@@ -100,7 +100,7 @@ class FileHistory:
                 run_or_defer(partial(self._append, [self._unstored.popleft() for _ in range(len(self._unstored))]))
 
     def find_earlier(self, change: Change, path: str) -> Position | None:
-        """Return where an earlier process has created or removed a path, unless this process has done either since."""
+        """Return where an earlier process of this rank has changed a path, unless this one has made or removed it."""
         if any(path in self._own.paths[each] for each in _NAME_CHANGES) or is_volume_hanging():
             return None
         return self._stored.paths[change].get(path)

@@ -265,13 +265,14 @@ class FileWatcher(ScriptFiles):
             return
         self.logs.flush()  # The set-up may have written a header again.
         ends, started = self.state.ends, self._history.list_started()
-        restored_step = self._restored[1]
-        # What a step has begun at the restored position is in the record, unless it came after the snapshot.
-        marks: dict[str, Mark] = {
-            path: EMPTY
-            for path, (call_id, step) in started.items()
-            if call_id == self.state.call_id and (step > restored_step or (step == restored_step and path not in ends))
-        }
+        marks: dict[str, Mark] = {}
+        for path, (call_id, step) in started.items():
+            is_lost = step > self._restored[1]
+            # What a rank has begun at the restored step is in its own record, unless that came after the snapshot.
+            if step == self._restored[1] and self._history.find_earlier(Change.STARTED, path) is not None:
+                is_lost = path not in ends
+            if is_lost and call_id == self.state.call_id:
+                marks[path] = EMPTY
         marks = {path: (size, digest) for path, (size, digest, _) in ends.items()} | marks
         job_directory = os.environ.get(env.JOB_DIR, os.devnull) + os.sep
         own = {path for path, (*_, is_own) in ends.items() if is_own}
