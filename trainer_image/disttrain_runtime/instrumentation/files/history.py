@@ -100,7 +100,7 @@ class FileHistory:
                 run_or_defer(partial(self._append, [self._unstored.popleft() for _ in range(len(self._unstored))]))
 
     def find_earlier(self, change: Change, path: str) -> Position | None:
-        """Return where an earlier process of this rank has changed a path, unless this one has made or removed it."""
+        """Return where an earlier process has created or removed a path, unless this process has done either since."""
         if any(path in self._own.paths[each] for each in _NAME_CHANGES) or is_volume_hanging():
             return None
         return self._stored.paths[change].get(path)
@@ -120,6 +120,10 @@ class FileHistory:
     def list_started(self) -> dict[str, Position]:
         """Return where the earlier processes of any rank have begun a file by appending to it."""
         return {path: at for each in self._all_ranks for path, at in each.paths[Change.STARTED].items()}
+
+    def has_started(self, path: str) -> bool:
+        """Return whether an earlier process of this rank has begun a file by appending to it."""
+        return path in self._stored.paths[Change.STARTED]
 
     def list_written(self) -> set[str]:
         """Return the files that any rank has written during training."""

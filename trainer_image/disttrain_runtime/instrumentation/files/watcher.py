@@ -269,7 +269,7 @@ class FileWatcher(ScriptFiles):
         for path, (call_id, step) in started.items():
             is_lost = step > self._restored[1]
             # What a rank has begun at the restored step is in its own record, unless that came after the snapshot.
-            if step == self._restored[1] and self._history.find_earlier(Change.STARTED, path) is not None:
+            if step == self._restored[1] and self._history.has_started(path):
                 is_lost = path not in ends
             if is_lost and call_id == self.state.call_id:
                 marks[path] = EMPTY
