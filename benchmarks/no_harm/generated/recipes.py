@@ -248,6 +248,8 @@ def _draw_states(rng: random.Random, recipe: Recipe, kinds: Sequence[str]) -> tu
             onset = 0
         # A script that uses `protect` has to pass its state.
         place = rng.choice(("model", "helper") if recipe.client == "protect" else list(PLACES))
+        if (kind, place, onset) == ("average", "model", 0) and recipe.client == "lightning" and recipe.ranks > 1:
+            place = "helper"  # Lightning's DDP refuses a submodule whose parameters get no gradients.
         first_use = rng.choice((onset, max(onset, LATE_STEP)))
         size = rng.choice(KINDS[kind].sizes)
         states.append(State(kind=kind, place=place, size=size, onset=onset, first_use=first_use))
