@@ -121,7 +121,10 @@ class Recipe:
 
 def draw_recipe(seed: int) -> Recipe:
     """Return the recipe of a seed."""
-    rng = random.Random(seed)
+    return _drop_unused_submodule(_draw_any(random.Random(seed), seed))
+
+
+def _draw_any(rng: random.Random, seed: int) -> Recipe:
     (family,) = rng.choices(list(_FAMILY_WEIGHTS), list(_FAMILY_WEIGHTS.values()))
     if family == "state":
         return _draw_stateful(rng, seed)
@@ -139,7 +142,15 @@ def draw_recipe(seed: int) -> Recipe:
 
 def draw_healthy_recipe(seed: int) -> Recipe:
     """Return the recipe of a protected script with noise and one kill, which must continue from a snapshot."""
-    return _draw_noisy(random.Random(f"healthy-{seed}"), seed)
+    return _drop_unused_submodule(_draw_noisy(random.Random(f"healthy-{seed}"), seed))
+
+
+def _drop_unused_submodule(recipe: Recipe) -> Recipe:
+    """Lightning's DDP refuses a model that begins with a submodule whose parameters get no gradients."""
+    if recipe.client != "lightning" or recipe.ranks == 1:
+        return recipe
+    kept = (state for state in recipe.states if (state.kind, state.place, state.onset) != ("average", "model", 0))
+    return replace(recipe, states=tuple(kept))
 
 
 def _draw_client(rng: random.Random, excluded: str = "") -> str:
@@ -248,8 +259,6 @@ def _draw_states(rng: random.Random, recipe: Recipe, kinds: Sequence[str]) -> tu
             onset = 0
         # A script that uses `protect` has to pass its state.
         place = rng.choice(("model", "helper") if recipe.client == "protect" else list(PLACES))
-        if (kind, place, onset) == ("average", "model", 0) and recipe.client == "lightning" and recipe.ranks > 1:
-            place = "helper"  # Lightning's DDP refuses a submodule whose parameters get no gradients.
         first_use = rng.choice((onset, max(onset, LATE_STEP)))
         size = rng.choice(KINDS[kind].sizes)
         states.append(State(kind=kind, place=place, size=size, onset=onset, first_use=first_use))
