@@ -74,6 +74,30 @@ def test_variables_of_a_class_without_instances_are_restored():
     assert (new.scale, new.records) == (4, ({"misses": 2},))
 
 
+@pytest.mark.parametrize("wrap", [lambda function: function, staticmethod])
+def test_closure_in_a_class_without_instances_is_restored(wrap):
+    def make_meter(total=0):
+        def add(amount):
+            nonlocal total
+            total += amount
+            return total
+
+        return add
+
+    def start_with_class():
+        class Settings:
+            pass
+
+        Settings.meter = wrap(make_meter())
+        return Settings, StateTracker(StateRoots(models={}, objects={"all": [Settings]}), torch.device("cpu"))
+
+    (old, tracker), (new, other_tracker) = start_with_class(), start_with_class()
+    old.meter(5)
+    tracker.begin_review(1)
+    assert other_tracker.load(tracker.encode()[0], {}) == {}
+    assert new.meter(0) == 5
+
+
 def test_replaced_value_is_freed_before_the_next_review():
     model, tracker = start()
     model[1].cache = torch.ones(3)

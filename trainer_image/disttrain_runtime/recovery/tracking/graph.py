@@ -260,7 +260,7 @@ class ObjectGraph:
 
     def _enter_class_variables(self, cls: type) -> Iterator[tuple[str, Any]]:
         members = [(name, member) for name, member in vars(cls).items() if not name.startswith(("__", "_abc_"))]
-        variables = [name for name, member in members if not hasattr(type(member), "__get__")]
+        variables = [name for name, member in members if _is_class_variable(cls, member)]
         if variables:
             yield from self._add_scope(Scope(f"{cls.__qualname__}:{cls.__module__}", cls, variables))
 
@@ -304,6 +304,14 @@ class ObjectGraph:
 
 def _is_script_class(value: Any) -> bool:
     return issubclass(type(value), type) and not issubclass(value, enum.Enum) and is_script_module(value.__module__)
+
+
+def _is_class_variable(cls: type, member: object) -> bool:
+    """Return whether a member is a value. A function that the script has assigned may keep state in its closure."""
+    function = member.__func__ if isinstance(member, staticmethod) else member
+    if isinstance(function, types.FunctionType):
+        return is_script_function(function) and not function.__qualname__.startswith(f"{cls.__qualname__}.")
+    return not hasattr(type(member), "__get__")
 
 
 def _holds_tensors(item: Any, *, is_named: bool) -> bool:
