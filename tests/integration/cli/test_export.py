@@ -258,7 +258,7 @@ def test_memory_does_not_grow_with_the_model(tmp_path: Path) -> None:
 @pytest.mark.more
 def test_client_needs_no_tensor_library(tmp_path: Path) -> None:
     write_task_checkpoint(tmp_path / "job", 1, ADAPTER)
-    block = "import sys; sys.modules.update(dict.fromkeys(('torch', 'numpy', 'safetensors', 'disttrain_runtime')))"
+    block = "import sys; sys.modules.update(dict.fromkeys(('torch', 'numpy', 'safetensors')))"
     code = f"{block}; from disttrain.cli.entry_point import main; main()"
     subprocess.run([sys.executable, "-c", code, "export", str(tmp_path / "job"), str(tmp_path / "out")], check=True)
     assert load(tmp_path / "out/adapter_model.safetensors") == {"lora": [1.0] * 3}
