@@ -11,6 +11,7 @@ import pytest
 
 from dev.overlays import ensure_overlay
 from support.harness.local_run import ONE_POD, SCRIPTS, LocalRun, build_environment
+from support.harness.script_job import ScriptJob, write_earlier
 from support.written_files import STEPS, assert_written_files, read_events
 
 pytestmark = pytest.mark.torch
@@ -26,6 +27,26 @@ for path in pathlib.Path(sys.argv[1]).glob("offline-*/*.wandb"):
         row = {item.key or item.nested_key[0]: item.value_json for item in record.history.item}
         if "row" in row:
             print(record.history.step.num, row["row"])
+"""
+SHARED_LOG = """
+import os, signal, torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+optimizer = torch.optim.SGD(model.parameters())
+path = os.environ["DISTTRAIN_JOB_DIR"] + "/rows.txt"
+with open(path, "a") as log:
+    for step in range(12):
+        optimizer.zero_grad()
+        model(torch.ones(4)).sum().backward()
+        if step == 10 and os.environ["DISTTRAIN_INCARNATION"] == "1":
+            log.flush()
+            os.kill(os.getpid(), signal.SIGKILL)
+        log.write(f"{step}:{dist.get_rank()} ")
+        optimizer.step()
+dist.barrier()
+with open(path) as log, open(f"seen-{dist.get_rank()}", "w") as result:
+    result.write(log.read())
 """
 
 
@@ -49,6 +70,14 @@ def assert_files(run, restores):
 def test_recoveries_from_memory(tmp_path):
     with start(tmp_path, "loop", "kill@9 kill@14", **ONE_POD) as run:
         assert_files(run, "memory@5 memory@10")
+
+
+def test_buffered_log_of_several_ranks_has_each_row_once(tmp_path):
+    write_earlier(tmp_path / "train.py", SHARED_LOG)
+    job = ScriptJob(tmp_path, ["python", "train.py"], resume_loops=True, snapshot_every_steps=4).run(failures=1)
+    assert job.restores == ["memory 8"]
+    expected = sorted(f"{step}:{rank}" for step in range(12) for rank in range(2))
+    assert sorted((tmp_path / "seen-0").read_text().split()) == expected
 
 
 @pytest.mark.more

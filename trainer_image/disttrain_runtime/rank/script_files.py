@@ -47,6 +47,12 @@ class ScriptFiles:
     def end_step(self, step: int) -> None:
         """Count `step` steps as completed."""
 
+    def flush_shared_logs(self) -> None:
+        """Flush the logs to which other ranks may append too. A collective must lie between this and `capture`.
+
+        Otherwise, one rank would record where a file ends before another has written its rows of the same steps.
+        """
+
     def capture(self) -> str:
         """Flush the logs, and return the text for a snapshot or a checkpoint."""
         flush_writers()

@@ -434,6 +434,7 @@ class SyncPoints:
         """Agree on the requests of all ranks, and carry them out."""
         self._runtime.heartbeat.enter(Phase.COORDINATING)
         self.before_barrier()
+        script_files.current.flush_shared_logs()
         agreed, must_stop = self._reduce_requests(fixed)
         self._is_snapshot_in_use = Request.READING in agreed
         if Request.UPLOADING not in agreed:
@@ -552,6 +553,7 @@ class SyncPoints:
 
     def _review(self) -> _Review:
         """Review the state while training waits. The duration leaves out the waits for the device and the operator."""
+        script_files.current.flush_shared_logs()  # A save or a stop need not follow a barrier.
         self._snapshots.finish_copy()
         self._group.wait_for_device()
         began = self._runtime.clock()

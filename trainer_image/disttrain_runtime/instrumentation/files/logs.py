@@ -34,7 +34,8 @@ class OpenLogs:
     def __init__(self) -> None:
         self.expected: set[str] = set()
         self.is_rewritten: dict[str, bool] = {}
-        self._streams: WeakKeyDictionary[IO[Any], None] = WeakKeyDictionary()
+        self._streams: WeakKeyDictionary[IO[Any], bool] = WeakKeyDictionary()
+        """Whether each stream appends."""
         self._flush: threading.Thread | None = None
 
     def choose_mode(self, path: str, mode: str) -> str:
@@ -51,7 +52,7 @@ class OpenLogs:
             if "w" in mode and len(self.is_rewritten) < MAX_PATHS:
                 self.is_rewritten[path] = path in self.is_rewritten
             with suppress(TypeError):  # The script may have replaced `open` too.
-                self._streams[stream] = None
+                self._streams[stream] = "a" in mode
 
     def list_streams(self) -> dict[IO[Any], str]:
         """Return the present path of each stream that is still open."""
@@ -61,6 +62,11 @@ class OpenLogs:
                 if (stream := reference()) is not None:
                     found[stream] = str(Path(f"/proc/self/fd/{stream.fileno()}").readlink())
         return found
+
+    @property
+    def has_appending_stream(self) -> bool:
+        """Whether a log is open in the one mode in which several ranks can share it."""
+        return any(self._streams[stream] for stream in self.list_streams())
 
     def list_continued(self) -> list[str]:
         """Return the logs that a recovery must continue, as opposed to results that the script has left open."""
