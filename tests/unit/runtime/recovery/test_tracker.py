@@ -98,6 +98,75 @@ def test_closure_in_a_class_without_instances_is_restored(wrap):
     assert new.meter(0) == 5
 
 
+def track_class(*objects):
+    return StateTracker(StateRoots(models={}, objects={"all": list(objects)}), torch.device("cpu"))
+
+
+def copy_state(tracker, other_tracker):
+    tracker.begin_review(1)
+    entries, lost = tracker.encode()
+    assert not lost and not other_tracker.load(entries, {})
+
+
+def test_closure_from_a_factory_of_its_class_is_restored():
+    def start_with_class():
+        class Settings:
+            @staticmethod
+            def make_meter(total=0):
+                def add(amount):
+                    nonlocal total
+                    total += amount
+                    return total
+
+                return add
+
+        Settings.meter = Settings.make_meter()
+        return Settings, track_class(Settings)
+
+    (old, tracker), (new, other_tracker) = start_with_class(), start_with_class()
+    old.meter(5)
+    copy_state(tracker, other_tracker)
+    assert new.meter(0) == 5
+
+
+def double(value):
+    return 2 * value
+
+
+def triple(value):
+    return 3 * value
+
+
+def test_replaced_static_method_stays_static():
+    def start_with_class():
+        class Settings:
+            scale = staticmethod(double)
+
+        return Settings, track_class(Settings, triple)
+
+    (old, tracker), (new, other_tracker) = start_with_class(), start_with_class()
+    old.scale = staticmethod(triple)
+    copy_state(tracker, other_tracker)
+    assert new().scale(2) == 6
+
+
+def test_cache_of_a_decorated_method_of_a_dataset_is_not_state():
+    def memoize(method):
+        cache = {}
+        return lambda self, index: cache.setdefault(index, method(self, index))
+
+    class Samples(torch.utils.data.Dataset):
+        @memoize
+        def load(self, index):
+            return torch.ones(1000)
+
+    tracker = track_class(Samples)
+    size = len(tracker.encode()[0])
+    Samples().load(0)
+    tracker.begin_review(1)
+    assert len(tracker.encode()[0]) == size
+
+
 def test_replaced_value_is_freed_before_the_next_review():
     model, tracker = start()
     model[1].cache = torch.ones(3)

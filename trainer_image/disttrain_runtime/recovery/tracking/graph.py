@@ -87,6 +87,8 @@ class Scope:
             self.owner[name] = value
         elif value is MISSING:
             delattr(self.owner, name)
+        elif isinstance(self.owner, type) and isinstance(vars(self.owner).get(name), staticmethod):
+            setattr(self.owner, name, staticmethod(value))  # `get` has unwrapped it, and it would become a method.
         else:
             setattr(self.owner, name, value)
 
@@ -310,8 +312,20 @@ def _is_class_variable(cls: type, member: object) -> bool:
     """Return whether a member is a value. A function that the script has assigned may keep state in its closure."""
     function = member.__func__ if isinstance(member, staticmethod) else member
     if isinstance(function, types.FunctionType):
-        return is_script_function(function) and not function.__qualname__.startswith(f"{cls.__qualname__}.")
+        return is_script_function(function) and not _is_method(cls, function)
     return not hasattr(type(member), "__get__")
+
+
+def _is_method(cls: type, function: types.FunctionType, max_decorators: int = 4) -> bool:
+    """Return whether a function is defined in the body of a class, or wraps one as a decorator without `wraps` does."""
+    if function.__qualname__.rpartition(".")[0] == cls.__qualname__:
+        return True
+    for cell in (function.__closure__ or ()) if max_decorators else ():
+        with suppress(ValueError):  # The cell is empty.
+            inner = cell.cell_contents
+            if isinstance(inner, types.FunctionType) and _is_method(cls, inner, max_decorators - 1):
+                return True
+    return False
 
 
 def _holds_tensors(item: Any, *, is_named: bool) -> bool:
