@@ -241,20 +241,6 @@ def test_only_lost_rows_are_hidden_if_a_restart_skips_finished_calls(job, first_
     assert not job.start(lambda: continue_last_trial(6, 8))
 
 
-def test_lost_rows_of_a_finished_call_stay_hidden_if_the_next_call_starts_over(job):
-    def save(out, step):
-        with (out / "rows.txt").open("a") as file:
-            print(step, file=file)
-
-    def train_next_trial():
-        job.train(do_nothing, 0, 2)
-        assert (job.out / "rows.txt").read_text().split() == list(map(str, range(1, 7)))
-
-    assert not job.run(save, 0, 5)
-    assert not job.run(save, 3, 6)
-    assert not job.start(train_next_trial)
-
-
 @pytest.mark.parametrize("first_row", [3, 4])
 def test_only_lost_rows_are_hidden_in_the_file_of_another_rank(job, first_row):
     def train(rank, start, stop):

@@ -63,11 +63,6 @@ class OpenLogs:
                     found[stream] = str(Path(f"/proc/self/fd/{stream.fileno()}").readlink())
         return found
 
-    @property
-    def has_appending_stream(self) -> bool:
-        """Whether a log is open in the one mode in which several ranks can share it."""
-        return any(self._streams[stream] for stream in self.list_streams())
-
     def list_continued(self) -> list[str]:
         """Return the logs that a recovery must continue, as opposed to results that the script has left open."""
         paths = {*self.list_streams().values(), *self.expected}
@@ -75,8 +70,6 @@ class OpenLogs:
 
     def flush(self, then: Callable[[], object] = lambda: None) -> bool:
         """Flush the logs and the trackers, call `then`, and return whether all has succeeded within `FLUSH_SECONDS`."""
-        if self._flush is not None and self._flush.is_alive():
-            return False
         results: list[bool] = []
 
         def flush_all() -> None:
@@ -84,10 +77,20 @@ class OpenLogs:
             results.extend(_flush_stream(stream, path) for stream, path in self.list_streams().items())
             then()
 
-        self._flush = threading.Thread(target=flush_all, name="disttrain-logs", daemon=True)
+        return self._run_with_timeout(flush_all) and all(results)
+
+    def flush_appending(self) -> None:
+        """Flush only the logs in append mode, which several ranks can share. Flushing a tracker takes longer."""
+        if logs := [(stream, path) for stream, path in self.list_streams().items() if self._streams[stream]]:
+            self._run_with_timeout(lambda: [_flush_stream(*log) for log in logs])
+
+    def _run_with_timeout(self, flush: Callable[[], object]) -> bool:
+        if self._flush is not None and self._flush.is_alive():
+            return False
+        self._flush = threading.Thread(target=flush, name="disttrain-logs", daemon=True)
         self._flush.start()
         self._flush.join(FLUSH_SECONDS)
-        return not self._flush.is_alive() and all(results)
+        return not self._flush.is_alive()
 
 
 def _flush_stream(stream: IO[Any], path: str) -> bool:

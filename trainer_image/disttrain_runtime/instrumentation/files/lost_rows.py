@@ -91,13 +91,9 @@ class LostRows:
         self._steps_to_reload = 2
         self._store(self._own)
 
-    def start_without_state(self, *, is_own_resume: bool) -> None:
-        """Handle a first training call that has not been restored, such as the next trial of a sweep."""
-        # The script's own save may be newer than the snapshot, and the rows up to it are then not written again.
-        if is_own_resume or records.get_incarnation() == 1:
-            self._store([])
-        else:
-            self.find({}, bool)
+    def clear(self) -> None:
+        """Forget the ranges of earlier processes, because training starts without their state."""
+        self._store([])
 
     def end_step(self) -> None:
         """Keep the new ranges for later processes too."""

@@ -221,7 +221,7 @@ class FileWatcher(ScriptFiles):
         self.cleared.inspect_set_up()
         if not is_restored:
             if self._position[0] == 1 and not is_volume_hanging():
-                self.lost_rows.start_without_state(is_own_resume=bool(step or self.get_loaded_step()))
+                self.lost_rows.clear()
             self._begin_training()
 
     @override
@@ -304,8 +304,7 @@ class FileWatcher(ScriptFiles):
 
     @override
     def flush_shared_logs(self) -> None:
-        if self.logs.has_appending_stream:
-            self.logs.flush()
+        self.logs.flush_appending()
 
     @override
     def capture(self) -> str:
