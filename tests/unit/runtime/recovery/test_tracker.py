@@ -9,6 +9,8 @@ import pytest
 import torch
 from torch import nn
 
+from disttrain_runtime.recovery.data.passes import find_generators
+from disttrain_runtime.recovery.tracking import adapters
 from disttrain_runtime.recovery.tracking.tracker import StateRoots, StateTracker
 
 pytestmark = pytest.mark.torch
@@ -127,6 +129,68 @@ def test_closure_from_a_factory_of_its_class_is_restored():
     old.meter(5)
     copy_state(tracker, other_tracker)
     assert new.meter(0) == 5
+
+
+def count_calls(function, calls=0):
+    def call():
+        nonlocal calls
+        calls += 1
+        return function(calls)
+
+    return call
+
+
+def test_closures_around_functions_of_a_class_are_restored():
+    def start_with_class():
+        class Settings:
+            ramp = count_calls(lambda calls: calls / 10)
+
+            @staticmethod
+            @count_calls
+            def weight(calls):
+                return 2 * calls
+
+        return Settings, track_class(Settings)
+
+    (old, tracker), (new, other_tracker) = start_with_class(), start_with_class()
+    old.ramp(), old.weight()
+    copy_state(tracker, other_tracker)
+    assert (new.ramp(), new.weight()) == (0.2, 4)
+
+
+def test_state_without_the_variables_of_a_class_still_loads(monkeypatch):
+    """States of 0.6.0 have other paths for the objects that such a class holds, and a mode for each other module."""
+
+    def start_with_class(*, is_reachable):
+        class Settings:
+            loss = nn.MSELoss()
+            counts = {"steps": 0}  # noqa: RUF012
+            scale = nn.Parameter(torch.ones(()))
+            generator = torch.Generator()
+
+        monkeypatch.setattr(adapters, "_registered", {})
+        adapters.register_state(counts=Settings.counts, teacher=(teacher := nn.Dropout()))
+        optimizer = torch.optim.SGD([Settings.scale])
+        loader = torch.utils.data.DataLoader(range(4), generator=Settings.generator)
+        roots = StateRoots(
+            models={},
+            objects={"loader": loader, "all": [Settings] if is_reachable else []},
+            get_optimizers=lambda: [optimizer],
+            track_loaders=find_generators,
+        )
+        return Settings, teacher, StateTracker(roots, torch.device("cpu"))
+
+    old, teacher, tracker = start_with_class(is_reachable=False)
+    old.counts["steps"] = 3
+    old.scale.data.fill_(2)
+    old.generator.manual_seed(5)
+    teacher.eval()
+    tracker.begin_review(1)
+    entries, _ = tracker.encode()
+    new, teacher, tracker = start_with_class(is_reachable=True)
+    assert tracker.load(entries, {}) == {}
+    assert (new.counts, new.scale.item(), new.generator.initial_seed()) == ({"steps": 3}, 2, 5)
+    assert (teacher.training, new.loss.training) == (False, True)
 
 
 def double(value):

@@ -87,7 +87,7 @@ class Scope:
             self.owner[name] = value
         elif value is MISSING:
             delattr(self.owner, name)
-        elif isinstance(self.owner, type) and isinstance(vars(self.owner).get(name), staticmethod):
+        elif hasattr(type(value), "__get__") and _is_static(self.owner, name):
             setattr(self.owner, name, staticmethod(value))  # `get` has unwrapped it, and it would become a method.
         else:
             setattr(self.owner, name, value)
@@ -143,8 +143,18 @@ class ObjectGraph:
         foreign: deque[tuple[str, Any, Kind]] = deque()
         for first in named:
             foreign += self._walk(first)
-        while self._classes:  # They come late, so that they give no other object its name.
-            foreign += self._walk_class(self._classes.popleft())
+        self._walk_foreign(foreign)
+
+    def add_classes(self) -> None:
+        """Walk from the variables of the classes without instances that `add` has reached. Call this last.
+
+        States of 0.6.0 and earlier lack these variables. An earlier walk would change the paths and the order of the
+        objects that such a state has.
+        """
+        while self._classes:
+            self._walk_foreign(deque(self._walk_class(self._classes.popleft())))
+
+    def _walk_foreign(self, foreign: deque[tuple[str, Any, Kind]]) -> None:
         while foreign and len(self.by_kind[Kind.FOREIGN]) < _MAX_FOREIGN_OBJECTS:
             foreign += self._walk(foreign.popleft())
         self.unentered += [value for _, value, _ in foreign]
@@ -262,7 +272,7 @@ class ObjectGraph:
 
     def _enter_class_variables(self, cls: type) -> Iterator[tuple[str, Any]]:
         members = [(name, member) for name, member in vars(cls).items() if not name.startswith(("__", "_abc_"))]
-        variables = [name for name, member in members if _is_class_variable(cls, member)]
+        variables = [name for name, member in members if _is_class_variable(cls, name, member)]
         if variables:
             yield from self._add_scope(Scope(f"{cls.__qualname__}:{cls.__module__}", cls, variables))
 
@@ -304,26 +314,33 @@ class ObjectGraph:
         return is_first
 
 
+def _is_static(owner: object, name: str) -> bool:
+    return isinstance(owner, type) and isinstance(vars(owner).get(name), staticmethod)
+
+
 def _is_script_class(value: Any) -> bool:
     return issubclass(type(value), type) and not issubclass(value, enum.Enum) and is_script_module(value.__module__)
 
 
-def _is_class_variable(cls: type, member: object) -> bool:
+def _is_class_variable(cls: type, name: str, member: object) -> bool:
     """Return whether a member is a value. A function that the script has assigned may keep state in its closure."""
     function = member.__func__ if isinstance(member, staticmethod) else member
-    if isinstance(function, types.FunctionType):
-        return is_script_function(function) and not _is_method(cls, function)
-    return not hasattr(type(member), "__get__")
+    if not isinstance(function, types.FunctionType):
+        return not hasattr(type(member), "__get__")
+    if not is_script_function(function) or function.__qualname__.rpartition(".")[0] == cls.__qualname__:
+        return False
+    # The decorator of a dataset's method may cache the data.
+    return not (hasattr(cls, "__getitem__") and _is_decorated(function, f"{cls.__qualname__}.{name}"))
 
 
-def _is_method(cls: type, function: types.FunctionType, max_decorators: int = 4) -> bool:
-    """Return whether a function is defined in the body of a class, or wraps one as a decorator without `wraps` does."""
-    if function.__qualname__.rpartition(".")[0] == cls.__qualname__:
+def _is_decorated(function: types.FunctionType, qualname: str, max_decorators: int = 4) -> bool:
+    """Return whether a function is the one with this name, or wraps it as a decorator without `wraps` does."""
+    if function.__qualname__ == qualname:
         return True
     for cell in (function.__closure__ or ()) if max_decorators else ():
         with suppress(ValueError):  # The cell is empty.
             inner = cell.cell_contents
-            if isinstance(inner, types.FunctionType) and _is_method(cls, inner, max_decorators - 1):
+            if isinstance(inner, types.FunctionType) and _is_decorated(inner, qualname, max_decorators - 1):
                 return True
     return False
 

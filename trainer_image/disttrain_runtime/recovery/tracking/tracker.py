@@ -183,6 +183,12 @@ class StateRoots:
 
 def build_graph(roots: StateRoots) -> ObjectGraph:
     """Return the objects that are reachable from the roots or that the script has registered."""
+    graph = _walk_roots(roots)
+    graph.add_classes()
+    return graph
+
+
+def _walk_roots(roots: StateRoots) -> ObjectGraph:
     registered = get_registered_state()
     excluded = {**roots.excluded, "torch.default_generator": torch.default_generator}
     if (numpy_random := sys.modules.get("numpy.random")) is not None:  # The client restores the global generators.
@@ -231,9 +237,8 @@ class StateTracker:
         """
         self.roots = roots
         self._device = device
-        self._graph = build_graph(roots)
-        resources = self._graph.by_kind[Kind.RESOURCE].items()
-        self._graph.add(roots.track_loaders({path: v for path, v in resources if issubclass(type(v), DataLoader)}))
+        self._graph = _walk_roots(roots)
+        self._add_loaders()
         self._entries: dict[str, tuple[Scope, str] | None] = {}
         """The scope and the name of each variable, or None for an object whose key is its path."""
         self._resource_reviews: dict[tuple[Scope, str], int] = {}
@@ -253,23 +258,25 @@ class StateTracker:
             self._other_optimizers = OtherOptimizers(self._graph.paths, optimizer_ids)
             if not self._other_optimizers.is_empty:
                 self._graph.add({_OTHER_OPTIMIZERS: self._other_optimizers})
-        self._watch_tensors()
+        known = self._add_parameters()
+        self._graph.add_classes()
+        self._add_loaders()  # The classes may hold further ones.
+        self._watch_tensors(known)
         self._watch_containers()
         self._watch_objects()
         self._watch_positions()
         self._set_up = self._describe_set_up()
         self.clock = describe_clock(item for variables in self._seen.values() for item in variables.items())
 
-    def _watch_tensors(self) -> None:
-        graph = self._graph
-        roots = self.roots
+    def _add_loaders(self) -> None:
+        resources = self._graph.by_kind[Kind.RESOURCE].items()
+        self._graph.add(self.roots.track_loaders({path: v for path, v in resources if issubclass(type(v), DataLoader)}))
+
+    def _add_parameters(self) -> set[int]:
+        """Add the parameters that only the optimizers hold, and return the IDs of those that the client restores."""
+        graph, roots = self._graph, self.roots
         parameters = [] if roots.is_opaque else _list_parameters(roots.models.values())
-        weights = {graph.paths[id(parameter)]: parameter for parameter in parameters}
-        self._parameters = weights
-        self._weight_names = set() if roots.is_opaque else set(roots.list_weights())
-        self._anchors: tuple[list[int], storage.Anchors] | None = None
-        self._movable: list[Tensor] = []
-        """The tensors whose addresses show whether `_anchors` is out of date."""
+        self._parameters = {graph.paths[id(parameter)]: parameter for parameter in parameters}
         restored = _list_parameters(value for value in roots.excluded.values() if isinstance(value, nn.Module))
         restored += [part for model in roots.models.values() for part in (roots.get_partitions(model) or {}).values()]
         known = {*map(id, parameters), *map(id, restored)}
@@ -280,6 +287,15 @@ class StateTracker:
                 {"parameters outside the model": tuple(external), "the optimizer state outside the model": adapter}
             )
             self._entries |= {graph.paths[id(parameter)]: None for parameter in external}
+        return known
+
+    def _watch_tensors(self, known: Collection[int]) -> None:
+        graph, roots, weights = self._graph, self.roots, self._parameters
+        parameters = [] if roots.is_opaque else _list_parameters(roots.models.values())
+        self._weight_names = set() if roots.is_opaque else set(roots.list_weights())
+        self._anchors: tuple[list[int], storage.Anchors] | None = None
+        self._movable: list[Tensor] = []
+        """The tensors whose addresses show whether `_anchors` is out of date."""
         own = [value for value in graph.by_kind[Kind.OBJECT].values() if isinstance(value, Optimizer)]
         if auxiliary := [p for o in own for group in o.param_groups for p in group["params"] if id(p) not in known]:
             graph.add({"the gradients outside the model": ExternalParameters(auxiliary, tuple)})
