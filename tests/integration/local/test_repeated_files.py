@@ -29,13 +29,15 @@ for path in pathlib.Path(sys.argv[1]).glob("offline-*/*.wandb"):
             print(record.history.step.num, row["row"])
 """
 SHARED_LOG = """
-import os, signal, torch, torch.distributed as dist
+import os, signal, time, torch, torch.distributed as dist
 
 dist.init_process_group("gloo")
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
 optimizer = torch.optim.SGD(model.parameters())
 path = os.environ["DISTTRAIN_JOB_DIR"] + "/rows.txt"
 with open(path, "a") as log:
+    if dist.get_rank() == 1:  # Rank 0 is the first to look at the file.
+        log.flush = lambda flush=log.flush: time.sleep(0.2) or flush()
     for step in range(12):
         optimizer.zero_grad()
         model(torch.ones(4)).sum().backward()

@@ -553,10 +553,10 @@ class SyncPoints:
 
     def _review(self) -> _Review:
         """Review the state while training waits. The duration leaves out the waits for the device and the operator."""
-        script_files.current.flush_shared_logs()  # A save or a stop need not follow a barrier.
         self._snapshots.finish_copy()
         self._group.wait_for_device()
         began = self._runtime.clock()
+        script_files.current.flush_shared_logs()  # A save or a stop need not follow a barrier.
         with reuse_hashes() as hashes, reuse_lookups() as lookups:
             is_finite = self._reviewer.review(self.client, self.step)
         return _Review(is_finite, self._runtime.clock() - began - self._reviewer.finding_seconds, hashes, lookups)

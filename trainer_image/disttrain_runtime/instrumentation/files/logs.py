@@ -34,8 +34,7 @@ class OpenLogs:
     def __init__(self) -> None:
         self.expected: set[str] = set()
         self.is_rewritten: dict[str, bool] = {}
-        self._streams: WeakKeyDictionary[IO[Any], bool] = WeakKeyDictionary()
-        """Whether each stream appends."""
+        self._streams: WeakKeyDictionary[IO[Any], None] = WeakKeyDictionary()
         self._flush: threading.Thread | None = None
 
     def choose_mode(self, path: str, mode: str) -> str:
@@ -52,7 +51,7 @@ class OpenLogs:
             if "w" in mode and len(self.is_rewritten) < MAX_PATHS:
                 self.is_rewritten[path] = path in self.is_rewritten
             with suppress(TypeError):  # The script may have replaced `open` too.
-                self._streams[stream] = "a" in mode
+                self._streams[stream] = None
 
     def list_streams(self) -> dict[IO[Any], str]:
         """Return the present path of each stream that is still open."""
@@ -79,10 +78,10 @@ class OpenLogs:
 
         return self._run_with_timeout(flush_all) and all(results)
 
-    def flush_appending(self) -> None:
-        """Flush only the logs in append mode, which several ranks can share. Flushing a tracker takes longer."""
-        if logs := [(stream, path) for stream, path in self.list_streams().items() if self._streams[stream]]:
-            self._run_with_timeout(lambda: [_flush_stream(*log) for log in logs])
+    def flush_files(self) -> None:
+        """Flush only the open files, which several ranks can share. Flushing a tracker takes longer."""
+        if logs := self.list_streams():
+            self._run_with_timeout(lambda: [_flush_stream(*log) for log in logs.items()])
 
     def _run_with_timeout(self, flush: Callable[[], object]) -> bool:
         if self._flush is not None and self._flush.is_alive():

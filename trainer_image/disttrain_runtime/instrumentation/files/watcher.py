@@ -304,7 +304,7 @@ class FileWatcher(ScriptFiles):
 
     @override
     def flush_shared_logs(self) -> None:
-        self.logs.flush_appending()
+        self.logs.flush_files()
 
     @override
     def capture(self) -> str:
