@@ -164,7 +164,7 @@ def test_state_without_the_variables_of_a_class_still_loads(monkeypatch):
     def start_with_class(*, is_reachable):
         class Settings:
             loss = nn.MSELoss()
-            counts = {"steps": 0}  # noqa: RUF012
+            counts = {"steps": 0}
             scale = nn.Parameter(torch.ones(()))
             generator = torch.Generator()
 
