@@ -29,7 +29,7 @@ RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
  && { dpkg --status $packages > /dev/null 2>&1 \
       || { apt-get update -qq && apt-get install -y -qq --no-install-recommends $packages > /dev/null; }; } \
  && PYTHONPATH="$(echo /usr/share/python-wheels/pip-*.whl)" \
-    python3 -m pip install --quiet --no-cache-dir --root-user-action=ignore --target /tmp/uv uv==0.13.15 \
+    python3 -m pip install --quiet --no-cache-dir --root-user-action=ignore --target /tmp/uv uv==0.14.1 \
  && cp /tmp/uv/bin/uv /usr/local/bin/uv \
  && rm -rf /tmp/uv /var/lib/apt/lists/* /var/cache/apt /var/log/apt /var/log/dpkg.log \
  && groupadd --gid 1000 disttrain \
@@ -49,21 +49,45 @@ RUN list() { name=$1; shift; uv export --quiet --project /tmp/project --frozen -
  && list constraints --extra dev --extra worker --no-hashes --prune torch \
  && touch --date=@0 /tmp/operator.txt /tmp/trainer.txt /tmp/conda.txt /tmp/constraints.txt
 
+# ---------------------------------------------------------------- python: Python 3.15 from conda-forge
+# Debian's Python is too old for the operator, and only runs the installers.
+FROM installer AS conda
+COPY dev/conda.py /tmp/conda/
+COPY --from=requirements /tmp/conda.txt /tmp/conda/
+RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
+    if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
+ && uv pip install --quiet --no-deps --require-hashes --target /tmp/conda --requirements /tmp/conda/conda.txt \
+ && rm -r /opt/venv
+
+FROM conda AS python-build
+COPY dev/locks/python-x86_64.json dev/locks/python-aarch64.json /tmp/conda/
+# The link makes Python trust the certificates that a derived image adds with update-ca-certificates.
+RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
+    if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
+ && /usr/bin/python3 /tmp/conda/conda.py "/tmp/conda/python-$(uname -m).json" /usr/local/python \
+ && ln -sf /etc/ssl/certs/ca-certificates.crt /usr/local/python/ssl/cert.pem \
+ && /usr/local/python/bin/python -m compileall -q -j 0 -x '/(test|idlelib|tkinter|turtledemo)/' /usr/local/python/lib/python3.15
+
+FROM installer AS python
+COPY --from=python-build /usr/local/python /usr/local/python
+RUN uv venv --quiet --clear --python /usr/local/python/bin/python /opt/venv \
+ && echo /opt/disttrain > "$(python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/disttrain.pth"
+
 # ---------------------------------------------------------------- torch: one stage per variant
-# torch.compile needs g++ and the Python headers. Without ibverbs-providers, NCCL silently falls back from InfiniBand to TCP.
-FROM installer AS torch-cuda
+# torch.compile needs g++. Without ibverbs-providers, NCCL silently falls back from InfiniBand to TCP.
+FROM python AS torch-cuda
 # Optionally another package index, and another version within the tested range (2.14 to 2.16).
 ARG TORCH_INDEX=
-ARG TORCH_VERSION=2.15
+ARG TORCH_VERSION=2.16
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
  && export DEBIAN_FRONTEND=noninteractive \
  && apt-get update -qq \
- && apt-get install -y -qq --no-install-recommends g++ python3-dev ibverbs-providers > /dev/null \
+ && apt-get install -y -qq --no-install-recommends g++ ibverbs-providers > /dev/null \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt /var/log/apt /var/log/dpkg.log \
  && uv pip install --quiet --compile-bytecode ${TORCH_INDEX:+--index "$TORCH_INDEX"} "torch==${TORCH_VERSION}.*"
 
-# conda-forge's torch needs conda-forge's Python, so a conda environment replaces the empty virtual environment.
+# conda-forge has no torch for Python 3.15, so a conda environment with Python 3.13 replaces the virtual environment.
 # torch uses none of the MKL interfaces that are removed.
 FROM installer AS torch-cpu
 COPY dev/conda.py dev/locks/torch-cpu.json /tmp/conda/
@@ -128,14 +152,6 @@ RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
  && install -d -o 1000 /app
 WORKDIR /app
 
-FROM installer AS conda
-COPY dev/conda.py /tmp/conda/
-COPY --from=requirements /tmp/conda.txt /tmp/conda/
-RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
-    if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
- && uv pip install --quiet --no-deps --require-hashes --target /tmp/conda --requirements /tmp/conda/conda.txt \
- && rm -r /opt/venv /opt/disttrain
-
 # The oldest Python, torch and NumPy, in a conda environment that is not on PATH.
 FROM conda AS stock-oldest
 COPY dev/locks/stock-oldest.json /tmp/conda/
@@ -144,22 +160,20 @@ RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
  && /usr/bin/python3 /tmp/conda/conda.py /tmp/conda/stock-oldest.json /opt/conda/envs/train \
  && uv pip install --quiet --compile-bytecode --python /opt/conda/envs/train 'transformers==5.*' accelerate 'numpy<2' \
  && /opt/conda/envs/train/bin/python -m compileall -q -j 0 -x '/(tests?|testing/_internal)/' /opt/conda/envs/train/lib/python3.10 \
- && rm -r /tmp/conda /usr/local/bin/uv
+ && rm -r /tmp/conda /opt/disttrain /usr/local/bin/uv
 
 # The newest Python and torch, from pip in a virtual environment, without NumPy. It takes 6 GB.
-FROM conda AS stock-newest
-COPY dev/locks/stock-newest.json /tmp/conda/
+FROM python AS stock-newest
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \
     if [ -f /run/secrets/packages ]; then . /run/secrets/packages; fi \
- && /usr/bin/python3 /tmp/conda/conda.py /tmp/conda/stock-newest.json /usr/local/python \
- && /usr/local/python/bin/python -m venv /opt/venv \
+ && /usr/local/python/bin/python -m venv --clear /opt/venv \
  && uv pip install --quiet --compile-bytecode 'torch==2.16.*' \
- && rm -r /tmp/conda /usr/local/bin/uv
+ && rm -r /opt/disttrain /usr/local/bin/uv
 
 # ---------------------------------------------------------------- bundle: what an init container copies into worker pods
 # It must work with every supported Python. Compiled modules have the version in their names, so they share a directory.
 # Only xxhash needs one for each version. obstore has one for 3.10, and one with the stable ABI for later versions.
-FROM installer AS bundle-packages
+FROM python AS bundle-packages
 COPY dev/locks/bundle.txt dev/locks/bundle-remote.txt dev/locks/bundle-git.txt dev/locks/bundle-pip.txt /tmp/
 WORKDIR /opt/bundle
 RUN --mount=type=secret,id=packages --mount=type=secret,id=certificates \

@@ -14,7 +14,7 @@ COVERAGE ?=
 # The libraries whose newest releases `make test-release` tests.
 NEWEST := torch transformers accelerate lightning peft torchdata
 PY := .venv/bin/python
-INSTALL_UV := install --quiet --disable-pip-version-check uv==0.13.15
+INSTALL_UV := install --quiet --disable-pip-version-check uv==0.14.1
 PRINT_SITE := import sysconfig; print(sysconfig.get_path("purelib"))
 PYTEST = $(PY) -m pytest -q -n $(JOBS) $(PYTEST_OPTIONS)
 SUITE = @$(PY) -m dev.suite --jobs $(JOBS) $(if $(filter-out 0,$(COVERAGE)),--coverage "$(CURDIR)/build/coverage")
@@ -31,7 +31,7 @@ help: ## list the targets
 
 # Copying pip into the environment takes longer than everything else, so the machine's own pip is tried first.
 .venv/bin/uv:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "Python 3.11 or newer is required: make PYTHON=/path/to/python3.11 ..."; exit 2; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || { echo "Python 3.15 or newer is required: make PYTHON=/path/to/python3.15 ..."; exit 2; }
 	@$(PYTHON) -c 'import ensurepip, venv' || { echo "Python's venv module is missing: apt-get install python3-venv"; exit 2; }
 	@$(PYTHON) -m venv --clear --without-pip .venv
 	@$(PYTHON) -m pip --python $(PY) $(INSTALL_UV) 2> /dev/null || { $(PY) -m ensurepip > /dev/null && $(PY) -m pip $(INSTALL_UV); }
@@ -163,6 +163,14 @@ other-venv: .venv/bin/uv
 	@ln -s ../../bin/uv .venv/other/bin/uv
 	@.venv/bin/uv export --quiet --frozen --no-hashes --all-extras --prune torch --output-file .venv/other/requirements.txt
 	@.venv/bin/uv pip install --quiet --python .venv/other --requirements .venv/other/requirements.txt '$(or $(TORCH),torch)'
+
+# The oldest Python and torch that a worker may have. The tests run the CLI from .venv.
+.PHONY: oldest-venv
+oldest-venv: .venv/.demo-ready
+	@rm -rf .venv/oldest
+	@$(PY) dev/conda.py dev/locks/python-oldest.json "$(CURDIR)/.venv/oldest"
+	@.venv/bin/uv pip install --quiet --no-config --python .venv/oldest/bin/python 'torch==2.8.*' 'transformers==5.*' \
+		accelerate lightning xxhash pytest pytest-asyncio pytest-timeout pytest-xdist
 
 # The lowest versions that the extra `cli` allows. pytest, torch and the other libraries of the tests come from .venv.
 .PHONY: lowest-venv

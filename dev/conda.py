@@ -21,12 +21,11 @@ import rattler
 from rattler.exceptions import InstallerError
 
 CHANNEL = "conda-forge"
-PLATFORM = "linux-64"
 # The oldest system that a lock has to support. Debian 12, the base of our images, is newer.
 SYSTEM = {"__glibc": "2.28", "__linux": "4.18", "__unix": "0"}
 
 
-def resolve_packages(specs: list[str]) -> list[dict[str, Any]]:
+def resolve_packages(specs: list[str], platform: str) -> list[dict[str, Any]]:
     """Resolve match specs to exact packages with checksums, in the format of a lock file's `packages` list."""
     system = [
         rattler.GenericVirtualPackage(rattler.PackageName(name), rattler.Version(version), rattler.BuildString("0"))
@@ -36,7 +35,7 @@ def resolve_packages(specs: list[str]) -> list[dict[str, Any]]:
         rattler.solve(
             [_make_channel()],
             specs,
-            platforms=[rattler.Subdir(PLATFORM), rattler.Subdir("noarch")],
+            platforms=[rattler.Subdir(platform), rattler.Subdir("noarch")],
             virtual_packages=system,
         )
     )

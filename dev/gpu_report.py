@@ -64,7 +64,7 @@ def describe_results(junit_file: Path) -> list[str]:
     """Return the numbers of tests, a line for each failed test, and one for each reason to skip."""
     try:
         root = ElementTree.parse(junit_file)
-    except (OSError, ElementTree.ParseError):
+    except OSError, ElementTree.ParseError:
         return ["Tests: no results. pytest crashed, or did not start them. They need at least two visible GPUs."]
     passed = 0
     failures = []

@@ -40,9 +40,10 @@ def update_bundle_locks(options: list[str]) -> None:
 
 
 def update_conda_lock(lock: Path) -> None:
-    """Resolve the file's `specs` again and replace its `packages`."""
-    specs = json.loads(lock.read_text())["specs"]
-    lock.write_text(json.dumps({"specs": specs, "packages": conda.resolve_packages(specs)}, indent=1) + "\n")
+    """Resolve the file's `specs` again for its `platform`, by default x86-64, and replace its `packages`."""
+    content = json.loads(lock.read_text())
+    content["packages"] = conda.resolve_packages(content["specs"], content.get("platform", "linux-64"))
+    lock.write_text(json.dumps(content, indent=1) + "\n")
 
 
 if __name__ == "__main__":

@@ -25,8 +25,8 @@ from dev.cluster.paths import LOCKS, REPOSITORY, Paths
 
 OVERLAYS = {
     "libraries": (
-        "trl==1.20.*",
-        "sentence-transformers==6.3.*",
+        "trl==1.21.*",
+        "sentence-transformers==6.4.*",
         "datasets",
         "litdata",
         "timm",
@@ -68,14 +68,17 @@ OVERLAYS = {
     "ms-swift": ("ms-swift==4.6.*",),
     # Axolotl requires torch 2.13 or older. With a CUDA build and several ranks, it also needs an NVIDIA driver.
     "axolotl": ("axolotl==0.19.*",),
-    # Later versions require Python 3.12.
-    # This version cannot be imported with torch 2.16, which has no `torch.jit.script`.
-    "megatron": ("megatron-core==0.16.*",),
-    "trainers": ("keras==3.16.*", "fastai==2.8.*", "pytorch-ignite==0.5.*"),
+    "megatron": ("megatron-core==0.21.*",),
+    "trainers": ("keras==3.16.*", "fastai==2.9.*", "pytorch-ignite==0.5.*"),
     "composer": ("mosaicml==0.32.*",),
 }
-_OVERRIDES = {"composer": ("torchvision", "numpy", "websockets>=15")}
-"""The packages besides torch whose upper bounds an overlay ignores. Composer's bounds exclude our versions."""
+_OVERRIDES = {
+    # Composer's upper bounds exclude our versions.
+    "composer": ("torchvision", "numpy", "websockets>=15"),
+    # Keras needs h5py only for its own file format, and there is no wheel for Python 3.15.
+    "trainers": ("h5py; python_version < '3.15'",),
+}
+"""The requirements that replace those of an overlay's packages, besides that for torch."""
 _SOURCE_EDITS = {
     # Megatron Core requires CUDA. Only device names change, and its tracker forks the CPU's generator instead.
     "megatron": {

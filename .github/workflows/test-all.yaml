@@ -27,7 +27,7 @@ jobs:
           - {level: all, part: local}
           - {level: all, part: gpu}
           - {level: all, part: oldest-torch}
-          - {level: all, part: newest-torch}
+          - {level: all, part: torch-2.15}
           - {level: all, part: server}
           - {level: all, part: cluster}
           - {level: release, part: libraries}
@@ -43,7 +43,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - name: Free disk space for torch and the images
         run: sudo rm -rf /usr/share/dotnet /usr/local/lib/android /usr/local/.ghcup
       # The local cluster, and the tests that mount volumes or partition the network, need root.

@@ -25,7 +25,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - run: make test PARTS='lint unit gloo local server'
       - run: make test-integration PARTS='check unit gloo local gpu server'
       - name: Test the installed wheel, and the queries on Prometheus
@@ -44,7 +44,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@a309ff8b426b58ec0e2a45f0f869d46889d02405 # v6.2.0
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - name: Free disk space for torch and the images
         run: sudo rm -rf /usr/share/dotnet /usr/local/lib/android /usr/local/.ghcup
       - name: Install kind

@@ -74,7 +74,7 @@ class Api:
         try:
             with self._open("GET", "/readyz", None, "application/json", timeout=2) as response:
                 return bool(response.status == 200)
-        except (ApiError, OSError, http.client.HTTPException):
+        except ApiError, OSError, http.client.HTTPException:
             return False
 
     def watch(self, path: str, seconds: int) -> Iterator[Object]:

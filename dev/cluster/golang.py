@@ -17,7 +17,7 @@ HELP = f"Building Kubernetes requires Go {MINIMUM_GO[0]}.{MINIMUM_GO[1]} or newe
 
 
 def is_new_enough(version_line: str) -> bool:
-    """Check the output of `go version`, such as `go version go1.26.8 linux/amd64`."""
+    """Check the output of `go version`, such as `go version go1.27.5 linux/amd64`."""
     match = re.search(r"go(\d+)\.(\d+)", version_line)
     return match is not None and (int(match[1]), int(match[2])) >= MINIMUM_GO
 

@@ -76,7 +76,7 @@ class Processes:
         """Return the PID if the process is running."""
         try:
             record = ProcessRecord(**json.loads(self._file(name).read_text()))
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             return None
         return record.pid if start_ticks(record.pid) == record.ticks else None
 

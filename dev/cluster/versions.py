@@ -18,8 +18,7 @@ SOURCE_VERSION = "1.37"
 KUBERNETES = "1.37.2"
 # The staging modules (k8s.io/api, k8s.io/kubectl, …) publish the same release as v0.
 KUBERNETES_STAGING = "0.37.2"
-# The go.mod of Kubernetes 1.37 requires Go 1.26.
-MINIMUM_GO = (1, 26)
+MINIMUM_GO = (1, 27)
 
 _KUBERNETES_FLAGS = (
     "-s -w"

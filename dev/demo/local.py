@@ -48,7 +48,7 @@ def run_local_demo(manifest: str, name: str, obstacle: str) -> DemoOutcome:
         run = LocalRunSource(process, directory)
         try:
             return JobWatcher(run, name, run.kill_worker, method="kill -9").run()
-        except (Exception, SystemExit):
+        except Exception, SystemExit:
             process.terminate()
             raise
 

@@ -139,7 +139,8 @@ class PartRunner:
 
     def _run_pytest(self, selection: Selection, report: Path) -> int:
         settings = self._settings
-        command = [f"{REPOSITORY / self._part.stack.venv}/bin/python", "-m", "pytest", "-q", f"-n{settings.jobs}"]
+        venv = REPOSITORY / (selection.venv or self._part.stack.venv)
+        command = [f"{venv}/bin/python", "-m", "pytest", "-q", f"-n{settings.jobs}"]
         # Sessions that shared a cache would overwrite each other's list for --lf.
         command += [f"--junitxml={report}", "-o", f"cache_dir={report.with_suffix('.cache')}"]
         command += [*selection.paths, *(f"--ignore={path}" for path in selection.ignored), "-m", selection.markers]

@@ -13,7 +13,7 @@ A test's folder selects its part, and its marker selects its level. A new test t
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from dev.cluster.paths import REPOSITORY
@@ -28,12 +28,14 @@ class Selection:
         markers: An expression for `pytest -m`.
         options: Further pytest options.
         ignored: The paths to leave out.
+        venv: The virtual environment of this session, if it is not that of the part's stack.
     """
 
     paths: tuple[str, ...]
     markers: str = ""
     options: tuple[str, ...] = ("--dist=worksteal",)
     ignored: tuple[str, ...] = ()
+    venv: str | None = None
 
 
 @dataclass(frozen=True)
@@ -162,6 +164,11 @@ _CLIENTS = Selection(
     )
 )
 _INSTALLED_TORCH = Selection(("tests/integration/runtime/test_installed_torch.py",), options=_SERIAL)
+# The oldest torch has no build for the Python that the CLI and the shared fixtures need.
+_OLDEST_TORCH = Part(
+    [replace(_INSTALLED_TORCH, options=(*_SERIAL, "--noconftest"), venv=".venv/oldest"), _CLIENTS],
+    stack=Stack({"TEST_WORKER_PYTHON": str(REPOSITORY / ".venv/oldest/bin/python")}, before=("oldest-venv",)),
+)
 _TASKS = Selection((*_GLOO, "tests/unit/runtime/distributed"), _CI)
 
 _ALL_PARTS = {
@@ -170,8 +177,8 @@ _ALL_PARTS = {
     "gloo": Part([Selection(_GLOO, _ALL)]),
     "local": Part([Selection(_LOCAL, _ALL)]),
     "gpu": Part([Selection(_GPU, _ALL)]),
-    "oldest-torch": Part([_INSTALLED_TORCH, _CLIENTS], stack=_use_torch("2.8")),
-    "newest-torch": Part([_INSTALLED_TORCH, _CLIENTS, *_select_quick(_GLOO)], stack=_use_torch("2.16")),
+    "oldest-torch": _OLDEST_TORCH,
+    "torch-2.15": Part([_INSTALLED_TORCH, _CLIENTS, *_select_quick(_GLOO)], stack=_use_torch("2.15")),
     "server": Part([Selection(_SERVER, _ALL, ("--dist=loadgroup",))], "server"),
     "cluster": Part(_select_cluster(_ALL), "cluster"),
 }

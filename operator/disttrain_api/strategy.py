@@ -215,7 +215,7 @@ class Privacy(ApiModel):
 def _to_cel(condition: FieldIn | FieldAtLeast) -> str:
     """Return a CEL expression that tests a condition, and tolerates missing parent objects."""
     if isinstance(condition, FieldAtLeast):
-        one, other = map(_number_to_cel, (condition.field, condition.bound), condition.defaults)
+        one, other = map(_number_to_cel, (condition.field, condition.bound), condition.defaults, strict=True)
         return f"{one} >= {other}"
     paths = _list_paths(condition.field)
     literals = [json.dumps(v) for v in condition.values if v is not None]

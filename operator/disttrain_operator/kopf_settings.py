@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, override
 
 import kopf
-from typing_extensions import override  # In `typing` from Python 3.12. pydantic depends on this package.
 
 from disttrain_contract import labels
 

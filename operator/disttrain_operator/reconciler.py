@@ -461,7 +461,7 @@ class Reconciler:
         body = _build_status_update(job, cached.version, status.to_wire(decision.status, eta_seconds=eta))
         try:
             written = await self.api.replace(JOBS, body, "status")
-        except (Conflict, NotFound):
+        except Conflict, NotFound:
             await self._refresh_job(job)
             return None
         except Rejected as error:  # For example by an admission policy. Only an event can report that.

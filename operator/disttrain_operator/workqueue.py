@@ -18,7 +18,6 @@ from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Hashable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from disttrain_operator.kube.errors import ClusterError
 
@@ -50,10 +49,7 @@ class ReconcileResult:
     duration: float
 
 
-K = TypeVar("K", bound=Hashable)
-
-
-class WorkQueue(Generic[K]):
+class WorkQueue[K: Hashable]:
     """Calls `handle` for each added key.
 
     Args:

@@ -62,7 +62,7 @@ def is_reachable(registry: str) -> bool:
         return error.code == http.HTTPStatus.UNAUTHORIZED  # Even an anonymous pull needs a token.
     except urllib.error.URLError as error:
         return isinstance(error.reason, ssl.SSLError)  # buildah may be set up for this certificate or for plain HTTP.
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False
     return True
 

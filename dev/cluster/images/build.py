@@ -32,12 +32,13 @@ MIN_FREE_MEMORY_BYTES = 10_000_000_000
 # Stages that take long and rarely change are built first and tagged, so that pruning keeps them.
 SHARED_STAGES = ("installer", "requirements")
 STAGES = {
+    "operator": ("python-build",),
     "trainer": ("torch", "frameworks"),
     "stock": ("torch", "frameworks"),
     DEMO_TARGET: ("torch",),
 }
 # Build arguments and their defaults. An environment variable of the same name overrides each.
-ARGUMENTS = {"BASE_IMAGE": "docker.io/library/debian:bookworm-slim", "TORCH_INDEX": "", "TORCH_VERSION": "2.15"}
+ARGUMENTS = {"BASE_IMAGE": "docker.io/library/debian:bookworm-slim", "TORCH_INDEX": "", "TORCH_VERSION": "2.16"}
 
 
 def image_name(target: str) -> str:
@@ -144,7 +145,7 @@ def build(
 def _is_current(paths: Paths, stage: str, wanted: str, docker: bool) -> bool:
     try:
         recorded = json.loads(_get_record_path(paths, stage, docker).read_text())["inputs"]
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return False
     if docker:
         exists = bool(run(["docker", "images", "--quiet", get_stage_tag(stage)]).strip())

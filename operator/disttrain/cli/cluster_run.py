@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from disttrain.cli import logs, session
 from disttrain.cli.exits import CliExitCode, for_job
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from disttrain.sdk import Job
     from disttrain.sdk.cluster import ClusterClient
 
-T = TypeVar("T")
 LogSource = tuple[str, int | None]
 """A pod and a rank."""
 
@@ -176,7 +175,7 @@ def _show_line(line: LogLine, console: Console) -> None:
     """Print a line. A reader that has gone, as with `| head`, must not turn the job's result into success."""
     try:
         logs.show([line], console)
-    except (BrokenPipeError, SystemExit):  # Rich raises SystemExit for a broken pipe.
+    except BrokenPipeError, SystemExit:  # Rich raises SystemExit for a broken pipe.
         os.dup2(os.open(os.devnull, os.O_WRONLY), console.file.fileno())
 
 
@@ -199,7 +198,7 @@ def _follow_logs(client: ClusterClient, job: Job, tail: int | None) -> Iterator[
         yield LogLine(job.name, None, "", f"the logs cannot be shown: {error}", note=True)
 
 
-class _FiniteSource(Generic[T]):
+class _FiniteSource[T]:
     """Adapts a generator that ends with the job. Another thread cannot close it, and the process exits anyway."""
 
     def __init__(self, items: Iterator[T]) -> None:

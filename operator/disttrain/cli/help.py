@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import inspect
-from typing import Any
+from typing import Any, override
 
 from typer.core import TyperCommand, TyperGroup
-from typing_extensions import override
 
 COMMAND_GROUPS = {
     "Start jobs": ("run", "submit", "tune"),

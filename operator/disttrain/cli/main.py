@@ -107,7 +107,7 @@ def run(args: list[str]) -> int:
         if not isinstance(system_exit.__context__, BrokenPipeError):
             raise
         return _handle_closed_pipe()  # typer turns a broken pipe inside a command into exit code 1.
-    except (KeyboardInterrupt, typer.Abort):
+    except KeyboardInterrupt, typer.Abort:
         return CliExitCode.INTERRUPTED
     except Exception as problem:
         if os.environ.get(DEBUG):

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import PurePosixPath
 from threading import Event, Lock, Thread
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from disttrain.dashboard import views
 from disttrain.dashboard.files import HistoryReader
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from disttrain.sdk.cluster import ClusterClient
     from disttrain.sdk.volume.files import JobFiles
 
-T = TypeVar("T")
 
 IDLE_SECONDS = 20.0
 """How long a volume stays open without a request. Its pod uses quota, and may tie the volume to a node."""
@@ -84,7 +83,7 @@ class VolumeReader:
         if files is not None:
             files.close()
 
-    def _use(self, action: Callable[[JobFiles], T]) -> T | None:
+    def _use[T](self, action: Callable[[JobFiles], T]) -> T | None:
         """Return the result of `action`, or None if the file does not exist."""
         with self._lock:
             if self._error is not None and self._clock() < self._used_at + self._retry_seconds:

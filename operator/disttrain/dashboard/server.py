@@ -27,10 +27,8 @@ from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from importlib import resources
 from importlib.resources.abc import Traversable
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 from urllib.parse import parse_qsl
-
-from typing_extensions import override
 
 from disttrain.dashboard import views
 from disttrain.dashboard.logs import LogQuery, parse_log_query

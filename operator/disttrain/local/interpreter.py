@@ -83,6 +83,6 @@ def _probe(python: str, environment: Mapping[str, str]) -> tuple[tuple[int, ...]
     try:
         probe = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=_PROBE_SECONDS)
         version, installed = json.loads(probe.stdout.splitlines()[-1])
-    except (OSError, subprocess.TimeoutExpired, ValueError, IndexError):
+    except OSError, subprocess.TimeoutExpired, ValueError, IndexError:
         return (), []
     return tuple(version), installed

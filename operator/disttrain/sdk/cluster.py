@@ -246,7 +246,7 @@ class ClusterClient:
         """Return the cluster's nodes, or None if they cannot be listed, which many users may not do."""
         try:
             return [Node(raw) for raw in self._send("GET", paths.NODES).get("items") or ()]
-        except (errors.Refused, errors.Unreachable):
+        except errors.Refused, errors.Unreachable:
             return None
 
     def claim(self, job: Job) -> Mapping[str, Any] | None:

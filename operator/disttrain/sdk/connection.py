@@ -12,11 +12,9 @@ import ssl
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 from urllib.parse import unquote, urlencode, urlsplit
 from urllib.request import getproxies
-
-from typing_extensions import override
 
 from disttrain.sdk import errors
 from disttrain.sdk.execute import ExecPipe, Execution
@@ -245,7 +243,7 @@ class HttpLines:
         self._closed = True
         try:
             self._response.shutdown()
-        except (ValueError, OSError, AttributeError):  # The response has already ended or has not started.
+        except ValueError, OSError, AttributeError:  # The response has already ended or has not started.
             self._response.close()
 
 

@@ -96,7 +96,7 @@ def _parse(data: bytes) -> Iterator[yaml.Event]:
         document = json.loads(
             data, object_pairs_hook=tuple, parse_int=str.encode, parse_float=str.encode, parse_constant=str.encode
         )
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         events: Iterator[yaml.Event] = yaml.parse(data, Loader=_Parser)
         return events
     return _list_json_events(document)

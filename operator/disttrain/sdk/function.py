@@ -5,14 +5,12 @@ outside itself is refused. It is never pickled, because bytecode works only in t
 """
 
 from __future__ import annotations
-import __future__
 
 import ast
 import builtins
 import inspect
 import math
 import symtable
-import sys
 import textwrap
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -55,8 +53,8 @@ def build_script(func: Callable[..., object], func_args: Mapping[str, Any] | Non
             hint="pass a function that creates the wrapper and calls it",
         )
     arguments = _format_arguments(function, func_args or {})
-    has_lazy_annotations = function.__code__.co_flags & __future__.annotations.compiler_flag
-    header = "from __future__ import annotations\n\n" if has_lazy_annotations or sys.version_info >= (3, 14) else ""
+    # Annotations are evaluated lazily here, but not in the older Python that an image may have.
+    header = "from __future__ import annotations\n\n"
     # Processes that a DataLoader spawns import this script.
     return f'{header}{source}\n\nif __name__ == "__main__":\n    {name}(**{arguments})\n'
 

@@ -46,7 +46,7 @@ def find_installation(transport: Transport, namespace: str) -> Installation | No
     for place in (namespace, PUBLIC_NAMESPACE):
         try:
             body = transport.send(Request(method="GET", path=paths.core(place, "configmaps", CONFIG_MAP))).body
-        except (errors.NotFound, errors.NotAllowed):
+        except errors.NotFound, errors.NotAllowed:
             continue
         if (data := body.get("data") or {}).get("image"):
             return Installation(

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import logging
 import threading
-from typing import Any
+from typing import Any, override
 
 from kubernetes.config.config_exception import ConfigException
 from kubernetes.config.kube_config import KUBE_CONFIG_DEFAULT_LOCATION, KubeConfigLoader, KubeConfigMerger
-from typing_extensions import override
 
 from disttrain.sdk.errors import NotAllowed
 

@@ -5,17 +5,13 @@ from __future__ import annotations
 import queue
 import threading
 from collections.abc import Callable, Iterator
-from typing import Generic, Protocol, TypeVar
-
-S_co = TypeVar("S_co", covariant=True)
-S = TypeVar("S")
-T = TypeVar("T")
+from typing import Protocol
 
 
-class Source(Protocol[S_co]):
+class Source[S](Protocol):
     """An iterable that can be stopped from another thread."""
 
-    def __iter__(self) -> Iterator[S_co]: ...
+    def __iter__(self) -> Iterator[S]: ...
 
     def close(self) -> None:
         """Stop the iteration."""
@@ -28,7 +24,7 @@ class _End:
         self.error = error
 
 
-class MergedStream(Generic[T]):
+class MergedStream[T]:
     """The items of several sources, in order of arrival."""
 
     def __init__(self) -> None:
@@ -42,7 +38,7 @@ class MergedStream(Generic[T]):
         """The number of sources that have not ended."""
         return self._open
 
-    def add(self, source: Source[S], convert: Callable[[S], T]) -> None:
+    def add[S](self, source: Source[S], convert: Callable[[S], T]) -> None:
         """Start reading a source in a new thread, passing its items through `convert`. May be called during `read`."""
         self._open += 1
         self._closers.append(source.close)
@@ -75,7 +71,7 @@ class MergedStream(Generic[T]):
         for close in self._closers:
             close()
 
-    def _pump(self, source: Source[S], convert: Callable[[S], T]) -> None:
+    def _pump[S](self, source: Source[S], convert: Callable[[S], T]) -> None:
         error: BaseException | None = None
         try:
             for item in source:

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from disttrain.sdk.errors import BadInput, JobFailed
 from disttrain.sdk.function import SCRIPT_NAME, build_script
@@ -16,7 +16,6 @@ from disttrain.sdk.pending import explain_job
 from disttrain.sdk.run.options import JobOptions, make_name_prefix
 from disttrain_contract import env
 
-T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 STATUSES = ("Created", "Running", "Suspended", "Complete", "Succeeded", "Failed")
@@ -38,7 +37,7 @@ def check_outside_job(environment: Mapping[str, str]) -> None:
         )
 
 
-def choose_argument(name: str, value: T | None, alias: str, alias_value: T | None) -> T | None:
+def choose_argument[T](name: str, value: T | None, alias: str, alias_value: T | None) -> T | None:
     """Return the value of an argument that has two names. Raises BadInput if both are given."""
     if value is not None and alias_value is not None:
         raise BadInput(f"{name} and {alias} mean the same", hint="pass only one of them")

@@ -77,7 +77,7 @@ class Watch:
                 version = yield from self._list()
                 failures = 0
                 yield from self._follow(version)
-            except (errors.Unreachable, errors.Busy):
+            except errors.Unreachable, errors.Busy:
                 if not failures:  # The server may have been available until just now.
                     unavailable_since = time.monotonic()
                 if time.monotonic() - unavailable_since > RETRY_TIMEOUT_SECONDS:

@@ -10,9 +10,8 @@ import asyncio
 import ssl
 from asyncio.sslproto import SSLProtocol
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any, Protocol, override
 
-from typing_extensions import override
 from websockets.asyncio.server import ServerConnection, broadcast
 from websockets.frames import Frame, Opcode
 from websockets.protocol import Event, State

@@ -22,7 +22,7 @@ def read_history(config_map: Manifest) -> NodeHistory:
     """Parse the ConfigMap, skipping whatever is malformed or comes from a newer version."""
     try:
         content = dict(json.loads(raw.strings(config_map, "data").get(_KEY, "{}")))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return NodeHistory()
     records = []
     for entry in raw.objects(content, "records"):

@@ -9,9 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import PurePosixPath
-from typing import Any
-
-from typing_extensions import override
+from typing import Any, override
 
 from disttrain_operator.manifests import raw
 from disttrain_operator.manifests.errors import NotPermitted

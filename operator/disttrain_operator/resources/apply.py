@@ -239,7 +239,7 @@ class Applier:
     async def _delete_pod(self, job: Job, name: str, uid: str, force: bool) -> None:
         try:
             terminating = await self.api.delete(PODS, job.namespace, name, uid, grace=0 if force else None)
-        except (NotFound, Conflict):  # The pod is gone, and its name may have been reused.
+        except NotFound, Conflict:  # The pod is gone, and its name may have been reused.
             terminating = None
         if terminating is None or (force and not terminating.get("metadata", {}).get("finalizers")):
             self.cache.delete_pod(uid)
@@ -252,7 +252,7 @@ class Applier:
             if current["metadata"]["uid"] == uid:
                 spec = current["spec"] | {"activeDeadlineSeconds": STOP_DEADLINE_SECONDS}
                 self.cache.update_pod(await self.api.replace(PODS, current | {"spec": spec}))
-        except (NotFound, Rejected):  # Releasing the pod's GPUs matters more than keeping its logs.
+        except NotFound, Rejected:  # Releasing the pod's GPUs matters more than keeping its logs.
             await self._delete_pod(job, name, uid, force=False)
 
     async def _annotate_pod(self, job: Job, name: str, uid: str, annotations: dict[str, str]) -> None:
@@ -274,5 +274,5 @@ class Applier:
     async def _delete_job(self, job: Job) -> None:
         try:
             await self.api.delete(JOBS, job.namespace, job.name, job.uid)
-        except (NotFound, Conflict):
+        except NotFound, Conflict:
             self.cache.delete_job(job.uid)

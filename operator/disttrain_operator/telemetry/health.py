@@ -6,10 +6,9 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Mapping
-from typing import cast
+from typing import cast, override
 
 from aiohttp import web
-from typing_extensions import override
 
 from disttrain_contract.pending import PendingConnections
 from disttrain_operator.telemetry.metrics import Metrics

@@ -10,9 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import UTC, datetime
-from typing import Any
-
-from typing_extensions import override  # In `typing` from Python 3.12. pydantic depends on this package.
+from typing import Any, override
 
 _context: ContextVar[dict[str, Any] | None] = ContextVar("log_context", default=None)
 

@@ -40,6 +40,8 @@ OUT = "$(DISTTRAIN_JOB_DIR)/out"
 ONE_POD = {"workers": 1, "processesPerWorker": 2}
 """Two ranks for a test that is not about pods. Each pod imports the script's libraries once."""
 CLI = (sys.executable, "-m", "disttrain.cli.main")
+WORKER_PYTHON = os.environ.get("TEST_WORKER_PYTHON", sys.executable)
+"""The oldest torch has no build for the Python of the CLI, so its tests select another interpreter for the ranks."""
 WAIT_SECONDS = 360.0
 """Ends a test that hangs. On a slow and busy machine, each new pod needs a minute to import a framework."""
 _FINAL_LINE = re.compile(r"final rank=(\d+) world=\d+ step=\d+ digest=(\w+)")
@@ -49,9 +51,9 @@ T = TypeVar("T")
 
 
 def build_environment(extra: Mapping[str, str] | None = None) -> dict[str, str]:
-    """Return an environment in which `python` is this interpreter and imports this checkout."""
+    """Return an environment in which `python` is `WORKER_PYTHON` and imports this checkout."""
     sources = os.pathsep.join(str(path) for path in (ROOT, ROOT / "operator", ROOT / "tests", ROOT / "trainer_image"))
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    path = f"{Path(WORKER_PYTHON).parent}{os.pathsep}{os.environ['PATH']}"
     defaults = {"PATH": path, "PYTHONPATH": sources, "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
     return {**os.environ, **defaults, "HF_HUB_OFFLINE": "1", **(extra or {})}
 
@@ -283,7 +285,7 @@ def run_reference(script: str | Path, *arguments: str, ranks: int = 2, env: Mapp
     """
     path = SCRIPTS / script
     versions = [metadata.version(name) for name in ("torch", "transformers", "accelerate", "lightning")]
-    key = json.dumps([path.read_text(), arguments, ranks, dict(env or {}), versions, sys.version])
+    key = json.dumps([path.read_text(), arguments, ranks, dict(env or {}), versions, sys.version, WORKER_PYTHON])
     cache = Path(tempfile.gettempdir()) / f"disttrain-reference-runs-{os.getuid()}"
     cache.mkdir(mode=0o700, exist_ok=True)
     with (cache / hashlib.sha256(key.encode()).hexdigest()).open("a+") as file:
@@ -292,7 +294,7 @@ def run_reference(script: str | Path, *arguments: str, ranks: int = 2, env: Mapp
         if output := file.read():
             return output
         with tempfile.TemporaryDirectory() as folder:
-            launcher = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"]
+            launcher = [WORKER_PYTHON, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"]
             result = subprocess.run(
                 [*launcher, str(path), "--output-dir", f"{folder}/out", *arguments],
                 env=build_environment(env), cwd=folder, capture_output=True, text=True, timeout=WAIT_SECONDS,

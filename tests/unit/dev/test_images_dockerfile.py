@@ -59,7 +59,8 @@ def test_trainer_does_not_depend_on_operator():
 
 
 def test_torch_stage_does_not_depend_on_project_code():
-    assert inputs(_project(), "torch", {"TORCH_VARIANT": "cuda"}) == ()
+    python = ("dev/conda.py", "dev/locks/python-aarch64.json", "dev/locks/python-x86_64.json")
+    assert inputs(_project(), "torch", {"TORCH_VARIANT": "cuda"}) == (*python, "pyproject.toml", "uv.lock")
     assert inputs(_project(), "torch", CPU) == ("dev/conda.py", "dev/locks/torch-cpu.json", "pyproject.toml", "uv.lock")
 
 

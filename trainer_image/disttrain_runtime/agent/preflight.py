@@ -122,8 +122,8 @@ class PreflightRunner:
         except (OSError, ValueError) as error:
             return PreflightResult(outcome=PreflightOutcome.SKIPPED, message=f"the check could not run: {error}")
         finally:
-            for task in tasks:
-                task.cancel()
+            for started in tasks:
+                started.cancel()
         return find_worst(results)
 
     async def _run_process(self, position: Mapping[str, str]) -> PreflightResult:

@@ -10,7 +10,7 @@ import itertools
 import linecache
 import os
 import sys
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from datetime import datetime, timezone
 from enum import Enum
@@ -44,7 +44,7 @@ def write_frame(frame: FrameType, values: Mapping[str, Any]) -> None:
     _clear_copied_locals(frame, variables)
 
 
-def _clear_copied_locals(frame: FrameType, variables: dict[str, Any]) -> None:
+def _clear_copied_locals(frame: FrameType, variables: MutableMapping[str, Any]) -> None:
     """Keep the copy from holding each value until the next step, unless it is also the script's `locals()`."""
     if _has_copied_locals(frame) and frame.f_trace is None and {"locals", "vars"}.isdisjoint(frame.f_code.co_names):
         variables.clear()

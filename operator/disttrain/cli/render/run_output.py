@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from typing import Generic, TypeVar
 
 from disttrain_contract.history import PROGRESS_LINE_PREFIX
-
-Source = TypeVar("Source")
 
 HEADER = "Traceback (most recent call last):"
 MAX_TRACEBACKS = 256
@@ -28,7 +25,7 @@ _OMITTED = re.compile(
 )
 
 
-class OutputFilter(Generic[Source]):
+class OutputFilter[Source]:
     """Prints each distinct traceback once, and omits the lines that the job's status repeats.
 
     A source identifies the process that wrote a line. Its traceback is held back until the line with the exception.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 from disttrain.sdk import errors, paths
 from disttrain.sdk.helper_pods import create_helper_pod, is_admission_refusal
@@ -20,7 +20,6 @@ from disttrain_contract import labels
 from disttrain_operator.manifests.errors import SpecError
 
 Raw = Mapping[str, Any]
-T = TypeVar("T")
 
 LEASE_VARIABLE = "DISTTRAIN_LEASE_NAME"
 """Identifies the operator's Deployment, whose name and labels the chart's values can change."""
@@ -215,7 +214,7 @@ class StateReader:
         return body if isinstance(body, Mapping) else {}
 
 
-def _try_read(action: str, read: Callable[[], T]) -> T | Unknown:
+def _try_read[T](action: str, read: Callable[[], T]) -> T | Unknown:
     try:
         return read()
     except errors.Refused as refusal:

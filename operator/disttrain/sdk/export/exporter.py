@@ -58,7 +58,7 @@ def export_model(
             for _ in range(MAX_ATTEMPTS - 1):
                 try:
                     return _export_checkpoint(source, checkpoint, destination, with_base, allow_pickle)
-                except (errors.VolumeError, errors.BadInput, FileNotFoundError):
+                except errors.VolumeError, errors.BadInput, FileNotFoundError:
                     if checkpoint in source.list_checkpoints():
                         raise
                     checkpoint = _choose_checkpoint(source, step)

@@ -124,7 +124,7 @@ def _parse_rule(line: str, base: str, origin: str) -> Rule | None:
     try:
         # The leading slash also keeps pathspec from reading a further `!` or `#`.
         regex = next(iter(GitIgnoreSpec.from_lines([f"/{glob}"], backend="simple").patterns)).regex
-    except (ValueError, re.error, StopIteration):
+    except ValueError, re.error, StopIteration:
         return None
     if regex is None:
         return None

@@ -191,7 +191,7 @@ class Claims:
         """Return the cluster's StorageClasses, or None if the user may not list them."""
         try:
             return list(self._send("GET", "/apis/storage.k8s.io/v1/storageclasses").get("items") or ())
-        except (errors.NotAllowed, errors.NotFound):
+        except errors.NotAllowed, errors.NotFound:
             return None
 
     def create(self, claim: Raw) -> Raw:

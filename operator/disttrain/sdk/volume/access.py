@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 from disttrain.sdk import errors
 from disttrain.sdk.volume.pod import AccessPod
@@ -17,7 +17,6 @@ from disttrain.sdk.volume.protocol import Entry, Session
 from disttrain_contract import names
 from disttrain_operator.manifests.template import merge_templates
 
-T = TypeVar("T")
 Progress = Callable[[int, int], None]
 """Receives the number of bytes that are done, and their total."""
 
@@ -138,7 +137,7 @@ class Volume:
             spec = {**request.spec, "template": merge_templates(request.spec.get("template") or {}, layer)}
             self._pod.request = replace(request, spec=spec)
 
-    def run(self, action: Callable[[Session], T]) -> T:
+    def run[T](self, action: Callable[[Session], T]) -> T:
         """Call `action` with a session, and again with a new one if the connection or the pod is lost.
 
         Raises:
@@ -156,7 +155,7 @@ class Volume:
                     session = self._session = self._session or self._pod.connect()
                     before = session.transferred
                     return action(session)
-                except (errors.Unreachable, errors.Busy):
+                except errors.Unreachable, errors.Busy:
                     failures = 0 if session is not None and session.transferred > before else failures
                     if failures == len(RETRY_SECONDS) or attempt == MAX_ATTEMPTS:
                         raise
