@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 from disttrain_contract import env
 from disttrain_runtime.checkpoint.framework import hash_description
 from disttrain_runtime.rank.identity import remove_recent_times
+from disttrain_runtime.recovery.tracking import lazy_imports
 from disttrain_runtime.recovery.tracking.kinds import is_script_module
 
 _MAX_ITEMS = 256
@@ -29,6 +30,8 @@ _MAX_ITEMS = 256
 def read_frame(frame: FrameType, names: Collection[str]) -> dict[str, Any]:
     """Return the named variables of the frame itself, as far as they are assigned."""
     variables = frame.f_locals
+    if variables is frame.f_globals:
+        lazy_imports.resolve(variables, sorted(names))
     values = {name: variables[name] for name in sorted(names) if name in variables}
     _clear_copied_locals(frame, variables)
     return values

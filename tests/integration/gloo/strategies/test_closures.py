@@ -13,12 +13,13 @@ import pytest
 
 pytest.importorskip("torch")
 
+from typing import override
+
 import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
-from typing_extensions import override
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.exits import ExitCode

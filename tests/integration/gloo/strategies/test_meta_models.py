@@ -14,12 +14,13 @@ import pytest
 
 pytest.importorskip("torch")
 
+from typing import override
+
 import torch
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import MixedPrecisionPolicy
-from typing_extensions import override
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.strategy import Parallelism, StrategyConfig

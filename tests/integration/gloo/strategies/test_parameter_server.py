@@ -173,7 +173,7 @@ def is_snapshot_unchanged_by_updates(join_group: JoinGroup) -> bool:
     before = deepcopy(state[0])
     trainer = RankTrainer(join_group, with_servers(), build_deterministic_task(), state=state)
     trainer.train(range(SYNC_EVERY_STEPS, 2 * SYNC_EVERY_STEPS))
-    return all(map(torch.equal, collect_tensors(before), collect_tensors(state[0])))
+    return all(map(torch.equal, collect_tensors(before), collect_tensors(state[0]), strict=True))
 
 
 @pytest.mark.more

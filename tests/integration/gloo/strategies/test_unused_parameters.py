@@ -9,10 +9,11 @@ import pytest
 
 pytest.importorskip("torch")
 
+from typing import override
+
 import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
-from typing_extensions import override
 
 from disttrain_contract.strategy import Compression, StrategyConfig, Synchronization
 from disttrain_runtime.task import Task

@@ -12,10 +12,11 @@ import pytest
 
 pytest.importorskip("torch")
 
+from typing import override
+
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset
-from typing_extensions import override
 
 from disttrain_contract.strategy import Compression, Parallelism, StrategyConfig
 from disttrain_runtime.distributed.group import Group

@@ -8,10 +8,11 @@ import pytest
 
 pytest.importorskip("torch")
 
+from typing import override
+
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
-from typing_extensions import override
 
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.task import Task, call_model, get_model_loss

@@ -10,10 +10,11 @@ import pytest
 
 pytest.importorskip("torch")
 
+from typing import override
+
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset, default_collate
-from typing_extensions import override
 
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.task import Task

@@ -53,7 +53,7 @@ def average_next_tokens(logits: Tensor, labels: Tensor) -> Tensor:
 
 
 def average_samples(logits: Tensor, labels: Tensor) -> Any:
-    return sum(map(cross_entropy, logits, labels)) / len(labels)
+    return sum(map(cross_entropy, logits, labels, strict=True)) / len(labels)
 
 
 def compute_gradients(task: Task, parts: int, config: StrategyConfig = PLAIN) -> list[Tensor]:

@@ -46,11 +46,13 @@ from disttrain_runtime.recovery.tracking.classes import (
 from disttrain_runtime.recovery.tracking.credentials import decrypt_credentials, encrypt_credentials
 from disttrain_runtime.recovery.tracking.graph import MISSING, ObjectGraph, is_inside, is_script_function
 from disttrain_runtime.recovery.tracking.kinds import (
+    FROZEN_DICTS,
     SCALAR_TYPES,
     Kind,
     classify,
     classify_type,
     copy_items,
+    create_frozen,
     is_native_object,
     is_torch_helper,
     make_generator,
@@ -192,7 +194,8 @@ class Encoder:
         if kind is Kind.VALUE:
             return _encode_value(value)
         if kind is Kind.TUPLE:
-            return ["tuple", _name_class(type(value)), self._encode_items(value, is_set=isinstance(value, frozenset))]
+            items = dict(value.items()) if isinstance(value, FROZEN_DICTS) else value
+            return ["tuple", _name_class(type(value)), self._encode_items(items, is_set=isinstance(value, frozenset))]
         if (path := self._graph.paths.get(id(value))) is not None:
             is_copied = self._owner is not None and kind in _COPIED_KINDS and is_inside(path, [self._owner])
             if not is_copied:
@@ -685,10 +688,8 @@ class Decoder:
         created.__setstate__(self._decode(state))
         return created
 
-    def _decode_tuple(self, name: str, items: list[Any]) -> Any:
-        cls = self._find_class(name)
-        values = self._decode_items(items)
-        return cls(values) if cls in (frozenset, torch.Size) else tuple.__new__(cls, values)
+    def _decode_tuple(self, name: str, items: Any) -> Any:
+        return create_frozen(self._find_class(name), self._decode_items(items))
 
     def _decode_tensor(
         self, index: int | None, dtype: str, shape: list[int], is_on_device: bool, *flags: bool

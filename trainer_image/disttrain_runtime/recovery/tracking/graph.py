@@ -18,15 +18,18 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from disttrain_runtime.recovery.tracking import lazy_imports
 from disttrain_runtime.recovery.tracking.adapters import ModuleExtraState
 from disttrain_runtime.recovery.tracking.classes import list_caches, list_slots
 from disttrain_runtime.recovery.tracking.kinds import (
+    DICTS,
     SCALAR_TYPES,
     Kind,
     classify,
     classify_type,
     get_first_item,
     is_script_module,
+    list_methods,
 )
 from disttrain_runtime.torch_compat import fsdp, zero
 from disttrain_runtime.torch_compat.modules import (
@@ -127,6 +130,7 @@ class ObjectGraph:
         self._ignored = ignored
         self._visited: set[object] = set()
         self._classes: deque[type] = deque()
+        self._proxies: deque[tuple[str, Any]] = deque()
         self._num_items = 0
         for path, value in excluded.items():
             if type(value) not in SCALAR_TYPES and id(value) not in self.paths:
@@ -145,14 +149,19 @@ class ObjectGraph:
             foreign += self._walk(first)
         self._walk_foreign(foreign)
 
-    def add_classes(self) -> None:
-        """Walk from the variables of the classes without instances that `add` has reached. Call this last.
+    def add_rest(self) -> None:
+        """Walk from the classes without instances and the read-only mappings that `add` has reached. Call this last.
 
-        States of 0.6.0 and earlier lack these variables. An earlier walk would change the paths and the order of the
+        States of 0.6.0 and earlier lack their contents. An earlier walk would change the paths and the order of the
         objects that such a state has.
         """
-        while self._classes:
-            self._walk_foreign(deque(self._walk_class(self._classes.popleft())))
+        while self._classes or self._proxies:
+            if self._proxies:
+                members = self._enter_container(*self._proxies.popleft())
+            else:
+                cls = self._classes.popleft()
+                members = iter(()) if cls in self._visited else self._enter_class_variables(cls)
+            self._walk_foreign(deque(self._walk_members(list(members))))
 
     def _walk_foreign(self, foreign: deque[tuple[str, Any, Kind]]) -> None:
         while foreign and len(self.by_kind[Kind.FOREIGN]) < _MAX_FOREIGN_OBJECTS:
@@ -166,6 +175,8 @@ class ObjectGraph:
         while queue:
             path, value, kind = queue.popleft()
             self.by_kind[kind][path] = value
+            if type(value) is types.MappingProxyType and "__module__" not in value:  # That is the dict of a class.
+                self._proxies.append((path, dict(value)))
             for child_path, child in self._enter(path, value, kind):
                 if _is_script_class(child) and self._visit(("variables", child)):
                     self._classes.append(child)
@@ -175,10 +186,10 @@ class ObjectGraph:
                     (foreign if child_kind is Kind.FOREIGN else queue).append(found)
         return foreign
 
-    def _walk_class(self, cls: type) -> list[tuple[str, Any, Kind]]:
-        """Do as `_walk` for the variables of a class that the script uses as a namespace, without an instance."""
+    def _walk_members(self, members: Iterable[tuple[str, Any]]) -> list[tuple[str, Any, Kind]]:
+        """Do as `_walk` for each of some objects that has no path yet."""
         foreign: list[tuple[str, Any, Kind]] = []
-        for path, value in [] if cls in self._visited else list(self._enter_class_variables(cls)):
+        for path, value in members:
             if id(value) not in self.paths and (kind := classify(value)) is not Kind.VALUE:
                 found = self._name(path, value), value, kind
                 foreign += [found] if kind is Kind.FOREIGN else self._walk(found)
@@ -214,13 +225,13 @@ class ObjectGraph:
     def _enter_container(self, path: str, container: Any) -> Iterator[tuple[str, Any]]:
         if isinstance(container, defaultdict):  # Its successor is likely to have the same factory.
             yield f"{path}.default_factory", container.default_factory
-        first = next(iter(container.values() if isinstance(container, dict) else container), None)
-        limit = _MAX_TENSOR_ITEMS if _holds_tensors(first, is_named=isinstance(container, dict)) else _MAX_ITEMS
+        first = next(iter(container.values() if isinstance(container, DICTS) else container), None)
+        limit = _MAX_TENSOR_ITEMS if _holds_tensors(first, is_named=isinstance(container, DICTS)) else _MAX_ITEMS
         if len(container) > limit or (limit == _MAX_ITEMS and self._num_items > _MAX_TOTAL_ITEMS):
             self.data.add(path)
         elif not isinstance(container, set | frozenset):  # The order of a set differs between processes.
             self._num_items += len(container)
-            items = list(container.items() if isinstance(container, dict) else enumerate(container))
+            items = list(container.items() if isinstance(container, DICTS) else enumerate(container))
             for position, (key, item) in enumerate(items):
                 is_stable = type(key) is str or (type(key) is int and key < _MIN_ADDRESS)
                 if type(item) not in SCALAR_TYPES:
@@ -264,9 +275,8 @@ class ObjectGraph:
             yield f"{path}.get_extra_state()", ModuleExtraState(module)
 
     def _enter_class(self, cls: type) -> Iterator[tuple[str, Any]]:
-        for name, member in list(vars(cls).items()):
-            # `__init__` has already run, and often refers to the data.
-            if isinstance(member, types.FunctionType | staticmethod | classmethod) and name != "__init__":
+        for name, member in list_methods(cls):
+            if name != "__init__":  # It has already run, and often refers to the data.
                 yield f"{cls.__qualname__}.{name}", getattr(member, "__func__", member)
         yield from self._enter_class_variables(cls)
 
@@ -347,7 +357,7 @@ def _is_decorated(function: types.FunctionType, qualname: str, max_decorators: i
 
 def _holds_tensors(item: Any, *, is_named: bool) -> bool:
     """Return whether an item looks like the state of one parameter. A list of dicts of tensors is a dataset."""
-    parts = item.values() if is_named and isinstance(item, dict) else [get_first_item(item) if is_named else item]
+    parts = item.values() if is_named and isinstance(item, DICTS) else [get_first_item(item) if is_named else item]
     return any(isinstance(part, Tensor | nn.Module) for part in parts)
 
 
@@ -399,11 +409,13 @@ def list_assigned_attributes(cls: type) -> set[str]:
     return names
 
 
-def list_module_variables(code: types.CodeType, variables: Mapping[str, Any]) -> Iterator[tuple[types.ModuleType, str]]:
+def list_module_variables(code: types.CodeType, variables: dict[str, Any]) -> Iterator[tuple[types.ModuleType, str]]:
     """Yield the variables of the user's other modules that code may use as attributes, as in `config.step`."""
+    lazy_imports.resolve_globals(code, variables)
     modules = [value for name in code.co_names if isinstance(value := variables.get(name), types.ModuleType)]
     for module in modules:
         if is_script_module(module.__name__):
+            lazy_imports.resolve(vars(module), code.co_names)
             for name in code.co_names:
                 if name.startswith("__") or name not in vars(module):
                     continue
@@ -413,7 +425,8 @@ def list_module_variables(code: types.CodeType, variables: Mapping[str, Any]) ->
                     modules.append(value)
 
 
-def _list_globals(code: types.CodeType, variables: Mapping[str, Any]) -> Iterator[str]:
+def _list_globals(code: types.CodeType, variables: dict[str, Any]) -> Iterator[str]:
+    lazy_imports.resolve_globals(code, variables)
     for instruction in dis.get_instructions(code):
         name = instruction.argval
         is_read = instruction.opname == "LOAD_GLOBAL" and name in variables

@@ -23,7 +23,14 @@ from typing_extensions import override
 
 from disttrain_runtime.recovery.tracking.classes import list_caches, list_slots, read_attributes
 from disttrain_runtime.recovery.tracking.contents import read_contents, write_contents
-from disttrain_runtime.recovery.tracking.kinds import SCALAR_TYPES, Adapter, Kind, classify, encode_generator
+from disttrain_runtime.recovery.tracking.kinds import (
+    SCALAR_TYPES,
+    Adapter,
+    Kind,
+    classify,
+    encode_generator,
+    list_values,
+)
 from disttrain_runtime.recovery.tracking.watchers import list_addresses, read_versions, view_parts
 from disttrain_runtime.serialization.digests import compute_checksums
 from disttrain_runtime.serialization.parts import list_all_parts
@@ -152,7 +159,7 @@ class NestedItems(Adapter):
             elif isinstance(node, dict):
                 children += dict.values(node)
             elif kind in (Kind.CONTAINER, Kind.TUPLE) and not isinstance(node, set | frozenset):
-                children += node
+                children += list_values(node)
         return children
 
     def _read_caches(self, node: Any) -> dict[str, Any]:

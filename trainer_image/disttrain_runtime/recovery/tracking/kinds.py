@@ -7,6 +7,7 @@ bar would break it.
 from __future__ import annotations
 
 import argparse
+import builtins
 import datetime
 import enum
 import functools
@@ -18,7 +19,7 @@ import sys
 import types
 from abc import ABC, abstractmethod
 from collections import ChainMap, UserDict, UserList, deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import is_dataclass
 from decimal import Decimal
@@ -38,6 +39,8 @@ from disttrain_runtime.recovery.tracking.classes import get_package, read_attrib
 from disttrain_runtime.system.user_code import OWN_PACKAGES, is_user_module
 
 SCALAR_TYPES = frozenset({bool, int, float, str, type(None)})
+FROZEN_DICTS: tuple[type[Any], ...] = (builtins.frozendict,) if sys.version_info >= (3, 15) else ()
+DICTS: tuple[type[dict[Any, Any]], ...] = (dict, *FROZEN_DICTS)
 FRAMEWORKS = frozenset({"torch", "transformers", "accelerate", "lightning", "pytorch_lightning", "lightning_fabric"})
 SERVICES = frozenset({
     "tqdm", "rich", "loguru", "psutil", "matplotlib", "fsspec", "huggingface_hub", "tokenizers", "datasets", "evaluate",
@@ -61,6 +64,7 @@ class Kind(enum.Enum):
     VALUE = enum.auto()
     """Immutable, such as a number."""
     TUPLE = enum.auto()
+    """A tuple, a frozenset or a frozendict. Only its items can change."""
     CONTAINER = enum.auto()
     """A dict, a list, a deque or a set."""
     OBJECT = enum.auto()
@@ -148,7 +152,7 @@ def list_members(value: object) -> list[Any]:
         children = []
         with suppress(Exception):  # A proxy can raise anything when it is read.
             if kind in (Kind.CONTAINER, Kind.TUPLE):
-                children = list(islice(dict.values(member) if issubclass(cls, dict) else member, _SAMPLED_ITEMS))
+                children = list(islice(list_values(member), _SAMPLED_ITEMS))
             elif kind in (Kind.OBJECT, Kind.FOREIGN) and not issubclass(cls, nn.Module):
                 children = list(read_attributes(member).values())
         for child in children:
@@ -166,10 +170,32 @@ def is_native_object(value: object) -> bool:
     return classify_type(cls) is Kind.FOREIGN and classes.is_native(cls) and not classes.is_service(cls)
 
 
+def list_values(container: Any) -> Iterable[Any]:
+    """Return the values of a built-in mapping without calling a subclass, and any other container itself."""
+    bases: tuple[Any, ...] = (*DICTS, types.MappingProxyType)
+    base = next((each for each in bases if issubclass(type(container), each)), None)
+    return container if base is None else base.values(container)  # type: ignore[no-any-return]
+
+
+def create_frozen(cls: Any, items: Any) -> Any:
+    """Return an object of the kind `TUPLE`, given a dict for a frozendict and otherwise a list."""
+    if issubclass(cls, FROZEN_DICTS):
+        return FROZEN_DICTS[0].__new__(cls, items)
+    return cls(items) if issubclass(cls, frozenset | torch.Size) else tuple.__new__(cls, items)
+
+
+def list_methods(cls: type) -> Iterator[tuple[str, Any]]:
+    """Yield the functions, static methods and class methods in the body of a class."""
+    for name, member in list(vars(cls).items()):
+        # Since Python 3.14, a function computes the annotations. Its closure has the dict of the class itself.
+        if isinstance(member, types.FunctionType | staticmethod | classmethod) and not name.startswith("__annotate"):
+            yield name, member
+
+
 def get_first_item(value: Any) -> Any:
     """Return the first value of a dict, a list or a tuple, and any other object itself."""
-    if issubclass(type(value), dict):
-        return next(iter(dict.values(value)), None)
+    if issubclass(type(value), DICTS):
+        return next(iter(list_values(value)), None)
     return value[0] if type(value) in (list, tuple) and value else value
 
 
@@ -201,7 +227,7 @@ def _classify_by_base(cls: type) -> Kind | None:
         ((datetime.date, datetime.timedelta, complex, Decimal, Fraction), Kind.VALUE),
         (types.ModuleType, Kind.RESOURCE),
         (Tensor, Kind.TENSOR),
-        ((tuple, frozenset), Kind.TUPLE),
+        ((tuple, frozenset, *FROZEN_DICTS), Kind.TUPLE),
         ((dict, list, deque, set), Kind.CONTAINER),
         (_FUNCTIONS, Kind.FUNCTION),
         ((torch.Generator, random.Random), Kind.GENERATOR),

@@ -633,7 +633,7 @@ def _index_storages(values: Iterable[Any]) -> dict[int, object]:
 
 def _list_items(path: str, container: Any) -> list[tuple[str, Any]]:
     """Return the items of a container with paths that are the same in every process. A set has no such order."""
-    if isinstance(container, dict):
+    if isinstance(container, kinds.DICTS):
         items = enumerate(container.items())
         return [(f"{path}[{key if type(key) is str else index!r}]", item) for index, (key, item) in items]
     if isinstance(container, list | tuple | deque):
@@ -740,7 +740,7 @@ def _list_children(value: Any, kind: Kind) -> list[Any]:
     if kind is Kind.GENERATOR:
         return [kinds.read_generator(value)]
     if kind in (Kind.CONTAINER, Kind.TUPLE):
-        return [*(value.items() if isinstance(value, dict) else value), getattr(value, "maxlen", None)]
+        return [*(value.items() if isinstance(value, kinds.DICTS) else value), getattr(value, "maxlen", None)]
     has_attributes = kind in (Kind.OBJECT, Kind.FOREIGN) or is_plain_object(value)
     return list(read_attributes(value).items()) if has_attributes else []
 

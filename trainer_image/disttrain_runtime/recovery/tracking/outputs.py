@@ -37,10 +37,12 @@ from disttrain_runtime.recovery.tracking.classes import (
 )
 from disttrain_runtime.recovery.tracking.graph import Scope
 from disttrain_runtime.recovery.tracking.kinds import (
+    DICTS,
     SERVICES,
     Kind,
     classify,
     classify_type,
+    create_frozen,
     is_script_module,
     list_members,
     replace_items,
@@ -149,7 +151,7 @@ def fill_placeholders(value: Any, current: Any, known: Collection[int]) -> tuple
 
 
 def _read_parts(value: Any) -> dict[Any, Any]:
-    if isinstance(value, dict):
+    if isinstance(value, DICTS):
         return dict(value)
     if isinstance(value, list | tuple | deque | set | frozenset):
         return dict(enumerate(value))
@@ -159,7 +161,7 @@ def _read_parts(value: Any) -> dict[Any, Any]:
 def _write_parts(value: Any, parts: dict[Any, Any]) -> Any:
     kind = classify_type(type(value))
     if kind is Kind.TUPLE:
-        return frozenset(parts.values()) if isinstance(value, frozenset) else tuple.__new__(type(value), parts.values())
+        return create_frozen(type(value), parts if isinstance(value, DICTS) else list(parts.values()))
     if kind is Kind.CONTAINER:
         replace_items(value, parts if isinstance(value, dict) else parts.values())
     else:

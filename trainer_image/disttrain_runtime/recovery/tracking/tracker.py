@@ -184,7 +184,7 @@ class StateRoots:
 def build_graph(roots: StateRoots) -> ObjectGraph:
     """Return the objects that are reachable from the roots or that the script has registered."""
     graph = _walk_roots(roots)
-    graph.add_classes()
+    graph.add_rest()
     return graph
 
 
@@ -259,7 +259,7 @@ class StateTracker:
             if not self._other_optimizers.is_empty:
                 self._graph.add({_OTHER_OPTIMIZERS: self._other_optimizers})
         known = self._add_parameters()
-        self._graph.add_classes()
+        self._graph.add_rest()
         self._add_loaders()  # The classes may hold further ones.
         self._watch_tensors(known)
         self._watch_containers()
@@ -375,8 +375,8 @@ class StateTracker:
         known = graph.paths.keys() - set(map(id, graph.unentered))
         for path, items in large.items():
             if not isinstance(items, set | frozenset):  # The order of a set differs between processes.
-                values = dict.values(items) if isinstance(items, dict) else items
-                if not (nested := NestedItems(values, known)).is_empty:
+                nested = NestedItems(kinds.list_values(items), known)
+                if not nested.is_empty:
                     self._nested[path] = nested
 
     def _watch_objects(self) -> None:
@@ -779,6 +779,8 @@ class StateTracker:
 
         `on_loaded` gets the tensors that were created, by their labels.
         """
+        # On Python 3.14 and newer, 0.6.0 has stored the dict of an annotated class beside the class's variables.
+        entries = {key: value for key, value in entries.items() if not key.endswith(".__classdict__")}
         self.constants.accept(self.list_paths(self.roots.list_weights().values()))  # The client has loaded them.
         # Whatever has changed in this process, such as in a batch that the client has repeated, is not state.
         self.find_changes(is_full=True, is_deep=True)

@@ -73,7 +73,7 @@ def capture_objects(*roots: object) -> Callable[[], None]:
     """
     graph = ObjectGraph({}, {})
     graph.add({str(index): root for index, root in enumerate(roots)})
-    graph.add_classes()
+    graph.add_rest()
     variables = [(scope, scope.read()) for scope in graph.scopes.values()]
     modules = [(module, module.training) for module in graph.list_modules().values()]
     # A library may add hooks in the first pass, and set a flag that says so. The two must be undone together.

@@ -33,15 +33,17 @@ from typing_extensions import override
 
 from disttrain_runtime.recovery.data.passes import OtherLoaders, unwrap_loader
 from disttrain_runtime.recovery.dtensors import is_dtensor, list_local_tensors
-from disttrain_runtime.recovery.tracking import holders
+from disttrain_runtime.recovery.tracking import holders, lazy_imports
 from disttrain_runtime.recovery.tracking.graph import BASE_ATTRIBUTES, list_module_variables
 from disttrain_runtime.recovery.tracking.kinds import (
+    DICTS,
     SCALAR_TYPES,
     Adapter,
     Kind,
     classify_type,
     get_first_item,
     is_script_module,
+    list_methods,
 )
 from disttrain_runtime.recovery.tracking.storage import is_ordinary
 from disttrain_runtime.recovery.tracking.tracker import StateRoots
@@ -378,8 +380,8 @@ def _walk(starts: Mapping[str, Any], max_depth: int = _MAX_DEPTH) -> Iterator[tu
 def _list_children(value: Any) -> Iterator[tuple[str, Any]]:
     kind = type(value)
     package = kind.__module__.partition(".")[0]
-    if issubclass(kind, dict | list | tuple):
-        items = value.items() if isinstance(value, dict) else enumerate(value)
+    if issubclass(kind, (*DICTS, list, tuple)):
+        items = value.items() if isinstance(value, DICTS) else enumerate(value)
         if len(value) <= _MAX_ITEMS or isinstance(get_first_item(value), Optimizer):
             yield from ((str(key if type(key) is str else index), item) for index, (key, item) in enumerate(items))
     elif isinstance(value, types.MethodType):
@@ -397,7 +399,7 @@ def _list_children(value: Any) -> Iterator[tuple[str, Any]]:
         skipped = ("state", "param_groups") if issubclass(kind, Optimizer) else ()
         yield from ((n, item) for n, item in vars(value).items() if n not in skipped and not isinstance(item, Dataset))
     if is_script_module(kind.__module__):
-        yield from ((name, item) for name, item in vars(kind).items() if isinstance(item, types.FunctionType))
+        yield from ((name, item) for name, item in list_methods(kind) if isinstance(item, types.FunctionType))
 
 
 def _list_function_variables(function: types.FunctionType) -> Iterator[tuple[str, Any]]:
@@ -410,11 +412,12 @@ def _list_function_variables(function: types.FunctionType) -> Iterator[tuple[str
     codes = [function.__code__]
     for code in codes:
         codes += [constant for constant in code.co_consts if isinstance(constant, types.CodeType)]
+        lazy_imports.resolve_globals(code, function.__globals__)
         yield from ((name, function.__globals__[name]) for name in code.co_names if name in function.__globals__)
         yield from _list_module_variables(code, function.__globals__)
 
 
-def _list_module_variables(code: types.CodeType, variables: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+def _list_module_variables(code: types.CodeType, variables: dict[str, Any]) -> Iterator[tuple[str, Any]]:
     return (
         (f"{module.__name__}.{name}", vars(module)[name]) for module, name in list_module_variables(code, variables)
     )

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
-from typing import Any
+from typing import Any, override
 from unittest.mock import Mock
 
 import pytest
@@ -14,7 +14,6 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
-from typing_extensions import override
 
 from disttrain_contract.verification import VerificationPlan
 from disttrain_runtime.optional.verification import recorder

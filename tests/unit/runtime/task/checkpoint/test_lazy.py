@@ -40,7 +40,7 @@ def save_and_open(job: CheckpointDir, grid: tuple[int, ...]) -> dict[str, Any]:
     positions = list(product(*map(range, grid)))
     files = {}
     for shard, position in enumerate(positions):
-        offsets, sizes = compute_slice_bounds(FULL.shape, list(map(DimSplit, range(3), grid, position)))
+        offsets, sizes = compute_slice_bounds(FULL.shape, list(map(DimSplit, range(3), grid, position, strict=True)))
         values = FULL[tuple(slice(o, o + n) for o, n in zip(offsets, sizes, strict=True))]
         model = {"w": TensorSlice(values, offsets, tuple(FULL.shape)), "count": torch.tensor(7)}
         files |= capture({f"part_{shard}": {"model": model}}, shard)

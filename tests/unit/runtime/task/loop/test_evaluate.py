@@ -9,10 +9,11 @@ import pytest
 
 pytest.importorskip("torch")
 
+from typing import override
+
 import torch
 from torch import nn
 from torch.utils.data import TensorDataset
-from typing_extensions import override
 
 from disttrain_contract.env import RunConfig
 from disttrain_contract.stall import Phase

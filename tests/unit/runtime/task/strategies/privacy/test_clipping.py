@@ -145,7 +145,7 @@ def test_unused_layer_does_not_affect_next_pass() -> None:
     expected = compute_sums(1, True)
     assert [bool(total.any()) for total in expected] == [True] * 4
     assert [bool(total.any()) for total in compute_sums(0, False)] == [True, True, False, False]
-    assert all(map(torch.equal, compute_sums(1, True), expected))
+    assert all(map(torch.equal, compute_sums(1, True), expected, strict=True))
     with pytest.raises(TaskError, match="only their sum is known for 'second.weight'"):
         compute_sums(1, True, False)
 

@@ -58,7 +58,7 @@ def test_noise_reaches_every_value_and_is_reproducible() -> None:
     values = torch.cat([(c - t).double().reshape(-1) for c, t in zip(noisy, tensors, strict=True)])
     assert float(values.std()) == pytest.approx(2.5, rel=0.01)
     assert len(values.unique()) > 0.98 * len(values), "only rounding makes two values equal"
-    assert all(map(torch.equal, noisy, add_noise(tensors, 2.5, KEY)))
+    assert all(map(torch.equal, noisy, add_noise(tensors, 2.5, KEY), strict=True))
     assert float(tensors[0].abs().sum()) == 0.0, "the input is unchanged"
 
 

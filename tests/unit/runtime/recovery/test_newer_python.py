@@ -1,0 +1,114 @@
+"""The tracker restores the state of scripts that use the features of Python 3.14 and 3.15."""
+
+import importlib
+import sys
+from types import MappingProxyType, SimpleNamespace
+
+import pytest
+import torch
+
+from disttrain_runtime.recovery.tracking.encoding import Encoded
+from disttrain_runtime.recovery.tracking.tracker import StateRoots, StateTracker
+from disttrain_runtime.training_calls.loop_common.roots import search_objects
+
+pytestmark = pytest.mark.torch
+
+
+def track(*objects):
+    return StateTracker(StateRoots(models={}, objects={"all": list(objects)}), torch.device("cpu"))
+
+
+def encode(tracker):
+    tracker.begin_review(1)
+    entries, lost = tracker.encode()
+    assert not lost
+    return entries
+
+
+def make_annotated():
+    class Meter:
+        scale: float = 1.0
+
+    return Meter()
+
+
+def test_dict_of_an_annotated_class_is_no_entry():
+    """Refilling that dict would bypass the interpreter's cache of the attributes of classes."""
+    old, new = make_annotated(), make_annotated()
+    tracker, other_tracker = track(old), track(new)
+    type(old).scale = 2.0
+    entries = encode(tracker)
+    assert not [key for key in entries if "__classdict__" in key]
+    stored_by_0_6_0 = {f"{type(old).__qualname__}.__annotate_func__.__classdict__": Encoded("null")}
+    assert other_tracker.load(entries | stored_by_0_6_0, {}) == {}
+    assert new.scale == 2.0
+
+
+@pytest.mark.parametrize("size", [1, 1000])
+@pytest.mark.parametrize("freeze", [frozendict, MappingProxyType])
+def test_items_of_a_frozen_mapping_are_restored(freeze, size):
+    old, new = (freeze({f"loss {index}": [0] for index in range(size)}) for _ in range(2))
+    tracker, other_tracker = track(old), track(new)
+    old["loss 0"].append(1)
+    tracker.find_changes(is_full=True, is_deep=True)
+    assert other_tracker.load(encode(tracker), {}) == {}
+    assert new["loss 0"] == [0, 1]
+
+
+def test_replaced_frozendict_is_restored():
+    old, new = (SimpleNamespace(state=frozendict(step=0)) for _ in range(2))
+    tracker, other_tracker = track(old), track(new)
+    old.state |= {"step": 3, "average": torch.ones(())}
+    assert other_tracker.load(encode(tracker), {}) == {}
+    assert type(new.state) is frozendict and new.state == {"step": 3, "average": 1}
+
+
+def test_loop_finds_an_optimizer_in_a_frozendict():
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    found = search_objects({}, {"parts": frozendict(model=model, optimizer=optimizer)})
+    assert found.optimizers == [optimizer] and found.models == {"parts.model": model}
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    """Return a function that imports a script and its module `tally` anew, as a new process would."""
+    monkeypatch.syspath_prepend(tmp_path)
+    (tmp_path / "tally.py").write_text("seen = []\ndef add():\n    seen.append(1)\n")
+
+    def forget():
+        for name in ("tally", "lazy_script"):
+            sys.modules.pop(name, None)
+
+    def start(source):
+        forget()
+        (tmp_path / "lazy_script.py").write_text(source)
+        step = importlib.import_module("lazy_script").step
+        return step, track(step)
+
+    yield start
+    forget()
+
+
+@pytest.mark.parametrize(
+    ("statement", "use"),
+    [
+        ("import tally", "tally.seen.append(1)"),
+        ("from tally import seen", "seen.append(1)"),
+        ("from tally import add", "add()"),
+    ],
+)
+def test_state_behind_a_lazy_import_is_restored(start, statement, use):
+    source = f"lazy {statement}\nlazy import absent\ndef step(logs=False):\n    {use}\n    logs and absent.log()\n"
+    step, tracker = start(source)
+    step(), step()
+    entries = encode(tracker)
+    step, tracker = start(source)
+    assert tracker.load(entries, {}) == {}
+    step()
+    assert sys.modules["tally"].seen == [1, 1, 1]
+
+
+def test_unused_lazy_import_stays_lazy(start):
+    start("lazy import tally\ndef step(options: tally.Options): pass\n")
+    assert "tally" not in sys.modules
