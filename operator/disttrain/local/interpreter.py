@@ -15,12 +15,18 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from disttrain.sdk.errors import BadInput
+
 _RUNTIME = ("disttrain_runtime", "disttrain_contract")
-_PORTABLE = ("websockets", "safetensors", "jsonargparse", "docstring_parser", "yaml", "dulwich", "urllib3")
-"""Dependencies of the runtime that work in any version of Python."""
+_MIN_PYTHON = (3, 10)
+_PORTABLE = {
+    **dict.fromkeys(("safetensors", "jsonargparse", "docstring_parser", "yaml", "dulwich", "urllib3"), _MIN_PYTHON),
+    "websockets": (3, 11),
+    "obstore": (3, 11),
+}
+"""Dependencies of the runtime, each with the oldest Python in which the copy of this process works."""
 _COMPILED = ("xxhash",)
 """The packages that work only in the version for which they were installed."""
-_MIN_PYTHON = (3, 10)
 _MIN_WEBSOCKETS = 15
 _PROBE = f"""
 import importlib.metadata, importlib.util, json, sys
@@ -48,7 +54,11 @@ class Interpreter:
 
 
 def select_interpreter(environment: Mapping[str, str]) -> Interpreter:
-    """Return the `python` on the PATH, unless only the interpreter of this process has torch."""
+    """Return the `python` on the PATH, unless only the interpreter of this process has torch.
+
+    Raises:
+        BadInput: It lacks a package that this process cannot lend to its version of Python.
+    """
     own = Path(sys.executable)
     found = shutil.which("python", path=environment.get("PATH"))
     if found is None:
@@ -62,10 +72,15 @@ def select_interpreter(environment: Mapping[str, str]) -> Interpreter:
         return Interpreter(own, notice=f"{found} is not a working Python 3.10 or newer, so the workers use {own}")
     if "torch" not in installed and importlib.util.find_spec("torch") is not None:
         return Interpreter(own, notice=f"{found} has no torch, so the workers use {own}")
-    usable = (*_PORTABLE, *_COMPILED) if version == sys.version_info[:2] else _PORTABLE
-    missing = " ".join(name for name in _COMPILED if name not in (*installed, *usable))
-    notice = f"recovery from memory needs another package: {found} -m pip install {missing}" if missing else ""
-    return Interpreter(Path(found).absolute(), (*_RUNTIME, *(n for n in usable if n not in installed)), notice)
+    usable = [name for name, oldest in _PORTABLE.items() if version >= oldest]
+    usable += _COMPILED if version == sys.version_info[:2] else ()
+    required = ["websockets", *(_COMPILED if "torch" in installed else ())]
+    if missing := [name for name in required if name not in (*installed, *usable)]:
+        raise BadInput(
+            f"the workers run in {found}, which needs {' and '.join(missing)} to save and restore the training",
+            hint=f"run `{found} -m pip install --upgrade {' '.join(missing)}`",
+        )
+    return Interpreter(Path(found).absolute(), (*_RUNTIME, *(name for name in usable if name not in installed)))
 
 
 def link_packages(directory: Path, names: Iterable[str] = ()) -> None:
