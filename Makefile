@@ -14,6 +14,8 @@ COVERAGE ?=
 # The libraries whose newest releases `make test-release` tests.
 NEWEST := torch transformers accelerate lightning peft torchdata
 PY := .venv/bin/python
+# With the version in this name, an environment of an older Python is replaced.
+VENV := .venv/.python-3.15
 INSTALL_UV := install --quiet --disable-pip-version-check uv==0.14.1
 PRINT_SITE := import sysconfig; print(sysconfig.get_path("purelib"))
 PYTEST = $(PY) -m pytest -q -n $(JOBS) $(PYTEST_OPTIONS)
@@ -30,11 +32,12 @@ help: ## list the targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## /{printf "  %-20s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 # Copying pip into the environment takes longer than everything else, so the machine's own pip is tried first.
-.venv/bin/uv:
+$(VENV):
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || { echo "Python 3.15 or newer is required: make PYTHON=/path/to/python3.15 ..."; exit 2; }
 	@$(PYTHON) -c 'import ensurepip, venv' || { echo "Python's venv module is missing: apt-get install python3-venv"; exit 2; }
 	@$(PYTHON) -m venv --clear --without-pip .venv
 	@$(PYTHON) -m pip --python $(PY) $(INSTALL_UV) 2> /dev/null || { $(PY) -m ensurepip > /dev/null && $(PY) -m pip $(INSTALL_UV); }
+	@touch $@
 
 # Compiles the libraries once, instead of in each of the first ranks. Few of the omitted files are ever imported.
 COMPILE = @$(PY) -W ignore -m compileall -qq -j 0 -x '/(tests?|testing|transformers/models|kubernetes)/' .venv/lib || true
@@ -49,21 +52,21 @@ $(2)
 @touch $@
 endef
 
-.venv/.demo-ready: pyproject.toml uv.lock | .venv/bin/uv
+.venv/.demo-ready: pyproject.toml uv.lock $(VENV)
 	$(STEP) "virtual environment (.venv) for the CLI and the local cluster"
 	$(call install_locked,--extra demo)
 
 # Without a cluster, `make demo` trains in this environment.
-.venv/.training-ready: pyproject.toml uv.lock | .venv/bin/uv
+.venv/.training-ready: pyproject.toml uv.lock $(VENV)
 	$(STEP) "torch for the virtual environment (6 GB)"
 	@test -e $@ || $(PY) -m dev.disk_check
 	$(call install_locked,--extra demo --extra worker --extra examples,$(COMPILE))
 
-.venv/.docs-ready: pyproject.toml uv.lock | .venv/bin/uv
+.venv/.docs-ready: pyproject.toml uv.lock $(VENV)
 	$(STEP) "documentation tools for the virtual environment"
 	$(call install_locked,--extra docs)
 
-.venv/.ready: pyproject.toml uv.lock | .venv/bin/uv
+.venv/.ready: pyproject.toml uv.lock $(VENV)
 	$(STEP) "virtual environment (.venv) with torch and the test tools (6 GB)"
 	@test -e $@ || $(PY) -m dev.disk_check
 	$(call install_locked,--all-extras)
@@ -158,7 +161,7 @@ test-gpu: setup ## run the tests of the simulated GPU on real ones (needs two NV
 
 # The test environment with another torch, such as TORCH='torch==2.14.*'. Its few tests compile what they import.
 .PHONY: other-venv
-other-venv: .venv/bin/uv
+other-venv: $(VENV)
 	@.venv/bin/uv venv --quiet --clear --python $(PY) .venv/other
 	@ln -s ../../bin/uv .venv/other/bin/uv
 	@.venv/bin/uv export --quiet --frozen --no-hashes --all-extras --prune torch --output-file .venv/other/requirements.txt
@@ -170,11 +173,11 @@ oldest-venv: .venv/.demo-ready
 	@rm -rf .venv/oldest
 	@$(PY) dev/conda.py dev/locks/python-oldest.json "$(CURDIR)/.venv/oldest"
 	@.venv/bin/uv pip install --quiet --no-config --python .venv/oldest/bin/python 'torch==2.8.*' 'transformers==5.*' \
-		accelerate lightning xxhash pytest pytest-asyncio pytest-timeout pytest-xdist
+		accelerate lightning websockets xxhash pytest pytest-asyncio pytest-timeout pytest-xdist
 
 # The lowest versions that the extra `cli` allows. pytest, torch and the other libraries of the tests come from .venv.
 .PHONY: lowest-venv
-lowest-venv: .venv/bin/uv
+lowest-venv: $(VENV)
 	@.venv/bin/uv venv --quiet --clear --python $(PY) .venv/other
 	@.venv/bin/uv pip install --quiet --python .venv/other --resolution lowest-direct --requirements pyproject.toml --extra cli
 	@.venv/bin/uv pip install --quiet --python .venv/other --no-deps --editable .

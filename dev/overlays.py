@@ -3,7 +3,8 @@
     PYTHONPATH=$(python -m dev.overlays libraries) python train.py
 
 An overlay holds only the packages that `uv.lock` lacks or has in another version. `make lock` pins them in
-`dev/locks/overlay-NAME.txt`. It has its own torch only if `overlay-NAME.json` locks a CPU build from conda-forge.
+`dev/locks/overlay-NAME.txt`. If `overlay-NAME.json` locks another Python and torch from conda-forge, the overlay is a
+whole environment instead, and its `bin` goes on PATH.
 """
 
 from __future__ import annotations
@@ -66,8 +67,8 @@ OVERLAYS = {
     # Older versions of its gradio require a websockets that is too old for the agent.
     "llamafactory": ("llamafactory==0.9.*", "transformers[kernels]==5.6.*", "websockets>=15"),
     "ms-swift": ("ms-swift==4.6.*",),
-    # Axolotl requires torch 2.13 or older. With a CUDA build and several ranks, it also needs an NVIDIA driver.
-    "axolotl": ("axolotl==0.19.*",),
+    # With a CUDA build of torch and several ranks, Axolotl needs an NVIDIA driver. The runtime needs xxhash.
+    "axolotl": ("axolotl==0.21.*", "xxhash"),
     "megatron": ("megatron-core==0.21.*",),
     "trainers": ("keras==3.16.*", "fastai==2.9.*", "pytorch-ignite==0.5.*"),
     "composer": ("mosaicml==0.32.*",),
@@ -93,8 +94,6 @@ _SOURCE_EDITS = {
     },
 }
 """Regular expressions and their replacements, for the Python files of the package that has the overlay's name."""
-NATIVE_LIBRARIES = "native-libraries"
-"""The folder in an overlay with its own torch that must be on LD_LIBRARY_PATH."""
 _UV = str(Path(sys.executable).with_name("uv"))
 
 
@@ -110,21 +109,30 @@ def ensure_overlay(name: str) -> Path:
     parent = Paths.from_env(os.environ).root / "overlays" / "site-packages"
     folder = parent / f"{name}-{sys.implementation.cache_tag}-{version}"
     parent.mkdir(parents=True, exist_ok=True)
+    install = [_UV, "pip", "install", "--quiet", "--no-deps", "--require-hashes", "--compile-bytecode", "-r", str(lock)]
     with (parent / f"{name}.lock").open("w") as guard:
         fcntl.flock(guard, fcntl.LOCK_EX)
+        if torch_lock.exists():
+            return _ensure_environment(torch_lock, parent.with_name(f"{name}-{version}"), install)
         if not folder.exists():
             partial = parent / f"{name}.partial"
             shutil.rmtree(partial, ignore_errors=True)
-            command = [_UV, "pip", "install", "--quiet", "--python", sys.executable, "--target", str(partial),
-                       "--no-deps", "--require-hashes", "--compile-bytecode", "--requirements", str(lock)]  # fmt: skip
-            subprocess.run(command, cwd=parent, check=True)
-            if torch_lock.exists():
-                _link_torch(torch_lock, parent.with_name(folder.name), partial)
+            subprocess.run([*install, "--python", sys.executable, "--target", str(partial)], cwd=parent, check=True)
             if edits:
                 _edit_sources(partial / name, edits)
             partial.rename(folder)
         _replace_shebangs(folder / "bin")
     return folder
+
+
+def _ensure_environment(conda_lock: Path, prefix: Path, install: list[str]) -> Path:
+    marker = prefix / ".installed"  # A conda environment cannot be renamed when it is complete.
+    if not marker.exists():
+        shutil.rmtree(prefix, ignore_errors=True)
+        prebuilt.install_lock(conda_lock, prefix)
+        subprocess.run([*install, "--python", str(prefix / "bin/python")], cwd=prefix, check=True)
+        marker.touch()
+    return prefix
 
 
 def update_overlay_lock(name: str) -> None:
@@ -137,14 +145,16 @@ def update_overlay_lock(name: str) -> None:
         # uv prefers the versions that the output file already has.
         output = Path(folder, "output.txt")
         output.write_text("\n".join([*locked, *previous]))
-        if lock.with_suffix(".json").exists():
-            option, torch = "--excludes", "torch"
+        python = f"--python={sys.executable}"
+        if (conda_lock := lock.with_suffix(".json")).exists():
+            option, torch, locked = "--excludes", "torch", []
+            python = "--python-version=" + re.findall(r'"python (3\.\d+)', conda_lock.read_text())[0]
         else:
             option, torch = "--constraints", next(pin for pin in locked if pin.startswith("torch=="))
         if name in _OVERRIDES:
             option, torch = "--overrides", "\n".join([torch, *_OVERRIDES[name]])
         Path(folder, "torch.txt").write_text(torch)
-        command = [_UV, "pip", "compile", "--quiet", "-", "--python", sys.executable, option, "torch.txt",
+        command = [_UV, "pip", "compile", "--quiet", "-", python, option, "torch.txt",
                    "--generate-hashes", "--no-header", "--no-annotate", "-o", output.name]  # fmt: skip
         subprocess.run(command, input="\n".join(OVERLAYS[name]), text=True, cwd=folder, check=True)
         entries = re.split(r"^(?=\S)", output.read_text(), flags=re.MULTILINE)
@@ -168,18 +178,6 @@ def _edit_sources(package: Path, edits: dict[str, str]) -> None:
             path.unlink()  # The file may be a hard link into uv's cache.
             path.write_text(text)
             py_compile.compile(str(path), doraise=True)
-
-
-def _link_torch(lock: Path, prefix: Path, overlay: Path) -> None:
-    """Install a conda environment in `prefix`, and link its torch into an overlay."""
-    prebuilt.install_lock(lock, prefix)
-    python = f"python3.{sys.version_info.minor}"
-    site = prefix / "lib" / python / "site-packages"
-    if not (site / "torch").exists():
-        raise RuntimeError(f"{lock} has no torch for {python}. Change the Python in its specs and run `make lock`")
-    for package in site.glob("*torch*"):
-        (overlay / package.name).symlink_to(package)
-    (overlay / NATIVE_LIBRARIES).symlink_to(prefix / "lib")
 
 
 def _find_pins(requirements: str) -> list[str]:

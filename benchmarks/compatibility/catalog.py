@@ -13,7 +13,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from dev.overlays import NATIVE_LIBRARIES, ensure_overlay
+from dev.overlays import ensure_overlay
 from disttrain_contract.verification import DEFAULT_FAULTS, PlannedFault
 
 SCRIPTS = Path(__file__).parent / "recipes"
@@ -131,10 +131,11 @@ def verify_recipe(recipe: Recipe, directory: Path, options: Sequence[str] = ("--
         "CUDA_VISIBLE_DEVICES": "",
         "HF_HUB_OFFLINE": "1",
     }
-    if (overlay / NATIVE_LIBRARIES).exists():
-        environment["LD_LIBRARY_PATH"] = str(overlay / NATIVE_LIBRARIES)
+    if (overlay / "bin/python").exists():  # The library has no build for the Python of the CLI.
+        environment["PATH"] = os.pathsep.join([str(overlay / "bin"), os.environ["PATH"]])
+        environment["PYTHONPATH"] = inherited.get("PYTHONPATH", "")
     if recipe.program != "python":
-        subprocess.run([sys.executable, "common_files.py"], cwd=directory, env=environment, check=True)
+        subprocess.run(["python", "common_files.py"], cwd=directory, env=environment, check=True)
     # The ranks of one worker share a fork server, so each run imports the libraries only once.
     command = [sys.executable, "-m", "disttrain.cli.main", "verify", "--local", "--processes-per-worker=2",
                f"--timeout={RUN_SECONDS}", "--output=json", *(f"--env={variable}" for variable in recipe.variables),
@@ -158,6 +159,7 @@ def list_cells(report: dict[str, Any]) -> list[dict[str, Any]]:
 
 def read_versions(recipe: Recipe) -> dict[str, str]:
     """Return the versions of the recipe's packages and of torch."""
-    path = [str(ensure_overlay(recipe.overlay)), *sys.path]
+    overlay = ensure_overlay(recipe.overlay)
+    path = [*map(str, overlay.glob("lib/python3.*/site-packages")), str(overlay), *sys.path]
     names = (*recipe.packages, "torch")
     return {name: next(iter(metadata.distributions(name=name, path=path))).version for name in names}

@@ -70,7 +70,7 @@ KUEUE = Tool(
 )
 JOBSET = Tool(
     "jobset",
-    "0.12.0",  # The newest release that Go 1.26 can build.
+    "0.12.0",  # The version in the recorded comparisons.
     "sigs.k8s.io/jobset",
     command="sigs.k8s.io/jobset",
     files=("config/components/crd/bases", "config/components/webhook"),

@@ -4,7 +4,7 @@ import sys
 
 if sys.version_info < (3, 15):  # noqa: UP036 - the distribution also installs on 3.10, for disttrain_runtime
     raise ImportError(
-        f"the disttrain SDK and CLI need Python 3.15 or newer, but {sys.executable} is older. Install them in an "
-        "environment of their own, for example with `pipx install --python python3.15`. Your training code can stay "
-        "on Python 3.10 or newer"
+        f"the disttrain SDK and CLI need Python 3.15 or newer, but {sys.executable} is older. Uninstall them there, "
+        "and run `pipx install --python python3.15 'PATH[cli]'` with the path of the wheel or the checkout. Your "
+        "training code can stay on Python 3.10 or newer"
     )

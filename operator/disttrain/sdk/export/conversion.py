@@ -26,7 +26,8 @@ class Conversion:
         if missing := [library for library in libraries if find_spec(library) is None]:
             raise errors.BadInput(
                 f"joining the shards of checkpoint {checkpoint} needs {' and '.join(missing)} on this machine",
-                hint=f"run `pip install {' '.join(missing)}` in the environment of disttrain, and pass --allow-pickle",
+                hint=f"run `pip install {' '.join(missing)}` in the environment of disttrain, or use "
+                "`pipx inject disttrain`, and pass --allow-pickle",
             )
         if not allow_pickle:
             raise errors.PickleNotAllowed(
