@@ -19,6 +19,9 @@ from dev.access import environment
 
 sys.path.insert(0, str(Path(__file__).parent))  # Lets tests import `support`.
 os.environ.setdefault("OMP_NUM_THREADS", "1")  # As in the Makefile, because parallel tests share the cores.
+# Some mirrors of the Hub recommend a timeout of many years, on which the selector of httpcore2 overflows.
+if int(os.environ.get("HF_HUB_ETAG_TIMEOUT", "0")) > 86_400:
+    os.environ["HF_HUB_ETAG_TIMEOUT"] = "86400"
 
 # Some tests run 64 ranks as threads of one process, which takes more than a user's default of 1,024 open files.
 _soft_limit, _hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)

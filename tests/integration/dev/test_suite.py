@@ -32,10 +32,14 @@ def test_skip(): pytest.skip("no tool")
 """
 
 
+def is_locked(part) -> bool:
+    return part.stack.venv == Stack.venv and "TEST_WORKER_PYTHON" not in part.stack.env
+
+
 def count_runs(levels: list[str], markers: dict[str, bool]) -> Counter[Path]:
     """Count for each file the sessions that would run a test with these markers in the locked environment."""
     runs = Counter[Path]()
-    for part in (part for level in levels for part in LEVELS[level].parts.values() if part.stack.venv == Stack.venv):
+    for part in (part for level in levels for part in LEVELS[level].parts.values() if is_locked(part)):
         for selection in part.selections:
             if eval(selection.markers or "True", {}, markers):
                 runs.update(find_files(selection.paths) - find_files(selection.ignored))

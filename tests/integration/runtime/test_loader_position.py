@@ -196,7 +196,12 @@ def test_workers_that_have_loaded_ahead_start_the_next_epoch():
 
 @pytest.mark.parametrize(
     ("dataset", "options"),
-    [(Stream, PERSISTENT), (Hidden, {"num_workers": 2}), (Incomplete, {}), (Broken, {"num_workers": 2})],
+    [
+        (Stream, PERSISTENT),
+        (Hidden, {"num_workers": 2, "multiprocessing_context": "fork"}),
+        (Incomplete, {}),
+        (Broken, {"num_workers": 2}),
+    ],
 )
 def test_data_without_a_usable_state_is_read_again(dataset, options, monkeypatch, caplog):
     monkeypatch.setattr(recorder, "_LOG_SECONDS", 0)

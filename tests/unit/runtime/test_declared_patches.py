@@ -31,6 +31,7 @@ ALLOWED = {
         "sys.modules['__main__'].__loader__",
         "rank/import_hooks.py": "module.__loader__ spec.__class__",
         "recovery/tracking/adapters.py": "module.training",
+        "recovery/tracking/graph.py": "self.owner.name",
         "task/strategies/extra_state.py": "module.get_submodule(path).attribute",
         "task/strategies/trials.py": "module.training",
         "task/loop/evaluate.py": "module.training",

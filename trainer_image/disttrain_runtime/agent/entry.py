@@ -7,6 +7,8 @@ in its termination message.
 from __future__ import annotations
 
 import asyncio
+import importlib
+import traceback
 from collections.abc import Mapping, Sequence
 
 from disttrain_contract.agent_protocol import Report
@@ -70,6 +72,9 @@ def _needs_preparation(worker: WorkerEnv) -> bool:
 async def _run_app(
     worker: WorkerEnv, pod_paths: PodPaths, environment: Mapping[str, str], early_signals: Sequence[int]
 ) -> int:
+    # Python 3.15 imports parts of `dataclasses` and `traceback` on first use, which fails without a free descriptor.
+    importlib.import_module("copy")
+    traceback.format_stack(limit=1)
     try:
         app = App(worker, pod_paths, environment)
     except ImportError as error:  # The operator client and its dependencies are imported late.

@@ -147,6 +147,8 @@ def _create_debugger(initialize: Handler, debugger: Any, /, *args: Any, **kwargs
     if debugger.use_rawinput and debugger.stdin is sys.stdin and _is_input_empty():
         debugger.stdin = debugger.stdout = Console(lambda: debugger.botframe is None)
         debugger.use_rawinput = False
+        if getattr(debugger, "mode", None) == "inline":  # `quit` would ask on the standard input, and then exit.
+            debugger.mode = None
         debugger.skip = {*(debugger.skip or ()), "disttrain_runtime.*"}  # `step` must not stop in our wrappers.
 
 

@@ -12,8 +12,10 @@ from disttrain_runtime.agent.diagnosis.classify import RankExit, classify_exit
 from support.harness.local_run import build_environment
 
 PROGRAM = """
-import asyncio, concurrent.futures, socket, sys, traceback
+import asyncio, concurrent.futures, multiprocessing, socket, sys, traceback
 from disttrain_runtime.errors import classify_failure
+
+multiprocessing.set_start_method("fork")
 
 def request():
     socket.create_connection(("127.0.0.1", 9))
