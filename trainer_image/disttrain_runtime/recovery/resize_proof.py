@@ -86,9 +86,10 @@ class ResizeProof:
 
     def save(self, schedulers: Iterable[Any]) -> str:
         """Return the record for the saved state. This waits for the device."""
-        updates = [[_read(value) for value in update] for update in self._updates]
+        updates = [(_read(loss), _read(norm), _read(rate)) for loss, norm, rate in self._updates]
+        self._updates = deque(updates, maxlen=WINDOW)  # This frees the tensors, and no later save reads them again.
         if privacy.is_private_script:  # The losses and the norms have no noise, so they would tell of private rows.
-            updates = [[math.nan, math.nan, rate] for _, _, rate in updates]
+            updates = [(math.nan, math.nan, rate) for _, _, rate in updates]
         schedule = list(map(_list_constants, _list_functions(schedulers)))
         record = {
             "settings": self._settings,
