@@ -6,7 +6,6 @@ import importlib
 import sys
 from pathlib import Path
 
-# Before Python 3.13, the fork server does not inherit sys.path. So this module is outside `support`.
 sys.path.insert(0, str(Path(__file__).parent))
 gc.disable()
 

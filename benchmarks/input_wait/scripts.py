@@ -14,11 +14,12 @@ WAITED_SECONDS = 27.0
 STALL_SECONDS = 30.0
 
 _SOURCE = """\
-import os, time
+import multiprocessing, os, time
 import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, Dataset
 
+multiprocessing.set_start_method("fork")
 RANK = int(os.environ["RANK"])
 
 

@@ -12,7 +12,8 @@ from support.harness.local_run import CLI, ONE_POD, WAIT_SECONDS, LocalRun, buil
 pytestmark = pytest.mark.torch
 
 SCRIPT = """\
-import os, time, torch, torch.distributed as dist
+import multiprocessing, os, time, torch, torch.distributed as dist
+multiprocessing.set_start_method("fork")
 
 class Samples(torch.utils.data.Dataset):
     def __len__(self):

@@ -8,6 +8,7 @@ import argparse
 import hashlib
 import io
 import json
+import multiprocessing
 import os
 import random
 import signal
@@ -22,6 +23,8 @@ import numpy as np
 import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
+
+multiprocessing.set_start_method("fork", force=True)  # The script has no `__main__` guard.
 
 SAMPLES = 128
 SHARDS = 8

@@ -8,6 +8,8 @@ import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, TensorDataset
 
+multiprocessing.set_start_method("fork", force=True)  # The script has no `__main__` guard.
+
 alive = weakref.WeakValueDictionary()
 
 

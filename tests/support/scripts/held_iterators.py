@@ -7,6 +7,7 @@ Each kind trains for one epoch of 20 steps. FAULTS lists the steps before which 
 
 import argparse
 import hashlib
+import multiprocessing
 import os
 import queue
 import random
@@ -20,6 +21,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
+
+multiprocessing.set_start_method("fork", force=True)  # The script has no `__main__` guard.
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir", type=Path)

@@ -10,6 +10,7 @@ import argparse
 import copy
 import hashlib
 import importlib
+import multiprocessing
 import os
 import signal
 import threading
@@ -21,6 +22,8 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 from torchmetrics import MetricCollection
 from torchmetrics.classification import MulticlassAccuracy, MulticlassAUROC, MulticlassPrecision
+
+multiprocessing.set_start_method("fork", force=True)  # The script has no `__main__` guard.
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir", type=Path, required=True)

@@ -2,6 +2,7 @@
 
 import argparse
 import hashlib
+import multiprocessing
 import os
 import time
 from pathlib import Path
@@ -13,6 +14,8 @@ from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.post_localSGD_hook import PostLocalSGDState, post_localSGD_hook
 from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
 from torch.utils.data import DataLoader, DistributedSampler
+
+multiprocessing.set_start_method("fork", force=True)  # The script has no `__main__` guard.
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir", type=Path)

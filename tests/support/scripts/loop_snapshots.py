@@ -8,6 +8,7 @@ ranks) and deadlock. A point is the number of a step, before its update, or save
 
 import argparse
 import hashlib
+import multiprocessing
 import os
 import signal
 import time
@@ -19,6 +20,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
+
+multiprocessing.set_start_method("fork", force=True)  # The script has no `__main__` guard.
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir", type=Path)

@@ -10,6 +10,7 @@ are forward (before the step's update), update (right after it) and evaluation. 
 import argparse
 import copy
 import hashlib
+import multiprocessing
 import os
 import random
 import signal
@@ -21,6 +22,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
+
+multiprocessing.set_start_method("fork", force=True)  # The script has no `__main__` guard.
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir", type=Path)

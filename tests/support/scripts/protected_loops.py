@@ -7,6 +7,7 @@ training.
 import argparse
 import hashlib
 import itertools
+import multiprocessing
 import os
 import signal
 import time
@@ -17,6 +18,8 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 
 from disttrain_runtime import log_metrics, protect
+
+multiprocessing.set_start_method("fork", force=True)  # The script has no `__main__` guard.
 
 parser = argparse.ArgumentParser()
 parser.add_argument("style")

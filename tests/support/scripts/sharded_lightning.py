@@ -6,6 +6,7 @@ FAULTS lists INCARNATION:RANK:STEP:KIND. The fault happens in the forward pass a
 
 import argparse
 import hashlib
+import multiprocessing
 import os
 import signal
 import time
@@ -19,6 +20,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.utils.data import DataLoader
+
+multiprocessing.set_start_method("fork", force=True)  # The script has no `__main__` guard.
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir", type=Path)

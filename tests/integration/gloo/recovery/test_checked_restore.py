@@ -81,7 +81,7 @@ def test_job_fails_if_no_checkpoint_restores_the_weights(tmp_path: Path, fault: 
 
 @pytest.mark.parametrize(
     ("fault", "strategy", "words"),
-    [("load", REPLICATED, "0.bias"), *more(("optimizer", SHARDED, "optimizer state"))],
+    [("load", REPLICATED, "0.bias"), *more(("optimizer", SHARDED, "lacks optimizer.state"))],
 )
 def test_replacement_refuses_wrong_state(tmp_path: Path, fault: str, strategy: StrategyConfig, words: str) -> None:
     ranks, gate = start_paused(

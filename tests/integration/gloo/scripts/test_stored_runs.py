@@ -53,6 +53,7 @@ def test_unfinished_run_continues(tmp_path: Path, release: str, case: str) -> No
 @pytest.mark.parametrize("program", ["loop", "protect", "trainer", "lightning"])
 def test_finished_run_is_not_trained_again(tmp_path: Path, release: str, program: str) -> None:
     # Lightning's output directory is the working directory, which differs from that of the stored run.
-    resume = "Always" if program == "lightning" else "IfUnfinished"
+    # Since 0.7.0, a run records its success, after which the default trains again.
+    resume = "Always" if program == "lightning" else "IfUnfinished" if release in RELEASES[:2] else "IfUnchanged"
     job = continue_run(unpack(release, f"{program}-finished", tmp_path), program, resume)
     assert_continued(job.log, release, program, STEPS)

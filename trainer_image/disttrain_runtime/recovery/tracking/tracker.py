@@ -872,6 +872,8 @@ class StateTracker:
             return
         if key == _OTHER_OPTIMIZERS and key not in self._graph.objects and not decode(key, encoded):
             return  # The other process had not freed the optimizer of an earlier call, which has made no step since.
+        if key == MODES and not self.roots.has_modes:
+            return  # A task sets the modes itself, but its state has this entry if its model was not tracked.
         if key not in self._graph.objects:
             scope, name = self._parse_variable(key)
             value = decode(key, encoded)
