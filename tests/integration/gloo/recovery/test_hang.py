@@ -6,10 +6,12 @@ import asyncio
 import os
 import re
 import signal
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
 import pytest
+from packaging.version import Version
 
 pytest.importorskip("torch")
 
@@ -182,12 +184,13 @@ async def test_restart_ends_rank_that_holds_gil(start: StartAgent, rig: Rig) -> 
 async def test_deadlocked_ranks_are_dumped_and_recover(
     start: StartAgent, rig: Rig, tmp_path: Path, fault: str, frame: str, blamed: int | None
 ) -> None:
-    """Rank 1 misses an all-reduce. It is blamed unless its stack shows a receive, as that of a pipeline stage does."""
+    """Rank 1 misses an all-reduce. It is blamed unless its stack or the flight recorder shows a receive."""
     agent = start_connected(start, rig, f"--fault={fault}", timeout=TIMEOUT)
     stall = await wait_for_stall(rig)
     assert "backward" in stall.traceback
     assert stall.collective.startswith("gloo:all_")
-    assert (stall.rank if stall.is_absent else None) == blamed
+    records_receives = Version(metadata.version("torch")) >= Version("2.16")
+    assert (stall.rank if stall.is_absent else None) == (None if records_receives else blamed)
     rig.hub.assign(UID, assignment(2))
     await until(lambda: (r := latest_report(rig, 2)) and r.restore, "the next group", seconds=60)
     report = latest_report(rig, 2)

@@ -109,7 +109,7 @@ def is_connecting(stack: str) -> bool:
 
 
 def is_in_send_or_receive(stack: str) -> bool:
-    """Return whether the main thread waits for one peer, as a pipeline stage does. gloo does not record such waits."""
+    """Return whether the main thread waits for one peer, which gloo does not record before torch 2.16."""
     return any(map(_SEND_OR_RECEIVE.search, extract_main_frames(stack)))
 
 
