@@ -75,15 +75,20 @@ async def test_running_job_learns_new_ca(
 
 
 @pytest.mark.more
-async def test_moved_tag_is_reported(harness: OperatorHarness) -> None:
+async def test_pod_with_a_moved_tag_is_replaced(harness: OperatorHarness) -> None:
     driver = harness.driver
     first, second = (f"sha256:{digit * 64}" for digit in "12")
     harness.start_operator()
     await harness.submit("moved")
     await driver.start_pod("moved-0", image_id=f"docker.io/library/trainer@{first}")
     await driver.start_pod("moved-1", image_id=second)  # An image that was loaded onto the node has no repository.
-    assert f"{second} in pod moved-1" in (await harness.warning("moved", "Image"))["message"]
-    assert (await driver.job("moved"))["status"]["image"] == {"name": "trainer:1", "digest": first}
+
+    async def is_leaving() -> bool:
+        pod = await driver.api.get(PODS, "team", "moved-1")
+        return not pod or "deletionTimestamp" in pod["metadata"] or first in pod["spec"]["containers"][0]["image"]
+
+    await driver.until(is_leaving)
+    assert (await driver.job("moved"))["status"]["image"] == {"name": "trainer:1", "digest": first, "pinned": True}
 
 
 @pytest.mark.more

@@ -27,8 +27,8 @@ async def test_manifests_are_accepted_and_select_their_pods(harness: OperatorHar
     for job in ("with-sidecar", "with-service"):
         pods[job] = await harness.driver.until(partial(harness.driver.api.get, PODS, "team", f"{job}-1"))
 
-    sidecar = pods["with-sidecar"]["spec"]["initContainers"][-1]
-    assert (sidecar["name"], sidecar["restartPolicy"]) == ("reward", "Always") and "startupProbe" in sidecar
+    (sidecar,) = (each for each in pods["with-sidecar"]["spec"]["initContainers"] if each["name"] == "reward")
+    assert sidecar["restartPolicy"] == "Always" and "startupProbe" in sidecar
 
     def select(labels: Raw) -> list[str]:
         return [name for name, pod in pods.items() if labels.items() <= pod["metadata"]["labels"].items()]

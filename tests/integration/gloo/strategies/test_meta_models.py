@@ -204,15 +204,18 @@ def test_recovery_without_snapshots(tmp_path: Path, meta: bool, every_steps: int
 
 
 def measure_memory(folder: Path, strategy: StrategyConfig, world: int, *args: str, saves: bool = False) -> Any:
-    """Return the highest resident and peak memory in model sizes at each pass, and the restored step."""
+    """Return the highest resident and peak memory in model sizes at each pass, and the restored step.
+
+    The four passes of the trials are left out. They precede the partition, and count for the later peaks.
+    """
     config = RunConfig(
         entrypoint="support.tasks.large_model:build", args=args, strategy=strategy, recovers_from_memory=False,
         checkpoint=CheckpointConfig(every_steps=100 if saves else None, resume="Always"),
     )  # fmt: skip
     logs = folder / f"logs-{len(list(folder.iterdir()))}"
     with Ranks(logs, config, world, job_dir=folder / "job" if saves else None) as ranks:
-        assert ranks.wait_for_exit() == [0] * world, ranks.output(0)
-    rows = [re.findall(r"resident ([\d.]+), peak ([\d.]+)", ranks.output(rank)) for rank in range(world)]
+        assert ranks.wait_for_exit(240) == [0] * world, ranks.output(0)
+    rows = [re.findall(r"resident ([\d.]+), peak ([\d.]+)", ranks.output(rank))[4:] for rank in range(world)]
     return torch.tensor([[list(map(float, pair)) for pair in row] for row in rows]).amax(0), ranks.reports.restores[
         0
     ].step
