@@ -29,7 +29,8 @@ def add_no_edit_mounts(spec: Manifest) -> Manifest:
     for mount in raw.objects(trainer, "volumeMounts"):
         volume = volumes.get(mount.get("name"), {})
         is_read_only = any(kind in volume for kind in ("configMap", "projected", "downwardAPI"))
-        if _holds_secrets(volume) or (_identify_storage(volume) in written and not is_read_only):
+        is_input = _holds_secrets(volume) or (_identify_storage(volume) in written and not is_read_only)
+        if is_input and "mountPath" in mount:  # Otherwise the API server refuses the pod, which the job reports.
             paths.append(mount["mountPath"])
     if not paths:
         return spec

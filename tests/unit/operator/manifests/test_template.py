@@ -103,6 +103,12 @@ def test_named_service_account_decides_about_its_token() -> None:
     assert render({"automountServiceAccountToken": True})["spec"]["automountServiceAccountToken"] is True
 
 
+def test_mount_without_a_path_is_left_for_the_api_server_to_refuse() -> None:
+    volumes = [{"name": "token", "secret": {"secretName": "token"}}]
+    spec = render({"volumes": volumes, **trainer(volumeMounts=[{"name": "token"}])})["spec"]
+    assert {"name": "token"} in spec["containers"][0]["volumeMounts"]
+
+
 def test_root_trainer_keeps_installer_restricted() -> None:
     spec = render({"securityContext": {"runAsUser": 0}})["spec"]
     assert spec["containers"][0]["securityContext"] == {"runAsNonRoot": False, "allowPrivilegeEscalation": False}
