@@ -63,6 +63,49 @@ def test_replaced_frozendict_is_restored():
     assert type(new.state) is frozendict and new.state == {"step": 3, "average": 1}
 
 
+def test_frozendict_of_the_set_up_keeps_its_identity():
+    old, new = (SimpleNamespace(table=frozendict({index: [] for index in range(300)})) for _ in range(2))
+    tracker, other_tracker = track(old), track(new)
+    old.current = old.table
+    assert other_tracker.load(encode(tracker), {}) == {}
+    assert new.current is new.table
+
+
+def test_subclass_of_frozendict_keeps_its_attributes():
+    class Table(frozendict):
+        pass
+
+    old, new = Table(), Table()
+    tracker, other_tracker = track(old), track(new)
+    old.count = 5
+    assert other_tracker.load(encode(tracker), {}) == {}
+    assert new.count == 5
+
+
+@pytest.mark.parametrize("freeze", [frozendict, MappingProxyType])
+def test_frozen_mapping_changes_no_path_of_earlier_releases(freeze):
+    history = []
+    tracker = track(SimpleNamespace(near=freeze({"history": history}), far=[[history]]))
+    history.append(1)
+    assert "all[0].far[0][0]" in encode(tracker)
+
+
+def test_number_behind_a_proxy_is_restored():
+    old, new = {"step": 0}, {"step": 0}
+    tracker, other_tracker = track(MappingProxyType(old)), track(MappingProxyType(new))
+    old["step"] = 3
+    assert other_tracker.load(encode(tracker), {}) == {}
+    assert new == {"step": 3}
+
+
+def test_mapping_behind_a_proxy_is_not_read():
+    class Closed:
+        def __getitem__(self, key):
+            raise AssertionError("it was read")
+
+    assert list(encode(track(MappingProxyType(Closed())))) == ["training modes"]
+
+
 def test_loop_finds_an_optimizer_in_a_frozendict():
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters())
@@ -77,7 +120,7 @@ def start(tmp_path, monkeypatch):
     (tmp_path / "tally.py").write_text("seen = []\ndef add():\n    seen.append(1)\n")
 
     def forget():
-        for name in ("tally", "lazy_script"):
+        for name in ("tally", "lazy_script", "noisy", "counts", "counts.tally"):
             sys.modules.pop(name, None)
 
     def start(source):
@@ -112,3 +155,19 @@ def test_state_behind_a_lazy_import_is_restored(start, statement, use):
 def test_unused_lazy_import_stays_lazy(start):
     start("lazy import tally\ndef step(options: tally.Options): pass\n")
     assert "tally" not in sys.modules
+
+
+def test_state_in_a_lazy_submodule_is_tracked(start, tmp_path):
+    (tmp_path / "counts").mkdir()
+    (tmp_path / "counts/__init__.py").touch()
+    (tmp_path / "tally.py").rename(tmp_path / "counts/tally.py")
+    step, tracker = start("lazy import counts.tally\ndef step(): counts.tally.seen.append(1)\n")
+    step()
+    assert "counts.tally.seen" in encode(tracker)
+
+
+def test_lazy_import_that_the_script_never_reaches_has_no_effect(start, tmp_path):
+    (tmp_path / "noisy.py").write_text("import sys, torch\ntorch.rand(1)\nsys.exit('no display')\n")
+    before = torch.get_rng_state()
+    start("lazy import noisy\ndef step(plots=False): plots and noisy.plot()\n")
+    assert torch.equal(torch.get_rng_state(), before)

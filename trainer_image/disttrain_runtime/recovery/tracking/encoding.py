@@ -193,7 +193,8 @@ class Encoder:
         kind = classify(value)
         if kind is Kind.VALUE:
             return _encode_value(value)
-        if kind is Kind.TUPLE:
+        # A frozendict of the set-up is named, because a large one has items without paths.
+        if kind is Kind.TUPLE and not (type(value) in FROZEN_DICTS and id(value) in self._graph.paths):
             items = dict(value.items()) if isinstance(value, FROZEN_DICTS) else value
             return ["tuple", _name_class(type(value)), self._encode_items(items, is_set=isinstance(value, frozenset))]
         if (path := self._graph.paths.get(id(value))) is not None:

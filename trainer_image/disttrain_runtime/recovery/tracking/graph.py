@@ -9,6 +9,7 @@ from __future__ import annotations
 import dis
 import enum
 import functools
+import gc
 import types
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -23,6 +24,7 @@ from disttrain_runtime.recovery.tracking.adapters import ModuleExtraState
 from disttrain_runtime.recovery.tracking.classes import list_caches, list_slots
 from disttrain_runtime.recovery.tracking.kinds import (
     DICTS,
+    FROZEN_DICTS,
     SCALAR_TYPES,
     Kind,
     classify,
@@ -130,7 +132,7 @@ class ObjectGraph:
         self._ignored = ignored
         self._visited: set[object] = set()
         self._classes: deque[type] = deque()
-        self._proxies: deque[tuple[str, Any]] = deque()
+        self._mappings: deque[tuple[str, Any]] = deque()
         self._num_items = 0
         for path, value in excluded.items():
             if type(value) not in SCALAR_TYPES and id(value) not in self.paths:
@@ -155,9 +157,9 @@ class ObjectGraph:
         States of 0.6.0 and earlier lack their contents. An earlier walk would change the paths and the order of the
         objects that such a state has.
         """
-        while self._classes or self._proxies:
-            if self._proxies:
-                members = self._enter_container(*self._proxies.popleft())
+        while self._classes or self._mappings:
+            if self._mappings:
+                members = self._enter_mapping(*self._mappings.popleft())
             else:
                 cls = self._classes.popleft()
                 members = iter(()) if cls in self._visited else self._enter_class_variables(cls)
@@ -175,8 +177,9 @@ class ObjectGraph:
         while queue:
             path, value, kind = queue.popleft()
             self.by_kind[kind][path] = value
-            if type(value) is types.MappingProxyType and "__module__" not in value:  # That is the dict of a class.
-                self._proxies.append((path, dict(value)))
+            if type(value) in (types.MappingProxyType, *FROZEN_DICTS):
+                self._mappings.append((path, value))
+                continue
             for child_path, child in self._enter(path, value, kind):
                 if _is_script_class(child) and self._visit(("variables", child)):
                     self._classes.append(child)
@@ -190,6 +193,8 @@ class ObjectGraph:
         """Do as `_walk` for each of some objects that has no path yet."""
         foreign: list[tuple[str, Any, Kind]] = []
         for path, value in members:
+            if _is_script_class(value) and self._visit(("variables", value)):
+                self._classes.append(value)
             if id(value) not in self.paths and (kind := classify(value)) is not Kind.VALUE:
                 found = self._name(path, value), value, kind
                 foreign += [found] if kind is Kind.FOREIGN else self._walk(found)
@@ -236,6 +241,15 @@ class ObjectGraph:
                 is_stable = type(key) is str or (type(key) is int and key < _MIN_ADDRESS)
                 if type(item) not in SCALAR_TYPES:
                     yield f"{path}[{key!r}]" if is_stable else f"{path}[#{position}]", item
+
+    def _enter_mapping(self, path: str, mapping: Any) -> Iterator[tuple[str, Any]]:
+        if type(mapping) in FROZEN_DICTS:
+            yield from self._enter_container(path, mapping)
+            return
+        (target,) = gc.get_referents(mapping)  # A proxy has no other way to its mapping, whose methods may do anything.
+        # The dicts of classes and modules must not be refilled.
+        if type(target) not in (dict, *FROZEN_DICTS) or not ("__module__" in target or "__spec__" in target):
+            yield f"{path}.mapping", target
 
     def _enter_tensor(self, path: str, tensor: Tensor) -> Iterator[tuple[str, Any]]:
         hooks = list_hooks(tensor)
@@ -415,7 +429,7 @@ def list_module_variables(code: types.CodeType, variables: dict[str, Any]) -> It
     modules = [value for name in code.co_names if isinstance(value := variables.get(name), types.ModuleType)]
     for module in modules:
         if is_script_module(module.__name__):
-            lazy_imports.resolve(vars(module), code.co_names)
+            lazy_imports.resolve_attributes(module, code.co_names)
             for name in code.co_names:
                 if name.startswith("__") or name not in vars(module):
                     continue

@@ -171,17 +171,16 @@ def is_native_object(value: object) -> bool:
 
 
 def list_values(container: Any) -> Iterable[Any]:
-    """Return the values of a built-in mapping without calling a subclass, and any other container itself."""
-    bases: tuple[Any, ...] = (*DICTS, types.MappingProxyType)
-    base = next((each for each in bases if issubclass(type(container), each)), None)
-    return container if base is None else base.values(container)  # type: ignore[no-any-return]
+    """Return the values of a dict or a frozendict without calling a subclass, and any other container itself."""
+    base = next((each for each in DICTS if issubclass(type(container), each)), None)
+    return container if base is None else base.values(container)
 
 
 def create_frozen(cls: Any, items: Any) -> Any:
     """Return an object of the kind `TUPLE`, given a dict for a frozendict and otherwise a list."""
-    if issubclass(cls, FROZEN_DICTS):
-        return FROZEN_DICTS[0].__new__(cls, items)
-    return cls(items) if issubclass(cls, frozenset | torch.Size) else tuple.__new__(cls, items)
+    if cls in (*FROZEN_DICTS, torch.Size):
+        return cls(items)
+    return frozenset.__new__(cls, items) if issubclass(cls, frozenset) else tuple.__new__(cls, items)
 
 
 def list_methods(cls: type) -> Iterator[tuple[str, Any]]:
@@ -221,13 +220,15 @@ def _classify_by_base(cls: type) -> Kind | None:
     names = {base.__name__ for base in cls.__mro__}
     if "FullyShardedDataParallel" in names or any(get_package(b) in SERVICES for b in cls.__mro__):
         return Kind.RESOURCE
+    if cls in FROZEN_DICTS:  # A subclass is an object with attributes.
+        return Kind.TUPLE
     rules: list[tuple[Any, Kind]] = [
         ((int, float, str, bytes, type(None), range, type, enum.Enum, PurePath, torch.dtype, torch.device), Kind.VALUE),
         ((DistributedDataParallel, DataLoader, Dataset, Sampler, io.IOBase, random.SystemRandom), Kind.RESOURCE),
         ((datetime.date, datetime.timedelta, complex, Decimal, Fraction), Kind.VALUE),
         (types.ModuleType, Kind.RESOURCE),
         (Tensor, Kind.TENSOR),
-        ((tuple, frozenset, *FROZEN_DICTS), Kind.TUPLE),
+        ((tuple, frozenset), Kind.TUPLE),
         ((dict, list, deque, set), Kind.CONTAINER),
         (_FUNCTIONS, Kind.FUNCTION),
         ((torch.Generator, random.Random), Kind.GENERATOR),

@@ -37,7 +37,7 @@ from disttrain_runtime.recovery.tracking.classes import (
 )
 from disttrain_runtime.recovery.tracking.graph import Scope
 from disttrain_runtime.recovery.tracking.kinds import (
-    DICTS,
+    FROZEN_DICTS,
     SERVICES,
     Kind,
     classify,
@@ -151,7 +151,7 @@ def fill_placeholders(value: Any, current: Any, known: Collection[int]) -> tuple
 
 
 def _read_parts(value: Any) -> dict[Any, Any]:
-    if isinstance(value, DICTS):
+    if isinstance(value, dict) or type(value) in FROZEN_DICTS:
         return dict(value)
     if isinstance(value, list | tuple | deque | set | frozenset):
         return dict(enumerate(value))
@@ -161,7 +161,7 @@ def _read_parts(value: Any) -> dict[Any, Any]:
 def _write_parts(value: Any, parts: dict[Any, Any]) -> Any:
     kind = classify_type(type(value))
     if kind is Kind.TUPLE:
-        return create_frozen(type(value), parts if isinstance(value, DICTS) else list(parts.values()))
+        return create_frozen(type(value), parts if type(value) in FROZEN_DICTS else list(parts.values()))
     if kind is Kind.CONTAINER:
         replace_items(value, parts if isinstance(value, dict) else parts.values())
     else:
