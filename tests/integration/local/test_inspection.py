@@ -14,7 +14,6 @@ pytestmark = pytest.mark.torch
 SCRIPT = """\
 import multiprocessing, os, time, torch, torch.distributed as dist
 multiprocessing.set_start_method("fork")
-
 class Samples(torch.utils.data.Dataset):
     def __len__(self):
         return {steps}
