@@ -283,8 +283,8 @@ def test_returning_world_size_with_other_weights_draws_new_noise(tmp_path: Path)
     assert reports.progress.metrics["epsilon"] == pytest.approx(compute_epsilon(STEPS + 7 + 2), rel=1e-9)
     delete_checkpoints(tmp_path, 10, STEPS)
     run_private_job(tmp_path, JOB, 2, incarnation=4)
-    assert checkpoint_digests(tmp_path / "job", STEPS) == original, "the first lineage repeats its own releases"
-    assert len(list_spans(tmp_path)) == 3
+    assert checkpoint_digests(tmp_path / "job", STEPS) != original, "a finished run has destroyed its secret"
+    assert (2, 5, STEPS) in list_spans(tmp_path)
 
 
 @pytest.mark.more

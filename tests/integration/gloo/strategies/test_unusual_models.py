@@ -146,15 +146,15 @@ def test_packed_sequence_keeps_batch_sizes_on_cpu() -> None:
 
 
 class ConditionalModel(nn.Module):
-    """Uses its second layer in the forward passes for which `uses` is true."""
+    """Uses its second layer while `is_used` is true."""
 
-    def __init__(self, *uses: bool) -> None:
+    def __init__(self, is_used: bool) -> None:
         super().__init__()
-        self.first, self.second, self._uses = nn.Linear(6, 6), nn.Linear(6, 6), iter(uses)
+        self.first, self.second, self.is_used = nn.Linear(6, 6), nn.Linear(6, 6), is_used
 
     @override
     def forward(self, x: torch.Tensor) -> torch.Tensor:
-        return self.second(self.first(x)) if next(self._uses) else self.first(x)
+        return self.second(self.first(x)) if self.is_used else self.first(x)
 
 
 def start_strategy(model: nn.Module, config: StrategyConfig) -> tuple[Any, Batch]:
@@ -173,11 +173,10 @@ def test_residual_of_unused_layer_is_kept(is_used_in_warm_up: bool) -> None:
     """The optimizer skips that layer, whatever was sent for it."""
     residuals = []
     with single_rank_group():
-        strategy, batch = start_strategy(
-            ConditionalModel(is_used_in_warm_up, True, False, False, True),
-            StrategyConfig(compression=Compression(method="topK")),
-        )
-        for _ in range(4):
+        model = ConditionalModel(is_used_in_warm_up)
+        strategy, batch = start_strategy(model, StrategyConfig(compression=Compression(method="topK")))
+        for is_used in (True, False, False, True):
+            model.is_used = is_used
             strategy.step(batch)
             residuals.append(strategy.rank_local_state()["residual"]["second.weight"].clone())
     used, *others = residuals
