@@ -131,17 +131,17 @@ def test_snapshots_of_another_layout_are_ignored(tmp_path: Path) -> None:
 def test_second_failure_before_new_snapshots(tmp_path: Path) -> None:
     """The replacement dies right after it has received its shard, of which its buddy still has the copy."""
     run_job(tmp_path, "baseline", FULL, 3)
-    first_step = StepGate(tmp_path, -1)
-    ranks, gate = start_paused(tmp_path, FULL, 3, -1, 7, snapshot_steps=3)
+    # The trials share the number of the first call with the first step, so the ranks wait in the second step.
+    gate = StepGate(tmp_path, 7)
+    ranks, early_step = start_paused(tmp_path, FULL, 3, 0, 7, snapshot_steps=3)
     with ranks:
-        gate.open()
-        gate = StepGate(tmp_path, 7)
+        early_step.open()
         gate.wait_for_rank()
         kill_ranks(ranks, gate, 1)
         ranks.restart(incarnation=2)
-        first_step.wait_for_rank()
+        early_step.wait_for_rank()
         ranks.kill(1)
-        open_for_good(first_step)
+        open_for_good(early_step)
         ranks.restart(incarnation=3)
         assert_succeeds(ranks)
     assert list_restores(ranks) == [(0, "none"), (6, "memory"), (6, "memory")]
