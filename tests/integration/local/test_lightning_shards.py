@@ -36,7 +36,7 @@ def list_restores(recoveries: list[dict[str, Any]]) -> list[tuple[str, int]]:
 @pytest.mark.more
 def test_drain_and_killed_rank(tmp_path: Path) -> None:
     """The sanity check leaves FSDP2's root gathered before each restore."""
-    drain, kill = recover(tmp_path, "1:0:6:drain 2:1:18:rank", repeated_steps=3)
+    drain, kill = recover(tmp_path, "1:0:6:drain 2:1:18:rank", repeated_steps=2 + 3)  # A drain makes two more steps.
     assert (drain["method"], drain["lostSteps"]) == ("Memory", 0)
     assert list_restores([kill]) == [("Memory", 15)]
     with pytest.raises(BadInput, match="format of Lightning"):

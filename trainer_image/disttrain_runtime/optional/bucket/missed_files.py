@@ -75,7 +75,9 @@ def find_missed_files(base: Index, indexes: Sequence[Index]) -> Iterator[tuple[I
         by_kind[get_kind(path)].append(path)
     read_kinds = {index.worker: {get_kind(name) for name in index.reads if name in index.files} for index in indexes}
     for reader in indexes:
-        own = {path for name in reader.files for path in list_paths(name)}
+        # The files may lack a save that this pod has already deleted, as rank 0 of a Trainer does with older ones.
+        written = [name for kind in ("replaced", "updated") for name in reader.lookups.get(kind, ())]
+        own = {path for name in (*reader.files, *written) for path in list_paths(name)}
         for name, read in reader.reads.items():
             for path in list_paths(name)[:-1] if name in reader.files else ():
                 listed = read.listings.get(posixpath.dirname(path), 0)
