@@ -44,9 +44,9 @@ class Outcome:
         """After how many of the two faults the job has continued from the snapshot's step to the control's weights."""
         if self.digest != self.control_digest or len(self.passes) != 3 or self.passes[0] != KILLED_STEP - 1:
             return 0
-        # A stop repeats nothing, so all passes after the kill add up only if both starts began at the right step.
+        # A stop repeats two steps. The passes after the kill add up only if both starts began at the right step.
         is_stop_inside = STOPPED_STEP <= RESTORED_STEP + self.passes[1] < STEPS
-        return 2 * (is_stop_inside and RESTORED_STEP + sum(self.passes[1:]) == STEPS)
+        return 2 * (is_stop_inside and RESTORED_STEP + sum(self.passes[1:]) == STEPS + 2)
 
 
 def count_added_lines(library: str) -> int:
