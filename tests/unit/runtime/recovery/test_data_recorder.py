@@ -146,7 +146,7 @@ def test_augmentation_is_not_a_wrong_position() -> None:
     rank.checks.add_not_restored.assert_called_once_with("the random augmentation of batch['image']", kind="random")
 
 
-@pytest.mark.parametrize("done", [1, 4])
+@pytest.mark.parametrize("done", [0, 1, 4])
 def test_noise_in_all_fields_is_not_a_wrong_position(done: int) -> None:
     def create() -> Rank:
         return Rank(Samples(lambda index: index + random.SystemRandom().random()))
@@ -155,9 +155,11 @@ def test_noise_in_all_fields_is_not_a_wrong_position(done: int) -> None:
     rank.checks.add_not_restored.assert_called_once_with("the random augmentation of batch", kind="random")
 
 
-def test_changed_samples_are_not_taken_for_noise() -> None:
+@pytest.mark.parametrize("done", [0, 1, 4])
+def test_changed_samples_are_not_taken_for_noise(done: int) -> None:
+    """There is nothing to skip before the first two batches of an epoch, so only one method can load them."""
     rank = Rank(Samples(lambda index: index / 2))
-    rank.resume(Rank(Samples(float)).train(1)[1][4])
+    rank.resume(Rank(Samples(float)).train(1)[1][done])
     assert "the data position" in rank.checks.add_not_restored.call_args[0][0]
 
 

@@ -493,6 +493,13 @@ class DataRecorder:
                 resumed = Resumed(iter(()), [], Match.FAILED)
             return resumed, [Match(value) for value in group.all_gather_int(resumed.match)]
 
+        def needs_second_load(resumed: Resumed, worst: Match) -> bool:
+            """Return whether any rank needs another load to tell random augmentation from other data. Collective."""
+            if worst is not Match.DIFFERENT:
+                return False
+            is_untested = resumed.match is Match.DIFFERENT and len(self._attempts) == 1
+            return any(group.all_gather_int(is_untested and self._is_noisy(resumed.batches)))
+
         for method in methods:
             if method is Method.READ and self.first_repeated and group.is_rank_zero:
                 cause = "yields other batches when it skips" if outcomes else "has no state from which to skip"
@@ -500,7 +507,7 @@ class DataRecorder:
             resumed, matches = run(method, is_final=len(methods) == 1)
             worst = outcomes[method] = max(matches)
             is_best = method is min(outcomes, key=outcomes.__getitem__) or worst is Match.SAME_SAMPLES
-            if worst <= Match.UNKNOWN or (method is methods[-1] and is_best):
+            if worst <= Match.UNKNOWN or (method is methods[-1] and is_best and not needs_second_load(resumed, worst)):
                 return resumed, matches
             del resumed  # This ends its workers.
         return run(min(outcomes, key=outcomes.__getitem__), is_final=True)
