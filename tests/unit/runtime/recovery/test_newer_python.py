@@ -1,6 +1,7 @@
 """The tracker restores the state of scripts that use the features of Python 3.14 and 3.15."""
 
 import importlib
+import os
 import sys
 from types import MappingProxyType, SimpleNamespace
 
@@ -42,6 +43,31 @@ def test_dict_of_an_annotated_class_is_no_entry():
     stored_by_0_6_0 = {f"{type(old).__qualname__}.__annotate_func__.__classdict__": Encoded("null")}
     assert other_tracker.load(entries | stored_by_0_6_0, {}) == {}
     assert new.scale == 2.0
+
+
+CONSTRUCTOR = """
+sizes, count = [], 0
+class Batch:
+    size: int = 1
+    def __init__(self):
+        global count
+        count += 1
+        sizes.append(count)
+batches = [Batch()]
+def step():
+    batches.append(Batch())
+"""
+
+
+def test_globals_of_an_annotated_constructor_load_as_0_6_0_has_stored_them(start):
+    stored = {
+        "lazy_script.count:variables=count": Encoded("2"),
+        "lazy_script.sizes": Encoded('["new", "container", "builtins:list", null, [1, 2]]'),
+    }
+    _, tracker = start(CONSTRUCTOR)
+    assert tracker.load(stored, {}) == {}
+    script = sys.modules["lazy_script"]
+    assert (script.count, script.sizes) == (2, [1, 2])
 
 
 @pytest.mark.parametrize("size", [1, 1000])
@@ -96,6 +122,31 @@ def test_number_behind_a_proxy_is_restored():
     old["step"] = 3
     assert other_tracker.load(encode(tracker), {}) == {}
     assert new == {"step": 3}
+
+
+@pytest.mark.parametrize("wrap", [dict, frozendict, MappingProxyType])
+def test_proxy_that_a_step_creates_is_restored(wrap):
+    old, new = (SimpleNamespace(weights=MappingProxyType({"kl": 0.0})) for _ in range(2))
+    tracker, other_tracker = track(old), track(new)
+    old.weights = MappingProxyType(wrap({"kl": 0.5}))
+    assert other_tracker.load(encode(tracker), {}) == {}
+    assert type(new.weights) is MappingProxyType and dict(new.weights) == {"kl": 0.5}
+
+
+def test_new_proxy_still_shows_its_mapping():
+    old, new = (SimpleNamespace(table={}) for _ in range(2))
+    tracker, other_tracker = track(old), track(new)
+    old.view = MappingProxyType(old.table)
+    assert other_tracker.load(encode(tracker), {}) == {}
+    new.table["step"] = 3
+    assert new.view == {"step": 3}
+
+
+def test_new_proxy_of_the_environment_is_not_stored():
+    holder = SimpleNamespace()
+    tracker = track(holder)
+    holder.variables = MappingProxyType(os.environ)
+    assert list(encode(tracker)) == ["training modes"]
 
 
 def test_mapping_behind_a_proxy_is_not_read():

@@ -24,6 +24,7 @@ from fractions import Fraction
 from functools import cache, cached_property
 from itertools import islice
 from pathlib import Path, PurePath
+from types import MappingProxyType
 from typing import Any
 
 import torch
@@ -53,8 +54,10 @@ from disttrain_runtime.recovery.tracking.kinds import (
     classify_type,
     copy_items,
     create_frozen,
+    get_proxied,
     is_native_object,
     is_torch_helper,
+    is_view_of_data,
     make_generator,
     read_generator,
     replace_items,
@@ -244,6 +247,11 @@ class Encoder:
                 self._result.is_abridged = True
                 return ["holder", type(value).__name__]
             return ["holder", type(value).__name__, self._encode(holders.read(value))]
+        return self._encode_object(value, kind)
+
+    def _encode_object(self, value: Any, kind: Kind) -> list[Any]:
+        if is_view_of_data(value):
+            return ["proxy", self._encode(get_proxied(value))]
         if is_native_object(value):
             return ["native", _name_class(type(value)), self._encode(read_native_state(value))]
         if kind in (Kind.OBJECT, Kind.FOREIGN) and not has_finalizer(type(value)):
@@ -597,6 +605,7 @@ class Decoder:
             "dtype": find_dtype,
             "file": Path,
             "tuple": self._decode_tuple,
+            "proxy": self._decode_proxy,
             "new": self._decode_new,
             "live": self._live.__getitem__,
             "into": self._decode_into,
@@ -691,6 +700,9 @@ class Decoder:
 
     def _decode_tuple(self, name: str, items: Any) -> Any:
         return create_frozen(self._find_class(name), self._decode_items(items))
+
+    def _decode_proxy(self, target: Any) -> Any:
+        return MappingProxyType(self._decode(target))
 
     def _decode_tensor(
         self, index: int | None, dtype: str, shape: list[int], is_on_device: bool, *flags: bool

@@ -9,7 +9,6 @@ from __future__ import annotations
 import dis
 import enum
 import functools
-import gc
 import types
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -30,6 +29,7 @@ from disttrain_runtime.recovery.tracking.kinds import (
     classify,
     classify_type,
     get_first_item,
+    get_proxied,
     is_script_module,
     list_methods,
 )
@@ -133,6 +133,7 @@ class ObjectGraph:
         self._visited: set[object] = set()
         self._classes: deque[type] = deque()
         self._mappings: deque[tuple[str, Any]] = deque()
+        self._constructors: deque[tuple[str, Any]] = deque()
         self._num_items = 0
         for path, value in excluded.items():
             if type(value) not in SCALAR_TYPES and id(value) not in self.paths:
@@ -155,14 +156,16 @@ class ObjectGraph:
         """Walk from the classes without instances and the read-only mappings that `add` has reached. Call this last.
 
         States of 0.6.0 and earlier lack their contents. An earlier walk would change the paths and the order of the
-        objects that such a state has.
+        objects that such a state has. The constructors of annotated classes come last for the same reason.
         """
-        while self._classes or self._mappings:
+        while self._classes or self._mappings or self._constructors:
             if self._mappings:
                 members = self._enter_mapping(*self._mappings.popleft())
-            else:
+            elif self._classes:
                 cls = self._classes.popleft()
                 members = iter(()) if cls in self._visited else self._enter_class_variables(cls)
+            else:
+                members = iter([self._constructors.popleft()])
             self._walk_foreign(deque(self._walk_members(list(members))))
 
     def _walk_foreign(self, foreign: deque[tuple[str, Any, Kind]]) -> None:
@@ -245,10 +248,7 @@ class ObjectGraph:
     def _enter_mapping(self, path: str, mapping: Any) -> Iterator[tuple[str, Any]]:
         if type(mapping) in FROZEN_DICTS:
             yield from self._enter_container(path, mapping)
-            return
-        (target,) = gc.get_referents(mapping)  # A proxy has no other way to its mapping, whose methods may do anything.
-        # The dicts of classes and modules must not be refilled.
-        if type(target) not in (dict, *FROZEN_DICTS) or not ("__module__" in target or "__spec__" in target):
+        elif (target := get_proxied(mapping)) is not None:
             yield f"{path}.mapping", target
 
     def _enter_tensor(self, path: str, tensor: Tensor) -> Iterator[tuple[str, Any]]:
@@ -292,6 +292,9 @@ class ObjectGraph:
         for name, member in list_methods(cls):
             if name != "__init__":  # It has already run, and often refers to the data.
                 yield f"{cls.__qualname__}.{name}", getattr(member, "__func__", member)
+            elif "__annotate_func__" in vars(cls):
+                # From Python 3.14 on, 0.6.0 reached it through the annotations, so stored states name its globals.
+                self._constructors.append((f"{cls.__qualname__}.{name}", member))
         yield from self._enter_class_variables(cls)
 
     def _enter_class_variables(self, cls: type) -> Iterator[tuple[str, Any]]:

@@ -11,6 +11,7 @@ import builtins
 import datetime
 import enum
 import functools
+import gc
 import io
 import json
 import random
@@ -181,6 +182,24 @@ def create_frozen(cls: Any, items: Any) -> Any:
     if cls in (*FROZEN_DICTS, torch.Size):
         return cls(items)
     return frozenset.__new__(cls, items) if issubclass(cls, frozenset) else tuple.__new__(cls, items)
+
+
+def get_proxied(value: object) -> Any:
+    """Return the mapping behind a `MappingProxyType`, or None for any other object and for a namespace."""
+    if type(value) is not types.MappingProxyType:
+        return None
+    (target,) = gc.get_referents(value)  # A proxy has no other way to its mapping, whose methods may do anything.
+    # The dicts of classes and modules must not be refilled.
+    is_namespace = type(target) in (dict, *FROZEN_DICTS) and ("__module__" in target or "__spec__" in target)
+    return None if is_namespace else target
+
+
+def is_view_of_data(value: object) -> bool:
+    """Return whether an object is a `MappingProxyType` whose mapping is no resource, such as `os.environ` is."""
+    target = get_proxied(value)
+    if type(target) is types.MappingProxyType:
+        return is_view_of_data(target)
+    return classify(target) in (Kind.CONTAINER, Kind.TUPLE, Kind.OBJECT)
 
 
 def list_methods(cls: type) -> Iterator[tuple[str, Any]]:

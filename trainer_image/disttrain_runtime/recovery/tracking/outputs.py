@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Collection
 from concurrent.futures import Future
 from dataclasses import dataclass
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
 from torch import nn
@@ -43,7 +43,9 @@ from disttrain_runtime.recovery.tracking.kinds import (
     classify,
     classify_type,
     create_frozen,
+    get_proxied,
     is_script_module,
+    is_view_of_data,
     list_members,
     replace_items,
 )
@@ -75,7 +77,7 @@ class Placeholder:
 
 def is_resource(value: Any) -> bool:
     """Return whether an object belongs to its process, and has no data that another process would lack."""
-    if holders.holds_data(value):
+    if holders.holds_data(value) or is_view_of_data(value):
         return False
     return is_output(value) or (classify(value) is Kind.RESOURCE and not is_buffer(type(value)))
 
@@ -129,6 +131,9 @@ def fill_placeholders(value: Any, current: Any, known: Collection[int]) -> tuple
             if item.progress is not None:
                 positions.write_progress(own, item.progress)
             return own
+        if id(item) not in known and (target := get_proxied(item)) is not None:
+            target = fill(target, get_proxied(own))
+            return _ABSENT if target is _ABSENT else MappingProxyType(target)
         if id(item) in known or (kind := classify_type(type(item))) not in _ENTERED:
             return item
         if id(item) in results:

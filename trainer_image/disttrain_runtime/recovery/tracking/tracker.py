@@ -541,7 +541,11 @@ class StateTracker:
         if (initial := self._wrapper_attributes.get(id(value))) is not None:
             return any(not name.startswith("_") for name in set(dir(value)) - initial)
         is_new = value is not MISSING and id(value) not in self._graph.paths
-        return classify(value) is Kind.RESOURCE and is_new and not holders.holds_data(value)
+        return (
+            classify(value) is Kind.RESOURCE
+            and is_new
+            and not (holders.holds_data(value) or kinds.is_view_of_data(value))
+        )
 
     def forget_unreachable(self) -> None:
         """Drop the initial tensors that the script has replaced, as in an average that is not in place."""
