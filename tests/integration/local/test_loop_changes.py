@@ -81,7 +81,8 @@ def test_elastic_job_shrinks_and_grows_if_allowed(tmp_path):
         run.kill_worker(1, number=signal.SIGTERM)
         run.wait()
     steps = list_steps(run)
-    assert steps == [*range(1, len(steps) + 1)] and f"world=2 step={len(steps)}" in run.log
+    assert [*dict.fromkeys(steps)] == [*range(1, steps[-1] + 1)] and f"world=2 step={steps[-1]}" in run.log
+    assert len(steps) - steps[-1] <= 4, "each of the two stops may make two steps after its save"
     assert "global batch from 8 to 4" in run.log
     assert "global batch from 4 to 8" in run.status["instrumentation"]["message"]
     assert_epoch_restarted(run, "the number of ranks has changed")

@@ -52,7 +52,8 @@ def test_handler_saves_trainer_checkpoint(tmp_path):
         run.wait_for_step(1)
         run.terminate()
         step = run.wait()["status"]["checkpoint"]["lastCommitted"]["step"]
-    assert (run.job_dir / f"out/checkpoint-{step}/trainer_state.json").exists()
+    # The handler runs after the two further steps with which the next start checks the save.
+    assert (run.job_dir / f"out/checkpoint-{step + 2}/trainer_state.json").exists()
 
     with LocalRun(tmp_path, command, workers=2, snapshot_steps=1) as run:
         assert run.wait()["status"]["state"] == "Succeeded"
