@@ -80,7 +80,9 @@ def follow_failures(page: Page, kill: Callable[[], None], touch: Callable[[str],
     expect(page.locator(".log")).to_contain_text(f"rank 0 prints {HTML}\n")
     for count, inject in enumerate((lambda: touch("fail"), kill), start=1):
         inject()
-        expect(page.locator(".outcome", has_text="from a snapshot in memory")).to_have_count(count)
+        # The source is shown before the first new step. A fault before that step would count as the same one.
+        recovered = re.compile(r"Recovered in .* from a snapshot in memory")
+        expect(page.locator(".outcome", has_text=recovered)).to_have_count(count)
     touch("finish")
     expect(page.locator(".heading .pill")).to_have_text("Succeeded")
 
