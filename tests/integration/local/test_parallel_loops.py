@@ -71,6 +71,6 @@ def test_recovers_from_each_source(tmp_path: Path, capfd: pytest.CaptureFixture[
         job = run.wait()
     assert job["status"]["state"] == "Succeeded"
     assert "paused at 32" not in run.log
-    assert_restored(job, repeated_steps=0)
+    assert_restored(job, repeated_steps=2)  # The stop has made them after its save.
     assert run.digests == expected
     assert_export(run.job_dir, run.digests, [("up.", "down.", "decay")], capfd)
