@@ -182,7 +182,8 @@ def test_each_output_directory_has_its_own_copies(tmp_path: Path, url: str) -> N
     (tmp_path / "train.py").write_text(TASK)
     for directory, trains in (("runs/a", True), ("runs/b", True), ("elsewhere/a", False)):
         cli = ["--workers=1", f"--output-dir={directory}", f"--checkpoint-remote={url}", "--entrypoint=train:build"]
-        with LocalRun(tmp_path, cli=cli, snapshot_steps=None) as run:
+        # By default, a job trains again after a success, wherever its checkpoints are.
+        with LocalRun(tmp_path, cli=[*cli, "--checkpoint-resume=IfUnchanged"], snapshot_steps=None) as run:
             assert run.wait()["status"]["state"] == "Succeeded"
         assert ("begins at step 0" in run.log) is trains
 
