@@ -20,20 +20,13 @@ from disttrain_runtime.system.durable import create_parents
 _HEADER = struct.Struct("=iII")
 """The rank, the offset in its file and the length of the row that follows."""
 _DRAIN_RANK = -1
-_FILE_PREFIX = "steps-rank-"
 _PIPE_BYTES = 512 * 1024
 """Room for the rows that all ranks of a pod send after a checkpoint."""
 
 
 def get_history_path(job_dir: Path, rank: int) -> Path:
     """Return the file on the volume with a rank's rows."""
-    return job_dir / paths.LOGS / paths.SAVE_RECORDS / f"{_FILE_PREFIX}{rank}"
-
-
-def remove_histories(job_dir: Path) -> None:
-    """Delete the rows of all ranks. Raises OSError."""
-    for path in (job_dir / paths.LOGS / paths.SAVE_RECORDS).glob(f"{_FILE_PREFIX}*"):
-        path.unlink()
+    return job_dir / paths.LOGS / paths.SAVE_RECORDS / f"steps-rank-{rank}"
 
 
 def send_row(pipe: str, rank: int, offset: int, row: bytes) -> None:

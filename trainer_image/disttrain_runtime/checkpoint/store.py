@@ -23,7 +23,7 @@ from disttrain_contract import paths
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, RemoteCopy, Restore
 from disttrain_contract.paths import MANIFEST
 from disttrain_contract.rollback import Rollback, identify_call
-from disttrain_runtime.checkpoint import chosen_step, script_saves, space, step_rows, stored_snapshots
+from disttrain_runtime.checkpoint import chosen_step, script_saves, space, stored_snapshots
 from disttrain_runtime.checkpoint.commit import convert_os_errors, describe_os_error
 from disttrain_runtime.checkpoint.fence import Fence, FenceHolder
 from disttrain_runtime.checkpoint.interval import MAX_SAVE_FRACTION, FailureHistory, choose_interval
@@ -231,8 +231,6 @@ class CheckpointStore:
         if (step := self.chosen_step) is None:
             return
         self.set_aside_steps(volume, step)
-        # The user goes back to get other steps, as after repairing the data, so a difference is no sign of lost state.
-        step_rows.remove_histories(self._root_dir)
         chosen_step.write_marker(self._root_dir, self._identity.job_uid)
         self.chosen_step = None
         self.upload(step, volume.call)

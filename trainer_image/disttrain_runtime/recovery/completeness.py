@@ -138,6 +138,9 @@ class CompletenessGuard:
             names = summarize_names([PurePath(name).name for name in edited])
             self._runtime.checks.add_change(f"the edit of {names}")
             return False
+        chosen_step = self._runtime.config.run.checkpoint.resume_from_step
+        if restored.job_uid != self.lineage.job_uid and self._restored_step == chosen_step:
+            return False  # The user goes back to get other steps, as after repairing the data.
         if not restored.has_other_program(self.lineage):
             if restored.world_size == self.lineage.world_size:
                 self._unmatched = self._members.select_different(restored.samples)

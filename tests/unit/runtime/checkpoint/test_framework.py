@@ -13,7 +13,7 @@ import pytest
 
 from disttrain_contract.env import CheckpointConfig, RunConfig
 from disttrain_contract.messages import Checkpoint, CheckpointProblem, LossSpike, RemoteCopy, Restore
-from disttrain_runtime.checkpoint import chosen_step, space, step_rows
+from disttrain_runtime.checkpoint import chosen_step, space
 from disttrain_runtime.checkpoint.drafts import CheckpointOverwrittenError, ScriptCheckpoint, seal_draft
 from disttrain_runtime.checkpoint.framework import CallIdentity, FrameworkCheckpoints
 from disttrain_runtime.checkpoint.framework.calls import CallRecord, choose_directories, hash_without_times
@@ -558,19 +558,6 @@ def test_chosen_step_applies_once(tmp_path, monkeypatch):
     assert start(tmp_path, incarnation=4, **changed).committed_step == 15
     moved = sorted(path.name for path in (tmp_path / "job/previous/after-step-10-b").iterdir())
     assert moved == ["snapshot-00000025-x", "step-00000020", "step-00000030"]
-
-
-@pytest.mark.usefixtures("without_opacus")
-def test_chosen_step_leaves_no_abandoned_steps_to_compare(tmp_path):
-    start(tmp_path).save(10)
-    rows = step_rows.get_history_path(tmp_path / "job", 1)
-    rows.parent.mkdir(parents=True, exist_ok=True)
-    rows.write_text("the abandoned steps")
-    start(tmp_path, uid="b", resume_from_step=10)
-    assert not rows.exists()
-    rows.write_text("the new steps")
-    start(tmp_path, uid="b", incarnation=2, resume_from_step=10)
-    assert rows.exists()
 
 
 @pytest.mark.usefixtures("without_opacus")
