@@ -19,7 +19,7 @@ from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.checks import Check, RecoveryChecks
 from disttrain_runtime.recovery.data.attributes import LoadedStates
 from disttrain_runtime.recovery.data.digests import BatchDigests
-from disttrain_runtime.recovery.data.recorder import DataRecorder, EpochSource
+from disttrain_runtime.recovery.data.recorder import DataRecorder, EpochSource, Method
 
 pytestmark = pytest.mark.torch
 
@@ -161,6 +161,25 @@ def test_changed_samples_are_not_taken_for_noise(done: int) -> None:
     rank = Rank(Samples(lambda index: index / 2))
     rank.resume(Rank(Samples(float)).train(1)[1][done])
     assert "the data position" in rank.checks.add_not_restored.call_args[0][0]
+
+
+@pytest.mark.parametrize("done", [0, 4])
+def test_other_labels_are_not_hidden_by_noisy_images(done: int) -> None:
+    def create(first: int) -> Rank:
+        return Rank(Samples(lambda index: (random.SystemRandom().random(), first + index)))
+
+    (rank := create(100)).resume(create(0).train(1)[1][done])
+    assert "the data position" in rank.checks.add_not_restored.call_args[0][0]
+
+
+def test_pass_that_cannot_be_reopened_is_loaded_once() -> None:
+    def create() -> Rank:
+        return Rank(Samples(lambda index: index + random.SystemRandom().random() / 2))
+
+    rank = create()
+    running = iter(rank.loader)
+    rest = rank.resume(create().train(1)[1][1], methods=[Method.CUSTOM], custom=(0, lambda: running), can_reopen=False)
+    assert [int(batch[0]) for batch in rest] == [8, 12, 16, 20]
 
 
 def test_length_that_a_stream_announces_may_be_an_estimate() -> None:

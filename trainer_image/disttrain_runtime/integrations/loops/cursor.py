@@ -785,7 +785,8 @@ def _continue_pass(current: LoaderPass, batches: Iterator[Any], recorder: DataRe
         if Method.SKIP in source.methods:
             indices, count = get_indices(batches)
             methods, shift = [Method.SKIP, Method.CUSTOM], Shift(-count, indices)
-        source = replace(source, methods=methods, shift=shift, custom=(current.count, lambda: batches))
+        custom = (current.count, lambda: batches)
+        source = replace(source, methods=methods, shift=shift, custom=custom, can_reopen=False)
         resumed = recorder.resume(_ALONE, current.loader, source)
     if resumed.iterator is batches:
         recorder.continue_pass(current.recorder)

@@ -79,6 +79,11 @@ def compare_batches(recorded: Mapping[str, int], live: Mapping[str, int], others
     return Match.SAME_SAMPLES if is_identified else Match.DIFFERENT
 
 
+def _differs_repeatably(recorded: Mapping[str, int], first: Mapping[str, int], second: Mapping[str, int]) -> bool:
+    """Return whether two loads agree on anything other than the record, such as on the labels of noisy images."""
+    return first == second or any(digest == second.get(name) != recorded.get(name) for name, digest in first.items())
+
+
 @dataclass(frozen=True, slots=True)
 class EpochSource:
     """How a client iterates over the current epoch.
@@ -90,6 +95,7 @@ class EpochSource:
         rewind: Restores the client's own state at the start of the epoch, before a state is loaded.
         on_batch: Runs after each batch, to show that the rank is not hung.
         on_skip: Runs instead for a batch that is not loaded.
+        can_reopen: Whether a method can run twice. A sampler with a running generator would lose batches.
     """
 
     open: Callable[[], Iterator[Any]]
@@ -99,6 +105,7 @@ class EpochSource:
     rewind: Callable[[], None] = lambda: None
     on_batch: Callable[[], None] = lambda: None
     on_skip: Callable[[], None] = lambda: None
+    can_reopen: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -446,7 +453,7 @@ class DataRecorder:
     def _is_noisy(self, batches: Sequence[Any]) -> bool:
         """Return whether a batch that differs in all fields has the recorded samples, with other noise in each load."""
         has_same_samples = bool(self._loads[-1].samples) and self._loads[-1].samples == self._digest_samples()
-        is_repeatable = len(self._attempts) > 1 and self._attempts[-1] == self._attempts[-2]
+        is_repeatable = len(self._attempts) > 1 and _differs_repeatably(self._loads[-1].digests, *self._attempts[-2:])
         # A dataset that ignores its index and counts, or reads on in a file, differs in each load too.
         tensors = [part for part in tree_leaves(batches[-1:]) if isinstance(part, Tensor)]
         has_signal = any(tensor.is_floating_point() or tensor.dtype is uint8 for tensor in tensors)
@@ -495,7 +502,7 @@ class DataRecorder:
 
         def needs_second_load(resumed: Resumed, worst: Match) -> bool:
             """Return whether any rank needs another load to tell random augmentation from other data. Collective."""
-            if worst is not Match.DIFFERENT:
+            if worst is not Match.DIFFERENT or not source.can_reopen:
                 return False
             is_untested = resumed.match is Match.DIFFERENT and len(self._attempts) == 1
             return any(group.all_gather_int(is_untested and self._is_noisy(resumed.batches)))
