@@ -1,6 +1,7 @@
 """The tracker restores the state of scripts that use the features of Python 3.14 and 3.15."""
 
 import importlib
+import inspect
 import os
 import sys
 from types import MappingProxyType, SimpleNamespace
@@ -68,6 +69,17 @@ def test_globals_of_an_annotated_constructor_load_as_0_6_0_has_stored_them(start
     assert tracker.load(stored, {}) == {}
     script = sys.modules["lazy_script"]
     assert (script.count, script.sizes) == (2, [1, 2])
+
+
+def test_annotated_constructor_names_and_orders_objects_as_in_0_6_0(start):
+    """The training modes are stored by position."""
+    start(CONSTRUCTOR)
+    script = sys.modules["lazy_script"]
+    script.sizes, dropout = torch.nn.Identity(), torch.nn.Dropout()
+    roots = StateRoots(models={}, objects={"batch": script.batches[0], "callback": [script.sizes, dropout]})
+    objects = StateTracker(roots, torch.device("cpu")).objects
+    modules = [path for path, value in objects.items() if isinstance(value, torch.nn.Module)]
+    assert modules == ["lazy_script.sizes", "callback[1]"]
 
 
 @pytest.mark.parametrize("size", [1, 1000])
@@ -142,10 +154,20 @@ def test_new_proxy_still_shows_its_mapping():
     assert new.view == {"step": 3}
 
 
-def test_new_proxy_of_the_environment_is_not_stored():
+def test_new_proxy_in_a_cycle_is_restored():
+    old, new = SimpleNamespace(), SimpleNamespace()
+    tracker, other_tracker = track(old), track(new)
+    child = SimpleNamespace()
+    old.children = child.siblings = MappingProxyType({"first": child})
+    assert other_tracker.load(encode(tracker), {}) == {}
+    assert new.children["first"].siblings["first"] is new.children["first"]
+
+
+def test_new_proxy_of_resources_is_not_stored():
     holder = SimpleNamespace()
     tracker = track(holder)
     holder.variables = MappingProxyType(os.environ)
+    holder.parameters = inspect.signature(encode).parameters
     assert list(encode(tracker)) == ["training modes"]
 
 

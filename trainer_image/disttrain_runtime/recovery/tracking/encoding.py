@@ -204,6 +204,11 @@ class Encoder:
             is_copied = self._owner is not None and kind in _COPIED_KINDS and is_inside(path, [self._owner])
             if not is_copied:
                 return ["path", path]
+        if is_view_of_data(value):  # It has no label, because a cycle may lead to it before it can be created.
+            return ["proxy", self._encode(get_proxied(value))]
+        return self._encode_unnamed(value, kind)
+
+    def _encode_unnamed(self, value: Any, kind: Kind) -> list[Any]:
         if id(value) in self._labels:
             return ["label", self._labels[id(value)][0]]
         name = self._live.get(id(value))
@@ -247,11 +252,6 @@ class Encoder:
                 self._result.is_abridged = True
                 return ["holder", type(value).__name__]
             return ["holder", type(value).__name__, self._encode(holders.read(value))]
-        return self._encode_object(value, kind)
-
-    def _encode_object(self, value: Any, kind: Kind) -> list[Any]:
-        if is_view_of_data(value):
-            return ["proxy", self._encode(get_proxied(value))]
         if is_native_object(value):
             return ["native", _name_class(type(value)), self._encode(read_native_state(value))]
         if kind in (Kind.OBJECT, Kind.FOREIGN) and not has_finalizer(type(value)):

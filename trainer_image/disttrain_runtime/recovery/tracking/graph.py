@@ -9,6 +9,7 @@ from __future__ import annotations
 import dis
 import enum
 import functools
+import gc
 import types
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -31,7 +32,6 @@ from disttrain_runtime.recovery.tracking.kinds import (
     get_first_item,
     get_proxied,
     is_script_module,
-    list_methods,
 )
 from disttrain_runtime.torch_compat import fsdp, zero
 from disttrain_runtime.torch_compat.modules import (
@@ -133,7 +133,7 @@ class ObjectGraph:
         self._visited: set[object] = set()
         self._classes: deque[type] = deque()
         self._mappings: deque[tuple[str, Any]] = deque()
-        self._constructors: deque[tuple[str, Any]] = deque()
+        self._class_dicts: set[int] = set()
         self._num_items = 0
         for path, value in excluded.items():
             if type(value) not in SCALAR_TYPES and id(value) not in self.paths:
@@ -156,16 +156,14 @@ class ObjectGraph:
         """Walk from the classes without instances and the read-only mappings that `add` has reached. Call this last.
 
         States of 0.6.0 and earlier lack their contents. An earlier walk would change the paths and the order of the
-        objects that such a state has. The constructors of annotated classes come last for the same reason.
+        objects that such a state has.
         """
-        while self._classes or self._mappings or self._constructors:
+        while self._classes or self._mappings:
             if self._mappings:
                 members = self._enter_mapping(*self._mappings.popleft())
-            elif self._classes:
+            else:
                 cls = self._classes.popleft()
                 members = iter(()) if cls in self._visited else self._enter_class_variables(cls)
-            else:
-                members = iter([self._constructors.popleft()])
             self._walk_foreign(deque(self._walk_members(list(members))))
 
     def _walk_foreign(self, foreign: deque[tuple[str, Any, Kind]]) -> None:
@@ -179,7 +177,8 @@ class ObjectGraph:
         foreign: list[tuple[str, Any, Kind]] = []
         while queue:
             path, value, kind = queue.popleft()
-            self.by_kind[kind][path] = value
+            if id(value) not in self._class_dicts:
+                self.by_kind[kind][path] = value
             if type(value) in (types.MappingProxyType, *FROZEN_DICTS):
                 self._mappings.append((path, value))
                 continue
@@ -289,12 +288,13 @@ class ObjectGraph:
             yield f"{path}.get_extra_state()", ModuleExtraState(module)
 
     def _enter_class(self, cls: type) -> Iterator[tuple[str, Any]]:
-        for name, member in list_methods(cls):
-            if name != "__init__":  # It has already run, and often refers to the data.
+        for name, member in list(vars(cls).items()):
+            # `__init__` has already run, and often refers to the data.
+            if isinstance(member, types.FunctionType | staticmethod | classmethod) and name != "__init__":
                 yield f"{cls.__qualname__}.{name}", getattr(member, "__func__", member)
-            elif "__annotate_func__" in vars(cls):
-                # From Python 3.14 on, 0.6.0 reached it through the annotations, so stored states name its globals.
-                self._constructors.append((f"{cls.__qualname__}.{name}", member))
+        # Since Python 3.14, the function that computes the annotations leads to the dict of its class. Stored states
+        # have the paths and the order that result from entering it, but refilling it would corrupt the class.
+        self._class_dicts.update(map(id, gc.get_referents(vars(cls))))
         yield from self._enter_class_variables(cls)
 
     def _enter_class_variables(self, cls: type) -> Iterator[tuple[str, Any]]:

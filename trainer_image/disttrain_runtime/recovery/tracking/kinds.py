@@ -195,11 +195,13 @@ def get_proxied(value: object) -> Any:
 
 
 def is_view_of_data(value: object) -> bool:
-    """Return whether an object is a `MappingProxyType` whose mapping is no resource, such as `os.environ` is."""
+    """Return whether an object is a `MappingProxyType` of more than resources, unlike a signature's parameters."""
     target = get_proxied(value)
     if type(target) is types.MappingProxyType:
         return is_view_of_data(target)
-    return classify(target) in (Kind.CONTAINER, Kind.TUPLE, Kind.OBJECT)
+    if (kind := classify(target)) not in (Kind.CONTAINER, Kind.TUPLE):
+        return kind is Kind.OBJECT
+    return not target or any(classify(item) is not Kind.RESOURCE for item in list_values(target))
 
 
 def list_methods(cls: type) -> Iterator[tuple[str, Any]]:
