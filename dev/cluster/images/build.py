@@ -142,6 +142,14 @@ def build(
     return stale
 
 
+def build_operator_from(paths: Paths, env: Mapping[str, str], source: Path, tag: str) -> None:
+    """Build the operator's image of another source tree with buildah, which must already have the base image."""
+    build_args = arguments(env)
+    with _open_scratch(paths, build_args) as scratch:
+        builder = _StageBuilder(paths, build_args, settings.read_machine_settings(env, can_mount=True), scratch)
+        builder.build_stage(source, "operator", build_args, tag)
+
+
 def _is_current(paths: Paths, stage: str, wanted: str, docker: bool) -> bool:
     try:
         recorded = json.loads(_get_record_path(paths, stage, docker).read_text())["inputs"]
@@ -222,16 +230,17 @@ class _StageBuilder:
             with self._locks.setdefault(stage, threading.Lock()):
                 wanted = inputs.digest(REPOSITORY, stage, build_args)
                 if not _is_current(self._paths, stage, wanted, docker=False):
-                    self._build_stage(stage, build_args)
+                    self.build_stage(REPOSITORY, stage, build_args, get_stage_tag(stage))
                     _record(self._paths, stage, wanted, docker=False)
 
-    def _build_stage(self, stage: str, build_args: Mapping[str, str]) -> None:
+    def build_stage(self, source: Path, stage: str, build_args: Mapping[str, str], tag: str) -> None:
+        """Build one stage of the Dockerfile in the directory `source`."""
         with _secrets(self._machine, self._scratch) as (secrets, mounts), step(f"image: {stage}") as current:
             if _is_mounted(build_args):
                 mounts += ["--volume", f"{mounted.get_environment(self._buildah.storage)}:{mounted.PREFIX}"]
             argv = [*self._buildah.argv, "build", "--isolation", "chroot", "--layers", "--pull-never", *secrets,
-                    *mounts, *_format_build_args(build_args), "--target", stage, "--tag", get_stage_tag(stage),
-                    "--file", str(REPOSITORY / "Dockerfile"), str(REPOSITORY)]  # fmt: skip
+                    *mounts, *_format_build_args(build_args), "--target", stage, "--tag", tag,
+                    "--file", str(source / "Dockerfile"), str(source)]  # fmt: skip
             env = {"TMPDIR": str(self._scratch)}
             log = self._paths.images / f"{stage}.log"
             run_download(argv, lambda text: setattr(current, "note", text.strip()), env=env, log=log)
