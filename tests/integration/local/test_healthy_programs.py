@@ -35,11 +35,11 @@ for step in range(60):
 """
 
 
-def run_loop(folder, source, **spec):
+def run_loop(folder, source, state="Succeeded", **spec):
     (folder / "train.py").write_text(SET_UP + source)
     options = {"recovery": {"resumeLoops": True}, "snapshot_steps": 5, "workers": 1, **spec}
     with LocalRun(folder, ["python", "train.py"], **options) as run:
-        assert run.wait()["status"]["state"] == "Succeeded", run.log
+        assert run.wait()["status"]["state"] == state, run.log
     return run
 
 
@@ -51,6 +51,7 @@ def test_script_that_fails_after_restores_starts_without_one(tmp_path):
 
 
 def test_diverging_loop_is_not_restarted(tmp_path):
-    run = run_loop(tmp_path, DIVERGES)
+    run = run_loop(tmp_path, DIVERGES, "Failed")
+    assert run.condition("Failed")["reason"] == "NonFiniteWeights"
     assert (run.status["incarnation"], run.status["recovery"]["restartSafety"]) == (1, {"safe": True})
     assert "its loss had been rising" in run.log

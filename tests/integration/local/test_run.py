@@ -93,7 +93,7 @@ def test_signal_lets_the_ranks_save(tmp_path: Path, number: int, code: int) -> N
         job = run.wait()
     assert (run.exit_code, find_condition(job, "Suspended")["status"]) == (code, "True")
     assert sorted(path.name for path in tmp_path.glob("saved-*")) == ["saved-0", "saved-1"]
-    assert f"run the command again with --output-dir {run.job_dir}" in run.log
+    assert f"to continue: disttrain run --local --output-dir {run.job_dir} " in run.log
 
 
 @pytest.mark.more

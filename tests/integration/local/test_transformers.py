@@ -231,8 +231,9 @@ def test_sigterm_saves_checkpoint(tmp_path):
     assert not run.digests
     assert not (run.job_dir / "out" / "final").exists()
 
+    spec = {"workers": 1, "processesPerWorker": 2, "checkpoint": {"resume": "IfUnchanged"}}
     for step in (stopped_at, 40):
-        with LocalRun(tmp_path, command, workers=1, processesPerWorker=2, snapshot_steps=1) as run:
+        with LocalRun(tmp_path, command, snapshot_steps=1, **spec) as run:
             assert run.wait()["status"]["state"] == "Succeeded"
         assert list_restores(run) == [f"checkpoint {step}"]
         assert run.digests == reference_digests("hf_trainer.py")
