@@ -243,11 +243,11 @@ class FileWatcher(ScriptFiles):
         with guard(Feature.REPEATED_FILES):
             values = {"call_id": self.state.call_id} | json.loads(state or "{}")
             self.state = FileState(**{name: values[name] for name in FileState.__slots__ if name in values})
+            for listener in self.on_restore:  # A flush would replace the trackers' steps with those of this process.
+                listener()
             self.logs.expected = {*self.state.open_logs} - {*self.logs.list_streams().values()}
             self._find_lost_files()
             self._find_lost_rows(has_record="ends" in values)
-            for listener in self.on_restore:
-                listener()
         self._begin_training()
         return losses
 
