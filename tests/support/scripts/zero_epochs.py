@@ -2,12 +2,15 @@
 
 import argparse
 import hashlib
+import multiprocessing
 
 import deepspeed
 import torch
 from deepspeed.utils import RepeatingLoader, safe_get_full_fp32_param
 from torch import nn
 from torch.utils.data import TensorDataset
+
+multiprocessing.set_start_method("fork", force=True)  # The script has no `__main__` guard.
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--output-dir")
