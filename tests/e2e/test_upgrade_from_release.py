@@ -117,7 +117,7 @@ def test_running_jobs_continue(helm: Helm, cluster: Cluster) -> None:
     for train in jobs:
         train.sh(0, f"touch /checkpoints/{train.name}/go")
         wait_for_step(train, FAULT_STEP)
-        train.wait_step(SNAPSHOT_STEP)  # The new operator understands the reports of the old agents.
+        train.wait_step(UPGRADE_STEP + 1)  # The new operator understands the reports of the old agents.
         assert train.uids() == old_pods[train.name]
         cluster.kubectl("delete", "pod", f"{train.name}-1", "--force", "--grace-period=0")
         cluster.wait_event(train.name, "VersionChanged")
