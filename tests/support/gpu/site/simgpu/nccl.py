@@ -102,7 +102,7 @@ class StrictBackend(c10d.Backend):
     supports_window = False
     _supports_time_estimate = False
 
-    def __init__(self, store, rank, size, timeout, device):
+    def __init__(self, store, rank, size, timeout, device, name=None):
         super().__init__(rank, size)
         self.device = device
         self._timeout = timeout
@@ -124,6 +124,10 @@ class StrictBackend(c10d.Backend):
         kind = dist.ProcessGroup.BackendType.GLOO
         gloo._register_backend(torch.device("cpu"), kind, c10d.ProcessGroupGloo(store, rank, size, timeout))
         gloo._set_default_backend(kind)
+        if name is not None:  # The flight recorder does not see a backend in Python, and needs a hook to see gloo.
+            gloo._set_group_name(name)
+            gloo._set_group_desc("undefined")
+            self._recorder = c10d.FlightRecorderHook.attach(gloo, list(range(size)))
         self._thread = threading.Thread(target=self._run, args=(gloo,), name="simgpu-stream", daemon=True)
         self._thread.start()
         _backends.append(self)
@@ -269,7 +273,8 @@ def _create_backend(options, _):
     group = options.process_group
     index = int(os.environ.get("LOCAL_RANK", options.group_rank)) % simgpu.device_count()
     group.bound_device_id = group.bound_device_id or torch.device(simgpu.NAME, index)
-    return StrictBackend(options.store, options.group_rank, options.group_size, options.timeout, group.bound_device_id)
+    rank, size = options.group_rank, options.group_size
+    return StrictBackend(options.store, rank, size, options.timeout, group.bound_device_id, options.group_id)
 
 
 # c10d keeps only the C++ half of a backend alive.
