@@ -15,12 +15,13 @@ from dev.access import REPOSITORY, environment
 from dev.cluster import local, network
 from dev.cluster.addresses import NodeNet, node_number
 from dev.cluster.command import ClusterError, run
+from dev.cluster.node import ctr
 from dev.cluster.paths import current_paths
 from dev.ports import allocate_port
 from support.harness.cluster import Cluster
 from support.helm import Helm
 
-pytestmark = [pytest.mark.cluster, pytest.mark.more, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.cluster, pytest.mark.disruptive, pytest.mark.more, pytest.mark.timeout(900)]
 
 
 @pytest.fixture
@@ -44,6 +45,12 @@ def registry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
             process = stack.enter_context(subprocess.Popen([*prefix, *command], stdout=log, stderr=log))
             stack.callback(process.kill)
         yield address
+    # A node would report the registry's digest for the operator's image, so that later jobs see two images.
+    for node in nodes:
+        images = [*ctr(current_paths(), node), "images"]
+        for name in run([*images, "list", "--quiet"]).split():
+            if name.startswith(f"{address}/"):
+                run([*images, "remove", name])
 
 
 def test_deploy_installs_and_upgrades(cluster: Cluster, kubeconfig: Path, registry: str, tmp_path: Path) -> None:
