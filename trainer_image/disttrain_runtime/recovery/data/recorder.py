@@ -80,7 +80,7 @@ def compare_batches(recorded: Mapping[str, int], live: Mapping[str, int], others
 
 
 def _differs_repeatably(recorded: Mapping[str, int], first: Mapping[str, int], second: Mapping[str, int]) -> bool:
-    """Return whether two loads agree on anything other than the record, such as on the labels of noisy images."""
+    """Return whether two loads are equal, or agree on a field that differs from the record, such as the labels."""
     return first == second or any(digest == second.get(name) != recorded.get(name) for name, digest in first.items())
 
 

@@ -195,7 +195,10 @@ def get_proxied(value: object) -> Any:
 
 
 def is_view_of_data(value: object) -> bool:
-    """Return whether an object is a `MappingProxyType` of more than resources, unlike a signature's parameters."""
+    """Return whether an object is a `MappingProxyType` whose mapping may hold training state.
+
+    A mapping that holds only resources, such as the parameters of a signature, does not.
+    """
     target = get_proxied(value)
     if type(target) is types.MappingProxyType:
         return is_view_of_data(target)
