@@ -158,6 +158,7 @@ class ImageStatus(ApiModel):
     name: str = Field(description="The trainer's image as the spec or the runtime names it.")
     digest: str = Field(description="The digest that the first worker's node reported for it.")
     pinned: bool | None = Field(None, description="Whether the digest is a registry's, so that later pods name it.")
+    local: bool | None = Field(None, description="Whether the digest is the ID of an image without a repository.")
 
 
 class SourceStatus(ApiModel):

@@ -596,6 +596,8 @@ class ImageVersion:
     digest: str
     is_pinned: bool = False
     """Whether a registry has the digest, so that later pods can name it."""
+    is_local_id: bool = False
+    """Whether the digest is the image's ID, which no digest of a manifest equals."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -871,7 +873,9 @@ class Pod:
     image_digest: str | None = ""
     """None until the kubelet reports the trainer container's start. Empty if it reports no digest."""
     has_registry_digest: bool = False
-    """Whether the image can be pulled by `image_digest`, which is otherwise an ID on the node."""
+    """Whether the image can be pulled by `image_digest` from the repository that the pod names."""
+    has_local_image_id: bool = False
+    """Whether `image_digest` is the image's ID, because the node knows the image from no repository at all."""
     is_image_pinned: bool = False
     """Whether the pod names its image by digest."""
     former_job_uid: str | None = None

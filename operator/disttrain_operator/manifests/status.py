@@ -174,7 +174,7 @@ _LAYOUTS: Layouts = {
     WorkerCounts: dict.fromkeys(("desired", "ready", "active"), _ALWAYS),
     StandbyFailures: {"cause": _MAY_BE_EMPTY},
     GangStatus: {"releases": Field(read=lambda v: max(0, v) if type(v) is int else None)},
-    ImageVersion: {"name": _MAY_BE_EMPTY, "is_pinned": Field("pinned")},
+    ImageVersion: {"name": _MAY_BE_EMPTY, "is_pinned": Field("pinned"), "is_local_id": Field("local")},
     Progress: {
         "loss_spike": None,
         "metrics": Field(read=_read_metrics, write=_write_metrics),

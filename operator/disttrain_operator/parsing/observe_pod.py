@@ -57,6 +57,7 @@ def parse_pod(obj: Raw) -> Pod:
     waiting = (_check_kueue_gate(obj) or _parse_waiting(obj)) if terminated is None else None
     containers = raw.objects(raw.obj(obj, "spec"), "containers")
     image = next((raw.text(c, "image") or "" for c in containers if c.get("name") == names.CONTAINER), "")
+    image_id = raw.text(_get_trainer_status(status), "imageID") or ""
     return Pod(
         name=name,
         uid=raw.text(meta, "uid") or "",
@@ -86,7 +87,8 @@ def parse_pod(obj: Raw) -> Pod:
         pending_claim_template=_find_pending_claim_template(obj),
         running_seconds=0.0 if "running" in raw.obj(_get_trainer_status(status), "state") else None,
         image_digest=_read_image_digest(_get_trainer_status(status)),
-        has_registry_digest=_has_registry_digest(image, raw.text(_get_trainer_status(status), "imageID") or ""),
+        has_registry_digest=_has_registry_digest(image, image_id),
+        has_local_image_id=bool(image_id) and "@" not in image_id,
         is_image_pinned="@" in image,
         revision=_parse_number(raw.text(raw.obj(meta, "annotations"), labels.REVISION)) or 0,
         ca_hash=hash(ca) if ca else None,

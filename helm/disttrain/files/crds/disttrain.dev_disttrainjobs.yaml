@@ -2327,6 +2327,9 @@ spec:
                   pinned:
                     type: boolean
                     description: Whether the digest is a registry's, so that later pods name it.
+                  local:
+                    type: boolean
+                    description: Whether the digest is the ID of an image without a repository.
               source:
                 description: The code that the job runs. Absent until it is unpacked.
                 required:

@@ -20,7 +20,12 @@ def find_first_image(observed: ObservedJob) -> ImageVersion | None:
         return first
     for pod in sorted(all_member_pods(observed), key=lambda pod: pod.index):
         if pod.image_digest and not pod.deleting:
-            return ImageVersion(name=name, digest=pod.image_digest, is_pinned=pod.has_registry_digest)
+            return ImageVersion(
+                name=name,
+                digest=pod.image_digest,
+                is_pinned=pod.has_registry_digest,
+                is_local_id=pod.has_local_image_id,
+            )
     return None
 
 

@@ -51,6 +51,22 @@ def test_loaded_image_is_not_pinned(second, has_failed):
 
 
 @pytest.mark.parametrize(
+    ("first", "second", "has_failed"),
+    [("", "", True), ("import-1@", "import-2@", True), ("", "other/name@", False), ("other/name@", "", False)],
+)
+def test_loaded_image_is_compared_only_by_same_kind_of_digest(first, second, has_failed):
+    def observe(index, image_id):
+        status = {"containerStatuses": [{"name": "trainer", "imageID": image_id}]}
+        pod = parse_pod({"spec": {"containers": [{"name": "trainer", "image": "model:main"}]}, "status": status})
+        return idle(index, image_digest=pod.image_digest, has_local_image_id=pod.has_local_image_id)
+
+    job = start_job()
+    job.plan(0, observe(0, first + FIRST))
+    job.plan(1, observe(1, second + OTHER))
+    assert (job.status.state == "Failed") == has_failed
+
+
+@pytest.mark.parametrize(
     ("image", "repository", "has_registry_digest"),
     [
         ("model:main", "docker.io/library/model@", True),
