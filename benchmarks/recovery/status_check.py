@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from benchmarks.recovery.step_log import StepRecord
+from disttrain_contract.losses import MIN_EQUAL_STEPS
 
 TOLERANCE = 1
 """A fault can come between the end of a step and its line in the log."""
@@ -30,6 +31,13 @@ def find_false_statements(failures: Sequence[Mapping[str, Any]], logs: Mapping[i
     return problems
 
 
+def _may_be_stop(failure: Mapping[str, Any]) -> bool:
+    """After SIGTERM, the ranks save and then make further steps as a check, which the status does not count."""
+    cause = failure.get("cause", "")
+    is_terminated = "was deleted" in cause or "terminated by the cluster" in cause
+    return (is_terminated or failure.get("response") == "LeaveNode") and not failure.get("lostSteps")
+
+
 def _compare(
     failure: Mapping[str, Any],
     before: Sequence[StepRecord],
@@ -38,7 +46,8 @@ def _compare(
 ) -> Iterator[str]:
     step, restored, lost = (failure.get(name) for name in ("step", "restoredStep", "lostSteps"))
     if ends := {record.rank: record.step for record in before}.values():
-        lowest = 0 if failure.get("stepIsLowerBound") else min(ends) - TOLERANCE
+        uncounted = MIN_EQUAL_STEPS if _may_be_stop(failure) else TOLERANCE
+        lowest = 0 if failure.get("stepIsLowerBound") else min(ends) - uncounted
         if not lowest <= (step or 0) <= max(ends) + TOLERANCE:
             yield f"step is {step}, but the script reached step {max(ends)}"
     if restored is None and "recoverSeconds" not in failure:

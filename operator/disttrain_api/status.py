@@ -293,7 +293,11 @@ class RecoveryEvent(ApiModel):
     exit_code: int | None = Field(None, description="Exit code of the rank.")
     traceback: Text | None = Field(None, description="The last part of the rank's traceback.")
     failed_at: Time | None = Field(None, description="When the failure happened.")
-    step: int | None = Field(None, description="The last step that was completed before the failure.")
+    step: int | None = Field(
+        None,
+        description="The last step that was completed before the failure. After SIGTERM, this is the saved step. "
+        "The two steps that the ranks then make as a check count neither here nor in lostSteps.",
+    )
     step_is_lower_bound: bool | None = Field(
         None,
         description="True if only an earlier report is known, as after the loss of all pods. The real values of step "

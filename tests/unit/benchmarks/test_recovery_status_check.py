@@ -35,6 +35,21 @@ def test_wrong_fields_are_named(fields: dict[str, Any], wrong: list[str]) -> Non
     assert [problem.split()[2] for problem in problems] == wrong
 
 
+@pytest.mark.parametrize(
+    ("fields", "last_step", "is_false"),
+    [
+        ({"cause": "pod a-0 was deleted"}, 26, False),
+        ({"cause": "pod a-0 was terminated by the cluster: EvictionByEvictionAPI"}, 26, False),
+        ({"response": "LeaveNode"}, 26, False),
+        ({"response": "LeaveNode"}, 27, True),
+        ({"cause": "exit code 137 (SIGKILL)"}, 26, True),
+    ],
+)
+def test_only_stop_may_make_uncounted_steps(fields, last_step, is_false):
+    failure = FAILURE | {"step": 24, "lostSteps": 0} | fields
+    assert bool(find_false_statements([failure], {1: log(1, last_step), 2: log(25, 40)})) == is_false
+
+
 def test_later_restore_belongs_to_later_failure() -> None:
     second = {"incarnation": 2, "step": 24, "restoredStep": 10, "lostSteps": 14}
     assert not find_false_statements([FAILURE, second], {1: log(1, 30), 3: log(11, 40)})

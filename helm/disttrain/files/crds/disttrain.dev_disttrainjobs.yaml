@@ -2582,7 +2582,8 @@ spec:
                         description: When the failure happened.
                       step:
                         type: integer
-                        description: The last step that was completed before the failure.
+                        description: The last step that was completed before the failure. After SIGTERM, this is the saved
+                          step. The two steps that the ranks then make as a check count neither here nor in lostSteps.
                       stepIsLowerBound:
                         type: boolean
                         description: True if only an earlier report is known, as after the loss of all pods. The real values
@@ -2680,7 +2681,8 @@ spec:
                           description: When the failure happened.
                         step:
                           type: integer
-                          description: The last step that was completed before the failure.
+                          description: The last step that was completed before the failure. After SIGTERM, this is the saved
+                            step. The two steps that the ranks then make as a check count neither here nor in lostSteps.
                         stepIsLowerBound:
                           type: boolean
                           description: True if only an earlier report is known, as after the loss of all pods. The real values
