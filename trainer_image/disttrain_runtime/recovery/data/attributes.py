@@ -298,6 +298,14 @@ def _has_state(loader: Any, digest: int) -> bool:
     return False
 
 
+def list_reachable(root: object) -> list[Any]:
+    """Return a loader or a dataset, and the objects that it consists of."""
+    values: list[Any] = []
+    with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
+        values.extend(node.value for node in _walk(root, ()))
+    return values
+
+
 def _walk(root: object, excluded: Sequence[object]) -> Iterator[_Node]:
     queue = deque([_Node("", root, is_in_stream=False)])
     visited = {id(value) for value in (root, *excluded)}

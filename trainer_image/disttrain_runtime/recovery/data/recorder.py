@@ -31,6 +31,7 @@ from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.checks import Check, Deviation, RecoveryChecks
 from disttrain_runtime.recovery.data.attributes import LoaderAttributes, Values
 from disttrain_runtime.recovery.data.digests import BatchDigests
+from disttrain_runtime.recovery.data.epochs import StreamEpochs
 from disttrain_runtime.recovery.data.passes import (
     Method,
     PassTracker,
@@ -486,10 +487,12 @@ class DataRecorder:
     def _try_methods(self, group: Group, methods: list[Method], source: EpochSource) -> tuple[Resumed, list[Match]]:
         """Take the first method that yields the recorded batch on all ranks, or else the best one."""
         passes, states = self._passes, self._states
+        epochs = StreamEpochs(self._loader)
         outcomes: dict[Method, Match] = {}
 
         def run(method: Method, *, is_final: bool) -> tuple[Resumed, list[Match]]:
             self._passes, self._states = passes, dict(states)
+            epochs.restore()
             best = min(outcomes.values()) if outcomes and method is Method.READ and not is_final else None
             try:
                 resumed = self._try_method(group, method, source, best)
