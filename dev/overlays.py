@@ -86,6 +86,7 @@ _SOURCE_EDITS = {
         r"device ?= ?['\"]cuda['\"]": "device='cpu'",
         r"torch\.cuda\.current_device\(\)": "torch.device(torch.cpu.current_device())",  # It may be in an f-string.
         r"\.cuda\(\)": ".cpu()",
+        r"torch\.cuda\.is_current_stream_capturing\(\)": "False",
         r"torch\.cuda\.(synchronize|current_stream)\(": r"torch.cpu.\1(",
         r"torch\.cuda\.(FloatTensor|HalfTensor|BFloat16Tensor|manual_seed|get_rng_state)": r"torch.\1",
         r"torch\.cuda\.random\.get_rng_state\(device=device\)": "torch.get_rng_state()",
