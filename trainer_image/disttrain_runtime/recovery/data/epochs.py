@@ -1,7 +1,7 @@
 """Keeps the epoch of a Hugging Face `IterableDataset` as the script has set it.
 
-Until its first sample, such a stream reports the state of its previous pass. Since datasets 5.3, loading that state also
-returns the stream to the previous epoch, and so to another order.
+Until its first sample, such a stream reports the state of its previous pass. Since datasets 5.3, loading that state
+also returns the stream to the previous epoch, and so to another order.
 """
 
 from __future__ import annotations
