@@ -45,3 +45,4 @@ def test_task_recovers_with_preloaded_packages_and_a_conflict(tmp_path: Path) ->
         status = run.wait()["status"]
     assert (run.exit_code, status["incarnation"]) == (0, 2), status
     assert (status["recovery"]["last"]["source"], status["recovery"]["last"]["restoredStep"]) == ("memory", 4)
+    assert "global rank changed" not in run.log  # The warm-up must not pass for rank zero.

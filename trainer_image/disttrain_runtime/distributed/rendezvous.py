@@ -28,6 +28,7 @@ from disttrain_runtime.distributed.process_group import init_default_group
 from disttrain_runtime.errors import NoGpuError, PeerGoneError
 from disttrain_runtime.system.devices import count_visible_gpus
 from disttrain_runtime.torch_compat.c10d import HashStore, PrefixStore, Store, TCPStore
+from disttrain_runtime.torch_compat.groups import ATTACH_RECORDER
 
 TIMEOUT = default_pg_timeout
 """The limit for every collective, send and receive: 30 minutes, which torch also gives to subgroups and device meshes.
@@ -121,11 +122,13 @@ def join_default_group(
 @contextmanager
 def single_rank_group() -> Iterator[None]:
     """Make this process a default group of its own inside the block, for example to warm up a model."""
-    dist.init_process_group("gloo", store=HashStore(), rank=0, world_size=1)
-    try:
-        yield
-    finally:
-        leave_group()
+    # Since torch 2.16, the flight recorder would take this process for rank zero, and warn about its real rank later.
+    with ATTACH_RECORDER.apply(lambda *args, **kwargs: None):
+        dist.init_process_group("gloo", store=HashStore(), rank=0, world_size=1)
+        try:
+            yield
+        finally:
+            leave_group()
 
 
 def _rendezvous(rank_info: RankInfo, is_cancelled: Callable[[], bool]) -> Store:

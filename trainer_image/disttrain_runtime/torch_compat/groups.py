@@ -10,6 +10,14 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
+from disttrain_runtime.system.patching import Feature, Patch, Scope
+
+ATTACH_RECORDER = Patch(
+    "torch.distributed.distributed_c10d:_maybe_attach_flight_recorder",
+    feature=Feature.STRATEGIES,
+    scope=Scope.BLOCK,
+    is_optional=True,
+)
 BROADCAST_COALESCED = "_broadcast_coalesced"
 """The function of `torch.distributed` with which DDP broadcasts buffers."""
 
