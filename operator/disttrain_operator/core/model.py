@@ -596,8 +596,8 @@ class ImageVersion:
     digest: str
     is_pinned: bool = False
     """Whether a registry has the digest, so that later pods can name it."""
-    is_local_id: bool = False
-    """Whether the digest is the image's ID, which no digest of a manifest equals."""
+    is_local_id: bool | None = None
+    """Whether the digest is the image's ID, which no digest of a manifest equals. Version 0.6 has not recorded it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

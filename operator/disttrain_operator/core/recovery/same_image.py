@@ -22,7 +22,7 @@ def enforce_first_image(observed: ObservedJob, now: datetime) -> Plan | None:
         pods = [pod for pod in pods if not group.is_active(pod, job.status.incarnation)]
     else:  # A local ID and a repository's digest differ even for the same image.
         pods = [pod for pod in pods if pod.index in member_indices(job) and not pod.has_registry_digest]
-        pods = [pod for pod in pods if pod.has_local_image_id == first.is_local_id]
+        pods = [pod for pod in pods if first.is_local_id in (None, pod.has_local_image_id)]
     if not pods:
         return None
     status = replace(progress.apply_reports(observed, now), image=first)

@@ -6,6 +6,7 @@ import pytest
 
 from disttrain_operator.core.actions import DeletePod
 from disttrain_operator.core.conditions import ConditionType
+from disttrain_operator.core.model import ImageVersion
 from disttrain_operator.core.workers.images import get_pinned_digest
 from disttrain_operator.manifests.pod import pin_image
 from disttrain_operator.parsing.observe_pod import parse_pod
@@ -64,6 +65,13 @@ def test_loaded_image_is_compared_only_by_same_kind_of_digest(first, second, has
     job.plan(0, observe(0, first + FIRST))
     job.plan(1, observe(1, second + OTHER))
     assert (job.status.state == "Failed") == has_failed
+
+
+def test_digest_of_unknown_kind_is_compared():
+    job = start_job()
+    job.job = replace(job.job, status=replace(job.status, image=ImageVersion(name="model:main", digest=FIRST)))
+    job.plan(0, idle(1, image_digest=OTHER, has_local_image_id=True))
+    assert job.status.state == "Failed"
 
 
 @pytest.mark.parametrize(
