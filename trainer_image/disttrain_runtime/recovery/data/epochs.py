@@ -1,14 +1,15 @@
-"""Keeps the epoch of a Hugging Face `IterableDataset` as the script has set it.
+"""Keeps a Hugging Face `IterableDataset` from returning to an earlier epoch than the script has set.
 
 Until its first sample, such a stream reports the state of its previous pass. Since datasets 5.3, loading that state
-also returns the stream to the previous epoch, and so to another order.
+also sets the previous epoch, so the stream would have another order or be exhausted.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from disttrain_runtime.recovery.data.attributes import list_reachable
@@ -26,20 +27,25 @@ class StreamEpochs:
         self._epochs = [(stream, stream.epoch) for stream in _find_streams(loader)]
 
     def restore(self) -> None:
-        """Undo what loading a state has done to them."""
+        """Undo what loading or reading has done to them since."""
         for stream, epoch in self._epochs:
             stream.set_epoch(epoch)
 
 
+def _load_unless_outdated(stream: Any, state_dict: Mapping[str, Any]) -> None:
+    if state_dict.get("epoch", stream.epoch) >= stream.epoch:
+        type(stream).load_state_dict(stream, state_dict)
+
+
 @contextmanager
-def ignore_stream_states(dataset: object) -> Iterator[None]:
-    """Let the streams in a dataset ignore `load_state_dict`. They need no state to begin a pass.
+def ignore_outdated_states(root: object) -> Iterator[None]:
+    """Let the streams in a loader or a dataset ignore the state of an earlier epoch, also in workers that start now.
 
     Putting the epoch back afterward would be too late, because all workers share it.
     """
-    streams = _find_streams(dataset)
+    streams = [stream for stream in _find_streams(root) if "load_state_dict" not in vars(stream)]
     for stream in streams:
-        stream.load_state_dict = lambda state_dict: None
+        stream.load_state_dict = partial(_load_unless_outdated, stream)
     try:
         yield
     finally:

@@ -31,7 +31,7 @@ from disttrain_runtime.errors import RecoveryError
 from disttrain_runtime.rank.checks import Check, Deviation, RecoveryChecks
 from disttrain_runtime.recovery.data.attributes import LoaderAttributes, Values
 from disttrain_runtime.recovery.data.digests import BatchDigests
-from disttrain_runtime.recovery.data.epochs import StreamEpochs
+from disttrain_runtime.recovery.data.epochs import StreamEpochs, ignore_outdated_states
 from disttrain_runtime.recovery.data.passes import (
     Method,
     PassTracker,
@@ -495,7 +495,8 @@ class DataRecorder:
             epochs.restore()
             best = min(outcomes.values()) if outcomes and method is Method.READ and not is_final else None
             try:
-                resumed = self._try_method(group, method, source, best)
+                with ignore_outdated_states(self._loader):
+                    resumed = self._try_method(group, method, source, best)
             except Exception as error:  # The script itself may never have called `load_state_dict`.
                 if is_final or method > Method.SKIP or is_dispatcher(self._loader):
                     raise

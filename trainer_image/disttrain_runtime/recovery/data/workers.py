@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from torch.utils.data import IterableDataset, get_worker_info
 
 from disttrain_runtime.recovery.data.attributes import LoadedStates, LoaderAttributes, Values
-from disttrain_runtime.recovery.data.epochs import ignore_stream_states
+from disttrain_runtime.recovery.data.epochs import ignore_outdated_states
 from disttrain_runtime.recovery.data.states import (
     StateSchedule,
     decode_state,
@@ -92,7 +92,7 @@ def capture_dataset(dataset: Any, iterator: Any = None) -> bytes:
 def rewind_dataset(dataset: Any, state: bytes) -> None:
     """Return a dataset to its state before a pass, without making that pass continue the previous one."""
     if state and capture_dataset(dataset) != state:
-        with suppress(Exception), ignore_stream_states(dataset):  # The batches are verified.
+        with suppress(Exception), ignore_outdated_states(dataset):  # The batches are verified.
             LOADED_STATES.load(dataset, decode_state(state)[0])
         LOADED_STATES.forget([dataset], keep_position=False)
 

@@ -17,6 +17,7 @@ from typing import Any
 import torch
 
 from disttrain_runtime.errors import TaskError
+from disttrain_runtime.recovery.data.epochs import ignore_outdated_states
 from disttrain_runtime.recovery.data.digests import digest_contents
 from disttrain_runtime.serialization.structure import flatten_state, unflatten_state
 from disttrain_runtime.task import is_split_stream
@@ -60,7 +61,8 @@ class StreamSource:
         if callable(set_epoch := getattr(stream, "set_epoch", None)):
             set_epoch(epoch)
         if state:
-            stream.load_state_dict(_decode_state(state))
+            with ignore_outdated_states(stream):
+                stream.load_state_dict(_decode_state(state))
         return StreamReader(stream, seed, part, batch, state)
 
 
