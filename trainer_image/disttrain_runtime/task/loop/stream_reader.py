@@ -17,8 +17,8 @@ from typing import Any
 import torch
 
 from disttrain_runtime.errors import TaskError
-from disttrain_runtime.recovery.data.epochs import ignore_outdated_states
 from disttrain_runtime.recovery.data.digests import digest_contents
+from disttrain_runtime.recovery.data.epochs import ignore_outdated_states
 from disttrain_runtime.serialization.structure import flatten_state, unflatten_state
 from disttrain_runtime.task import is_split_stream
 from disttrain_runtime.task.rng import RngStream, derive_key, reseed
