@@ -76,8 +76,16 @@ OVERLAYS = {
 _OVERRIDES = {
     # Composer's upper bounds exclude our versions.
     "composer": ("torchvision", "numpy", "websockets>=15"),
-    # The versions that it and gradio allow have no wheels for Python 3.15. Only the web interface needs orjson.
-    "llamafactory": ("av>=19", "pandas>=3", "pillow>=12", "pydantic>=2.13", "orjson; python_version < '3.15'"),
+    # The versions that it and gradio allow do not run on Python 3.15. Only the web interface needs orjson.
+    "llamafactory": (
+        "av>=19",
+        "datasets==4.8.*",
+        "dill>=0.4.1",
+        "pandas>=3",
+        "pillow>=12",
+        "pydantic>=2.13",
+        "orjson; python_version < '3.15'",
+    ),
     # Keras needs h5py only for its own file format, and there is no wheel for Python 3.15.
     "trainers": ("h5py; python_version < '3.15'",),
 }

@@ -74,7 +74,8 @@ RECIPES = (
         "llamafactory_sft",
         ("llamafactory", "transformers"),
         program="llamafactory-cli train",
-        variables=("FORCE_TORCHRUN=1", "NPROC_PER_NODE=2"),
+        # Its overlay has a newer version of datasets than it allows.
+        variables=("FORCE_TORCHRUN=1", "NPROC_PER_NODE=2", "DISABLE_VERSION_CHECK=1"),
         overlay="llamafactory",
     ),
     Recipe(
