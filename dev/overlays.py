@@ -74,6 +74,8 @@ OVERLAYS = {
     "composer": ("mosaicml==0.32.*",),
 }
 _OVERRIDES = {
+    # The version that Axolotl pins cannot be built for Python 3.13.
+    "axolotl": ("zstandard>=0.23",),
     # Composer's upper bounds exclude our versions.
     "composer": ("torchvision", "numpy", "websockets>=15"),
     # The versions that it and gradio allow do not run on Python 3.15. Only the web interface needs orjson.
@@ -157,15 +159,16 @@ def update_overlay_lock(name: str) -> None:
         output = Path(folder, "output.txt")
         output.write_text("\n".join([*locked, *previous]))
         python = f"--python={sys.executable}"
+        overrides = list(_OVERRIDES.get(name, ()))
         if (conda_lock := lock.with_suffix(".json")).exists():
             option, torch, locked = "--excludes", "torch", []
             python = "--python-version=" + re.findall(r'"python (3\.\d+)', conda_lock.read_text())[0]
         else:
             option, torch = "--constraints", next(pin for pin in locked if pin.startswith("torch=="))
-        if name in _OVERRIDES:
-            option, torch = "--overrides", "\n".join([torch, *_OVERRIDES[name]])
+            overrides += [torch] if overrides else []
         Path(folder, "torch.txt").write_text(torch)
-        command = [_UV, "pip", "compile", "--quiet", "-", python, option, "torch.txt",
+        Path(folder, "overrides.txt").write_text("\n".join(overrides))
+        command = [_UV, "pip", "compile", "--quiet", "-", python, option, "torch.txt", "--overrides=overrides.txt",
                    "--generate-hashes", "--no-header", "--no-annotate", "-o", output.name]  # fmt: skip
         subprocess.run(command, input="\n".join(OVERLAYS[name]), text=True, cwd=folder, check=True)
         entries = re.split(r"^(?=\S)", output.read_text(), flags=re.MULTILINE)
