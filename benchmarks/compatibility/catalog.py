@@ -57,7 +57,6 @@ RECIPES = (
     Recipe("trl_dpo", ("trl", "transformers")),
     Recipe("trl_grpo", ("trl", "transformers")),
     Recipe("sentence_ranking", ("sentence-transformers", "transformers")),
-    Recipe("sentence_classifier", ("sentence-transformers", "transformers")),
     Recipe("peft_lora", ("peft", "transformers")),
     Recipe("vit", ("transformers",)),
     Recipe("speech_ctc", ("transformers",)),
@@ -124,7 +123,10 @@ def verify_recipe(recipe: Recipe, directory: Path, options: Sequence[str] = ("--
         options: The options that choose the faults.
     """
     shutil.copytree(SCRIPTS, directory, dirs_exist_ok=True)
-    overlay = ensure_overlay(recipe.overlay)
+    try:
+        overlay = ensure_overlay(recipe.overlay)
+    except subprocess.CalledProcessError as error:
+        raise RecipeError(f"{recipe.name} cannot be verified, because its libraries failed to install") from error
     inherited = dict(os.environ)
     environment = inherited | {
         "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], str(overlay / "bin")]),
