@@ -105,8 +105,10 @@ _SOURCE_EDITS = {
         r"_lazy_call\(cb\)": "torch.set_rng_state(new_state)",
         r"logging.*'CPU RNG state changed.*": "pass",
     },
+    # torch 2.16 has removed this decorator, which only the ring attention uses.
+    "ms-swift": {r"@torch\.jit\.script\n": ""},
 }
-"""Regular expressions and their replacements, for the Python files of the package that has the overlay's name."""
+"""Regular expressions and their replacements, for the Python files of the package that ends the overlay's name."""
 _UV = str(Path(sys.executable).with_name("uv"))
 
 
@@ -132,7 +134,7 @@ def ensure_overlay(name: str) -> Path:
             shutil.rmtree(partial, ignore_errors=True)
             subprocess.run([*install, "--python", sys.executable, "--target", str(partial)], cwd=parent, check=True)
             if edits:
-                _edit_sources(partial / name, edits)
+                _edit_sources(partial / name.rpartition("-")[2], edits)
             partial.rename(folder)
         _replace_shebangs(folder / "bin")
     return folder
