@@ -105,10 +105,12 @@ _SOURCE_EDITS = {
         r"_lazy_call\(cb\)": "torch.set_rng_state(new_state)",
         r"logging.*'CPU RNG state changed.*": "pass",
     },
-    # torch 2.16 has removed this decorator, which only the ring attention uses.
-    "ms-swift": {r"@torch\.jit\.script\n": ""},
+    "ms-swift": {
+        r"@torch\.jit\.script\n": "",  # torch 2.16 has removed this decorator.
+        r"field\.metadata\.copy\(\)": "dict(field.metadata)",  # Its transformers changes what Python 3.15 freezes.
+    },
 }
-"""Regular expressions and their replacements, for the Python files of the package that ends the overlay's name."""
+"""Regular expressions and their replacements, for the Python files of an overlay."""
 _UV = str(Path(sys.executable).with_name("uv"))
 
 
@@ -134,7 +136,7 @@ def ensure_overlay(name: str) -> Path:
             shutil.rmtree(partial, ignore_errors=True)
             subprocess.run([*install, "--python", sys.executable, "--target", str(partial)], cwd=parent, check=True)
             if edits:
-                _edit_sources(partial / name.rpartition("-")[2], edits)
+                _edit_sources(partial, edits)
             partial.rename(folder)
         _replace_shebangs(folder / "bin")
     return folder
@@ -185,8 +187,8 @@ def _replace_shebangs(scripts: Path) -> None:
                 path.write_bytes(b"#!/usr/bin/env python\n" + file.read())
 
 
-def _edit_sources(package: Path, edits: dict[str, str]) -> None:
-    for path in package.rglob("*.py"):
+def _edit_sources(folder: Path, edits: dict[str, str]) -> None:
+    for path in folder.rglob("*.py"):
         text = original = path.read_text()
         for pattern, replacement in edits.items():
             text = re.sub(pattern, replacement, text)

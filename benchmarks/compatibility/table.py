@@ -45,7 +45,7 @@ The recipes of these tools are configuration files, which run with `--processes-
 | Command | What two CPU ranks need |
 |---|---|
 | `FORCE_TORCHRUN=1 NPROC_PER_NODE=2 llamafactory-cli train FILE` | `use_cpu`. On Python 3.15, also [newer dependencies](../dev/overlays.py) than it allows, and `DISABLE_VERSION_CHECK=1` |
-| `NPROC_PER_NODE=2 swift sft FILE` | `use_cpu` and `ddp_backend: gloo`. With torch 2.16, also [a copy without `torch.jit.script`](../dev/overlays.py) |
+| `NPROC_PER_NODE=2 swift sft FILE` | `use_cpu` and `ddp_backend: gloo`. With torch 2.16 and Python 3.15, also [two changes to its libraries](../dev/overlays.py) |
 | `axolotl train FILE` | `max_memory`, no LoRA kernels with an adapter, and a CPU build of torch, because a CUDA build stops in Axolotl's test of peer access with "Found no NVIDIA driver" |
 """  # noqa: E501
 _SHARDED = """
