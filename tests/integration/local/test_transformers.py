@@ -186,7 +186,8 @@ def test_pretrained_vit_resumes_exactly(tmp_path):
         run.kill_worker(0, 1, number=signal.SIGTERM)
         job = run.wait()
     assert list_restores(run)[-1].startswith("checkpoint")
-    assert_restored(job, repeated_steps=0)
+    # The stop makes two more steps only if this large save has left time for them.
+    assert find_condition(job, "RecoveryExact")["reason"] in ("ChecksPassed", "NoRepeatedSteps")
     assert run.digests == reference_digests("hf_vit.py", model)
 
 
