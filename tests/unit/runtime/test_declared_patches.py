@@ -18,7 +18,7 @@ RUNTIME = REPOSITORY / "trainer_image/disttrain_runtime"
 FOREIGN_OWNER = re.compile(r"sys\.modules|import_module\(|^type\(|^(module|package|cls|kind|base|\w+_class)\b")
 """Expressions that usually are a module or a class."""
 FUNCTION_BUILDER = re.compile(r"(functools\.)?partial|staticmethod|classmethod|MethodType|_?wrap\w*")
-OPTIONAL_PACKAGES = ("h5py", "tensorboard", "tensorboardX")
+OPTIONAL_PACKAGES = ("datasets", "h5py", "tensorboard", "tensorboardX")
 SLOW_PACKAGES = ("deepspeed", "mlflow", "wandb")
 """Their own tests cover them, and importing them here would take long and change later tests."""
 ALLOWED = {

@@ -8,11 +8,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
 from disttrain_runtime.recovery.data.attributes import list_reachable
+from disttrain_runtime.system.patching import Feature, Patch, Scope
+
+_LOAD_STATE = Patch("datasets:IterableDataset.load_state_dict", feature=Feature.RECOVERY, scope=Scope.BLOCK)
 
 
 def _find_streams(root: object) -> list[Any]:
@@ -37,17 +40,18 @@ def _load_unless_outdated(stream: Any, state_dict: Mapping[str, Any]) -> None:
         type(stream).load_state_dict(stream, state_dict)
 
 
+def _build_load(original: Any) -> partial[None]:
+    """Return a function that can be pickled with the stream, unlike the wrapper of a patch."""
+    return original if isinstance(original, partial) else partial(_load_unless_outdated, original.__self__)
+
+
 @contextmanager
 def ignore_outdated_states(root: object) -> Iterator[None]:
     """Let the streams in a loader or a dataset ignore the state of an earlier epoch, also in workers that start now.
 
     Putting the epoch back afterward would be too late, because all workers share it.
     """
-    streams = [stream for stream in _find_streams(root) if "load_state_dict" not in vars(stream)]
-    for stream in streams:
-        stream.load_state_dict = partial(_load_unless_outdated, stream)
-    try:
+    with ExitStack() as stack:
+        for stream in _find_streams(root):
+            stack.enter_context(_LOAD_STATE.replace(_build_load, owner=stream))
         yield
-    finally:
-        for stream in streams:
-            del stream.load_state_dict
