@@ -107,7 +107,8 @@ _SOURCE_EDITS = {
     },
     "ms-swift": {
         r"@torch\.jit\.script\n": "",  # torch 2.16 has removed this decorator.
-        r"field\.metadata\.copy\(\)": "dict(field.metadata)",  # Its transformers changes what Python 3.15 freezes.
+        # Its version of transformers modifies this copy, which is immutable in Python 3.15.
+        r"field\.metadata\.copy\(\)": "dict(field.metadata)",
     },
 }
 """Regular expressions and their replacements, for the Python files of an overlay."""
