@@ -119,6 +119,13 @@ class Incomplete(Offset):
         return {"position": self.position // 2}
 
 
+class Deferred(Offset):
+    """Reports a loaded position only after its next sample."""
+
+    def load_state_dict(self, state):
+        self.start = state["position"]
+
+
 class Broken(Offset):
     def load_state_dict(self, state):
         raise NotImplementedError
@@ -188,6 +195,10 @@ def test_earlier_batches_are_not_loaded(kind, dataset, options):
     steps = [19, 40, 41, 60, 61, 75]  # A stream's first worker has ended in the last of these.
 
     assert max(resume_repeatedly(lambda: kind(dataset(), **options), steps)) <= 10
+
+
+def test_second_recovery_before_all_workers_have_yielded():
+    resume_repeatedly(lambda: StatefulDataLoader(Deferred(), num_workers=2), [10, 11])
 
 
 def test_workers_that_have_loaded_ahead_start_the_next_epoch():

@@ -1,4 +1,4 @@
-"""A shuffled Hugging Face stream keeps its epoch while a recovery tries the ways to reach its position."""
+"""A Hugging Face stream keeps its epoch and its samples in a recovery, also as one of several in a dataset."""
 
 import itertools
 import os
@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset, default_collate
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from dev.overlays import ensure_overlay
@@ -71,6 +71,72 @@ class Counting(Chain):
         pass
 
 
+class PlainChain(Chain):
+    """Without epochs, nothing tells the end of the previous pass from a position in this one."""
+
+    def set_epoch(self, epoch):
+        pass
+
+
+class CountedChain(PlainChain):
+    """The script has read it to its end before the first epoch."""
+
+    def __init__(self):
+        super().__init__()
+        self.length = sum(1 for _ in self)
+
+
+class LazyChain(PlainChain):
+    """Creates the iterators of all streams at once, although it starts the second one much later."""
+
+    def __iter__(self):
+        return itertools.chain(*map(iter, self.streams))
+
+
+class Cycle(PlainChain):
+    """Reads its streams twice in each pass."""
+
+    def __init__(self):
+        self.streams = [open_stream(start, BATCHES) for start in (0, 100)]
+        self.rounds = 0
+
+    def __iter__(self):
+        while self.rounds < 2:
+            yield from super().__iter__()
+            self.rounds += 1
+        self.rounds = 0
+
+    def state_dict(self):
+        return super().state_dict() | {"rounds": self.rounds}
+
+    def load_state_dict(self, state):
+        super().load_state_dict(state)
+        self.rounds = state["rounds"]
+
+
+class Endless(PlainChain):
+    """Keeps its iterators from one pass to the next, so the second stream must keep its position while it waits."""
+
+    def __init__(self):
+        self.streams = [open_stream(start, 8 * BATCHES) for start in (0, 1000)]
+        self.iterators = None
+        self.count = 0
+
+    def __iter__(self):
+        self.iterators = self.iterators or list(map(iter, self.streams))
+        while self.count < 4 * BATCHES:
+            self.count += 1
+            yield next(self.iterators[self.count > 2 * BATCHES])
+        self.count = 0
+
+    def state_dict(self):
+        return super().state_dict() | {"count": self.count}
+
+    def load_state_dict(self, state):
+        super().load_state_dict(state)
+        self.iterators, self.count = None, state["count"]
+
+
 def run(create_loader, position=None):
     """Return each batch with the position after it, from the start or from a position of another run."""
     loader, checks, steps = create_loader(), Mock(RecoveryChecks, has_restored=False), []
@@ -94,20 +160,41 @@ def run(create_loader, position=None):
     return steps
 
 
-def check_later_epoch(kind, open_dataset, options):
+def check_later_epoch(kind, open_dataset, options, counts=(1, 2, 6)):
     def create_loader():
         return kind(open_dataset(), batch_size=4, **options)
 
     steps = run(create_loader)
-    for done in (BATCHES + 1, BATCHES + 2, BATCHES + 6):
+    for done in (BATCHES + count for count in counts):
         resumed = run(create_loader, steps[done - 1][1])
         assert [ids for ids, _ in resumed] == [ids for ids, _ in steps[done:]], (kind, open_dataset, options, done)
+    again = run(create_loader, resumed[0][1])
+    assert [ids for ids, _ in again] == [ids for ids, _ in resumed[1:]], (kind, open_dataset, options, "second")
 
 
-def check_task():
-    reader = StreamSource(Chain(), 0).open(0, 1, epoch=1)
+def check_state_is_used(kind):
+    """The data is read again only while a stream waits with the end of an earlier pass."""
+
+    def create_loader():
+        return kind(PlainChain(), batch_size=4, collate_fn=collate)
+
+    collate = Mock(wraps=default_collate)
+    steps = run(create_loader)
+    for done in (7, BATCHES + 14):
+        collate.reset_mock()
+        remaining = len(run(create_loader, steps[done - 1][1]))
+        assert collate.call_count - remaining <= 3, (kind, done)
+
+
+def check_task(kind):
+    source = StreamSource(kind(), 0)
+    source.open(0, 1, epoch=0).read(999)
+    reader = source.open(0, 1, epoch=1)
     reader.read(8)
-    resumed = StreamSource(Chain(), 0).open(0, 1, 1, 1, reader.encode_state())
+    state = reader.encode_state()
+    resumed = StreamSource(kind(), 0).open(0, 1, 1, int(bool(state)), state)
+    if not state:
+        resumed.read(8)
     assert resumed.read(999) == reader.read(999)
 
 
@@ -119,8 +206,15 @@ def test_later_epoch_has_its_own_order():
 
 if __name__ == "__main__":
     states._SECONDS_PER_BATCH = 60
-    for case in itertools.product((DataLoader, StatefulDataLoader), (open_shuffled, Chain), ({}, PERSISTENT)):
+    loaders = (DataLoader, StatefulDataLoader)
+    for case in itertools.product(loaders, (open_shuffled, Chain, PlainChain), ({}, PERSISTENT)):
         check_later_epoch(*case)
-    check_later_epoch(DataLoader, Counting, {})
-    check_later_epoch(StatefulDataLoader, Counting, {})
-    check_task()
+    for case in itertools.product(loaders, (Counting, CountedChain, LazyChain), ({},)):
+        check_later_epoch(*case)
+    for kind in loaders:
+        check_later_epoch(kind, Cycle, {}, counts=(6, 11))
+        check_later_epoch(kind, Cycle, PERSISTENT, counts=(11,))
+        check_later_epoch(kind, Endless, {}, counts=(13, 6))
+        check_state_is_used(kind)
+    check_task(Chain)
+    check_task(PlainChain)

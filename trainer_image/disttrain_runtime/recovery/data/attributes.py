@@ -11,14 +11,16 @@ every global variable of the script. This one enters the former, and takes only 
 from __future__ import annotations
 
 import copy
+import inspect
 import os
 import sys
+import weakref
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, partial
-from types import FunctionType, MethodType
+from types import FunctionType, GeneratorType, MethodType
 from typing import Any, cast
 
 import torch
@@ -68,6 +70,11 @@ class _Slot:
 
     def read(self) -> Any:
         return self.attributes.get(self.name, self.default)
+
+    def clear(self, value: Any) -> None:
+        """Put the default back, if the attribute still has this value."""
+        if self.read() is value:
+            self.attributes[self.name] = self.default
 
 
 class LoaderAttributes:
@@ -283,13 +290,34 @@ class LoadedStates:
         self._loads = [load for load in self._loads if id(load[0]) not in identities]
         parts = [part for _, loaded, _ in loads for part in loaded]
         for loader, _, slots in reversed(loads):
+            readers = find_kept_iterators(loader, inspect.GEN_CREATED) if keep_position else {}
             for slot in slots:
                 value = slot.read()
                 if value is True if slot.default is False else any(value is part for part in parts):
+                    if reader := readers.get(id(slot.owner.value)):  # The next pass may go on with this iterator.
+                        weakref.finalize(reader, slot.clear, value)
+                        continue
                     before = digest_contents(get_state(loader)) if keep_position else None
                     slot.attributes[slot.name] = slot.default
                     if before is not None and not _has_state(loader, before):
                         slot.attributes[slot.name] = value
+
+
+def find_kept_iterators(root: object, state: str) -> dict[int, Any]:
+    """Return the Python generators that a dataset keeps, by the `id` of each of their variables, such as `self`.
+
+    Args:
+        state: Only those are returned for which `inspect.getgeneratorstate` gives this.
+    """
+    children: list[Any] = []
+    with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
+        children.extend(child for node in _walk(root, ()) for child in _list_children(node.value).values())
+    return {
+        id(argument): child
+        for child in children
+        if type(child) is GeneratorType and inspect.getgeneratorstate(child) == state
+        for argument in inspect.getgeneratorlocals(child).values()
+    }
 
 
 def _has_state(loader: Any, digest: int) -> bool:
@@ -306,11 +334,25 @@ def list_reachable(root: object) -> list[Any]:
     return values
 
 
-def _walk(root: object, excluded: Sequence[object]) -> Iterator[_Node]:
+def list_members(root: object, is_leaf: Callable[[Any], bool]) -> list[Any]:
+    """Do the same as `list_reachable`, but enter neither leaves nor functions, which may lead to unrelated objects."""
+
+    def is_closed(value: Any) -> bool:
+        return type(value) in (FunctionType, MethodType, partial) or is_leaf(value)
+
+    values: list[Any] = []
+    with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
+        values.extend(node.value for node in _walk(root, (), is_closed))
+    return values
+
+
+def _walk(root: object, excluded: Sequence[object], is_leaf: Callable[[Any], bool] | None = None) -> Iterator[_Node]:
     queue = deque([_Node("", root, is_in_stream=False)])
     visited = {id(value) for value in (root, *excluded)}
     while queue:
         yield (node := queue.popleft())
+        if is_leaf and is_leaf(node.value):
+            continue
         is_in_stream = node.is_in_stream or IterableDataset in type(node.value).__mro__
         for name, child in _list_children(node.value).items():
             if len(visited) < _MAX_OBJECTS and id(child) not in visited and _is_searched(child):

@@ -7,20 +7,29 @@ also sets the previous epoch, so the stream would have another order or be exhau
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, MutableMapping
 from contextlib import ExitStack, contextmanager
+from copy import deepcopy
 from functools import partial
 from typing import Any
+
+from torch.utils.weak import WeakIdKeyDictionary
 
 from disttrain_runtime.recovery.data.attributes import list_reachable
 from disttrain_runtime.system.patching import Feature, Patch, Scope
 
 _LOAD_STATE = Patch("datasets:IterableDataset.load_state_dict", feature=Feature.RECOVERY, scope=Scope.BLOCK)
+_loaded: MutableMapping[Any, object] = WeakIdKeyDictionary()
+"""The state that a recovery has given to each stream."""
+
+
+def is_hf_stream(value: object) -> bool:
+    """Return whether this is an `IterableDataset` of Hugging Face."""
+    return issubclass(type(value), getattr(sys.modules.get("datasets.iterable_dataset"), "IterableDataset", ()))
 
 
 def _find_streams(root: object) -> list[Any]:
-    kind = getattr(sys.modules.get("datasets.iterable_dataset"), "IterableDataset", None)
-    return [value for value in list_reachable(root) if issubclass(type(value), kind)] if kind else []
+    return list(filter(is_hf_stream, list_reachable(root))) if "datasets" in sys.modules else []
 
 
 class StreamEpochs:
@@ -38,6 +47,15 @@ class StreamEpochs:
 def _load_unless_outdated(stream: Any, state_dict: Mapping[str, Any]) -> None:
     if state_dict.get("epoch", stream.epoch) >= stream.epoch:
         type(stream).load_state_dict(stream, state_dict)
+        # It would report another state until its first sample, which a second recovery would then load.
+        stream._state_dict = deepcopy(state_dict)
+        _loaded[stream] = state_dict
+
+
+def forget_loaded_state(stream: Any) -> None:
+    """Call this once a stream has started. With datasets 4, it would start every later iterator at the loaded state."""
+    if _loaded.pop(stream, None) is getattr(stream, "_starting_state_dict", None):
+        stream._starting_state_dict = None
 
 
 def _build_load(original: Any) -> partial[None]:

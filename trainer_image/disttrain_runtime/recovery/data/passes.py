@@ -26,6 +26,7 @@ from disttrain_runtime.rank.checks import RecoveryChecks
 from disttrain_runtime.recovery.data.attributes import Values
 from disttrain_runtime.recovery.data.draws import Draw, DrawLog
 from disttrain_runtime.recovery.data.states import decode_state, encode_state, has_collective_state, has_state
+from disttrain_runtime.recovery.data.waiting import WrappedStreams
 from disttrain_runtime.recovery.data.workers import (
     LOADED_STATES,
     DatasetReader,
@@ -189,6 +190,10 @@ class PassTracker:
         self._is_ordered_stream = False
         self._is_random = False
         self._is_resumed = False
+        self._streams = WrappedStreams()
+        """The streams of a loader that saves their state itself and has no workers."""
+        self._outdated: set[int] = set()
+        """The workers whose `WorkerBatch.is_outdated` was set in their last consumed batch."""
         self._is_idle = False
         """Whether it holds the restored state of `IdleWorkers`."""
 
@@ -225,6 +230,11 @@ class PassTracker:
         """Give the next batch its index, if the iterator exists. It may have dropped batches while it was opened."""
         if self._get_iterator() is not None:
             self._count = index * self.stride
+
+    @property
+    def has_outdated_state(self) -> bool:
+        """Whether the loader's own `state_dict` holds the outdated position of a stream. See `WrappedStreams`."""
+        return bool(self._outdated) or self._streams.is_outdated
 
     def read_state(self, loader: Any) -> Any:
         """Return the `state_dict` of a loader and the states of its workers. Raises LookupError if it is of no use."""
@@ -322,16 +332,20 @@ class PassTracker:
             loader, self._get_loader = self._get_loader(), None
             if loader is not None and _expected.get(loader) is self:
                 del _expected[loader]
+            if loader is not None and not (self._saves_stream or loader.num_workers):
+                self._streams = WrappedStreams(loader.dataset)
         if self.prefix:
             return self.prefix.pop(0)
         point = self._point
         batch = load()
+        self._streams.update()
         self.indices = self._requested.popleft() if self._requested else ()
         self._points[self._count] = point
         self._points.pop(self._count - _MAX_POINTS * self.stride, None)
         self._count += 1
         if not isinstance(batch, WorkerBatch):
             return batch
+        (self._outdated.add if batch.is_outdated else self._outdated.discard)(batch.worker)
         worker, states = point.worker, list(point.states)
         while self._is_ordered_stream and worker != batch.worker and states[worker].has_begun:
             states[worker] = states[worker]._replace(has_ended=True)

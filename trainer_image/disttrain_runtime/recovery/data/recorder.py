@@ -235,6 +235,8 @@ class DataRecorder:
         self._states: dict[int, bytes] = {}
         """The recent states of loaders with a `state_dict`, by the index of the batch that follows."""
         self._schedule: StateSchedule | None = None
+        self._without_states = range(0)
+        """The indices at which no state is taken, because some workers have yet to yield a batch and report theirs."""
         self._shortest_epoch = 0
         self._missing_steps = ""
         self._doubtful_steps = ""
@@ -289,6 +291,7 @@ class DataRecorder:
         for tracker, part in zip(self._passes, self._loaders, strict=True):
             tracker.start(part, batches)
         self._states = {}
+        self._begin_states(batches)
         self._attributes.start_epoch()
         self._start = _Load(rng=capture_rng())
         self._loads = []
@@ -304,13 +307,22 @@ class DataRecorder:
         self._record_states(self.batches)
         self._next = _Load(self.batches, capture_rng(), self._attributes.capture())
 
+    def _begin_states(self, first: int) -> None:
+        """Prepare to take the states of a pass that starts at a batch."""
+        workers = max((part.num_workers for part in self._loaders), default=0) if self._schedule else 0
+        self._without_states = range(first + 1, first + workers)
+
     def _record_states(self, index: int) -> None:
         def encode() -> bytes:
             return encode_state(lambda: list(map(PassTracker.read_state, self._passes, self._loaders)))
 
-        if self._has_states and index not in self._states:
+        if self._has_states and index not in self._states and index not in self._without_states:
             state = self._schedule.take(encode) if self._schedule else encode()
-            self._states.update({index: state} if state else {})
+            self._states.update({index: state} if state and not self._has_outdated_state else {})
+
+    @property
+    def _has_outdated_state(self) -> bool:
+        return any(tracker.has_outdated_state for tracker in self._passes)
 
     def end_load(self, batch: Any) -> None:
         """Record the batch that was loaded since `begin_load`. This does not wait for the device."""
@@ -323,6 +335,8 @@ class DataRecorder:
         self._next.unread, self._next.count, self._next.samples = digests, count, self._digest_samples()
         self._loads = [*self._loads[:1], *self._loads[1:][-1:], self._next]
         self.batches += count
+        if 0 in self._states and self._has_outdated_state:  # It was taken before the streams could be examined.
+            del self._states[0]
         first = self.first_repeated
         for tracker in self._passes:
             tracker.drop_before(first)
@@ -550,6 +564,7 @@ class DataRecorder:
             tracker.prepare(part, method, first, source.shift, source.on_skip)
             for tracker, part in zip(self._passes, self._loaders, strict=True)
         ]
+        self._begin_states(first)
         self._attributes.find(self._loader)
         self._attributes.restore_epoch_start(self._start.values)
         if self._start.rng:

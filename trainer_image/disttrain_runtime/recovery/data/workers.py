@@ -10,6 +10,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, NamedTuple
 
 from torch.utils.data import IterableDataset, get_worker_info
@@ -23,6 +24,7 @@ from disttrain_runtime.recovery.data.states import (
     has_collective_state,
     has_state,
 )
+from disttrain_runtime.recovery.data.waiting import WrappedStreams
 from disttrain_runtime.recovery.rank_state import capture_rng, restore_rng
 from disttrain_runtime.torch_compat.data import pin_memory
 
@@ -63,6 +65,8 @@ class WorkerBatch:
     batch: Any
     worker: int
     state: WorkerState
+    is_outdated: bool = False
+    """Whether the state that the loader itself takes after this batch is of no use."""
 
     def pin_memory(self) -> WorkerBatch:
         """Pin the batch. The loader calls this."""
@@ -128,6 +132,7 @@ class DatasetReader:
         self._schedule = StateSchedule()
         self._unsent = _UNCHANGED
         self._has_fetched = False
+        self._streams = WrappedStreams()
 
     def create_fetcher(self, create: Callable[[], Any], dataset: Any, collate: Any) -> Any:
         """Begin a pass, and return a fetcher that yields a `WorkerBatch`."""
@@ -137,6 +142,7 @@ class DatasetReader:
         self._unsent = _UNCHANGED
         self._has_fetched = False
         fetcher = self._open_stream(create) if self._is_stream else create()
+        self._streams = WrappedStreams(dataset if self._is_stream else None)
         # A reference cycle would delay the `finally` blocks of a stream.
         fetch, proxy = type(fetcher).fetch, weakref.proxy(fetcher)
         fetcher.fetch = lambda indices: self._fetch(proxy, lambda: fetch(proxy, indices))
@@ -194,13 +200,16 @@ class DatasetReader:
             # state.
             self._find_attributes()
             self._has_fetched = True
-        return WorkerBatch(batch, self._worker, self._capture(fetcher))
+        self._streams.update()
+        is_outdated = self._streams.is_outdated
+        return WorkerBatch(batch, self._worker, self._capture(fetcher, is_outdated), is_outdated)
 
     def _finish_restore(self, load: Callable[[], Any]) -> None:
         state, self._pending = self._pending, WorkerState()
         if self._is_stream:
             for _ in range(state.lag):
                 load()
+                self._streams.update()
             if state.has_ended and not self._saves_stream:  # A `StatefulDataLoader` would start it again.
                 raise StopIteration
             return
@@ -211,14 +220,15 @@ class DatasetReader:
             LOADED_STATES.load(self._dataset, decode_state(state.dataset)[0])
         self._restore_process(state)
 
-    def _capture(self, fetcher: Any) -> WorkerState:
+    def _capture(self, fetcher: Any, is_outdated: bool) -> WorkerState:
         if not self._is_stream:
             return WorkerState(self._capture_process(), capture_dataset(self._dataset), has_begun=True)
         self._attributes.find_positions(self._values)
         if not self._saves_stream:
             return WorkerState(self._capture_process(), has_begun=True, has_ended=fetcher.ended)
         state = _UNCHANGED
-        dataset = self._schedule.take(lambda: capture_dataset(self._dataset, fetcher.dataset_iter))
+        capture = partial(capture_dataset, self._dataset, fetcher.dataset_iter)
+        dataset = b"" if is_outdated else self._schedule.take(capture)
         if dataset is not None and not fetcher.ended:
             process = self._capture_process() if dataset else b""
             state = WorkerState(process, dataset, lag=int(self._is_worker), has_begun=True)

@@ -19,6 +19,7 @@ import torch
 from disttrain_runtime.errors import TaskError
 from disttrain_runtime.recovery.data.digests import digest_contents
 from disttrain_runtime.recovery.data.epochs import ignore_outdated_states
+from disttrain_runtime.recovery.data.waiting import WrappedStreams
 from disttrain_runtime.serialization.structure import flatten_state, unflatten_state
 from disttrain_runtime.task import is_split_stream
 from disttrain_runtime.task.rng import RngStream, derive_key, reseed
@@ -77,6 +78,7 @@ class StreamReader:
         self._initial_state = state
         self._iterator: Iterator[Any] | None = None
         self._has_ended = False
+        self._streams = WrappedStreams(stream)
 
     def read(self, count: int) -> list[Any]:
         """Return the samples of the next step. There are fewer than `count` only at the end of the stream."""
@@ -91,6 +93,7 @@ class StreamReader:
             samples += islice(self._iterator, min(1, count))
         reseed(self._seed, RngStream.STREAM, self._batch, self._part)
         samples += islice(self._iterator, count - len(samples))
+        self._streams.update()
         self._batch = self._batch + 1
         self._has_ended = len(samples) < count
         return samples
@@ -99,7 +102,7 @@ class StreamReader:
         """Return the stream's state as JSON, or an empty string if it has none that can be saved."""
         if self._iterator is None:
             return self._initial_state
-        if (state := _get_state(self._stream)) is None:
+        if self._streams.is_outdated or (state := _get_state(self._stream)) is None:
             return ""
         try:
             structure, tensors = flatten_state({"state": state})
