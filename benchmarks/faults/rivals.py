@@ -17,7 +17,8 @@ from benchmarks.faults.cases import Case
 from benchmarks.jobset import NAME_LABEL, configure_jobset
 from benchmarks.recovery.systems.torchrun import SEPARATE_STORES
 from benchmarks.scripts.cluster import create_namespace
-from dev.cluster import addresses, network, toolchain
+from dev import install
+from dev.cluster import addresses, local, network, toolchain
 from dev.cluster.paths import current_paths
 from dev.cluster.versions import JOBSET
 from disttrain_contract.paths import CHECKPOINT_MOUNT
@@ -188,8 +189,27 @@ def install_jobset(log: Path) -> Iterator[Cluster]:
 
 
 @contextmanager
+def _spread_operator(cluster: Cluster) -> Iterator[None]:
+    """Run one replica of the operator on each node.
+
+    The scheduler prefers the emptier nodes. If the free node held more replicas than the faulty one, every restart of a
+    rival would return to the faulty node.
+    """
+    system = Cluster(cluster.kubeconfig, install.NAMESPACE, cluster.kubectl_path)
+    replicas = system.kubectl("get", "deployment/disttrain", "--output=jsonpath={.spec.replicas}").stdout
+    try:
+        system.kubectl("scale", "deployment/disttrain", "--replicas=0")
+        system.kubectl("delete", "pods", "--selector=app.kubernetes.io/component=operator")
+        system.kubectl("scale", "deployment/disttrain", f"--replicas={len(local.node_names(current_paths()))}")
+        system.kubectl("rollout", "status", "deployment/disttrain", timeout=180)
+        yield
+    finally:
+        system.kubectl("scale", "deployment/disttrain", f"--replicas={replicas}")
+
+
+@contextmanager
 def install_rivals(log: Path) -> Iterator[None]:
-    """Do the same as `install_jobset`, and install NVRx too."""
-    with install_jobset(log) as cluster:
+    """Do the same as `install_jobset`, install NVRx too, and give all nodes the same load."""
+    with install_jobset(log) as cluster, _spread_operator(cluster):
         _install_nvrx(cluster)
         yield
