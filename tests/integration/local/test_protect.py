@@ -21,8 +21,7 @@ def test_kills_in_and_after_the_block(tmp_path: Path) -> None:
         job = run.wait()
     assert job["status"]["incarnation"] == 3
     steps = list(map(int, re.findall(r"rank 0 has made step (\d+)", run.log)))
-    # The agent may end rank 0 before it has printed step 18.
-    assert steps in ([*range(1, last + 1), *range(16, 41)] for last in (17, 18))
+    assert steps == [*range(1, 19), *range(16, 41)]
     assert_restored(job, repeated_steps=3)
     assert find_condition(job, "Recoverable")["status"] == "True"
     assert run.digests == reference_digests(SCRIPT, "engine")

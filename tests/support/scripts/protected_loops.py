@@ -90,6 +90,8 @@ class Engine:
 def inject(step):
     time.sleep(float(os.environ.get("STEP_SECONDS", "0")))
     faults = os.environ.get("DIE", "").split()[int(os.environ["TORCHELASTIC_RESTART_COUNT"]) :]
+    if faults and faults[0].endswith(f"@{step}"):
+        dist.barrier()  # Otherwise, the other ranks might be ended before they have reported the previous step.
     if faults[:1] == [f"{RANK}@{step}"]:
         os.kill(os.getpid(), signal.SIGKILL)
 
