@@ -137,6 +137,45 @@ class Endless(PlainChain):
         self.iterators, self.count = None, state["count"]
 
 
+class EndlessMap(Endless):
+    """Keeps iterators that are no generators."""
+
+    def __iter__(self):
+        self.iterators = self.iterators or [map(dict, stream) for stream in self.streams]
+        yield from super().__iter__()
+
+
+class Mixture(PlainChain):
+    """Repeats a small stream, reads another now and then, and applies a loaded state only when it starts."""
+
+    def __init__(self):
+        self.streams = [open_stream(0, 10), open_stream(100)]
+        self.count, self.loaded = 0, None
+
+    def __iter__(self):
+        if self.loaded:
+            super().load_state_dict(self.loaded)
+            self.count, self.loaded = self.loaded["count"], None
+        iterators = [itertools.chain.from_iterable(itertools.repeat(stream)) for stream in self.streams]
+        while self.count < 4 * BATCHES:
+            self.count += 1
+            yield next(iterators[self.count % 13 == 1])
+        self.count = 0
+
+    def state_dict(self):
+        return self.loaded or super().state_dict() | {"count": self.count}
+
+    def load_state_dict(self, state):
+        self.loaded = state
+
+
+class WithUnusedStream(PlainChain):
+    def __init__(self):
+        super().__init__()
+        self.unused = open_stream(200)
+        next(iter(self.unused))
+
+
 def run(create_loader, position=None):
     """Return each batch with the position after it, from the start or from a position of another run."""
     loader, checks, steps = create_loader(), Mock(RecoveryChecks, has_restored=False), []
@@ -172,18 +211,18 @@ def check_later_epoch(kind, open_dataset, options, counts=(1, 2, 6)):
     assert [ids for ids, _ in again] == [ids for ids, _ in resumed[1:]], (kind, open_dataset, options, "second")
 
 
-def check_state_is_used(kind):
+def check_state_is_used(kind, open_dataset):
     """The data is read again only while a stream waits with the end of an earlier pass."""
 
     def create_loader():
-        return kind(PlainChain(), batch_size=4, collate_fn=collate)
+        return kind(open_dataset(), batch_size=4, collate_fn=collate)
 
     collate = Mock(wraps=default_collate)
     steps = run(create_loader)
     for done in (7, BATCHES + 14):
         collate.reset_mock()
         remaining = len(run(create_loader, steps[done - 1][1]))
-        assert collate.call_count - remaining <= 3, (kind, done)
+        assert collate.call_count - remaining <= 3, (kind, open_dataset, done)
 
 
 def check_task(kind):
@@ -215,6 +254,9 @@ if __name__ == "__main__":
         check_later_epoch(kind, Cycle, {}, counts=(6, 11))
         check_later_epoch(kind, Cycle, PERSISTENT, counts=(11,))
         check_later_epoch(kind, Endless, {}, counts=(13, 6))
-        check_state_is_used(kind)
+        check_later_epoch(kind, EndlessMap, {}, counts=(13, 6))
+        check_later_epoch(kind, Mixture, {}, counts=(6, 7, 9))
+    for case in itertools.product(loaders, (PlainChain, Mixture, WithUnusedStream)):
+        check_state_is_used(*case)
     check_task(Chain)
     check_task(PlainChain)

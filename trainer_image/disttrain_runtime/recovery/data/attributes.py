@@ -11,6 +11,7 @@ every global variable of the script. This one enters the former, and takes only 
 from __future__ import annotations
 
 import copy
+import gc
 import inspect
 import os
 import sys
@@ -41,6 +42,7 @@ _MAX_LIST_ITEMS = 4096
 _MAX_LIST_BYTES = 64 * 1024
 """A shuffled list is sent to the other ranks in every step."""
 _MAX_GENERATORS = 16
+_MAX_ITERATOR_DEPTH = 6
 _NUMBERS = (int, float)
 _OTHER_MODULES = (
     "accelerate.", "disttrain_runtime.", "logging.", "multiprocessing.", "concurrent.", "asyncio.", "threading.",
@@ -303,6 +305,10 @@ class LoadedStates:
                         slot.attributes[slot.name] = value
 
 
+def _may_hold_iterator(value: Any) -> bool:
+    return issubclass(type(value), Iterator) or (type(value) is tuple and len(value) <= _MAX_ITEMS)
+
+
 def find_kept_iterators(root: object, state: str) -> dict[int, Any]:
     """Return the Python generators that a dataset keeps, by the `id` of each of their variables, such as `self`.
 
@@ -312,6 +318,10 @@ def find_kept_iterators(root: object, state: str) -> dict[int, Any]:
     children: list[Any] = []
     with suppress(Exception):  # The script's objects may fail in any way when they are inspected.
         children.extend(child for node in _walk(root, ()) for child in _list_children(node.value).values())
+        inner = children
+        for _ in range(_MAX_ITERATOR_DEPTH):  # An iterator such as `map` has no attributes, but refers to its source.
+            inner = gc.get_referents(*(each for each in inner if _may_hold_iterator(each)))
+            children = children + inner
     return {
         id(argument): child
         for child in children

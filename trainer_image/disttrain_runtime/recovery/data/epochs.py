@@ -19,8 +19,8 @@ from disttrain_runtime.recovery.data.attributes import list_reachable
 from disttrain_runtime.system.patching import Feature, Patch, Scope
 
 _LOAD_STATE = Patch("datasets:IterableDataset.load_state_dict", feature=Feature.RECOVERY, scope=Scope.BLOCK)
-_loaded: MutableMapping[Any, object] = WeakIdKeyDictionary()
-"""The state that a recovery has given to each stream."""
+_loaded: MutableMapping[Any, tuple[object, object]] = WeakIdKeyDictionary()
+"""The state that a recovery has given to each stream, and the copy that the stream reports until it starts."""
 
 
 def is_hf_stream(value: object) -> bool:
@@ -49,12 +49,17 @@ def _load_unless_outdated(stream: Any, state_dict: Mapping[str, Any]) -> None:
         type(stream).load_state_dict(stream, state_dict)
         # It would report another state until its first sample, which a second recovery would then load.
         stream._state_dict = deepcopy(state_dict)
-        _loaded[stream] = state_dict
+        _loaded[stream] = state_dict, stream._state_dict
+
+
+def reports_loaded_state(stream: Any) -> bool:
+    """Return whether a stream has not started since a recovery has given it a state."""
+    return stream in _loaded and _loaded[stream][1] is stream._state_dict
 
 
 def forget_loaded_state(stream: Any) -> None:
     """Call this once a stream has started. With datasets 4, it would start every later iterator at the loaded state."""
-    if _loaded.pop(stream, None) is getattr(stream, "_starting_state_dict", None):
+    if stream in _loaded and _loaded.pop(stream)[0] is getattr(stream, "_starting_state_dict", None):
         stream._starting_state_dict = None
 
 

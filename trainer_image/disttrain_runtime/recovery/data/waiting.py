@@ -11,19 +11,21 @@ from __future__ import annotations
 import inspect
 import weakref
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any
 
-from disttrain_runtime.recovery.data.attributes import find_kept_iterators, list_members
+from disttrain_runtime.recovery.data.attributes import find_kept_iterators, list_members, list_reachable
 from disttrain_runtime.recovery.data.digests import digest_contents
-from disttrain_runtime.recovery.data.epochs import forget_loaded_state, is_hf_stream
-from disttrain_runtime.recovery.data.states import has_state
+from disttrain_runtime.recovery.data.epochs import forget_loaded_state, is_hf_stream, reports_loaded_state
+from disttrain_runtime.recovery.data.states import has_collective_state, has_state
 
 
-def _list_offsets(state: object) -> Iterator[int]:
-    """Yield the shard and the sample that each source in a stream's state has reached."""
+def _list_offsets(state: object) -> Iterator[tuple[int, int]]:
+    """Yield the shard, and the sample in it, that each source in a stream's state has reached."""
     if isinstance(state, dict):
-        yield from (state[name] for name in ("shard_idx", "shard_example_idx") if name in state)
-        state = list(state.values())
+        if "shard_example_idx" in state:
+            yield state["shard_idx"], state["shard_example_idx"]
+        state = [value for name, value in state.items() if not str(name).startswith("previous_state")]
     for part in state if isinstance(state, list) else ():
         yield from _list_offsets(part)
 
@@ -38,27 +40,37 @@ class _Stream:
     def __init__(self, stream: Any, iterator: Any) -> None:
         self._stream = stream
         self._get_iterator: Callable[[], Any] = weakref.ref(iterator) if iterator else lambda: None
-        self._state = stream._state_dict
+        self._begin()
+
+    def _begin(self) -> None:
+        self._state = self._stream._state_dict
         self._has_started = False
-        self._loaded_offsets = list(_list_offsets(getattr(stream, "_starting_state_dict", None)))
+        self._loaded_offsets = list(_list_offsets(getattr(self._stream, "_starting_state_dict", None)))
         self._digest: int | None = digest_contents(self._state)
         """The digest of its state while it waits, or None once it has moved on."""
 
     def update(self) -> bool:
         """Note whether it has moved on, and return whether it has gone back to its beginning."""
-        if (state := self._stream._state_dict) is not self._state:  # Each iterator begins with a new state.
-            # After a recovery, one batch may use up a loaded position and start the stream again.
-            is_restart = self._has_started or list(_list_offsets(state)) < self._loaded_offsets
-            self._state, self._digest, self._has_started = state, None, True
-            forget_loaded_state(self._stream)
-            return is_restart
-        if self._digest is not None and self._digest != digest_contents(self._state):
-            self._digest = None
-        return False
+        if (state := self._stream._state_dict) is self._state:
+            if self._digest is not None and self._digest != digest_contents(state):
+                self._digest = None
+            return False
+        if reports_loaded_state(self._stream):  # The dataset has applied its own state only in `__iter__`.
+            self._begin()
+            return False
+        # Each iterator begins with a new state. After a recovery, one batch may use up the first iterator.
+        is_restart = self._has_started or list(_list_offsets(state)) < self._loaded_offsets
+        self._state, self._digest, self._has_started = state, None, True
+        if is_restart:
+            self._loaded_offsets = []
+        forget_loaded_state(self._stream)
+        return is_restart
 
-    def wait(self) -> None:
-        """Distrust its state until that changes."""
-        self._digest = digest_contents(self._state)
+    def wait_if_ended(self) -> None:
+        """Distrust its state until that changes, unless it is known to be in the middle of a shard."""
+        # An iterator that has begun at a loaded state does not update its offsets, so it may have ended unnoticed.
+        if self._loaded_offsets or not any(sample for _, sample in _list_offsets(self._state)):
+            self._digest = digest_contents(self._state)
 
     @property
     def is_outdated(self) -> bool:
@@ -67,26 +79,42 @@ class _Stream:
             return False
         if loaded := getattr(self._stream, "_starting_state_dict", None):
             return digest_contents(loaded) != self._digest
-        return set(_list_offsets(self._state)) != {0}
+        return set(_list_offsets(self._state)) != {(0, 0)}
+
+    def is_saved_by(self, dataset: Any) -> bool:
+        """Return whether a dataset's state includes its own. A dataset may also hold a stream that it does not read."""
+        with suppress(Exception):
+            parts = [part for part in list_reachable(dataset.state_dict()) if type(part) is dict]
+            is_opaque = any(type(value) is bytes for part in parts for value in part.values())
+            return is_opaque or not parts or digest_contents(self._state) in map(digest_contents, parts)
+        return True
 
 
 class WrappedStreams:
-    """The Hugging Face streams inside a dataset with a state. Create it for each pass, before the first sample."""
+    """The Hugging Face streams inside a dataset with a state. Create it for each pass, before the first sample.
+
+    Attributes:
+        is_outdated: Whether the dataset's state may hold a position that is not where a stream will go on.
+    """
 
     def __init__(self, dataset: object = None) -> None:
-        members = list_members(dataset, is_hf_stream) if has_state(dataset) and not is_hf_stream(dataset) else []
+        is_wrapper = has_state(dataset) and not (is_hf_stream(dataset) or has_collective_state(dataset))
+        members = list_members(dataset, is_hf_stream) if is_wrapper else []
         streams = [each for each in members if is_hf_stream(each) and getattr(each, "_state_dict", None)]
         iterators = find_kept_iterators(dataset, inspect.GEN_SUSPENDED) if streams else {}
+        self._dataset = dataset if streams else None
         self._streams = [_Stream(stream, iterators.get(id(stream))) for stream in streams]
+        self._is_saved: dict[_Stream, bool] = {}
+        self.is_outdated = False
 
     def update(self) -> None:
         """Call this after each batch."""
-        for restarted in [stream for stream in self._streams if stream.update()]:
-            for stream in self._streams:
-                if stream is not restarted:  # The dataset may have begun another round over all of them.
-                    stream.wait()
-
-    @property
-    def is_outdated(self) -> bool:
-        """Whether the dataset's state may hold a position that is not where a stream will go on."""
-        return any(stream.is_outdated for stream in self._streams)
+        restarted = [stream for stream in self._streams if stream.update()]
+        for stream in self._streams if restarted else ():
+            if restarted != [stream]:  # The dataset may have begun another round over all of them.
+                stream.wait_if_ended()
+        outdated = [stream for stream in self._streams if stream.is_outdated]
+        for stream in outdated:
+            if stream not in self._is_saved:
+                self._is_saved[stream] = stream.is_saved_by(self._dataset)
+        self.is_outdated = any(self._is_saved[stream] for stream in outdated)
