@@ -159,7 +159,7 @@ explore-meshes: setup ## test 10 times as many random device meshes (15 minutes;
 test-gpu: setup ## run the tests of the simulated GPU on real ones (needs two NVIDIA GPUs, and four for all cases)
 	@$(PY) -m dev.gpu_report -q $(PYTEST_OPTIONS) tests/integration/gpu
 
-# The test environment with another torch, such as TORCH='torch==2.14.*'. Its few tests compile what they import.
+# The test environment with another torch, such as TORCH='torch==2.15.*'. Its few tests compile what they import.
 .PHONY: other-venv
 other-venv: $(VENV)
 	@.venv/bin/uv venv --quiet --clear --python $(PY) .venv/other
@@ -167,13 +167,15 @@ other-venv: $(VENV)
 	@.venv/bin/uv export --quiet --frozen --no-hashes --all-extras --prune torch --output-file .venv/other/requirements.txt
 	@.venv/bin/uv pip install --quiet --python .venv/other --requirements .venv/other/requirements.txt '$(or $(TORCH),torch)'
 
-# The oldest Python and torch that a worker may have. The tests run the CLI from .venv.
+# The oldest Python that a worker may have, with an old torch. The tests run the CLI from .venv.
+OLD_TORCH = 2.8
+OLD_VENV = .venv/torch-$(OLD_TORCH)
 .PHONY: oldest-venv
 oldest-venv: .venv/.demo-ready
-	@rm -rf .venv/oldest
-	@$(PY) dev/conda.py dev/locks/python-oldest.json "$(CURDIR)/.venv/oldest"
-	@.venv/bin/uv pip install --quiet --no-config --python .venv/oldest/bin/python 'torch==2.8.*' 'transformers==5.*' \
-		accelerate lightning websockets xxhash pytest pytest-asyncio pytest-timeout pytest-xdist
+	@rm -rf $(OLD_VENV)
+	@$(PY) dev/conda.py dev/locks/python-oldest.json "$(CURDIR)/$(OLD_VENV)"
+	@.venv/bin/uv pip install --quiet --no-config --python $(OLD_VENV)/bin/python 'torch==$(OLD_TORCH).*' 'transformers==5.*' \
+		accelerate lightning scikit-learn websockets xxhash pytest pytest-asyncio pytest-timeout pytest-xdist
 
 # The lowest versions that the extra `cli` allows. pytest, torch and the other libraries of the tests come from .venv.
 .PHONY: lowest-venv

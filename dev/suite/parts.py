@@ -164,12 +164,23 @@ _CLIENTS = Selection(
     )
 )
 _INSTALLED_TORCH = Selection(("tests/integration/runtime/test_installed_torch.py",), options=_SERIAL)
-# The oldest torch has no build for the Python that the CLI and the shared fixtures need.
-_OLDEST_TORCH = Part(
-    [replace(_INSTALLED_TORCH, options=(*_SERIAL, "--noconftest"), venv=".venv/oldest"), _CLIENTS],
-    stack=Stack({"TEST_WORKER_PYTHON": str(REPOSITORY / ".venv/oldest/bin/python")}, before=("oldest-venv",)),
+_TASKS = Selection(
+    (
+        f"{_LOCAL[0]}/test_run.py::test_rerun_resumes_only_the_same_task",
+        f"{_LOCAL[0]}/test_verify.py::test_long_task_is_stopped_and_identical",
+    )
 )
-_TASKS = Selection((*_GLOO, "tests/unit/runtime/distributed"), _CI)
+
+
+def _use_old_torch(version: str, *selections: Selection) -> Part:
+    """Run only the workers on a torch that has no build for the Python of the CLI and of the shared fixtures."""
+    venv = f".venv/torch-{version}"
+    env = {"TEST_WORKER_PYTHON": str(REPOSITORY / venv / "bin/python")}
+    return Part(
+        [replace(_INSTALLED_TORCH, options=(*_SERIAL, "--noconftest"), venv=venv), *selections],
+        stack=Stack(env, before=("oldest-venv", f"OLD_TORCH={version}")),
+    )
+
 
 _ALL_PARTS = {
     "check": _CHECK,
@@ -177,7 +188,7 @@ _ALL_PARTS = {
     "gloo": Part([Selection(_GLOO, _ALL)]),
     "local": Part([Selection(_LOCAL, _ALL)]),
     "gpu": Part([Selection(_GPU, _ALL)]),
-    "oldest-torch": _OLDEST_TORCH,
+    "oldest-torch": _use_old_torch("2.8", _CLIENTS),
     "torch-2.15": Part([_INSTALLED_TORCH, _CLIENTS, *_select_quick(_GLOO)], stack=_use_torch("2.15")),
     "server": Part([Selection(_SERVER, _ALL, ("--dist=loadgroup",))], "server"),
     "cluster": Part(_select_cluster(_ALL), "cluster"),
@@ -198,7 +209,7 @@ _RELEASE_PARTS = {
     "libraries": Part([Selection(("tests",), "release", ignored=(*_SERVER, *_CLUSTER))]),
     "recipes": Part([], stack=Stack(before=("compatibility",))),
     # A `Task` needs torch 2.14.
-    "torch-2.14": Part([_TASKS, _CLIENTS], stack=_use_torch("2.14")),
+    "torch-2.14": _use_old_torch("2.14", _TASKS, _CLIENTS),
     "lowest": Part(
         [Selection(_CLI_TESTS, _CI), Selection(_LOCAL, options=("-n0", "-k", "rerun_resumes_only_the_same_task"))],
         stack=Stack(before=("lowest-venv",), venv=".venv/other"),
