@@ -1,6 +1,7 @@
 """A Hugging Face stream keeps its epoch and its samples in a recovery, also as one of several in a dataset."""
 
 import itertools
+import json
 import os
 import subprocess
 import sys
@@ -93,6 +94,16 @@ class LazyChain(PlainChain):
         return itertools.chain(*map(iter, self.streams))
 
 
+class JsonChain(PlainChain):
+    """Its state does not show that it holds the states of its streams."""
+
+    def state_dict(self):
+        return {"text": json.dumps(super().state_dict())}
+
+    def load_state_dict(self, state):
+        super().load_state_dict(json.loads(state["text"]))
+
+
 class Cycle(PlainChain):
     """Reads its streams twice in each pass."""
 
@@ -112,6 +123,14 @@ class Cycle(PlainChain):
     def load_state_dict(self, state):
         super().load_state_dict(state)
         self.rounds = state["rounds"]
+
+
+class TakenCycle(Cycle):
+    """Its streams end in the middle of a shard."""
+
+    def __init__(self):
+        self.streams = [open_stream(start, 100).take(BATCHES) for start in (0, 100)]
+        self.rounds = 0
 
 
 class Endless(PlainChain):
@@ -248,10 +267,11 @@ if __name__ == "__main__":
     loaders = (DataLoader, StatefulDataLoader)
     for case in itertools.product(loaders, (open_shuffled, Chain, PlainChain), ({}, PERSISTENT)):
         check_later_epoch(*case)
-    for case in itertools.product(loaders, (Counting, CountedChain, LazyChain), ({},)):
+    for case in itertools.product(loaders, (Counting, CountedChain, LazyChain, JsonChain), ({},)):
         check_later_epoch(*case)
     for kind in loaders:
         check_later_epoch(kind, Cycle, {}, counts=(6, 11))
+        check_later_epoch(kind, TakenCycle, {}, counts=(11,))
         check_later_epoch(kind, Cycle, PERSISTENT, counts=(11,))
         check_later_epoch(kind, Endless, {}, counts=(13, 6))
         check_later_epoch(kind, EndlessMap, {}, counts=(13, 6))

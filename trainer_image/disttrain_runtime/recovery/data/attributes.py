@@ -277,6 +277,8 @@ class LoadedStates:
         ]
         parts = [node.value for node in _walk(state, ()) if isinstance(node.value, dict)]
         (apply or loader.load_state_dict)(state)
+        # A Hugging Face stream only stores its state, which a dataset may have copied or decoded for it.
+        parts += [slot.read() for slot in unset if slot.name == "_starting_state_dict" and slot.read()]
         self._loads.append((loader, parts, [slot for slot in unset if slot.default is None or slot.read() is True]))
 
     def forget(self, loaders: Sequence[object] | None = None, *, keep_position: bool) -> None:

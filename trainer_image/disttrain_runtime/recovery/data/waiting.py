@@ -14,10 +14,13 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
-from disttrain_runtime.recovery.data.attributes import find_kept_iterators, list_members, list_reachable
+from disttrain_runtime.recovery.data.attributes import find_kept_iterators, list_members
 from disttrain_runtime.recovery.data.digests import digest_contents
 from disttrain_runtime.recovery.data.epochs import forget_loaded_state, is_hf_stream, reports_loaded_state
 from disttrain_runtime.recovery.data.states import has_collective_state, has_state
+from disttrain_runtime.system.patching import Feature, Patch, Scope
+
+_STATE_DICT = Patch("datasets:IterableDataset.state_dict", feature=Feature.RECOVERY, scope=Scope.BLOCK)
 
 
 def _list_offsets(state: object) -> Iterator[tuple[int, int]]:
@@ -28,6 +31,11 @@ def _list_offsets(state: object) -> Iterator[tuple[int, int]]:
         state = [value for name, value in state.items() if not str(name).startswith("previous_state")]
     for part in state if isinstance(state, list) else ():
         yield from _list_offsets(part)
+
+
+def _is_unfinished(state: object) -> bool:
+    """Return whether a stream's state shows that it has not ended. With `take`, it can end in the middle of a shard."""
+    return any(sample for _, sample in _list_offsets(state)) and "TakeExamplesIterable" not in repr(state)
 
 
 class _Stream:
@@ -67,9 +75,9 @@ class _Stream:
         return is_restart
 
     def wait_if_ended(self) -> None:
-        """Distrust its state until that changes, unless it is known to be in the middle of a shard."""
+        """Distrust its state until that changes, unless it is known to have more samples."""
         # An iterator that has begun at a loaded state does not update its offsets, so it may have ended unnoticed.
-        if self._loaded_offsets or not any(sample for _, sample in _list_offsets(self._state)):
+        if self._loaded_offsets or not _is_unfinished(self._state):
             self._digest = digest_contents(self._state)
 
     @property
@@ -82,11 +90,19 @@ class _Stream:
         return set(_list_offsets(self._state)) != {(0, 0)}
 
     def is_saved_by(self, dataset: Any) -> bool:
-        """Return whether a dataset's state includes its own. A dataset may also hold a stream that it does not read."""
-        with suppress(Exception):
-            parts = [part for part in list_reachable(dataset.state_dict()) if type(part) is dict]
-            is_opaque = any(type(value) is bytes for part in parts for value in part.values())
-            return is_opaque or not parts or digest_contents(self._state) in map(digest_contents, parts)
+        """Return whether a dataset asks for its state. A dataset may also hold a stream that it does not read."""
+        calls: list[None] = []
+
+        def build_spy(original: Callable[[], Any]) -> Callable[[], Any]:
+            def state_dict() -> Any:
+                calls.append(None)
+                return original()
+
+            return state_dict
+
+        with suppress(Exception), _STATE_DICT.replace(build_spy, owner=self._stream):
+            dataset.state_dict()
+            return bool(calls)
         return True
 
 
