@@ -323,7 +323,8 @@ def run(
 
     Example: disttrain run --workers 2 --pip requirements.txt -- python train.py
 
-    Files that .gitignore or .disttrainignore list are not uploaded, nor are .env files, keys and virtual environments.
+    The upload leaves out files that .disttrainignore lists, untracked files that .gitignore lists, .env files, keys and
+    virtual environments.
     Ctrl-C detaches, and the job keeps running.
 
     With --local, the same line runs on this machine. Ctrl-C then lets the workers save and stop, and a second Ctrl-C
