@@ -1,4 +1,4 @@
-"""Record results in `results/targets.json`, and regenerate their tables in `docs/benchmarks.md`.
+"""Record results in `results/targets.json`, and regenerate their tables in `docs/benchmarks.md` and `README.md`.
 
 `python -m benchmarks.targets` only regenerates the tables.
 """
@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import json
 import operator
+import tomllib
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 TARGETS = Path(__file__).parent / "results" / "targets.json"
 PAGE = Path(__file__).parents[1] / "docs" / "benchmarks.md"
+MISSES_PAGE = Path(__file__).parent / "README.md"
 SUMMARIES = {
     "protection": {
         "whole_job_time": "A job with 1 GB of state and no fault, from its launch to its exit",
@@ -22,7 +24,6 @@ SUMMARIES = {
         "lora_snapshot_bytes": "The size of a snapshot with LoRA",
     },
     "restarts": {
-        "kill_cost_vs_jobset": "A killed rank, at a random time",
         "dead_node_vs_jobset": "The loss of a job's only node",
         "fix_to_step": "From a corrected script to its first new step, for a Trainer with 1 GB of state",
         "spot_time_vs_fixed": "The duration of an elastic job on spot nodes",
@@ -31,7 +32,6 @@ SUMMARIES = {
     "scale": {
         "transfer_time": "The slowest copy of 300 MB or 5,000 small files, to or from a volume",
         "pods_vs_jobset": "Creating the pods of many jobs",
-        "pods_vs_raw": "The same, against the API server's limit",
         "large_job_recovery": "The operator's part of a recovery, with simulated workers",
     },
 }
@@ -40,7 +40,6 @@ COUNTS = {
     "healed_share": "Trainer and loop jobs that healed one of the 13 faults, with torchrun's weights",
     "false_actions": "Healthy programs that look faulty and were harmed",
     "exact_share": "Recoveries of the tested libraries that were bit-identical",
-    "first_try_share": "Public programs whose own loop resumed exactly at the first try",
     "silent_optimizers": "Optimizers that were restored wrongly without a report",
     "worse_than_torchrun": "Generated scripts that ended worse than under torchrun",
     "wrong_successes": "Generated scripts that succeeded with a wrong result",
@@ -64,8 +63,13 @@ def is_met(value: float, target: str) -> bool:
     return bool(_COMPARISONS[comparison](value, float(limit)))
 
 
+def read_version() -> str:
+    """Return the version of this checkout, which an installed package may not have."""
+    return str(tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]["version"])
+
+
 def record_target(name: str, value: float, target: str | None, **details: Any) -> None:
-    """Replace the latest result of one target.
+    """Replace the latest result of one target, and record the version of the checkout with it.
 
     Args:
         name: The target's ID.
@@ -77,15 +81,15 @@ def record_target(name: str, value: float, target: str | None, **details: Any) -
     results[name] = {"value": round(value, 3)}
     if target is not None:
         results[name] |= {"target": target, "met": is_met(value, target)}
-    results[name] |= details
+    results[name] |= details | {"version": read_version()}
     TARGETS.write_text(json.dumps(results, indent=1) + "\n")
     write_tables(results)
 
 
 def write_tables(results: Mapping[str, Mapping[str, Any]]) -> None:
-    """Write the tables of the page."""
+    """Write the tables of both pages."""
     replace_block(PAGE, "correctness", f"\n{format_counts(results)}\n")
-    replace_block(PAGE, "missed", f"\n{format_misses(results)}\n")
+    replace_block(MISSES_PAGE, "missed", f"\n{format_misses(results)}\n")
     for block, labels in SUMMARIES.items():
         replace_block(PAGE, block, f"\n{format_summary(results, labels)}\n")
 
@@ -100,22 +104,26 @@ def replace_block(page: Path, name: str, text: str) -> None:
 def format_summary(results: Mapping[str, Mapping[str, Any]], labels: Mapping[str, str]) -> str:
     """Format some results beside their baselines."""
     found = [(label, results[name]) for name, label in labels.items() if name in results]
-    rows = [(label, row["ours"], row["baseline"], row["n"], f"`{row['command']}`") for label, row in found]
-    return _format_table(("Measurement", "disttrain", "Compared with", "Runs", "Command"), rows)
+    rows = [(label, row["ours"], row["baseline"], row["n"], *_format_origin(row)) for label, row in found]
+    return _format_table(("Measurement", "disttrain", "Compared with", "Runs", "Version", "Command"), rows)
 
 
 def format_counts(results: Mapping[str, Mapping[str, Any]]) -> str:
     """Format the results of the targets in `COUNTS`."""
     found = [(label, results[name]) for name, label in COUNTS.items() if name in results]
-    rows = [(label, row["ours"], f"`{row['command']}`") for label, row in found]
-    return _format_table(("Count", "Result", "Command"), rows)
+    rows = [(label, row["ours"], *_format_origin(row)) for label, row in found]
+    return _format_table(("Count", "Result", "Version", "Command"), rows)
 
 
 def format_misses(results: Mapping[str, Mapping[str, Any]]) -> str:
     """Format every result that misses its target, so that the page cannot leave out an unfavorable one."""
     missed = {name: row for name, row in results.items() if "target" in row and not row["met"]}
-    rows = [(f"`{name}`", row["value"], row["target"], row["ours"]) for name, row in missed.items()]
-    return _format_table(("ID", "Value", "Target", "Measured"), rows)
+    rows = [(f"`{name}`", row["value"], row["target"], row["ours"], row["version"]) for name, row in missed.items()]
+    return _format_table(("ID", "Value", "Target", "Measured", "Version"), rows)
+
+
+def _format_origin(row: Mapping[str, Any]) -> tuple[str, str]:
+    return row["version"], f"`{row['command']}`"
 
 
 def _format_table(header: Sequence[str], rows: Iterable[Sequence[object]]) -> str:

@@ -16,7 +16,7 @@ from pathlib import Path
 from benchmarks.compatibility.__main__ import PROGRAMS, RESULTS, write_results
 from benchmarks.compatibility.catalog import list_cells
 from benchmarks.compatibility.table import count_cells
-from benchmarks.targets import record_target
+from benchmarks.targets import read_version, record_target
 
 _ABOUT = ("version", "changes", "commit", "is_held_out", "first_try")
 
@@ -26,7 +26,8 @@ def main(folders: list[str]) -> None:
     results = json.loads(PROGRAMS.read_text()) if PROGRAMS.exists() else {}
     for folder in map(Path, folders):
         about, report = (json.loads((folder / name).read_text()) for name in ("about.json", "report.json"))
-        results[about["program"]] = {key: about[key] for key in _ABOUT} | {"faults": list_cells(report)}
+        measured = {"faults": list_cells(report), "disttrain": read_version()}
+        results[about["program"]] = {key: about[key] for key in _ABOUT} | measured
     PROGRAMS.write_text(json.dumps(results, indent=1) + "\n")
     write_results(json.loads(RESULTS.read_text()))
     counts = count_cells(results)

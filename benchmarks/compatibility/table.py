@@ -94,20 +94,18 @@ def format_page(results: Mapping[Recipe, Result], programs: Mapping[str, Result]
 
 def _format_programs(programs: Mapping[str, Result]) -> list[str]:
     counts = count_cells(programs)
-    held_out = [result["first_try"] for result in programs.values() if result["is_held_out"]]
     lines = [
         "\n## Public programs with their own loop\n",
         "These programs were verified in the same way with [`--resume-loops`](scripts.md#your-own-loop), "
-        "at tiny sizes. "
+        f"at tiny sizes, on disttrain {', '.join(sorted({result['disttrain'] for result in programs.values()}))}. "
         f"{counts.identical} of {counts.total} cells are identical, and {counts.silent} differ without the job's "
-        f"status saying so. Those marked † were chosen after the mechanism was finished, and {sum(held_out)} of these "
-        f"{len(held_out)} passed at the first try.\n",
+        "status saying so.\n",
         f"| Program | Version | Changed for a CPU | {' | '.join(_FAULTS.values())} | Commit |",
         "|---" * (len(_FAULTS) + 4) + "|",
     ]
     for name, result in programs.items():
         by_fault = {cell["fault"]: _format_cell(cell) for cell in result["faults"]}
-        about = [name + " †" * result["is_held_out"], result["version"], result["changes"]]
+        about = [name, result["version"], result["changes"]]
         lines.append(f"| {' | '.join([*about, *(by_fault[fault] for fault in _FAULTS), result['commit']])} |")
     return lines
 

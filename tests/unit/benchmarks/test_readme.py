@@ -12,7 +12,7 @@ README = REPOSITORY / "README.md"
 def test_readme_has_the_latest_results() -> None:
     targets = json.loads((REPOSITORY / "benchmarks/results/targets.json").read_text())
     for name in ("loop_step_time", "lost_time_vs_torchrun"):
-        cells = f"| {targets[name]['ours']} | {targets[name]['baseline']} |"
+        cells = f"| {targets[name]['ours']} | {targets[name]['baseline']} | {targets[name]['version']} |"
         assert cells in README.read_text(), f"copy the result of {name} into the README's table"
 
 

@@ -1,5 +1,6 @@
 import json
 import shutil
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ from benchmarks import targets
 
 @pytest.fixture(autouse=True)
 def copy_files(tmp_path, monkeypatch):
-    for name in ("TARGETS", "PAGE"):
+    for name in ("TARGETS", "PAGE", "MISSES_PAGE"):
         monkeypatch.setattr(targets, name, Path(shutil.copy(getattr(targets, name), tmp_path)))
 
 
@@ -21,7 +22,7 @@ def test_record_target_updates_results_and_page(value, target, met):
     targets.record_target("speed", value, target, ours="1 s", baseline="5 s", n=3)
     results = json.loads(targets.TARGETS.read_text())
     assert (results["other"]["met"], results["speed"]["met"]) == (True, met)
-    assert ("| `speed` |" in targets.PAGE.read_text()) != met
+    assert ("| `speed` |" in targets.MISSES_PAGE.read_text()) != met
 
 
 def test_only_the_block_is_replaced():
@@ -31,15 +32,15 @@ def test_only_the_block_is_replaced():
     assert targets.PAGE.read_text() == text.format("new\n")
 
 
-def test_summary_names_the_command():
+def test_summary_names_the_version_and_the_command():
     targets.record_target("loop_step_time", 0.2, "<= 1", ours="1 s", baseline="5 s", n=3, command="make bench")
-    assert "| 1 s | 5 s | 3 | `make bench` |" in targets.PAGE.read_text()
+    assert f"| 1 s | 5 s | 3 | {version('disttrain')} | `make bench` |" in targets.PAGE.read_text()
 
 
 def test_page_has_the_recorded_results():
-    page = targets.PAGE.read_text()
+    pages = targets.PAGE.read_text(), targets.MISSES_PAGE.read_text()
     targets.write_tables(json.loads(targets.TARGETS.read_text()))
-    assert targets.PAGE.read_text() == page, "run `python -m benchmarks.targets`"
+    assert (targets.PAGE.read_text(), targets.MISSES_PAGE.read_text()) == pages, "run `python -m benchmarks.targets`"
 
 
 def test_summary_omits_a_target_without_a_result():

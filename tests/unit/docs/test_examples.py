@@ -127,10 +127,12 @@ def test_every_quickstart_command_is_tested() -> None:
 
 
 def test_every_readme_command_is_tested() -> None:
-    """Make runs the first block, the quickstart has the next two, and a cluster test runs the last."""
+    """Make runs the first two blocks, the quickstart has the next two, and a cluster test runs the last."""
     quickstart = read_marked_blocks(QUICKSTART)
-    make, *others = list_code_blocks(README, "sh")
+    make, install, *others = list_code_blocks(README, "sh")
     assert [line.partition("#")[0].strip() for line in make.splitlines()] == ["make demo", "make test"]
+    # The demo's cluster lacks the job's image until it is installed as for the cluster tests.
+    assert install.splitlines() == ["make install", "eval $(.venv/bin/python -m dev.cluster env)"]
     assert others == [quickstart["images"], quickstart["install"], read_marked_blocks(README)["recover"]]
 
 
