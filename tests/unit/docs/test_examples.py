@@ -14,6 +14,7 @@ import yaml
 
 from disttrain.cli.main import app
 from disttrain_api.crd import structural
+from disttrain_api.schema import EDITABLE, IMMUTABLE
 from disttrain_api.spec import DistTrainJobSpec
 from support.cli import run_cli
 from support.documentation import DOCS, QUICKSTART, README, ROOT, list_code_blocks, read_marked_blocks
@@ -90,6 +91,29 @@ def test_migrated_trainjob_is_equivalent() -> None:
     before, after = read_migration("trainjob")
     renamed = {"numNodes": "workers", "numProcPerNode": "processesPerWorker", "resourcesPerNode": "resources"}
     assert {name: after[renamed.get(name, name)] for name in before["trainer"]} == before["trainer"]
+
+
+def test_migrated_jobset_is_equivalent() -> None:
+    before, after = read_migration("jobset")
+    (replicated,) = before["replicatedJobs"]
+    job = replicated["template"]["spec"]
+    (container,) = job["template"]["spec"]["containers"]
+    assert after["workers"] == job["parallelism"]
+    assert after["recovery"]["budget"]["failures"] == before["failurePolicy"]["maxRestarts"]
+    assert all(after[field] == container[field] for field in ("image", "resources"))
+    assert after["command"] == [word for word in container["command"] if not word.startswith("--rdzv-")]
+
+
+def test_table_of_changes_agrees_with_the_api() -> None:
+    section = (DOCS / "jobs.md").read_text().partition("## Change a job\n")[2].partition("\n#")[0]
+    rows = re.findall(r"^\| (`.*) \| (.*) \|$", section, re.MULTILINE)
+    documented = {name: when for names, when in rows for name in re.findall(r"`([\w.]+)`", names)}
+    spec = DistTrainJobSpec.model_json_schema(by_alias=True)
+    recovery = spec["$defs"]["Recovery"]["properties"]
+    for name, field in (spec["properties"] | {f"recovery.{key}": value for key, value in recovery.items()}).items():
+        when = documented.get(name) or documented[name.partition(".")[0]]
+        assert when.startswith("Never") == bool(field.get(IMMUTABLE)), name
+        assert when.startswith("While the job is suspended") == bool(field.get(EDITABLE)), name
 
 
 def test_mentioned_spec_fields_exist() -> None:
