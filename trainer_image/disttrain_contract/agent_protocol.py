@@ -217,8 +217,8 @@ class Report:
     preparation: Preparation | None = None
     """Set until the job's source and packages are ready. Such a pod cannot take an assignment."""
     source: SourceVersion | None = None
-    revision: int | None = None
-    """The `Revision.number` to which `source` belongs. None if the agent cannot take an update, as in 0.6.0."""
+    revision: int = 0
+    """The `Revision.number` to which `source` belongs."""
     has_new_source: bool = False
     """Whether the ConfigMap of `spec.source` has changed since the agent last used it."""
     port_block: int | None = None

@@ -151,7 +151,7 @@ def describe_history(
     observed: ObservedJob, status: Status, cause: MemberFailure, method: RecoveryMode | None
 ) -> SourceHistory:
     """Return what the job has tried so far. See `classify_fault` for the arguments."""
-    # The input may be used up, or the pods may have kept running through an upgrade from 0.6.0.
+    # The ranks name no state to give up if going back would not help, as when their input is used up.
     cannot_go_back = cause.has_lost_position and cause.incomplete is None
     history = SourceHistory(
         is_first_snapshot_attempt=is_first_snapshot_attempt(status, method),

@@ -65,9 +65,7 @@ def _compute_end(observed: ObservedJob, hold: Hold) -> datetime:
 def _describe(observed: ObservedJob, status: Status, hold: Hold, now: datetime) -> Status:
     source = observed.job.run.source
     change = "spec.source, spec.command, spec.args or spec.revision"
-    # The agents of 0.6.0 do not watch the ConfigMap.
-    has_older_agent = any(group.is_ready(pod) and pod.report and pod.report.revision is None for pod in observed.pods)
-    if source is not None and source.config_map and not has_older_agent:
+    if source is not None and source.config_map:
         change = f"ConfigMap {source.config_map}, {change}"
     message = (
         f"{hold.message}. The job keeps its pods and its state until {_compute_end(observed, hold):%Y-%m-%dT%H:%M:%SZ}"

@@ -115,16 +115,9 @@ def is_blocking_start(observed: ObservedJob) -> bool:
 def replace_stale_pods(observed: ObservedJob, now: datetime) -> Plan | None:
     """Replace the pods that cannot run the current revision, once their ranks have saved. Return None without any."""
     revision = observed.job.status.revision
-    if revision is None or revision.number == 0:
+    if revision is None or not revision.replaces_pods:
         return None
     older = [pod for pod in _list_pods(observed) if pod.incarnation < revision.incarnation]
-    why = (
-        "a running pod cannot take another ConfigMap, kind of source, interpreter or number of ranks, and never sees "
-        "a change of a ConfigMap that sets its variables or is mounted with a subPath"
-    )
-    if not revision.replaces_pods:
-        older = [pod for pod in older if group.is_ready(pod) and pod.report and pod.report.revision is None]
-        why = "their version of disttrain cannot take an update"
     stale = [pod.uid for pod in older if pod.uid not in observed.job.status.replacing]
     if not stale or graceful_stop.find_pods_with_old_ranks(observed):
         return None
@@ -132,7 +125,11 @@ def replace_stale_pods(observed: ObservedJob, now: datetime) -> Plan | None:
     # The wait for the workers begins again, or an elastic group would start without the replacements at once.
     conditions = remove_condition(status.conditions, ConditionType.WORKERS_READY)
     status = replace(status, replacing=(*status.replacing, *stale), conditions=conditions)
-    message = f"replacing {format_count(len(stale), 'pod')} for revision {revision.number}, because {why}"
+    message = (
+        f"replacing {format_count(len(stale), 'pod')} for revision {revision.number}, because a running pod cannot "
+        "take another ConfigMap, kind of source, interpreter or number of ranks, and never sees a change of a "
+        "ConfigMap that sets its variables or is mounted with a subPath"
+    )
     return Plan(status=status, events=(Event("UpdateNeedsPods", message),), requeue_at=now, reason=message)
 
 

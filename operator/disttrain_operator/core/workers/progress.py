@@ -116,7 +116,7 @@ def find_checkpoint_problem(observed: ObservedJob) -> CheckpointProblem | None:
 def _find_source(status: Status, reports: tuple[Report, ...]) -> SourceVersion | None:
     """Return the source of the current revision. An agent reports the previous one until it has copied that."""
     number = status.revision.number if status.revision is not None else 0
-    return next((r.source for r in reports if r.source is not None and (r.revision or 0) == number), None)
+    return next((r.source for r in reports if r.source is not None and r.revision == number), None)
 
 
 def _list_finished_members(observed: ObservedJob) -> tuple[int, ...]:

@@ -8,7 +8,7 @@ in the output directories of Trainer and Lightning.
 from __future__ import annotations
 
 from contextlib import suppress
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 
 from disttrain_contract import paths
 from disttrain_contract.formats import parse_versioned
@@ -34,7 +34,7 @@ def set_aside_earlier_saves(job_dir: Path, job_uid: str, working_dir: Path, firs
         first_job_dir: The path that `job_dir` had at first, if it has been renamed or copied.
     """
     root = job_dir.resolve()
-    if has_started_fresh(root, job_uid) or _has_trained(root, job_uid):
+    if has_started_fresh(root, job_uid):
         return
     records = root / paths.LOGS / paths.SAVE_RECORDS
     entries = read_entries(records.glob("files/rank-*.jsonl"), str(root))
@@ -69,13 +69,6 @@ def _list_output_directories(job_dir: Path) -> set[str]:
             with suppress(ValueError, KeyError, TypeError):
                 directories.add(str(parse_versioned(record.read_bytes())["identity"]["output_dir"]))
     return directories - {""}
-
-
-def _has_trained(job_dir: Path, job_uid: str) -> bool:
-    """Return whether the job has trained in pods of version 0.6.0 or earlier, which recorded no fresh start."""
-    with suppress(FileNotFoundError):
-        return job_uid.encode() in Path(paths.history_file(PurePosixPath(job_dir))).read_bytes()
-    return False
 
 
 def _is_ours(job_dir: Path, path: Path) -> bool:

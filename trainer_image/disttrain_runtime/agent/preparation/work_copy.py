@@ -76,8 +76,6 @@ class WorkCopy:
         self._job_uid = job_uid
         self._root = job_dir / paths.WORK
         self._record_path = job_dir / paths.PREPARATION / "source.json"
-        self._lister_path = job_dir / paths.PREPARATION / "lists-init-entries"
-        """Holds the UID of the last job whose first pods would have written `paths.BEFORE_INIT`."""
 
     def find_record(self) -> SourceRecord | None:
         """Return the record if the copy is complete for this job. Raises `SourceError` if the copy was deleted."""
@@ -94,19 +92,13 @@ class WorkCopy:
             data = listing.read_bytes()
             old = read_record(self._record_path, SourceRecord)
             is_complete = data.endswith(b"\0.\0")  # Otherwise it has been read, or its writer was killed.
-            if old is not None and is_complete and not self._may_be_late(listing, old):
+            if old is not None and is_complete:
                 added = self._list_unrelated_entries(ignored=set(map(os.fsdecode, data.split(b"\0"))))
                 write_record(self._record_path, replace(old, unrelated=sorted({*old.unrelated, *added})))
             if not listing.name.startswith(paths.BEFORE_INIT + self._job_uid):
                 listing.unlink()
             elif data:  # It stays, because a later pod would list the entries again while the program runs.
                 replace_file(listing, b"")
-
-    def _may_be_late(self, listing: Path, old: SourceRecord) -> bool:
-        """Return whether a list is of a job that began under 0.6.0, whose replacement pod lists while peers train."""
-        if not old.job_uid or not listing.name.startswith(paths.BEFORE_INIT + old.job_uid):
-            return False
-        return not self._lister_path.exists() or self._lister_path.read_text() != old.job_uid
 
     def install(self, source: FetchedSource, run: RunRecord, policy: str, advice: str) -> SourceRecord:
         """Make `source` the writable copy. Discarded files are left next to `source.root`.
@@ -135,7 +127,6 @@ class WorkCopy:
             self._update(old, source)
         else:
             self._replace(old, source)
-        replace_file(self._lister_path, self._job_uid.encode())
         record = replace(old, job_uid=self._job_uid, digest=source.digest, commit=source.commit, files=source.files)
         record = replace(record, run=encode_record(run).decode())
         write_record(self._record_path, record)

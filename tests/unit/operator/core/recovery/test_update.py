@@ -62,7 +62,7 @@ class UpdatedJob(CommandJob):
         return decision
 
     def pods(self, state: AgentState = AgentState.IDLE, incarnation: int = 0, **report: Any) -> list[Pod]:
-        report = {"instrumentation": TRAINER, "has_snapshot": True, "revision": 0, **report}
+        report = {"instrumentation": TRAINER, "has_snapshot": True, **report}
         reported = make_report(incarnation or self.status.incarnation, state, **report)
         return [make_pod(index, reported, node=f"node-{index}") for index in range(2)]
 
@@ -323,24 +323,17 @@ def test_changed_config_map_warns_a_running_job_and_updates_a_held_one() -> None
     assert all(each.revision.awaits_mounts for each in list_memberships(decision))
 
 
-@pytest.mark.parametrize(
-    ("code", "report", "why"),
-    [
-        ({}, {"revision": None}, "version"),
-        ({"has_sub_path": True}, {}, "subPath"),
-        ({"pod_digest": "x"}, {}, "another"),
-    ],
-)
-def test_pods_that_cannot_take_the_update_save_and_are_replaced(code: Any, report: Any, why: str) -> None:
+@pytest.mark.parametrize(("code", "why"), [({"has_sub_path": True}, "subPath"), ({"pod_digest": "x"}, "another")])
+def test_pods_that_cannot_take_the_update_save_and_are_replaced(code: Any, why: str) -> None:
     job = UpdatedJob()
-    old = job.pods(AgentState.RUNNING, step=30, **report)
+    old = job.pods(AgentState.RUNNING, step=30)
     job.edit(**code)
     for seconds in (20, 21):
         job.plan(seconds, *old)
     assert job.status.replacing == ()
-    decision = job.plan(22, *job.pods(**report))
+    decision = job.plan(22, *job.pods())
     assert not decision.actions and job.status.replacing == ("uid-0", "uid-1")
     assert any(each.reason == "UpdateNeedsPods" and why in each.message for each in decision.events)
-    assert not list_memberships(job.plan(23, *job.pods(**report)))
+    assert not list_memberships(job.plan(23, *job.pods()))
     new = [replace(pod, uid=f"new-{pod.index}", incarnation=2) for pod in job.pods(has_snapshot=False)]
     assert len(list_memberships(job.plan(30, *new))) == 2 and job.status.recoveries == 0

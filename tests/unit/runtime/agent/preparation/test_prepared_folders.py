@@ -61,16 +61,6 @@ def test_init_container_that_is_added_to_a_suspended_job_keeps_its_files(tmp_pat
     assert (tmp_path / "data/rows").exists()
 
 
-def test_output_during_the_replacement_of_an_older_pod_is_no_data(tmp_path: Path) -> None:
-    start_fresh(tmp_path, "first")
-    (tmp_path / paths.PREPARATION / "lists-init-entries").unlink()  # Version 0.6.0 has started the job.
-    run_installer(tmp_path, "first")
-    write_files(tmp_path, {"out/last.pt": "saved by a peer"})
-    WorkCopy(tmp_path, "first").record_init_entries()
-    start_fresh(tmp_path, "second")
-    assert not (tmp_path / "out").exists()
-
-
 def test_output_folder_is_emptied_and_data_stays(tmp_path: Path) -> None:
     (tmp_path / "out/models").mkdir(parents=True)
     write_files(tmp_path, {"data/rows": "input"})
