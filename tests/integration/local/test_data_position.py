@@ -74,4 +74,3 @@ def test_failures_do_not_change_the_batches(tmp_path, arguments):
     condition = run.condition("RecoveryExact")
     assert_restored(run.job, repeated_steps=3)
     assert "data position" in condition["message"]
-    assert "number of steps" in condition["message"]

@@ -80,8 +80,9 @@ class Shuffled(IterableDataset):
         order = list(self.order)
         if args.source == "clock":
             random.Random(time.time_ns()).shuffle(order)
-        if args.source != "shrinking" or self.passes < args.epochs:
-            yield from ({"ids": index} for index in order)
+        if args.source == "shrinking" and self.passes == args.epochs:
+            del order[len(order) // 2 :]
+        yield from ({"ids": index} for index in order)
 
 
 class Rows(IterableDataset):

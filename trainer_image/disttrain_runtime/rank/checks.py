@@ -26,7 +26,6 @@ class Check(StrEnum):
     OTHER_STATE = "other training state"
     DATA_POSITION = "data position"
     REPLICAS = "replicas"
-    STEP_COUNT = "number of steps"
 
 
 class Deviation(StrEnum):

@@ -48,7 +48,6 @@ def test_failures_do_not_change_the_batches(tmp_path):
     assert job.restores == ["memory 6", "memory 16", "memory 22", "memory 25", "volume 35"]
     job.assert_all_restored(repeated_steps=3)
     assert "data position" in str(job.recovery.checked)
-    assert "number of steps" in str(job.recovery.checked)
 
 
 @pytest.mark.parametrize(
@@ -87,11 +86,17 @@ def test_workers_of_an_unfinished_evaluation_are_reported(tmp_path):
     assert "val_dataloaders[0]" in str(report.unchecked)
 
 
-@pytest.mark.parametrize(
-    ("loop", "source", "step", "message"),
-    [("trainer", "clock", 48, "the data position"), ("loop", "shrinking", 32, "epoch 2 had no batches")],
-)
-def test_difference_is_reported(tmp_path, loop, source, step, message):
-    job = run_with_faults(tmp_path, f"{loop} {source} --plain", "1:22", snapshot_steps=1, allow_incomplete=True)
-    assert job.reports.progress.step == step
-    assert message in str(job.recovery.not_restored)
+def test_other_order_is_reported(tmp_path):
+    job = run_with_faults(tmp_path, "trainer clock --plain", "1:22", snapshot_steps=1, allow_incomplete=True)
+    assert job.reports.progress.step == 48
+    assert "the data position" in str(job.recovery.not_restored)
+
+
+@pytest.mark.parametrize("loop", ["loop", "trainer"])
+def test_short_epoch_does_not_discard_the_training(tmp_path, loop):
+    """The last epoch has half of its batches, with or without a failure."""
+    arguments = f"{loop} shrinking --plain"
+    job = run_with_faults(tmp_path, arguments, "1:22", snapshot_steps=5)
+    assert job.restores == ["memory 20"]
+    assert job.digests == run_plain(tmp_path, **describe_program(arguments)).digests
+    job.assert_all_restored(repeated_steps=2)

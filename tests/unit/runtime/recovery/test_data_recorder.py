@@ -93,14 +93,13 @@ class Rank:
     def train(self, epochs: int) -> tuple[list[Any], list[bytes]]:
         batches = []
         records = []
-        for epoch in range(epochs):
+        for _ in range(epochs):
             self.recorder.start_epoch(self.loader)
             iterator = iter(self.loader)
             for _ in range(6):
                 with self.recorder.record_load(iterator) as recorded:
                     batches.append(next(recorded))
                 records.append(self.recorder.capture())
-            self.recorder.end_data(epoch, None)
         return batches, records
 
     def resume(self, record: bytes, **options: Any) -> list[Any]:
@@ -182,16 +181,6 @@ def test_pass_that_cannot_be_reopened_is_loaded_once() -> None:
     assert [int(batch[0]) for batch in rest] == [8, 12, 16, 20]
 
 
-def test_length_that_a_stream_announces_may_be_an_estimate() -> None:
-    rank = Rank(CountedPasses())
-    rank.resume(rank.train(1)[1][3])
-    rank.recorder.start_epoch(rank.loader, 6)
-    rank.recorder.end_data(0, 12)
-    rank.recorder.check_step_count(6, 12)
-    rank.checks.add_not_restored.assert_not_called()
-    rank.checks.add_unchecked.assert_called_once_with("the number of steps (epoch 0 had 6 of 12 batches)")
-
-
 def test_wrong_position_restarts_a_survivor_and_is_then_reported() -> None:
     survivor = Rank(make_hidden_counter())
     record = survivor.train(2)[1][8]
@@ -201,28 +190,6 @@ def test_wrong_position_restarts_a_survivor_and_is_then_reported() -> None:
     assert len(restarted.resume(record)) == 3
     restarted.checks.add_passed.assert_not_called()
     assert "the data position" in restarted.checks.add_not_restored.call_args[0][0]
-
-
-@pytest.mark.parametrize(
-    ("batches", "length", "planned", "outcome"),
-    [
-        (6, 6, 18, "add_passed"),
-        (6, 7, None, "add_passed"),  # The loader has always announced too many.
-        (6, 6, 19, "add_not_restored"),
-        (5, 6, None, "add_not_restored"),
-        (0, None, None, "add_not_restored"),
-        (5, None, None, "add_unchecked"),
-    ],
-)
-def test_step_count(batches: int, length: int | None, planned: int | None, outcome: str) -> None:
-    rank = Rank(CountedPasses())
-    rank.resume(rank.train(2)[1][8])
-    rank.recorder.start_epoch(rank.loader, batches)
-    rank.recorder.end_data(2, length)
-    later = Rank(CountedPasses())
-    later.recorder.load(rank.recorder.capture())
-    later.recorder.check_step_count(18, planned)
-    assert [call[0] for call in later.checks.method_calls] == [outcome]
 
 
 def test_loader_forgets_only_what_is_not_part_of_its_state() -> None:

@@ -94,8 +94,6 @@ class DataTracker:
         )
         self._recorder.start_epoch(self._loaders)
         self._start_fetcher(fetcher)
-        if fetcher.length == 0:
-            self._recorder.end_data(self._trainer.current_epoch, 0)
         return fetcher
 
     def _load_batch(self, fetcher: Any) -> Any:
@@ -107,11 +105,7 @@ class DataTracker:
             fetcher.iterator = self._loop._combined_loader
             return result
         self._recorder.begin_load()
-        try:
-            result = self._fetch(fetcher)
-        except StopIteration:
-            self._recorder.end_data(self._trainer.current_epoch, fetcher.length)
-            raise
+        result = self._fetch(fetcher)
         self._recorder.end_load(result[0])
         return result
 
@@ -155,10 +149,6 @@ class DataTracker:
     def finish_resume(self) -> None:
         """Undo the repeated hooks' changes to the loaders. Call this after the batch of `resume_epoch`."""
         self._recorder.finish_resume()
-
-    def check_step_count(self) -> None:
-        """Record whether an epoch has lacked batches. Nothing else ends Lightning's loop early, except the script."""
-        self._recorder.check_step_count(self._trainer.global_step, None)
 
     def _rewind(self, position: BatchPosition) -> None:
         if position.start.is_new_loader:

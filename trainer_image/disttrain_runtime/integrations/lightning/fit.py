@@ -440,8 +440,6 @@ class FitCall(SessionClient):
         self._is_training = False
         self._validation_loaders.release()  # Lightning stops their workers, so the result must not continue them.
         self._update_status()
-        if not self._is_finished:
-            self._data.check_step_count()
         session.finish_steps()
         if not self._is_finished:
             session.save(SaveReason.RESULT)

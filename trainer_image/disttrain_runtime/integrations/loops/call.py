@@ -282,17 +282,10 @@ class LoopCall(LoopClient):
             try:
                 item = next(items)
             except StopIteration:
-                self._end_items(loop, items)
+                self._session.status.enter_phase(Phase.BETWEEN_STEPS)
                 return
             self._begin_body(current, is_inside=True)
             yield item
-
-    def _end_items(self, loop: Loop, items: Cursor) -> None:
-        nest = self._nest
-        if loop.key == nest.step_key and self._resume is None:
-            epochs = nest.loops[-2].cursor if nest.depth else None
-            items.check_length(epochs.count - 1 if epochs else 0)
-        self._session.status.enter_phase(Phase.BETWEEN_STEPS)
 
     def begin_iteration(self, loop: Loop) -> bool:
         """Return whether a `while` goes on to its condition."""

@@ -257,7 +257,7 @@ class LoaderPass:
         self.loader = loader
         self.length = find_length(loader)
         self.count = 0
-        self.is_exhausted = self.is_in_thread = False
+        self.is_in_thread = False
         self.start = 0
         """How many batches the loader has left out by itself, because the program has loaded its state."""
         self._inputs = {name: vars(loader)[name] for name in _LOADER_INPUTS if name in vars(loader)}
@@ -319,9 +319,6 @@ class LoaderPass:
         try:
             batch = next(self.iterator)
             self.recorder.end_load(batch)
-        except StopIteration:
-            self.is_exhausted = True
-            raise
         finally:
             _exclude_time(reader, began)
         if reader is not None:
@@ -536,12 +533,6 @@ class Cursor:
             use.lengths.append(use.current.count)
             use.get_current = get_current
         return use
-
-    def check_length(self, epoch: int) -> None:
-        """Report a loader that has ended earlier than before a recovery. Call this when the iterator has ended."""
-        for current in (use.current for use in self._uses.values() if use.current.is_exhausted):
-            current.recorder.end_data(epoch, current.length)
-            current.recorder.check_step_count(0, None)
 
     def capture_loaders(self) -> list[LoaderPosition]:
         """Return the position of each loader, or nothing while one of them yields placeholders."""

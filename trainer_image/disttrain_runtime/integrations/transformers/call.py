@@ -76,7 +76,7 @@ from disttrain_runtime.recovery.client import (
     has_optimizers,
 )
 from disttrain_runtime.recovery.data.passes import OtherLoaders
-from disttrain_runtime.recovery.data.recorder import DataRecorder, find_length
+from disttrain_runtime.recovery.data.recorder import DataRecorder
 from disttrain_runtime.recovery.rank_state import capture_rng, from_bytes, preserve_rng, restore_rng
 from disttrain_runtime.recovery.save import Draft
 from disttrain_runtime.recovery.session import TrainingSession
@@ -528,8 +528,6 @@ class TrainerCall(SessionClient):
             result = original(batches, count, *args, **kwargs)
         self._loop.position = replace(self._loop.position, batches=self._loop.recorder.batches)
         self._loop.is_exhausted = not result[0]
-        if len(result[0]) < count:
-            self._loop.recorder.end_data(self._loop.position.epoch, find_length(self._loop.loader))
         return result
 
     def _on_step_begin(self, original: Method, *args: Any, **kwargs: Any) -> Any:
@@ -640,9 +638,6 @@ class TrainerCall(SessionClient):
     def _finish(self) -> None:
         """Save the result before the best model replaces it, so that a later start does not train again."""
         if not self._has_finished:
-            state = self._trainer.state
-            is_stopped = self._trainer.control.should_training_stop or self._is_restored_result
-            self._loop.recorder.check_step_count(state.global_step, None if is_stopped else state.max_steps)
             if not self._is_restored_result:
                 self._copy_final_best_model()
                 self._session.save(SaveReason.RESULT)

@@ -38,7 +38,6 @@ from disttrain_runtime.recovery.data.passes import (
     Shift,
     has_loader_state,
     is_dispatcher,
-    is_stream,
     is_stream_without_state,
     unwrap_loader,
 )
@@ -186,9 +185,6 @@ class _Header:
 
     Attributes:
         batches: How many batches of the epoch had been loaded.
-        shortest_epoch: The fewest batches in any completed epoch, or 0.
-        missing_steps: Why the run has certainly lost steps, or an empty string.
-        doubtful_steps: Why it may have lost steps, or an empty string.
         epoch_start: The generators and the loader's attributes at the start of the epoch.
         latest: The loader's attributes when the record was taken.
         loads: The first load of the epoch and the last two.
@@ -196,9 +192,6 @@ class _Header:
 
     version: int = RECORD_VERSION
     batches: int
-    shortest_epoch: int
-    missing_steps: str
-    doubtful_steps: str
     epoch_start: _SavedLoad
     latest: _SavedLoad
     loads: list[_SavedLoad]
@@ -237,9 +230,6 @@ class DataRecorder:
         self._schedule: StateSchedule | None = None
         self._without_states = range(0)
         """The indices at which no state is taken, because some workers have yet to yield a batch and report theirs."""
-        self._shortest_epoch = 0
-        self._missing_steps = ""
-        self._doubtful_steps = ""
         self._is_live = False
         """Whether the loader is in the recorded state, which it is not between `load` and `finish_resume`."""
         self._has_iterated = False
@@ -380,9 +370,6 @@ class DataRecorder:
         parts: dict[bytes, int] = {}
         header = _Header(
             batches=self.batches,
-            shortest_epoch=self._shortest_epoch,
-            missing_steps=self._missing_steps,
-            doubtful_steps=self._doubtful_steps,
             epoch_start=_SavedLoad.from_load(self._start, parts),
             latest=_SavedLoad.from_load(_Load(values=self._values), parts),
             loads=[_SavedLoad.from_load(load, parts) for load in self._loads],
@@ -405,8 +392,7 @@ class DataRecorder:
         header = decode_record(_Header, encoded_header)
         saved = decode_state(passes) if passes else {"passes": [], "states": {}}
         self._passes, self._states = list(map(PassTracker.load, saved["passes"])), saved["states"]
-        self.batches, self._shortest_epoch = header.batches, header.shortest_epoch
-        self._missing_steps, self._doubtful_steps = header.missing_steps, header.doubtful_steps
+        self.batches = header.batches
         self._start = header.epoch_start.to_load(parts)
         self._values = header.latest.to_load(parts).values
         self._loads = [load.to_load(parts) for load in header.loads]
@@ -419,7 +405,6 @@ class DataRecorder:
         self._passes = []
         self._states = {}
         self._values = {}
-        self._shortest_epoch = 0
 
     def resume(self, group: Group, loader: object, source: EpochSource) -> Resumed:
         """Return the loader to the recorded position, and verify it. This changes the global generators. Collective.
@@ -655,42 +640,6 @@ class DataRecorder:
         """Put back the attributes that have changed between the last load and `capture`."""
         self._attributes.restore(self._values)
         self._is_live = True
-
-    # The number of steps
-
-    def end_data(self, epoch: int, length: int | None) -> None:
-        """Record that the loader has no more batches in this epoch. Do not call this if the script ends the epoch.
-
-        Args:
-            epoch: The epoch, counted from 0.
-            length: The number of batches that the loader has announced, if any.
-        """
-        count = self.batches
-        earlier = self._shortest_epoch
-        self._shortest_epoch = min(count, earlier or count)
-        if not self._checks.has_restored or self._missing_steps:
-            return
-        if not count:
-            self._missing_steps = f"epoch {epoch} had no batches"
-        elif length is not None and count < length and not earlier and any(map(is_stream, self._loaders)):
-            # The length that a stream announces is often an estimate, or that of all ranks together.
-            self._doubtful_steps = f"epoch {epoch} had {count} of {length} batches"
-        elif length is not None and count < min(length, earlier or length):
-            self._missing_steps = f"epoch {epoch} had {count} of {length} batches"
-        elif length is None and count < earlier:  # The length of a filtered or packed stream varies by itself.
-            self._doubtful_steps = f"epoch {epoch} had {count} batches, and the earlier ones at least {earlier}"
-
-    def check_step_count(self, step: int, planned_steps: int | None) -> None:
-        """Record whether the run has made all of its steps. `planned_steps` is None if the script asked to stop."""
-        missing = self._missing_steps
-        if not (missing or self._doubtful_steps) and planned_steps is not None and step < planned_steps:
-            missing = f"training ended at step {step} of {planned_steps}"
-        if missing:
-            self._checks.add_not_restored(f"the number of steps ({missing})", Check.STEP_COUNT)
-        elif self._doubtful_steps:
-            self._checks.add_unchecked(f"the number of steps ({self._doubtful_steps})")
-        else:
-            self._checks.add_passed(Check.STEP_COUNT)
 
 
 def _is_unordered(loader: object) -> bool:

@@ -246,7 +246,6 @@ class TaskTrainer:
     def _finish(self) -> None:
         """Save the result before anything else can fail. Until the session ends, the last snapshot stays."""
         session = self._session
-        session.checks.add_passed(Check.STEP_COUNT)
         with session.status.progress.paused():  # Otherwise the time for the disk would look like slow steps.
             session.save(SaveReason.RESULT)
             session.status.enter_phase(Phase.REPORTING)  # The agent must see that the others only wait for rank zero.

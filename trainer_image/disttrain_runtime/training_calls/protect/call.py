@@ -242,7 +242,7 @@ class ProtectCall(LoopClient):
                 )
             elif self._stage is _Stage.RESUMING and self._restored is not None and self._restored.is_at_request:
                 lost = f"the steps after step {self.step} (the block has ended without reading its loader again)"
-                self._session.checks.add_not_restored(lost, Check.STEP_COUNT)
+                self._session.checks.add_not_restored(lost, Check.DATA_POSITION)
             self._session.finish_steps()
             if self.step and not self.is_finished:
                 is_left_early = self._loader is not None and self._loader.is_left_early

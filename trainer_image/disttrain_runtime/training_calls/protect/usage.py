@@ -130,7 +130,7 @@ class UsageCheck:
         if self._num_steps == 1:
             self._check_schedulers()
         if not self.knows_position:
-            self._report("the position of the loop", "Start it at session.step or session.epoch", Check.STEP_COUNT)
+            self._report("the position of the loop", "Start it at session.step or session.epoch", Check.DATA_POSITION)
         if self._are_cleared and not any(self._are_cleared.values()):
             self._report(
                 "the gradients that remain from earlier steps",
