@@ -166,7 +166,7 @@ resources:
     cpu: 50m
     memory: 320Mi
   limits:
-    memory: 640Mi
+    memory: 3Gi
 runAsUser: 1000  # Ignored with assignedUserIds.
 podLabels: {}
 podAnnotations: {}

@@ -7,7 +7,6 @@ import logging
 import resource
 import signal
 import sys
-from asyncio import sslproto
 
 from disttrain_operator.kube import client
 from disttrain_operator.process import Operator
@@ -19,10 +18,6 @@ from disttrain_operator.timing.clock import SteadyClock
 logger = logging.getLogger("disttrain_operator")
 
 EXIT_USAGE = 64
-TLS_BUFFER_BYTES = 32 * 1024
-"""The read buffer of each connection to the API server. With asyncio's 256 KiB, they take up to 32 MiB together."""
-
-
 RECURSION_LIMIT = 11_000
 """Kubernetes objects may nest 10,000 levels deep.
 
@@ -42,7 +37,6 @@ def main() -> int:
         print(f"disttrain-operator: {error}", file=sys.stderr)
         return EXIT_USAGE
     sys.setrecursionlimit(RECURSION_LIMIT)
-    sslproto.SSLProtocol.max_size = TLS_BUFFER_BYTES
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     # Each agent needs a socket, and containers start with a limit of 1,024.
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))

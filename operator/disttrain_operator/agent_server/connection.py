@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from asyncio.sslproto import SSLProtocol
 from collections.abc import Callable
 from typing import Any, Protocol, override
 
@@ -27,8 +26,6 @@ Of any further ones, the latest is decoded shortly after.
 """
 MAX_REQUEST_BYTES = 8192
 """The limit on the opening request. A token has about 1,300 characters."""
-TLS_BUFFER_BYTES = 2048
-"""The read buffer of each connection. With asyncio's 256 KiB, 4,000 agents would take 1 GiB."""
 
 
 class Admission(Protocol):
@@ -41,16 +38,15 @@ class Admission(Protocol):
         """Stop counting a socket that has been closed. Further calls have no effect."""
 
 
-class _TlsLayer(SSLProtocol):
-    """asyncio's TLS, which also reports the end of a socket whose handshake has not finished."""
+class _EarlyData(asyncio.Protocol):
+    """Keeps what arrives with the end of the TLS handshake, which asyncio delivers before `start_tls` returns."""
 
-    max_size = TLS_BUFFER_BYTES
-    on_lost: Callable[[], None]
+    def __init__(self) -> None:
+        self.data = b""
 
     @override
-    def connection_lost(self, exc: BaseException | None) -> None:
-        super().connection_lost(exc)
-        self.on_lost()
+    def data_received(self, data: bytes) -> None:
+        self.data += data
 
 
 class Connection(ServerConnection):
@@ -64,6 +60,7 @@ class Connection(ServerConnection):
         self._tls = tls
         self._socket: asyncio.Transport | None = None
         """The transport below TLS."""
+        self._handshake: asyncio.Task[None] | None = None
         self._request_bytes = 0
         self._last_assignment: Assignment | None = None
         self._on_frame: Callable[[Frame], None] | None = None
@@ -130,26 +127,33 @@ class Connection(ServerConnection):
 
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # With TLS, this is called for the socket and again after the handshake. If asyncio's server did the handshake
-        # itself, a client that never finishes it would not be counted.
-        if self._socket is None:
-            assert isinstance(transport, asyncio.Transport)
-            self._socket = transport
-            peer = transport.get_extra_info("peername")
-            if peer is None or not self._admission.admit(self, peer[0]):
-                transport.set_protocol(asyncio.Protocol())
-                transport.abort()
-                return
-            if self._tls is not None:
-                self._start_tls(transport, self._tls)
-                return
-        super().connection_made(transport)
+        assert isinstance(transport, asyncio.Transport)
+        self._socket = transport
+        peer = transport.get_extra_info("peername")
+        if peer is None or not self._admission.admit(self, peer[0]):
+            transport.set_protocol(asyncio.Protocol())
+            transport.abort()
+        elif self._tls is None:
+            super().connection_made(transport)
+        else:
+            # If asyncio's server did the handshake itself, a client that never finishes it would not be counted. The
+            # task starts at once, so that TLS has taken over the socket before the first read.
+            self._handshake = asyncio.create_task(self._start_tls(transport, self._tls), eager_start=True)
 
-    def _start_tls(self, transport: asyncio.Transport, context: ssl.SSLContext) -> None:
-        layer = _TlsLayer(self.loop, self, context, None, server_side=True)  # type: ignore[arg-type]
-        layer.on_lost = lambda: self._admission.release(self)
-        transport.set_protocol(layer)
-        layer.connection_made(transport)
+    async def _start_tls(self, socket: asyncio.Transport, context: ssl.SSLContext) -> None:
+        early = _EarlyData()
+        try:
+            transport = await self.loop.start_tls(socket, early, context, server_side=True)
+        except OSError:  # This includes ssl.SSLError.
+            transport = None
+        if transport is None or transport.is_closing():
+            socket.abort()
+            self._admission.release(self)
+            return
+        transport.set_protocol(self)
+        super().connection_made(transport)
+        if early.data:
+            self.data_received(early.data)
 
     @override
     def data_received(self, data: bytes) -> None:

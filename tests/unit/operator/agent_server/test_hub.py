@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator
+import ssl
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Any
@@ -413,6 +414,26 @@ async def test_client_without_a_request_is_dropped(rig: Rig, monkeypatch: pytest
             assert await asyncio.wait_for(reader.read(), WAIT_SECONDS) == b""
             writer.close()
         assert rig.view("a").connected
+
+
+async def test_request_that_arrives_with_the_end_of_the_handshake_is_answered(rig: Rig) -> None:
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    tls = rig.certificates.client().wrap_bio(incoming, outgoing, server_hostname="127.0.0.1")
+    reader, writer = await asyncio.open_connection("127.0.0.1", rig.port)
+
+    async def complete(operation: Callable[[], Any]) -> Any:
+        while True:
+            with suppress(ssl.SSLWantReadError):
+                return operation()
+            writer.write(outgoing.read())
+            data = await asyncio.wait_for(reader.read(65536), WAIT_SECONDS)
+            assert data, "the server has closed the connection"
+            incoming.write(data)
+
+    await complete(tls.do_handshake)  # The client's last message is not sent yet.
+    tls.write(b"GET /other HTTP/1.1\r\nHost: a\r\n\r\n")
+    assert (await complete(tls.read)).startswith(b"HTTP/1.1 404")
+    writer.close()
 
 
 async def test_ended_connections_are_no_longer_counted(rig: Rig) -> None:
