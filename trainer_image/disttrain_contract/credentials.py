@@ -1,13 +1,17 @@
-"""Recognizes the common forms of credentials, to keep them out of checkpoints and out of the upload of `disttrain run`.
+"""Recognizes the common forms of credentials, to keep them out of all that disttrain writes and uploads.
 
 A false match costs a job its state or a file, so text counts only if it has the form that an issuer gives its tokens,
 or if its name leaves no doubt. In training code, "token" and "key" usually mean something else. All functions take
-time in proportion to the length of the text, and return a description such as "a Hugging Face token", never the text.
+time in proportion to the length of the text. `redact_text` is the filter for whatever is stored or reported.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Collection, Mapping
+
+REDACTED = "[redacted]"
+"""Stands in place of a credential."""
 
 # A match begins only at the start of a word, which also keeps a long word from being searched once per character.
 _START = r"(?<![A-Za-z0-9_-])"
@@ -48,6 +52,75 @@ _SETTING = re.compile(
     _START + r"""([\w-]{1,60})["']?[ \t]{0,40}[:=][ \t]{0,40}["']?([\w+/=.~!@#%^&*-]{16,})(?=["',;\s]|$)""", re.ASCII
 )
 _PLACEHOLDER = re.compile(r"^[$<{%]|\*\*\*|xxxx|your|example|changeme|placeholder|^pass(?:word)?$", re.IGNORECASE)
+
+# The forms above match only as much of a credential as it takes to recognize it. These match all of it.
+_WHOLE_PRIVATE_KEY = re.compile(r"-----BEGIN [A-Z ]{0,20}PRIVATE KEY[\s\S]*?(?:-----END [A-Z ]{0,40}-----|\Z)")
+_WHOLE_TOKEN = re.compile(_TOKEN.pattern + r"[\w+=-]*", re.ASCII)
+_WHOLE_SIGNATURE = re.compile(_SIGNED_URL.pattern + r"[\w%+/.=-]*")
+_AUTHORIZATION_IN_TEXT = re.compile(r"\b(Bearer|Basic) (?=\S{0,200}[\d=])[\w+/=.~-]{16,}", re.ASCII)
+# An option with its value, an assignment without spaces as in a command line, or a name with a quoted value.
+_NAMED_VALUE = re.compile(
+    _START + r"""(?=(--[\w-]{1,60}[ =]|[\w-]{1,60}(?:=|["']? ?[:=] ?(?=["'])))("[^"\n]{1,2000}"|'[^'\n]{1,2000}'|"""
+    r"""[^\s"'$<{%-][^\s"',;&)]{0,2000}))""",
+    re.ASCII,
+)
+_SHORT_SECRET_NAME = re.compile(r"(?:^|_)(?:pw|pwd)$")
+_SECRET_VARIABLE = re.compile(r"(?:^|_)(?:token|key|pass|pat|auth)$")
+_MIN_VARIABLE_LENGTH = 6
+"""A shorter value of a variable would be found in unrelated text."""
+_MAX_VARIABLE_LENGTH = 16384
+"""A script may have a whole corpus in a variable."""
+
+
+def redact_text(text: str, name: str = "", secrets: Collection[str] = ()) -> str:
+    """Return a string with `REDACTED` in place of each credential in it.
+
+    Args:
+        text: A value, a command line or a message.
+        name: The variable, attribute or dictionary key that holds it, as in `find_credential`.
+        secrets: The result of `list_secret_values`.
+    """
+    if _is_named_secret(name, text):
+        return REDACTED
+    for secret in secrets:
+        text = text.replace(secret, REDACTED)
+    if _AUTHORIZATION.fullmatch(text):
+        return REDACTED
+    text = _WHOLE_TOKEN.sub(REDACTED, _WHOLE_PRIVATE_KEY.sub(REDACTED, text))
+    text = _AUTHORIZATION_IN_TEXT.sub(rf"\1 {REDACTED}", text)
+    text = _WHOLE_SIGNATURE.sub(lambda match: f"{match[0].partition('=')[0]}={REDACTED}", text)
+    text = _URL_PASSWORD.sub(_redact_url_password, text)
+    parts, end = [], 0
+    for match in _NAMED_VALUE.finditer(text):
+        value = match[2].strip("\"'")
+        if match.start() >= end and not value.startswith("$") and _is_named_secret(match[1].lstrip("-"), value):
+            start = match.start(2) + (value != match[2])
+            parts += [text[end:start], REDACTED]
+            end = start + len(value)
+    return "".join([*parts, text[end:]])
+
+
+def list_secret_values(environment: Mapping[str, str]) -> list[str]:
+    """Return the values of the variables that hold a credential, longest first. They count under any other name too."""
+    secrets = set()
+    for name, value in environment.items():
+        if len(value) > _MAX_VARIABLE_LENGTH:
+            continue
+        secrets.update(_URL_PASSWORD.findall(value))
+        is_secret = _is_named_secret(name, value) or (_SECRET_VARIABLE.search(name.lower()) and _is_random(value, 8))
+        if is_secret and not value.startswith("/"):  # PWD is a directory, and other variables name a key's file.
+            secrets.add(value)
+    return sorted((secret for secret in secrets if len(secret) >= _MIN_VARIABLE_LENGTH), key=lambda s: (-len(s), s))
+
+
+def _is_named_secret(name: str, value: str) -> bool:
+    words = _normalize_name(name)
+    is_certain = _SECRET_NAME.search(words) or _SHORT_SECRET_NAME.search(words)
+    return bool(is_certain) or (_is_bare_token(name) and _is_random(value))
+
+
+def _redact_url_password(match: re.Match[str]) -> str:
+    return match[0] if match[1].startswith("${") else f"{match[0].removesuffix(match[1] + '@')}{REDACTED}@"
 
 
 def find_credential(value: str, name: str = "") -> str | None:

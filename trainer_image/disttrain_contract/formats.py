@@ -13,7 +13,7 @@ from typing import Any
 
 from disttrain_contract.decode import parse_object
 
-RECORD_FORMAT = 1
+RECORD_FORMAT = 2
 """Increase it when the last release would misread a record, and convert the earlier formats in that record's reader."""
 _KEY = "format"
 

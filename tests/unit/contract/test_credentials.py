@@ -1,6 +1,12 @@
 import pytest
 
-from disttrain_contract.credentials import find_credential, find_credential_in_file
+from disttrain_contract.credentials import (
+    REDACTED,
+    find_credential,
+    find_credential_in_file,
+    list_secret_values,
+    redact_text,
+)
 from support.tokens import AWS_ID, TOKENS, make_text
 
 RANDOM = make_text(40, "0123456789abcdef")
@@ -83,7 +89,52 @@ def test_ordinary_file(text):
     assert find_credential_in_file(text) is None
 
 
-@pytest.mark.parametrize("piece", ["a", "eyJ", "://a:", "a=", "a:a.", "sk-", " "])
+@pytest.mark.parametrize("piece", ["a", "eyJ", "://a:", "a=", "a:a.", "sk-", " ", "--a ", "a='"])
 def test_long_text_ends(piece):
     text = piece * (200_000 // len(piece))
     assert find_credential(text, text) is find_credential_in_file(text) is None
+    assert redact_text(text, text) == text
+
+
+@pytest.mark.parametrize("kind", TOKENS)
+def test_whole_token_is_redacted(kind):
+    before, _, after = redact_text(f"it is {TOKENS[kind]}").partition(REDACTED)
+    assert before == "it is " and not after.strip()
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        "postgresql://me:{}@db.invalid/data",
+        "train.py --password {} --rate 0.1",
+        "train.py --hub_token={} --rate 0.1",
+        "train.py db.pw={} rate=0.1",
+        "DB_PASSWORD='{}' python train.py",
+        "KeyError: {{'api_key': '{}', 'user': 'me'}}",
+        "Arguments(rate=0.1, hub_token='{}', seed=1)",
+    ],
+)
+def test_only_the_credential_is_redacted(template):
+    redacted = redact_text(template.format("summer2024"))
+    assert redacted == redact_text(redacted) == template.format(REDACTED)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "--pad_token=eos --token 5",
+        "--password --rate 1",
+        "--api-key $KEY",
+        "wrong password: try again",
+        "https://a:1/b@c",
+    ],
+)
+def test_ordinary_text_is_not_redacted(text):
+    assert redact_text(text) == text
+
+
+def test_values_of_secret_variables_are_redacted_under_any_name():
+    environment = {"DB_PASSWORD": "summer2024", "SERVICE_TOKEN": RANDOM, "DB": "mysql://me:winter2025@db"}
+    environment |= {"PWD": "/work/run", "EOS_TOKEN": "<|end|>", "SECRET": "1", "MODE": "training"}
+    text = f"summer2024 {RANDOM} winter2025 /work/run <|end|> 1 training"
+    assert redact_text(text, "", list_secret_values(environment)) == f"{REDACTED} " * 3 + "/work/run <|end|> 1 training"

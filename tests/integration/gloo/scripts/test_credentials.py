@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 from pathlib import Path
 
 import pytest
 
+from disttrain_runtime.system.hashing import hash_description, list_hashes, open_hashes
 from support.harness.script_job import ScriptJob, save_every
 
 pytestmark = pytest.mark.torch
@@ -59,3 +61,19 @@ def test_renewed_token_is_restored_only_in_its_own_job(tmp_path: Path) -> None:
         assert each.run().restores == ["volume 4"] and not each.not_restored
         assert re.findall(r"client: (.*)", each.log) == [f"{token} Bearer {token} 2"]
         assert ("has the form or the name of a credential" in each.log) == (each is later)
+
+
+def test_no_guess_of_a_password_can_be_tested(tmp_path: Path) -> None:
+    set_up = "password = 'summer2024'\nlogin = ('me', password)\ncode = os.environ['DB_PASSWORD']\nmode = 'fast'\n"
+    job = create_job(tmp_path, "its own")
+    set_up = "os.environ['DB_PASSWORD'] = 'winter2025'\n" + set_up
+    script = SCRIPT.replace("for step", set_up + "for step").replace(
+        "    if step ==", "    login, code, mode\n    if step =="
+    )
+    (tmp_path / "train.py").write_text(script)
+    job.run()
+    stored = json.loads((job.job_dir / "checkpoints/call-0001/call.json").read_text())
+    guesses = {hash_description(word): word for word in ("summer2024", "winter2025", "fast")}
+    assert not list_hashes(stored) & guesses.keys()
+    found = list_hashes(open_hashes(stored, frozenset(guesses)))
+    assert [guesses[digest] for digest in found & guesses.keys()] == ["fast"]

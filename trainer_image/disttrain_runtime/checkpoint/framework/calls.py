@@ -8,13 +8,13 @@ by their order. A call that is in doubt gets a new directory, so it starts as it
 
 from __future__ import annotations
 
-import hashlib
 import itertools
 import json
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 
+from disttrain_contract.credentials import REDACTED, redact_text
 from disttrain_contract.decode import build
 from disttrain_contract.formats import LaterFormatError, encode_versioned, parse_versioned
 from disttrain_contract.paths import CALL_PREFIX
@@ -22,6 +22,8 @@ from disttrain_runtime.errors import ForeignCheckpointError
 from disttrain_runtime.rank.identity import join_stable_arguments
 from disttrain_runtime.rank.input_files import Inputs, explain_settings, list_changed_files
 from disttrain_runtime.serialization.digests import summarize_names
+from disttrain_runtime.system.hashing import TextHasher, list_hashes, open_hashes, seal_hashes
+from disttrain_runtime.system.hashing import hash_description as hash_description
 
 WEIGHTS_VERSION = 1
 """The version of `LoopEntry.weights`. A new one needs a case in `LoopEntry.has_same_weights`."""
@@ -206,18 +208,15 @@ class CallRecord:
         return self.job_uid == call.job_uid and self.revision < call.revision
 
 
-def hash_description(description: object) -> str:
-    """Return a short hash of a JSON value. Other objects count by their type, because a repr may hold an address."""
-    text = json.dumps(description, sort_keys=True, skipkeys=True, default=lambda value: type(value).__qualname__)
-    return hashlib.sha256(text.encode()).hexdigest()[:16]
-
-
 def flatten_settings(settings: Mapping[str, object], prefix: str = "") -> dict[str, str]:
     """Return nested settings by their dotted names. Anything but a number is hashed, because it may be a secret."""
     flat: dict[str, str] = {}
+    hash_text = TextHasher()
     for name, value in settings.items():
         if isinstance(value, Mapping):
             flat |= flatten_settings(value, f"{prefix}{name}.")
+        elif isinstance(value, str):
+            flat[f"{prefix}{name}"] = hash_text(value, str(name))
         else:
             flat[f"{prefix}{name}"] = str(value) if isinstance(value, int | float | None) else hash_description(value)
     return flat
@@ -490,18 +489,37 @@ def normalize_identity(identity: CallIdentity) -> CallIdentity:
 
 
 def encode_call(record: CallRecord) -> bytes:
-    """Return the contents of call.json."""
-    return encode_versioned(asdict(record), indent=1) + b"\n"
+    """Return the contents of call.json, in which all hashes are keyed."""
+    return encode_versioned(seal_hashes(asdict(record), record.job_uid), indent=1) + b"\n"
 
 
-def decode_call(data: bytes) -> CallRecord | None:
+def remove_credentials(record: CallRecord) -> CallRecord:
+    """Return a record of 0.7.0 or earlier without the hashes of the strings whose names mark them as credentials."""
+
+    def remove(values: Mapping[str, str]) -> dict[str, str]:
+        names = [name for name in values if list_hashes(values[name]) and redact_text("text", name) == REDACTED]
+        return {**values, **dict.fromkeys(names, hash_description(REDACTED))}
+
+    identity = record.identity
+    entry = identity.entry and replace(identity.entry, texts=remove(identity.entry.texts))
+    return replace(record, identity=replace(identity, settings=remove(identity.settings), entry=entry))
+
+
+def list_call_hashes(call: CallRecord) -> frozenset[str]:
+    """Return the hashes in a call of this process, for `decode_call`."""
+    return list_hashes(asdict(call))
+
+
+def decode_call(data: bytes, known: frozenset[str] = frozenset()) -> CallRecord | None:
     """Parse the contents of call.json. Return None if they are damaged.
+
+    The record can be compared only with the calls whose `list_call_hashes` are in `known`.
 
     Raises:
         ForeignCheckpointError: A later release wrote them, and the call must not start over beside its checkpoints.
     """
     try:
-        return build(CallRecord, parse_versioned(data))
+        return build(CallRecord, open_hashes(parse_versioned(data), known))
     except LaterFormatError as error:
         raise ForeignCheckpointError(
             f"the record of a training call cannot be read, because {error}. The checkpoints have been kept. Resume "

@@ -31,11 +31,13 @@ from disttrain_runtime.checkpoint.framework.calls import (
     find_used_directories,
     hash_description,
     hash_without_times,
+    list_call_hashes,
     list_changed_settings,
     list_edited_settings,
     rate_match,
 )
 from disttrain_runtime.checkpoint.framework.files import (
+    migrate_call_records,
     parse_call_record,
     read_call_records,
     verify_checkpoint,
@@ -62,6 +64,7 @@ from disttrain_runtime.rank.reporting import Reporter
 from disttrain_runtime.run_record import describe_ways_forward, restore_job_path
 from disttrain_runtime.serialization.digests import summarize_names
 from disttrain_runtime.system.durable import replace_file, sync_directory, write_file
+from disttrain_runtime.system.hashing import open_hashes, seal_hashes
 
 logger = logging.getLogger(__name__)
 
@@ -80,6 +83,8 @@ class FrameworkCheckpoints(CheckpointManager):
     ) -> None:
         super().__init__(config, reporter, clock, is_cancelled)
         self._calls: list[CallRecord] = []
+        self._hashes: frozenset[str] = frozenset()
+        """The hashes in `_calls`, which are the ones that this process can recognize in a record."""
         self._used: frozenset[str] | None = None
         """The directories of earlier programs of the command, once they have been looked up."""
         self._script_limit: int | None = None
@@ -114,6 +119,7 @@ class FrameworkCheckpoints(CheckpointManager):
                 command=hash_description([self._config.run.command, self._config.run.args]),
             )
         )
+        self._hashes |= list_call_hashes(self._calls[-1])
         self._reset_call()
 
     @override
@@ -165,6 +171,8 @@ class FrameworkCheckpoints(CheckpointManager):
         with fence.locked():
             record = replace(self._calls[-1], is_finished=start.is_finished)
             replace_file(volume.checkpoints / CALL_RECORD, encode_call(record))
+            if len(self._calls) == 1:
+                migrate_call_records(volume.job_dir, self._hashes)
             volume.sweep()
         return start, replace(message, skipped=truncate_reasons(skipped), call=paths.parse_call_number(volume.call))
 
@@ -178,7 +186,7 @@ class FrameworkCheckpoints(CheckpointManager):
         with suppress(OSError):
             return any(
                 record.position > call.position and record.program_without_times == call.program_without_times
-                for record in read_call_records(self._config.job_dir).values()
+                for record in read_call_records(self._config.job_dir, self._hashes).values()
             )
         return False
 
@@ -236,7 +244,7 @@ class FrameworkCheckpoints(CheckpointManager):
         own, _ = self._locate_call()
         if _has_state(own):
             return ""
-        records = read_call_records(own.job_dir)
+        records = read_call_records(own.job_dir, self._hashes)
         used = self._used or frozenset()
         passed = {*used, *choose_directories(self._calls, records, allow_changes=self._allows_changes, used=used)}
         others = {
@@ -257,11 +265,12 @@ class FrameworkCheckpoints(CheckpointManager):
     @property
     @override
     def settings(self) -> dict[str, str]:
-        return dict(self._calls[-1].identity.settings)
+        return dict(seal_hashes(self._calls[-1].identity.settings, self._calls[-1].job_uid))
 
     @override
     def describe_changed_settings(self, earlier: dict[str, str]) -> str:
         identity = self._calls[-1].identity
+        earlier = open_hashes(earlier, self._hashes)
         return summarize_names(list_changed_settings(replace(identity, settings=earlier), identity))
 
     @override
@@ -277,7 +286,7 @@ class FrameworkCheckpoints(CheckpointManager):
 
     def _locate_call(self) -> tuple[Volume, CallRecord | None]:
         assert self._config.job_dir is not None
-        records = read_call_records(self._config.job_dir, self._store.chosen_step)
+        records = read_call_records(self._config.job_dir, self._hashes, self._store.chosen_step)
         if self._used is None:
             self._used = find_used_directories(self._calls[0], records)
         name = choose_directories(self._calls, records, allow_changes=self._allows_changes, used=self._used)[-1]
@@ -286,7 +295,9 @@ class FrameworkCheckpoints(CheckpointManager):
 
     def _check_shards(self, own: Volume, recorded: CallRecord | None) -> None:
         """Refuse to go on if these ranks cannot load a loop's state, which they would then delete or abandon."""
-        for name, record in ({own.call: recorded} if recorded else read_call_records(own.job_dir)).items():
+        for name, record in (
+            {own.call: recorded} if recorded else read_call_records(own.job_dir, self._hashes)
+        ).items():
             conflict = describe_shard_conflict(record, self._calls[-1], is_match=recorded is not None)
             volume = Volume(own.job_dir, name)
             if conflict and name not in (self._used or ()) and (volume.steps() or list(list_stored(volume))):
@@ -300,7 +311,7 @@ class FrameworkCheckpoints(CheckpointManager):
         call = self._calls[-1]
         if self._config.run.checkpoint.resume in (ResumePolicy.ALWAYS, ResumePolicy.NEVER):
             return
-        for name, record in read_call_records(job_dir).items():
+        for name, record in read_call_records(job_dir, self._hashes).items():
             is_same_program = record.program_without_times == call.program_without_times
             if record.is_finished or record.job_uid == call.job_uid or not is_same_program:
                 continue
@@ -316,7 +327,7 @@ class FrameworkCheckpoints(CheckpointManager):
         """Say why the current call does not continue the checkpoints that could be taken for its own."""
         job_dir = self._store.volume.job_dir
         call = self._calls[-1]
-        records = read_call_records(job_dir)
+        records = read_call_records(job_dir, self._hashes)
         used = self._used or frozenset()
         own = choose_directories(self._calls, records, allow_changes=self._allows_changes, used=used)
         if self._config.run.checkpoint.resume == ResumePolicy.IF_UNFINISHED:
@@ -341,7 +352,7 @@ class FrameworkCheckpoints(CheckpointManager):
         except RejectedError:
             self._store.volume.discard(path)  # The next search would take it for a checkpoint of this call.
             raise
-        record = parse_call_record(verified)
+        record = parse_call_record(verified, self._hashes)
         call = self._calls[-1]
         if record.identity not in finished_calls and rate_match(record, call, allow_changes=self._allows_changes):
             return verified
@@ -355,7 +366,7 @@ class FrameworkCheckpoints(CheckpointManager):
         raise RejectedError(describe_other_call(record, call))
 
     def _make_starting_point(self, volume: Volume, found: VerifiedCheckpoint) -> StartingPoint:
-        record = parse_call_record(found)
+        record = parse_call_record(found, self._hashes)
         call = self._calls[-1]
         changed = list_edited_settings(record, call)
         # The length of a loop is known only when it runs.

@@ -17,6 +17,7 @@ tracker's checksums.
 from __future__ import annotations
 
 import json
+import os
 import re
 import time
 import zlib
@@ -26,10 +27,11 @@ from functools import partial
 from types import FrameType, SimpleNamespace
 from typing import Any
 
-from disttrain_runtime.checkpoint.framework import hash_description
+from disttrain_contract import env
 from disttrain_runtime.recovery.tracking.graph import MISSING, Scope
 from disttrain_runtime.recovery.tracking.kinds import Kind, classify, replace_items
 from disttrain_runtime.recovery.tracking.tracker import build_graph
+from disttrain_runtime.system.hashing import TextHasher, hash_description, list_hashes, open_hashes, seal_hashes
 from disttrain_runtime.training_calls.frames import convert_to_scalar, read_frame, write_frame
 from disttrain_runtime.training_calls.loop_common.roots import LoopObjects
 
@@ -51,14 +53,15 @@ class _Table:
     length: Callable[[], int] | None = None
     """Set for a container of which only the length is recorded."""
 
-    def describe(self) -> dict[str, Any] | int:
-        return self.length() if self.length else _describe_items(self)
+    def describe(self, hash_text: TextHasher) -> dict[str, Any] | int:
+        return self.length() if self.length else _describe_items(self, hash_text)
 
 
 def record_values(frame: FrameType, objects: LoopObjects) -> bytes:
     """Return the numbers and the hashes of the texts that a loop can reach, before it starts."""
-    tables = {table.path: table.describe() for table in _list_tables(frame, objects)}
-    return zlib.compress(json.dumps(tables).encode(), 1)
+    hash_text = TextHasher(frame.f_globals)
+    tables = {table.path: table.describe(hash_text) for table in _list_tables(frame, objects)}
+    return zlib.compress(json.dumps(seal_hashes(tables, os.environ.get(env.PREFIX + "JOB_UID", ""))).encode(), 1)
 
 
 def restore_values(frame: FrameType, objects: LoopObjects, record: bytes) -> Callable[[], list[str]]:
@@ -67,27 +70,30 @@ def restore_values(frame: FrameType, objects: LoopObjects, record: bytes) -> Cal
     Returns:
         A function that names the values that differ from the record, and were neither put back nor loaded since.
     """
-    recorded = json.loads(zlib.decompress(record))
+    hash_text = TextHasher(frame.f_globals)
+    tables = list(_list_tables(frame, objects))
+    known = list_hashes([table.describe(hash_text) for table in tables])
+    recorded = open_hashes(json.loads(zlib.decompress(record)), known)
     remaining: list[tuple[_Table, dict[str, Any], dict[str, Any]]] = []
     resized: list[tuple[_Table, int]] = []
-    for table in list(_list_tables(frame, objects)):
-        if (old := recorded.get(table.path)) is None or old == table.describe():
+    for table in tables:
+        if (old := recorded.get(table.path)) is None or old == table.describe(hash_text):
             continue
         if isinstance(old, int):
             resized.append((table, len(table.read())))
             continue
         changes = {}
         for key, value in table.read().items():
-            before, now = old.get(repr(key), _ABSENT), _describe(key, value)
+            before, now = old.get(repr(key), _ABSENT), _describe(key, value, hash_text)
             if now not in (before, _OF_PROCESS) and (before == _ABSENT or not isinstance(before, str)):
                 changes[key] = MISSING if before == _ABSENT else before
         table.write(changes)
-        remaining.append((table, old, _describe_items(table)))
+        remaining.append((table, old, _describe_items(table, hash_text)))
 
     def list_remaining() -> list[str]:
         names = [table.path.partition(":")[0] for table, length in resized if len(table.read()) == length]
         for table, old, before_load in remaining:
-            loaded = _describe_items(table)
+            loaded = _describe_items(table, hash_text)
             for key, value in old.items():
                 now = loaded.get(key, _ABSENT)
                 is_state = {_OF_PROCESS, _PATH}.isdisjoint([value, now])
@@ -98,11 +104,11 @@ def restore_values(frame: FrameType, objects: LoopObjects, record: bytes) -> Cal
     return list_remaining
 
 
-def _describe_items(table: _Table) -> dict[str, Any]:
-    return {repr(key): _describe(key, value) for key, value in table.read().items()}
+def _describe_items(table: _Table, hash_text: TextHasher) -> dict[str, Any]:
+    return {repr(key): _describe(key, value, hash_text) for key, value in table.read().items()}
 
 
-def _describe(key: object, value: Any) -> Any:
+def _describe(key: object, value: Any, hash_text: TextHasher) -> Any:
     """Return a value that can be put back, or a text that stands for one that cannot."""
     if value is None:
         return None
@@ -110,11 +116,11 @@ def _describe(key: object, value: Any) -> Any:
     if kind in (Kind.RESOURCE, Kind.FUNCTION, Kind.ITERATOR) or _NAME_OF_PROCESS.search(str(key)):
         return _OF_PROCESS
     if type(value) is tuple and len(value) <= _MAX_TUPLE_ITEMS:
-        return hash_description([_describe("", item) for item in value])
+        return hash_description([_describe("", item, hash_text) for item in value])
     if (scalar := convert_to_scalar(value) if kind is Kind.VALUE else None) is None:
         return _OBJECT
     if isinstance(scalar, str):  # A text may be a secret, and a path usually names the loaded checkpoint.
-        return _PATH if "/" in scalar else hash_description(scalar)
+        return _PATH if "/" in scalar else hash_text(scalar, str(key))
     clocks = time.time(), time.monotonic()  # noqa: TID251 - the script has read these clocks
     is_clock_reading = type(scalar) is float and round(scalar, 4) != scalar
     is_clock_reading &= any(max(now / 2, now - _MAX_SET_UP_SECONDS) < scalar <= now for now in clocks)

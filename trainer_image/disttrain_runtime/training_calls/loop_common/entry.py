@@ -34,6 +34,7 @@ from disttrain_runtime.recovery.tracking.kinds import Kind, classify_type
 from disttrain_runtime.run_record import restore_job_path
 from disttrain_runtime.serialization.digests import digest_tensors
 from disttrain_runtime.serialization.weight_sum import compute_weight_sum
+from disttrain_runtime.system.hashing import TextHasher, add_alias
 from disttrain_runtime.training_calls.data_fingerprint import fingerprint_data, fingerprint_samples
 from disttrain_runtime.training_calls.frames import (
     Iteration,
@@ -75,13 +76,15 @@ def describe_entry(
         code = caller.f_code
         own = read_frame(caller, code.co_varnames[: code.co_argcount + code.co_kwonlyargcount])
         arguments |= {name if caller is frame else f"{code.co_name}.{name}": value for name, value in own.items()}
-    numbers, texts = {}, {}
+    numbers, texts, plain_texts = {}, {}, {}
+    hash_text = TextHasher(frame.f_globals)
     data = [value for value in objects.wrappers.values() if isinstance(value, DataLoader)]
     batch_sizes = {getattr(loader.batch_sampler, "batch_size", None) for loader in data}
     batch_size = batch_sizes.pop() if len(batch_sizes) == 1 else None
     for name, value in _walk(arguments | objects.variables | dict(list_outer_variables(frame))):
         if isinstance(scalar := convert_to_scalar(value), str):  # It may be a secret.
-            texts[name] = hash_description(restore_job_path(scalar, os.environ))
+            text = restore_job_path(scalar, os.environ)
+            texts[name], plain_texts[name] = hash_text(text, name), hash_description(text)
         elif scalar is not None and not _is_clock_reading(scalar):
             numbers[name] = str(scalar)
         elif issubclass(type(value), Dataset) or type(value).__name__ in ("Tensor", "ndarray", "memmap", "DataFrame"):
@@ -89,13 +92,19 @@ def describe_entry(
     weights = [p for p in objects.local_weights if not (torch.nn.parameter.is_lazy(p) or p.is_meta)]
     run = [os.environ.get(name) for name in (env.PREFIX + "JOB_UID", env.IMAGE, env.ENV_HASHES)]
     revision = int(os.environ.get(env.REVISION, "0"))
+    redacted = {plain_texts[name]: digest for name, digest in texts.items() if digest != plain_texts[name]}
+    texts = {name: redacted.get(digest, digest) for name, digest in plain_texts.items()}  # A copy has another name.
+    plain_arguments, arguments_hash = (
+        hash_description([each.get(name) or numbers.get(name) for name in arguments]) for each in (plain_texts, texts)
+    )
+    add_alias(plain_arguments, arguments_hash)
     return LoopEntry(
         run=hash_description([*run, revision] if revision else run),
         revision=revision,
         callers=lines,
         is_named=iteration.is_named,
         is_repeated=bool(iteration.key) or _executions[lines] > 1,
-        arguments=hash_description([texts.get(name) or numbers.get(name) for name in arguments]),
+        arguments=arguments_hash,
         numbers=numbers,
         texts=texts,
         hyperparameters=read_hyperparameters(objects.optimizers),
