@@ -1,9 +1,9 @@
 # Builds two images: `operator` (the controller, and the runtime that it puts into worker pods) and `trainer` (PyTorch and
 # the examples). Jobs can use any other image with PyTorch instead of `trainer`. The other targets are for the demo and tests.
 #
-#   docker build --target operator -t disttrain/operator:dev .
-#   docker build --target trainer  -t disttrain/trainer:dev .
-#   docker build --target trainer  -t disttrain/trainer:dev-cpu --build-arg TORCH_VARIANT=cpu .
+#   docker build --target operator -t local.invalid/disttrain/operator:dev .
+#   docker build --target trainer  -t local.invalid/disttrain/trainer:dev .
+#   docker build --target trainer  -t local.invalid/disttrain/trainer:dev-cpu --build-arg TORCH_VARIANT=cpu .
 #
 # Without Docker, `python -m dev.cluster image-build` builds this file with buildah.
 # Two optional build secrets pass the build machine's package settings without storing them in an image:

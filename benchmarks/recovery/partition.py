@@ -108,7 +108,7 @@ def build_job() -> dict[str, Any]:
         "apiVersion": "disttrain.dev/v1alpha1", "kind": "DistTrainJob",
         "metadata": {"name": NAME, "namespace": NAMESPACE},
         "spec": {
-            "image": "docker.io/disttrain/trainer:dev", "entrypoint": "digits.task:build",
+            "image": "local.invalid/disttrain/trainer:dev", "entrypoint": "digits.task:build",
             "args": ["--epochs", "100000"],
             "workers": 4, "elastic": {"minWorkers": 2, "maxWorkers": 4},
             "template": {"spec": {"affinity": {"podAntiAffinity": {

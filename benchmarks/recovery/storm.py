@@ -161,7 +161,7 @@ def build_job(name: str, workload: str, steps: int, standby: int) -> dict[str, A
     program: dict[str, Any]
     if workload == "task":
         program = {
-            "image": "docker.io/disttrain/trainer:dev", "entrypoint": "digits.task:build",
+            "image": "local.invalid/disttrain/trainer:dev", "entrypoint": "digits.task:build",
             "args": ["--epochs", str(-(-steps // STEPS_PER_EPOCH))],
             "checkpoint": {"volume": volume, "everySteps": 50, "keep": 3},
         }  # fmt: skip
@@ -302,7 +302,7 @@ def read_final_digests(env: dict[str, str]) -> dict[str, dict[str, str]]:
         "spec": {
             "restartPolicy": "Never",
             "containers": [{
-                "name": "reader", "image": "docker.io/disttrain/trainer:dev",
+                "name": "reader", "image": "local.invalid/disttrain/trainer:dev",
                 "command": ["python", "-c", DIGEST_SCRIPT],
                 "volumeMounts": [{"name": n, "mountPath": f"/{n}", "readOnly": True} for n in ("stormy", "quiet")],
             }],

@@ -17,7 +17,7 @@ from dev.cluster.node import ctr
 from dev.cluster.paths import Paths
 from dev.cluster.render import PAUSE_IMAGE
 
-TINY_IMAGE = "docker.io/disttrain/tiny:dev"
+TINY_IMAGE = "local.invalid/disttrain/tiny:dev"
 BUSYBOX = (Path("/usr/bin/busybox"), Path("/bin/busybox"))
 APPLETS = ("cat", "df", "dd", "echo", "env", "false", "id", "ls", "mkdir", "nc", "nslookup", "ping", "ps", "rm", "sh",
            "sleep", "stat", "sync", "tail", "test", "touch", "true", "wget")  # fmt: skip

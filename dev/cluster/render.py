@@ -14,7 +14,7 @@ from dev.cluster.addresses import NodeNet
 
 # Debian's location comes first, then those of other distributions.
 CNI_PLUGINS = (Path("/usr/lib/cni"), Path("/opt/cni/bin"), Path("/usr/libexec/cni"))
-PAUSE_IMAGE = "docker.io/disttrain/pause:dev"
+PAUSE_IMAGE = "local.invalid/disttrain/pause:dev"
 CGROUP_ROOT = "disttrain"
 
 

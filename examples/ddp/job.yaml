@@ -4,7 +4,7 @@ kind: DistTrainJob
 metadata:
   name: ddp
 spec:
-  image: docker.io/disttrain/trainer:dev
+  image: local.invalid/disttrain/trainer:dev
   command: [python, /workspace/examples/ddp/train.py]
   args: [--epochs, "200"]
   workers: 3

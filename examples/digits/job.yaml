@@ -5,7 +5,7 @@ kind: DistTrainJob
 metadata:
   name: digits
 spec:
-  image: docker.io/disttrain/trainer:dev
+  image: local.invalid/disttrain/trainer:dev
   entrypoint: digits.task:build        # examples/digits/task.py
   args: [--epochs, "40", --lr, "0.004"]
   workers: 3

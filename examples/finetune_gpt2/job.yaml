@@ -5,7 +5,7 @@ kind: DistTrainJob
 metadata:
   name: finetune-gpt2
 spec:
-  image: docker.io/disttrain/trainer:dev
+  image: local.invalid/disttrain/trainer:dev
   entrypoint: finetune_gpt2.task:build    # examples/finetune_gpt2/task.py
   args: [--steps, "20"]
   workers: 2

@@ -5,7 +5,7 @@ kind: DistTrainJob
 metadata:
   name: finetune-whisper
 spec:
-  image: docker.io/disttrain/trainer:dev
+  image: local.invalid/disttrain/trainer:dev
   entrypoint: finetune_whisper.task:build    # examples/finetune_whisper/task.py
   args: [--steps, "80"]
   workers: 2

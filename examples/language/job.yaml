@@ -5,7 +5,7 @@ kind: DistTrainJob
 metadata:
   name: language
 spec:
-  image: docker.io/disttrain/trainer:dev
+  image: local.invalid/disttrain/trainer:dev
   entrypoint: language.task:build      # examples/language/task.py
   args: [--steps, "600"]
   workers: 4

@@ -4,7 +4,7 @@ kind: DistTrainJob
 metadata:
   name: lightning
 spec:
-  image: docker.io/disttrain/trainer:dev
+  image: local.invalid/disttrain/trainer:dev
   command:                 # With an image that has Lightning, `python train.py` is enough, and new pods start sooner.
     - bash
     - -c

@@ -4,7 +4,7 @@ kind: DistTrainJob
 metadata:
   name: pipeline
 spec:
-  image: docker.io/disttrain/trainer:dev
+  image: local.invalid/disttrain/trainer:dev
   command: [python, /workspace/examples/pipeline/train.py]
   args: [--steps, "5000"]
   workers: 2

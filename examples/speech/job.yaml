@@ -5,7 +5,7 @@ kind: DistTrainJob
 metadata:
   name: speech
 spec:
-  image: docker.io/disttrain/trainer:dev
+  image: local.invalid/disttrain/trainer:dev
   entrypoint: speech.task:build        # examples/speech/task.py
   args: [--epochs, "20"]
   workers: 2

@@ -5,7 +5,7 @@ kind: DistTrainJob
 metadata:
   name: text
 spec:
-  image: docker.io/disttrain/trainer:dev
+  image: local.invalid/disttrain/trainer:dev
   command: [python, examples/text/train.py]    # Relative to the image's WORKDIR, or to the repository in a local run.
   args: [--steps, "400"]
   workers: 2

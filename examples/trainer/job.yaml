@@ -5,7 +5,7 @@ kind: DistTrainJob
 metadata:
   name: trainer
 spec:
-  image: docker.io/disttrain/trainer:dev
+  image: local.invalid/disttrain/trainer:dev
   command: [python, /workspace/examples/trainer/train.py, --output-dir, $(DISTTRAIN_JOB_DIR)/out]
   workers: 2
   resources:

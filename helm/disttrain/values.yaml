@@ -7,7 +7,7 @@ commonLabels: {}
 
 # The operator's image
 image:
-  repository: docker.io/disttrain/operator
+  repository: local.invalid/disttrain/operator
   tag: ""  # Defaults to the chart's appVersion.
   digest: ""  # sha256:…; takes precedence over the tag.
   pullPolicy: IfNotPresent

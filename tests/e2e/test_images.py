@@ -92,7 +92,7 @@ def test_image_without_torch(cluster: Cluster) -> None:
 
 @pytest.mark.more
 def test_image_without_python(cluster: Cluster) -> None:
-    cluster.apply(job("none", image="docker.io/disttrain/tiny:dev", command=["sh", "-c", "true"], workers=2))
+    cluster.apply(job("none", image="local.invalid/disttrain/tiny:dev", command=["sh", "-c", "true"], workers=2))
     assert "there is no python or python3" in wait_for_single_failure(cluster.job("none"), "UnusableImage")
 
 

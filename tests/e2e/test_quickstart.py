@@ -31,7 +31,7 @@ def create_reader(page: Path, cluster: Cluster, tmp_path: Path) -> Reader:
     variables = {"KUBECONFIG": str(tmp_path / "kubeconfig"), "PATH": environment()["PATH"], "BUCKET": BUCKET}
     reader = Reader(page, tmp_path, build_environment(variables))
     manifest = reader.directory / "job.yaml"  # An external cluster has the image under another name.
-    manifest.write_text(manifest.read_text().replace("docker.io/disttrain/trainer:dev", trainer_image()))
+    manifest.write_text(manifest.read_text().replace("local.invalid/disttrain/trainer:dev", trainer_image()))
     return reader
 
 

@@ -25,7 +25,7 @@ from support.helm import CHART, Helm
 pytestmark = [pytest.mark.cluster, pytest.mark.release, pytest.mark.disruptive, pytest.mark.timeout(1800)]
 
 LAST_RELEASE = "98ae67cc"
-OLD_IMAGE = "docker.io/disttrain/operator:last-release"
+OLD_IMAGE = "local.invalid/disttrain/operator:last-release"
 WAIT = ("--wait", "--timeout", "240s")
 UPGRADE_STEP, SNAPSHOT_STEP, FAULT_STEP = 9, 21, 25
 PROGRAMS = {

@@ -43,7 +43,7 @@ ARGUMENTS = {"BASE_IMAGE": "docker.io/library/debian:bookworm-slim", "TORCH_INDE
 
 def image_name(target: str) -> str:
     """Return the image's name in a local or kind cluster."""
-    return f"docker.io/disttrain/{target}:dev"
+    return f"local.invalid/disttrain/{target}:dev"
 
 
 def variable(target: str) -> str:

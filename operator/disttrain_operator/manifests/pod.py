@@ -71,7 +71,7 @@ IMAGE_NAME = re.compile(
 class RuntimeImage:
     """The image from which worker pods copy the runtime. It must belong to the operator's release."""
 
-    name: str = "docker.io/disttrain/operator"
+    name: str = "local.invalid/disttrain/operator"
     pull_policy: str = "IfNotPresent"
     pull_secrets: tuple[str, ...] = ()
     """The names of Secrets in the job's namespace."""

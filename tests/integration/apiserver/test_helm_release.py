@@ -71,7 +71,7 @@ def test_quickstart_installs_the_image_that_it_has_built(tmp_path: Path) -> None
         subprocess.run(["bash", "-ec", blocks["install"]], cwd=ROOT, env=env, check=True, timeout=200)
         deployment = helm.request("GET", "/apis/apps/v1/namespaces/disttrain-system/deployments/disttrain")
     (container,) = deployment["spec"]["template"]["spec"]["containers"]
-    assert f"--target operator -t {container['image'].removeprefix('docker.io/')} " in blocks["images"]
+    assert f"--target operator -t {container['image']} " in blocks["images"]
 
 
 def test_api_server_accepts_all_objects(helm: Helm) -> None:

@@ -158,15 +158,15 @@ def test_operator_environment(render: Render) -> None:
         "DISTTRAIN_LOG_LEVEL": "info",
         "DISTTRAIN_LOG_FORMAT": "json",
     }
-    assert container["image"] == "docker.io/disttrain/operator:0.7.0"
+    assert container["image"] == "local.invalid/disttrain/operator:0.7.0"
 
 
 def test_image_by_tag_or_digest(render: Render) -> None:
     digest = "sha256:" + "a" * 64
     for values, image in [
-        ({"image.tag": "dev"}, "docker.io/disttrain/operator:dev"),
+        ({"image.tag": "dev"}, "local.invalid/disttrain/operator:dev"),
         ({"image.repository": "localhost:5000/mine/operator", "image.tag": "dev"}, "localhost:5000/mine/operator:dev"),
-        ({"image.tag": "dev", "image.digest": digest}, f"docker.io/disttrain/operator@{digest}"),
+        ({"image.tag": "dev", "image.digest": digest}, f"local.invalid/disttrain/operator@{digest}"),
     ]:
         assert {container["image"] for container in containers(render(**values))} == {image}
 

@@ -16,7 +16,7 @@ apiVersion: disttrain.dev/v1alpha1
 kind: DistTrainJob
 metadata: {name: alone}
 spec:
-  image: disttrain/trainer:dev
+  image: local.invalid/disttrain/trainer:dev
   command: [bash, -c, "cd /job && torchrun --standalone --nnodes=1 train.py"]
   workers: 2
   volumeMounts: [{name: code, mountPath: /job}]

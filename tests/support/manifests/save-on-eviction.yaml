@@ -29,7 +29,7 @@ apiVersion: disttrain.dev/v1alpha1
 kind: DistTrainJob
 metadata: {name: evicted}
 spec:
-  image: disttrain/trainer:dev
+  image: local.invalid/disttrain/trainer:dev
   command: [python, /job/train.py]
   workers: 2
   env: [{name: SAVE_SECONDS, value: "20"}]

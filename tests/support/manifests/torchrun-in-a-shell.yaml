@@ -15,7 +15,7 @@ apiVersion: disttrain.dev/v1alpha1
 kind: DistTrainJob
 metadata: {name: in-a-shell}
 spec:
-  image: disttrain/trainer:dev
+  image: local.invalid/disttrain/trainer:dev
   command: [bash, -c, "cd /job && torchrun train.py"]
   workers: 2
   processesPerWorker: 2        # what "auto" gives on a pod with two GPUs

@@ -11,7 +11,7 @@ import pytest
 from dev.access import apply_exports, image
 from dev.cluster import cli
 
-LOCAL_IMAGE = "docker.io/disttrain/trainer:dev"
+LOCAL_IMAGE = "local.invalid/disttrain/trainer:dev"
 UNSAFE_PATH = "/tmp/a b/$(touch owned)/it's;x"
 
 

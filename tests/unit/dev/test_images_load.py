@@ -5,7 +5,7 @@ from dev.cluster.images.load import get_upper_dir, list_unnamed
 
 LISTING = """
 REF                            TYPE                                       DIGEST       SIZE    PLATFORMS   LABELS
-docker.io/disttrain/app:dev    application/vnd.oci.image.manifest.v1+json sha256:new   1.9 MiB linux/amd64 a=b
+local.invalid/disttrain/app:dev application/vnd.oci.image.manifest.v1+json sha256:new   1.9 MiB linux/amd64 a=b
 sha256:config-new              application/vnd.oci.image.manifest.v1+json sha256:new   1.9 MiB linux/amd64 a=b
 sha256:config-old              application/vnd.oci.image.manifest.v1+json sha256:old   1.9 MiB linux/amd64 a=b
 """.strip()

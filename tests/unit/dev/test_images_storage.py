@@ -7,7 +7,7 @@ from dev.cluster.command import ClusterError
 from dev.cluster.images import mounted, storage
 from dev.cluster.images.storage import chain_ids, compute_digest
 
-NAME = "docker.io/disttrain/trainer:dev"
+NAME = "local.invalid/disttrain/trainer:dev"
 
 
 @pytest.fixture
@@ -56,7 +56,7 @@ def test_mounted_environment_is_top_layer(root):
 
 def test_missing_image_suggests_build(root):
     with pytest.raises(ClusterError, match="image-build"):
-        storage.read(root, "docker.io/disttrain/other:dev")
+        storage.read(root, "local.invalid/disttrain/other:dev")
 
 
 def test_damaged_config_is_detected(root):

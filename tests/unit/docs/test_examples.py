@@ -167,4 +167,4 @@ def test_job_uses_an_image_that_the_page_builds(page: Path) -> None:
     images = dict(re.findall(r"^docker build --target (\S+) -t (\S+)", blocks["images"], re.MULTILINE))
     assert set(images) <= set(re.findall(r"^FROM \S+ AS (\S+)", (ROOT / "Dockerfile").read_text(), re.MULTILINE))
     assert f"kind load docker-image {' '.join(images.values())}\n" in blocks["images"]
-    assert yaml.safe_load(blocks["job.yaml"])["spec"]["image"] == f"docker.io/{images['trainer']}"
+    assert yaml.safe_load(blocks["job.yaml"])["spec"]["image"] == images["trainer"]

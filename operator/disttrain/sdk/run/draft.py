@@ -180,7 +180,7 @@ def build_manifest_offline(options: JobOptions, namespace: str, report: Callable
     job = apply_options(draft.job, JobOptions(secrets=options.secrets, env=options.env))
     job = set_name(job, options.resume_job or options.name or generate_name(job["metadata"]["name"]))
     if _needs_image(job["spec"]):
-        job["spec"] = {"image": f"docker.io/disttrain/trainer:{metadata.version('disttrain')}"} | job["spec"]
+        job["spec"] = {"image": f"local.invalid/disttrain/trainer:{metadata.version('disttrain')}"} | job["spec"]
     if draft.files is not None:
         with tempfile.TemporaryDirectory(prefix="disttrain-") as directory:
             job = set_digest(job, archive.pack_files(draft.files, Path(directory, "source")).sha256)
