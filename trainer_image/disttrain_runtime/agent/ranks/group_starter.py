@@ -23,7 +23,7 @@ from disttrain_runtime.system import procfs
 from disttrain_runtime.system.memory import MemoryMonitor
 
 CLEANUP_POLL_SECONDS = 0.01
-"""The interval at which new ranks check whether the shared memory of the old ones has been removed."""
+"""The interval at which new ranks check whether the children and the shared memory of the old ones are gone."""
 BLOCKED_POLL_SECONDS = 0.5
 """The interval at which they check whether an old rank's child, which may hold its GPU, waits for the volume."""
 

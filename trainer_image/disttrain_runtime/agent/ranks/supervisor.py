@@ -23,6 +23,8 @@ from disttrain_runtime.system import process, procfs
 logger = logging.getLogger(__name__)
 TRACKER_SECONDS = 10.0
 """How long a resource tracker gets to exit. It needs milliseconds, unless a client cannot be killed."""
+ORPHAN_SECONDS = 30.0
+"""How long new ranks wait for a killed orphan to exit, which takes seconds if it has much memory."""
 
 
 class Supervisor:
@@ -58,7 +60,9 @@ class Supervisor:
         """The orphans that the parked command had left before it was parked."""
         self._retired_fork_servers: list[ForkServerClient] = []
         self._snapshot_memory = snapshot_memory
-        self._tracker_deadlines: dict[int, float] = {}
+        self._cleanup_began = 0.0
+        self._unkillable: set[int] = set()
+        """The orphans that have outlasted `ORPHAN_SECONDS`. They do not delay later starts."""
         self.wait_for_descendants = False
         """Set during an orderly stop: however a signalled rank exits, it has not ended until its descendants have."""
         if init:
@@ -216,20 +220,26 @@ class Supervisor:
         """Kill leftover orphans, which may hold GPU memory or ports. This does nothing while a rank exists.
 
         Returns:
-            Whether new ranks may start. If not, a resource tracker still has to unlink names that they may use, so
-            repeat the call. `torch_shm_manager` is not waited for, because its names are unique.
+            Whether new ranks may start. If not, repeat the call. A forked loader worker keeps its rank's GPU memory
+            allocated until it has exited, and a resource tracker still has to unlink names that new ranks may use.
+            `torch_shm_manager` is not waited for, because its names are unique.
         """
         if not self._init or self._ranks:
             return True
-        trackers = filter(is_resource_tracker, kill_processes(self._list_leftovers))
-        now = self._loop.time()
-        self._tracker_deadlines = {pid: self._tracker_deadlines.get(pid, now + TRACKER_SECONDS) for pid in trackers}
-        if not self._tracker_deadlines:
-            return True
-        if now < max(self._tracker_deadlines.values()):
+        spared = kill_processes(self._list_leftovers)
+        trackers = list(filter(is_resource_tracker, spared))
+        leftovers = set(self._list_leftovers()) - spared
+        killed, now = leftovers - self._unkillable, self._loop.time()
+        began = self._cleanup_began = self._cleanup_began or now
+        if (killed and now < began + ORPHAN_SECONDS) or (trackers and now < began + TRACKER_SECONDS):
             return False
-        logger.warning("killing a resource tracker that has not exited, so shared memory may remain in /dev/shm")
-        _kill(list(self._tracker_deadlines))  # Later, it would unlink the files that the new ranks have created.
+        self._cleanup_began, self._unkillable = 0.0, leftovers
+        if killed:
+            pids = ", ".join(map(str, sorted(killed)))
+            logger.warning("old processes have not exited, and may still hold GPU memory: %s", pids)
+        if trackers:
+            logger.warning("killing a resource tracker that has not exited, so shared memory may remain in /dev/shm")
+            _kill(trackers)  # Later, it would unlink the files that the new ranks have created.
         return True
 
     def list_killed(self) -> list[int]:
